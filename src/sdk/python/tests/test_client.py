@@ -271,14 +271,37 @@ def test_policies_are_replaced_only_if_unchanged(
         client.put_policies(old.text, etag=old.etag)
 
 
-def test_tls_and_tokens(connect: Connect) -> None:
+def test_tls_and_tokens(
+    connect: Connect, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with start_cluster("--nodes", "1", "--secure") as node:
         tls = ssl.create_default_context(cafile=f"{node.certs}/ca.pem")
         assert connect(node.endpoints, tls=tls, token=node.client_token).check("api", "k")
         with pytest.raises(drl.UnauthorizedError, match="token"):
             connect(node.endpoints, tls=tls, token="no", on_unavailable="allow").check("api", "k")
-        with pytest.raises(drl.UnavailableError, match="CERTIFICATE_VERIFY_FAILED"):
-            connect(node.endpoints).check("api", "k")
+        with pytest.raises(drl.UnauthorizedError, match="CERTIFICATE_VERIFY_FAILED"):
+            connect(node.endpoints, on_unavailable="allow").check("api", "k")
+        monkeypatch.setattr("random.randrange", lambda _: 0)
+        assert connect([*node.endpoints, *cluster.endpoints]).check("load", "k")
+
+
+@pytest.mark.parametrize(
+    ("response", "error"),
+    [
+        (bytes.fromhex("15030300020228"), drl.UnauthorizedError),  # The alert handshake_failure.
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", drl.ProtocolError),
+    ],
+)
+def test_a_failed_handshake_is_not_an_outage(
+    connect: Connect, response: bytes, error: type[Exception]
+) -> None:
+    def answer(connection: socket.socket) -> None:
+        connection.recv(65536)
+        connection.sendall(response)
+        stay_silent(connection)
+
+    with listen(answer) as url, pytest.raises(error):
+        connect([url.replace("http", "https")], on_unavailable="allow").check("api", "k")
 
 
 def test_invalid_requests_are_not_outages(connect: Connect, cluster: Cluster) -> None:

@@ -1,4 +1,10 @@
-import { outageError, ProtocolError, RateLimiterError, UnavailableError } from "./errors.js";
+import {
+  outageError,
+  ProtocolError,
+  RateLimiterError,
+  UnauthorizedError,
+  UnavailableError,
+} from "./errors.js";
 import { sleep } from "./timers.js";
 import type { HttpRequest, HttpResponse, Transport } from "./transport.js";
 
@@ -53,7 +59,7 @@ export class Endpoints {
     let index = this.#preferred;
     let refusals = 0;
     let mayHaveCounted = false;
-    let failure: { url: URL; error: UnavailableError } | undefined;
+    let failure: { url: URL; error: RateLimiterError } | undefined;
     for (let attempt = 1; ; attempt++) {
       signal?.throwIfAborted();
       if (this.#isClosed) {
@@ -70,12 +76,14 @@ export class Endpoints {
       } catch (error) {
         signal?.throwIfAborted();
         if (error instanceof ProtocolError) this.#moveOn(index);
-        if (!(error instanceof UnavailableError)) throw error;
+        // After a TLS failure, another node's certificate may be in order.
+        const tlsFailed = error instanceof UnauthorizedError && error.code === "tls-failed";
+        if (error instanceof UnavailableError) operation.onOutage?.(error);
+        else if (!tlsFailed) throw error;
         index = this.#moveOn(index);
-        operation.onOutage?.(error);
         failure = { url, error };
         mayHaveCounted ||= error.mayHaveCounted && request.method !== "GET";
-        refusals = error.code === "unreachable" ? refusals + 1 : 0;
+        refusals = tlsFailed || error.code === "unreachable" ? refusals + 1 : 0;
       }
       if (refusals === count || (atMostOnce && mayHaveCounted)) break;
       if (attempt % count === 0) {
@@ -83,6 +91,10 @@ export class Endpoints {
         if (performance.now() + pauseMs >= deadline) break;
         await sleep(pauseMs, signal);
       }
+    }
+    if (failure?.error instanceof UnauthorizedError) {
+      const { message, code, cause } = failure.error;
+      throw new UnauthorizedError(message, { code, cause, mayHaveCounted });
     }
     const reason = failure ? `${failure.url.origin}: ${failure.error.message}` : "timed out";
     const details = { code: failure?.error.code ?? "deadline-exceeded", cause: failure?.error };

@@ -30,7 +30,7 @@ export class InvalidRequestError extends RateLimiterError {
   override name = "InvalidRequestError";
 }
 
-/** The token is missing or wrong, or does not permit the request. */
+/** The token is missing, wrong or insufficient, or either side rejected the TLS handshake. */
 export class UnauthorizedError extends RateLimiterError {
   override name = "UnauthorizedError";
 }

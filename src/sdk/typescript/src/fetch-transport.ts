@@ -26,7 +26,7 @@ export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Tra
         if (cause.name === "HTTPParserError") {
           throw new ProtocolError(`${url.origin} does not speak HTTP`, { cause });
         }
-        throw connectionError(cause, !NOT_SENT.test(cause.code ?? ""));
+        throw connectionError(url, cause, !NOT_SENT.test(cause.code ?? ""));
       } finally {
         clearTimeout(timer);
         signal?.removeEventListener("abort", abort);

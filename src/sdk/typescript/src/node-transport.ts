@@ -48,7 +48,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
           reject(
             cause.code?.startsWith("HPE_")
               ? new ProtocolError(`${url.origin} does not speak HTTP`, { cause })
-              : connectionError(cause, wasSent),
+              : connectionError(url, cause, wasSent),
           );
         };
         request.on("error", fail).on("response", (response) => {

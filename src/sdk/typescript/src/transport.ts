@@ -1,4 +1,16 @@
-import { UnavailableError } from "./errors.js";
+import {
+  ProtocolError,
+  type RateLimiterError,
+  UnauthorizedError,
+  UnavailableError,
+} from "./errors.js";
+
+/** The codes that Node gives to OpenSSL's certificate verification errors. */
+const UNTRUSTED =
+  /CERT|CRL|^UNABLE_TO_|^(INVALID_(CA|PURPOSE)|PATH_LENGTH_EXCEEDED|HOSTNAME_MISMATCH|UNSPECIFIED)$/;
+// These two match messages, because the code may be just EPROTO.
+const TLS_ALERT = /SSL routines:.*alert/;
+const NOT_TLS = /SSL routines:.*(wrong version number|packet length too long)/;
 
 /** Certificates and keys in PEM format. Only supported on Node. */
 export interface TlsOptions {
@@ -24,7 +36,7 @@ export interface HttpResponse {
 }
 
 export interface Transport {
-  /** Rejects with an `UnavailableError` if the connection fails, times out or is aborted. */
+  /** Rejects with a `connectionError` if the connection fails or is aborted, or a `timeoutError`. */
   send(
     url: URL,
     request: HttpRequest,
@@ -34,9 +46,20 @@ export interface Transport {
   close(): void;
 }
 
-export function connectionError(cause: Error, wasSent: boolean): UnavailableError {
+/** A TLS misconfiguration is no outage: if outages are allowed, it would disable all limits. */
+export function connectionError(
+  url: URL,
+  cause: Error & { code?: string },
+  wasSent: boolean,
+): RateLimiterError {
   // A failure to connect to several addresses has a code but no message.
-  const message = cause.message || String((cause as { code?: string }).code);
+  const message = cause.message || String(cause.code);
+  if (UNTRUSTED.test(cause.code ?? "") || TLS_ALERT.test(message)) {
+    const problem = `TLS with ${url.origin} failed (${message.trim()}); check the CA and the client certificate`;
+    return new UnauthorizedError(problem, { code: "tls-failed", cause });
+  }
+  if (NOT_TLS.test(message))
+    return new ProtocolError(`${url.origin} does not speak TLS`, { cause });
   const code = wasSent ? "answer-lost" : "unreachable";
   return new UnavailableError(message, { code, mayHaveCounted: wasSent, cause });
 }

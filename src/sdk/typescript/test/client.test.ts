@@ -14,7 +14,6 @@ import {
   RateLimiterError,
   rateLimitHeaders,
   UnauthorizedError,
-  UnavailableError,
   UnknownReservationError,
 } from "distributed-rate-limiter";
 import { describeConformance } from "./conformance.js";
@@ -36,6 +35,8 @@ const [node] = cluster.endpoints;
 function connect(endpoint = node, options: Partial<ClientOptions> = {}): Client {
   return new Client({ endpoints: [endpoint], token: cluster.admin_token, ...PATIENT, ...options });
 }
+
+const TLS_FAILED = { name: UnauthorizedError.name, code: "tls-failed", mayHaveCounted: false };
 
 const client = connect();
 const used = async (policy: string, key: string) => (await client.usage(policy, key))[0]?.used;
@@ -131,6 +132,18 @@ for (const [transport, options] of [
           onUnavailable: "allow",
         });
         await assert.rejects(confused.check("api", "a"), ProtocolError);
+      }
+    });
+
+    test("a failed TLS handshake is an error, even if outages are allowed", async (t) => {
+      for (const [response, expected] of [
+        [Buffer.from("15030300020228", "hex"), TLS_FAILED], // The alert handshake_failure.
+        ["HTTP/1.1 400 Bad Request\r\n\r\n", ProtocolError],
+      ] as const) {
+        const server = net.createServer((socket) => socket.on("data", () => socket.end(response)));
+        const url = (await listen(t, server)).url.replace("http", "https");
+        const lenient = connect(url, { ...options, onUnavailable: "allow" });
+        await assert.rejects(lenient.check("api", "a"), expected);
       }
     });
 
@@ -321,8 +334,11 @@ test("a secure node needs a trusted certificate and the right token", async (t) 
   await assert.rejects(connect(endpoint, { tls, token }).reset("api", "a"), UnauthorizedError);
   const wrong = connect(endpoint, { tls, token: "wrong", onUnavailable: "allow" });
   await assert.rejects(wrong.check("api", "a"), { name: "UnauthorizedError", message: /token/ });
-  await assert.rejects(
-    connect(endpoint, { token }).check("api", "a"),
-    (error) => error instanceof UnavailableError && /certificate/.test(error.message),
-  );
+  for (const options of [{}, { fetch }]) {
+    const untrusting = connect(endpoint, { ...options, token, onUnavailable: "allow" });
+    await assert.rejects(untrusting.check("api", "a"), { ...TLS_FAILED, message: /certificate/ });
+  }
+  t.mock.method(Math, "random", () => 0);
+  const mixed = connect(endpoint, { endpoints: [endpoint, node] });
+  assert.equal((await mixed.check("api", "a")).source, "owner");
 });

@@ -172,7 +172,9 @@ class Core:
             except RateLimiterError as error:
                 may_have_counted |= error.may_have_counted and request.method != "GET"
                 error.may_have_counted = may_have_counted
-                if not isinstance(error, UnavailableError | ProtocolError):
+                # After a TLS failure, another node's certificate may be in order.
+                try_another = isinstance(error, UnavailableError) or error.code == "tls-failed"
+                if not (try_another or isinstance(error, ProtocolError)):
                     raise
                 if isinstance(outcome, AttemptFailed) and not (outcome.sent or outcome.timed_out):
                     refused.add(index)
@@ -305,6 +307,13 @@ def _interpret(endpoint: Endpoint, outcome: Outcome, parse: Callable[[Response],
     if isinstance(outcome, ProtocolError):
         raise ProtocolError(outcome.args[0], outcome.code, outcome.may_have_counted)
     if isinstance(outcome, AttemptFailed):
+        # A TLS misconfiguration is no outage: if outages are allowed, it would disable all limits.
+        if outcome.tls_rejected:
+            advice = "check the CA and the client certificate"
+            message = f"TLS with {endpoint.url} failed: {outcome}; {advice}"
+            raise UnauthorizedError(message, "tls-failed")
+        if outcome.not_tls:
+            raise endpoint.protocol_error("expected TLS")
         code = "deadline-exceeded" if outcome.timed_out else "unavailable"
         message = f"no node answered; the last one tried was {endpoint.url}: {outcome}"
         raise UnavailableError(message, code, outcome.sent)

@@ -27,7 +27,7 @@ class InvalidRequestError(RateLimiterError):
 
 
 class UnauthorizedError(RateLimiterError):
-    """The token is missing or wrong, or does not permit the request."""
+    """The token is missing, wrong or insufficient, or either side rejected the TLS handshake."""
 
 
 class UnknownReservationError(RateLimiterError):

@@ -28,7 +28,11 @@ class AttemptFailed(Exception):
 
     def __init__(self, cause: BaseException, *, sent: bool) -> None:
         super().__init__(str(cause) or type(cause).__name__)
-        self.sent = sent
+        reason = getattr(cause, "reason", None) or ""  # OpenSSL's, if it is an SSLError.
+        self.tls_rejected = isinstance(cause, ssl.SSLCertVerificationError) or "ALERT" in reason
+        self.not_tls = reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE") and not sent
+        # In TLS 1.3, the rejection of a client certificate arrives in place of the response.
+        self.sent = sent and not self.tls_rejected
         self.timed_out = isinstance(cause, TimeoutError)
 
 
