@@ -35,7 +35,9 @@ func (m Middleware) Wrap(next http.Handler) http.Handler {
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if checks := m.Checks(r); len(checks) > 0 {
-			result, err := m.Client.CheckAll(r.Context(), checks...)
+			// Only the client's timeout bounds the check. The request's deadline may come from its
+			// sender, who could make it so short that the check falls back to allowing.
+			result, err := m.Client.CheckAll(context.WithoutCancel(r.Context()), checks...)
 			if err != nil {
 				m.OnError(w, r, err)
 				return
@@ -77,7 +79,7 @@ func writeDenial(w http.ResponseWriter, _ *http.Request, result Result) {
 func writeError(w http.ResponseWriter, r *http.Request, err error) {
 	status := http.StatusInternalServerError
 	switch {
-	case errors.Is(err, ErrUnavailable), errors.Is(err, context.Canceled):
+	case errors.Is(err, ErrUnavailable):
 		status = http.StatusServiceUnavailable
 		w.Header().Set("Retry-After", ceilSeconds(degradedRetryAfter))
 	case IsCallerError(err):

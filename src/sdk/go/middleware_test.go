@@ -1,6 +1,7 @@
 package ratelimit_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/http"
@@ -8,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"distributed-rate-limiter/ratelimit"
 )
@@ -103,6 +105,22 @@ func TestMiddlewareDuringAnOutage(t *testing.T) {
 		equal(t, "status", resp.StatusCode, want)
 		equal(t, "RateLimit-Policy", resp.Header.Get("RateLimit-Policy"), "")
 		equal(t, "status for an oversized key", get(t, app, strings.Repeat("k", 300)).StatusCode, 400)
+	}
+}
+
+func TestShortDeadlineDoesNotBypassTheLimit(t *testing.T) {
+	handler := ratelimit.Middleware{
+		Client: newClient(t, cluster.Endpoints, ratelimit.OnUnavailable(ratelimit.Allow)),
+		Checks: func(*http.Request) []ratelimit.Check {
+			return []ratelimit.Check{ratelimit.NewCheck("three", "abuser")}
+		},
+	}.Wrap(http.NotFoundHandler())
+	for timeout := time.Microsecond; timeout < 10*time.Millisecond; timeout *= 2 {
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		w := httptest.NewRecorder()
+		handler.ServeHTTP(w, httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil))
+		cancel()
+		equal(t, fmt.Sprint("status with a timeout of ", timeout), w.Code, http.StatusTooManyRequests)
 	}
 }
 
