@@ -21,7 +21,7 @@ export interface Rule<Request> {
 
 /** Why a request is rejected. */
 export interface Rejection {
-  /** 429 if it is over a limit, 503 during an outage, and 400 if its key is invalid. */
+  /** 429 if it is over a limit, 503 during an outage, and 400 if its key or cost is invalid. */
   status: 400 | 429 | 503;
   /** The body of the default response. */
   message: string;
@@ -37,7 +37,9 @@ interface Verdict {
 
 const UNAVAILABLE = { status: 503, message: "Service Unavailable" } as const;
 const DENIED = { status: 429, message: "Too Many Requests" } as const;
-const INVALID_KEY = { status: 400, message: "The rate limit key is missing or too long" } as const;
+const INVALID = { status: 400, message: "The rate limit key or cost is invalid" } as const;
+/** Keys and costs come from the incoming request, so these are its sender's fault. */
+const SENDER_ERRORS = ["key-empty", "key-too-long", "cost-above-limit"];
 
 export async function evaluate<Request>(
   client: Client,
@@ -65,11 +67,8 @@ export async function evaluate<Request>(
     if (error instanceof UnavailableError) {
       return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, error } };
     }
-    if (
-      error instanceof InvalidRequestError &&
-      ["key-empty", "key-too-long"].includes(error.code)
-    ) {
-      return { headers: {}, rejection: { ...INVALID_KEY, error } };
+    if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
+      return { headers: {}, rejection: { ...INVALID, error } };
     }
     throw error;
   }

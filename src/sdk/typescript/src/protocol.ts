@@ -90,7 +90,7 @@ export function decodeProblem(problem: Json): RateLimiterError {
     const place = error.line ? `line ${error.line}, column ${error.column}: ` : "";
     message += `\n${place}${error.message}${error.hint ? ` (${error.hint})` : ""}`;
   }
-  if (status >= 500) return new UnavailableError(message, details);
+  if (status >= 500 || status === 408) return new UnavailableError(message, details);
   if (status === 401 || status === 403) return new UnauthorizedError(message, details);
   if (code === "unknown-reservation") return new UnknownReservationError(message, details);
   if (code === "policies-changed") return new PoliciesChangedError(message, details);

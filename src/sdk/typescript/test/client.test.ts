@@ -277,6 +277,16 @@ test("oversized requests are rejected without being sent", async () => {
   assert.ok((await client.check("api", "é".repeat(128))).allowed);
 });
 
+test("a body that reached the node too slowly is an outage", async (t) => {
+  // A real node waits ten seconds before it sends this.
+  const body = '{"status":408,"code":"body-timeout","detail":"too slow","may_have_counted":false}';
+  const response = `HTTP/1.1 408 Request Timeout\r\nconnection: close\r\n\r\n${body}`;
+  const server = net.createServer((socket) => socket.once("data", () => socket.end(response)));
+  t.mock.method(Math, "random", () => 0);
+  const endpoints = [(await listen(t, server)).url, node];
+  assert.ok((await connect(node, { endpoints }).check("api", "slow")).allowed);
+});
+
 test("the headers equal those of the node", async (t) => {
   const check = (policy: string, key: string, cost = 1): Check => ({ policy, key, cost });
   // Observing the real exchange gives both renderers the same decision.

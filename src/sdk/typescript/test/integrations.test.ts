@@ -136,6 +136,12 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
   });
 }
 
+test("the middleware answers a cost above the limit with 400", async (t) => {
+  const rule = { policy: "five", key: () => "costly", cost: 6 };
+  const get = await deploy(t, (client) => expressApp(expressMiddleware(client, rule)));
+  assert.equal((await get("costly")).status, 400);
+});
+
 describe("express-rate-limit store", () => {
   for (const [user, application] of Object.entries({
     "an inline limit": withStore(),
