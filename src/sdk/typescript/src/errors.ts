@@ -6,7 +6,10 @@ export interface ErrorDetails extends ErrorOptions {
 /** The base class of this package's errors. */
 export class RateLimiterError extends Error {
   override name = "RateLimiterError";
-  /** Identifies the problem, such as `unknown-policy`. The HTTP reference lists the codes. */
+  /**
+   * A code from the HTTP reference, such as `unknown-policy`, or one of the client's own:
+   * `unreachable`, `tls-failed`, `protocol-error` and `closed`.
+   */
   readonly code: string;
   /** Whether the request may have changed any counts. If not, a retry cannot count twice. */
   readonly mayHaveCounted: boolean;

@@ -64,7 +64,8 @@ export interface Usage {
 export interface CallOptions {
   /**
    * Cancels the call, which then rejects with the signal's reason. A request that was already sent
-   * may still be counted. Use `AbortSignal.timeout()` to give one call a shorter deadline.
+   * may still be counted. `onUnavailable` does not apply to a cancelled call, even if the signal is
+   * an `AbortSignal.timeout()`; only the client's `timeoutMs` leads to that fallback.
    */
   signal?: AbortSignal;
 }
