@@ -9,7 +9,7 @@ from distributed_rate_limiter import AsyncClient, Rule
 from distributed_rate_limiter.fastapi import RateLimit
 
 limiter = AsyncClient("http://127.0.0.1:7480")
-per_user = Rule("user", key=lambda request: request.headers.get("x-user"))
+per_user = Rule("user", key=lambda request: request.headers.get("x-user", ""))
 app = FastAPI(dependencies=[Depends(RateLimit(limiter, per_user, Rule("ip")))])
 
 
