@@ -51,7 +51,8 @@ func TestConformance(t *testing.T) {
 			for i, s := range c.Steps {
 				got, err := s.run(t.Context(), client, reservations)
 				if s.Error != "" {
-					if e, ok := errors.AsType[*ratelimit.Error](err); !ok || e.Code != s.Error {
+					var e *ratelimit.Error
+					if !errors.As(err, &e) || e.Code != s.Error {
 						t.Fatalf("step %d: got error %v, want %s", i, err, s.Error)
 					}
 				} else if err != nil || !isSubset(s.Expect, got) {

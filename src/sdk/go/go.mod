@@ -1,3 +1,3 @@
 module distributed-rate-limiter/ratelimit
 
-go 1.26
+go 1.25

@@ -64,8 +64,8 @@ func RemoteIP(r *http.Request) string {
 // IsCallerError reports whether err is due to a key or a cost. These usually come from the
 // incoming request, unlike policy names and credentials.
 func IsCallerError(err error) bool {
-	e, ok := errors.AsType[*Error](err)
-	return ok && (e.Code == "key-empty" || e.Code == "key-too-long" || e.Code == "key-not-utf8" || e.Code == "cost-above-limit")
+	var e *Error
+	return errors.As(err, &e) && (e.Code == "key-empty" || e.Code == "key-too-long" || e.Code == "key-not-utf8" || e.Code == "cost-above-limit")
 }
 
 func writeDenial(w http.ResponseWriter, _ *http.Request, result Result) {

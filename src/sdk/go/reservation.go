@@ -155,7 +155,8 @@ func (r *Reservation) end(ctx context.Context, req request) error {
 	r.stopRenewing()
 	defer r.client.denials.clear()
 	_, err := r.client.transport.call(ctx, req)
-	if e, ok := errors.AsType[*Error](err); ok && e.kind == ErrUnknownReservation && e.MayHaveCounted {
+	var e *Error
+	if errors.As(err, &e) && e.kind == ErrUnknownReservation && e.MayHaveCounted {
 		return nil // an earlier attempt succeeded, but its response was lost
 	}
 	return err

@@ -211,9 +211,10 @@ func (t *transport) roundTrip(ctx context.Context, endpoint string, r request) (
 // under the Allow fallback it would silently disable all limits.
 func networkError(ctx context.Context, endpoint string, err error) *Error {
 	e := &Error{Code: "unreachable", Detail: endpoint + ": " + err.Error(), kind: ErrUnavailable, cause: err}
-	op, isOp := errors.AsType[*net.OpError](err)
-	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
-	_, isNotTLS := errors.AsType[tls.RecordHeaderError](err)
+	var op *net.OpError
+	isOp := errors.As(err, &op)
+	isUntrusted := errors.As(err, new(*tls.CertificateVerificationError))
+	isNotTLS := errors.As(err, new(tls.RecordHeaderError))
 	switch {
 	case isOp && op.Op == "dial":
 		e.refusedBy = endpoint
