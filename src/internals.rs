@@ -1,4 +1,4 @@
-//! Exposes internals to the benchmarks and the simulator binary. Not a stable API.
+//! Exposes internals to the benchmarks. Not a stable API.
 
 use std::sync::Arc;
 
@@ -6,7 +6,6 @@ use crate::algorithm::KeyState;
 use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::Reservations;
 use crate::policy::{Limit, Limits};
-pub use crate::sim::{Coverage, Outcome, Plan, Violation, mutations};
 use crate::table::codec::{decode_row, encode_row};
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity};

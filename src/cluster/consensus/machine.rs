@@ -58,7 +58,7 @@ struct Quiescence {
 }
 
 /// This node's relation to a slot.
-#[cfg(any(test, feature = "internals"))]
+#[cfg(test)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SlotRole {
     /// It serves the slot.
@@ -139,7 +139,7 @@ impl Consensus {
         *self.cx.slots().state(slot)
     }
 
-    #[cfg(any(test, feature = "internals"))]
+    #[cfg(test)]
     pub(crate) fn role(&self, slot: Slot) -> SlotRole {
         if let Some(epoch) = self.owner.serving(slot) {
             return SlotRole::Serving { epoch };

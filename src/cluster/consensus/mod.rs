@@ -131,7 +131,7 @@ pub(crate) use machine::Consensus;
 pub(crate) use message::ConsensusMessage;
 #[cfg(test)]
 pub(crate) use message::SlotRejection;
-#[cfg(any(test, feature = "internals"))]
+#[cfg(test)]
 pub(crate) use message::{Proposal, SlotPromise};
 pub(crate) use state::AcceptorState;
 #[cfg(test)]

@@ -48,7 +48,7 @@ pub(crate) enum GroupAction {
 pub(crate) enum ApplyOutcome {
     /// Applied, now or earlier.
     #[cfg_attr(
-        not(any(test, feature = "internals")),
+        not(test),
         expect(dead_code, reason = "the stream receiver reports failures only")
     )]
     Applied,
@@ -232,7 +232,7 @@ impl Follower {
     }
 
     /// Disables the check for dropped groups. Used by a mutation that the simulator must catch.
-    #[cfg(any(test, feature = "internals"))]
+    #[cfg(test)]
     pub(crate) fn forget_unapplied(&mut self, slot: Slot) {
         self.unapplied.remove(&slot);
     }

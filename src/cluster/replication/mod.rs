@@ -35,8 +35,8 @@ mod watermarks;
 pub(crate) use replicator::Replicator;
 pub(crate) use tracker::{AckRejection, AckRejectionCounts, ReplicaLag};
 
-// The simulator and the model tests drive the state machines directly.
-#[cfg(any(test, feature = "internals"))]
+// The model tests drive the state machines directly.
+#[cfg(test)]
 pub(crate) use self::{
     follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction},
     tracker::{CommitFanout, QuorumTracker, ReplicaReport, SyncRequest},
