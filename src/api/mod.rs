@@ -50,9 +50,9 @@ pub(crate) use self::{
     usage::read_usage,
 };
 
-/// The default timeout of a call. It is far more than a healthy node needs, yet short enough that
-/// callers do not pile up behind an unhealthy one.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The default timeout of a call. It outlasts a failover, yet is short enough that callers do not
+/// pile up behind an unhealthy node.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The future type of the [`RateLimiter`] methods. Create one with `Box::pin(async { .. })`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
