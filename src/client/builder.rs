@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::Client;
 use super::admin::Admin;
@@ -227,6 +227,7 @@ impl ClientBuilder {
             tasks: ClientTasks::on_current_runtime(),
             clock: Stopwatch::start(),
             connected: Notify::new(),
+            unresponsive: watch::Sender::default(),
         });
         let denials = Arc::new(DenialCache::new(self.denial_cache_size));
         let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));

@@ -23,8 +23,8 @@ use crate::protocol::client::ResponseBody;
 /// listening, and QUIC retransmits that packet at growing intervals.
 const STALE_ATTEMPT_AGE: Duration = Duration::from_millis(100);
 
-/// How long a sent request still waits for its response after its slot has moved. After a hand-off
-/// the old owner responds at once, and sending the request again would count it twice.
+/// How long a sent request still waits for a responsive node after its slot has moved. After a
+/// hand-off the old owner responds at once, and sending the request again would count it twice.
 const OLD_OWNER_WAIT: Duration = Duration::from_millis(500);
 
 /// Why a forwarded request got no response.
@@ -148,7 +148,7 @@ impl PeerClient {
     /// Sends a request. An error response from the peer is returned as `Ok(ResponseBody::Failed)`.
     ///
     /// Once `moved` resolves, the request is withdrawn if it has not been sent, and otherwise gets
-    /// only a short time more. Cancel safe: dropping the future withdraws an unsent request.
+    /// only a short time more, or none if the peer is unresponsive. Cancel safe: dropping the future withdraws an unsent request.
     pub(crate) async fn request(
         &self,
         request: &EncodedRequest,
@@ -176,8 +176,14 @@ impl PeerClient {
             outcome = &mut pending => outcome,
             () = moved => {
                 let sent = pending.withdraw().ok_or_else(|| self.not_sent())?;
-                let outcome = tokio::time::timeout(OLD_OWNER_WAIT, sent).await;
-                outcome.map_err(|_elapsed| ForwardError::InDoubt)?
+                let not_up = self.connection.wait_until_not_up();
+                tokio::select! {
+                    biased;
+                    outcome = sent => outcome,
+                    _ = tokio::time::timeout(OLD_OWNER_WAIT, not_up) => {
+                        return Err(ForwardError::InDoubt);
+                    }
+                }
             }
         };
         match outcome {

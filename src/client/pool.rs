@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::conn::{Connector, Dialer, EstablishedSession, Health, ManagedConnection, Seed};
 use super::tasks::ClientTasks;
 use crate::api::{ConnectError, Stopwatch};
+use crate::types::NodeId;
 
 /// What all pools of a client have in common.
 #[derive(Debug)]
@@ -22,6 +23,8 @@ pub(super) struct PoolContext {
     pub(super) clock: Stopwatch,
     /// Notified whenever a connection is established.
     pub(super) connected: Notify,
+    /// The last node that has not echoed a ping.
+    pub(super) unresponsive: watch::Sender<NodeId>,
 }
 
 /// A fixed number of connections to the same destination.
@@ -123,5 +126,9 @@ impl Connector for NodeConnector {
 
     fn on_connected(&self, _session: &EstablishedSession) {
         self.context.connected.notify_one();
+    }
+
+    fn on_unresponsive(&self, node: NodeId) {
+        self.context.unresponsive.send_replace(node);
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps the routes up to date by long-polling one node, on a dedicated stream.
 //!
 //! If that fails, the next connected node is polled, and calls use the last known routes in the
-//! meantime. If every connected node is partitioned from its cluster, the client connects to
-//! another node just to learn the routes.
+//! meantime. If every connected node is unresponsive or partitioned from its cluster, the client
+//! connects to another node just to learn the routes.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -39,6 +39,8 @@ enum WatchError {
     Stream(#[from] StreamError),
     #[error("the poll timed out")]
     Timeout(#[from] Elapsed),
+    #[error("the node is unresponsive")]
+    Unresponsive,
     #[error("the node refused the poll: {0}")]
     Refused(#[from] WireError),
     #[error(transparent)]
@@ -49,55 +51,69 @@ enum WatchError {
 pub(super) async fn watch_routes(router: Arc<ClientRouter>) {
     let mut backoff = Backoff::up_to(MAX_RECONNECT_DELAY);
     let mut failures = 0;
-    // The nodes that recently reported being partitioned from their cluster.
-    let mut partitioned = BTreeSet::new();
+    // The nodes that were recently unresponsive, or reported being partitioned from their cluster.
+    let mut unavailable = BTreeSet::new();
     // A connection that was made only for the next poll.
     let mut dedicated = None;
     loop {
         let pooled = router.established_connections();
-        let next_pooled = || pooled.get(failures % pooled.len().max(1)).cloned();
+        let next_pooled = || {
+            let (tail, head) = pooled.split_at(failures % pooled.len().max(1));
+            let is_unavailable = |other: &&NodeConnection| unavailable.contains(&other.address);
+            head.iter().chain(tail).min_by_key(is_unavailable).cloned()
+        };
         let Some(connection) = dedicated.take().or_else(next_pooled) else {
             router.context().connected.notified().await;
             continue;
         };
         drop(pooled);
 
-        let Err(error) = poll_routes(&router, &connection, &mut backoff).await;
+        // A poll that waits is not pinged, so it relies on the calls to notice a dead node.
+        let mut unresponsive = router.context().unresponsive.subscribe();
+        let is_unresponsive = async {
+            while unresponsive.changed().await.is_ok() && *unresponsive.borrow() != connection.node
+            {
+            }
+        };
+        let error = tokio::select! {
+            Err(error) = poll_routes(&router, &connection, &mut backoff) => error,
+            () = is_unresponsive => WatchError::Unresponsive,
+        };
         router.on_routes_lost();
         tracing::debug!(%error, address = %connection.address, "route watch failed");
-        if let WatchError::Refused(WireError::Unavailable) = error {
-            partitioned.insert(connection.address);
-            dedicated = connect_outside_partition(&router, &mut partitioned).await;
+        if let WatchError::Refused(WireError::Unavailable) | WatchError::Unresponsive = error {
+            unavailable.insert(connection.address);
+            dedicated = connect_to_another_node(&router, &mut unavailable).await;
         } else {
-            partitioned.clear();
+            unavailable.clear();
         }
         failures += 1;
         sleep(backoff.next_delay()).await;
     }
 }
 
-/// Connects to another node if all connected ones are `partitioned`. When no node is left to try,
+/// Connects to another node if all connected ones are `unavailable`. When no node is left to try,
 /// the set is cleared so that the search starts over.
-async fn connect_outside_partition(
+async fn connect_to_another_node(
     router: &ClientRouter,
-    partitioned: &mut BTreeSet<SocketAddr>,
+    unavailable: &mut BTreeSet<SocketAddr>,
 ) -> Option<NodeConnection> {
-    let is_partitioned = |connection: &NodeConnection| partitioned.contains(&connection.address);
-    if !router.established_connections().iter().all(is_partitioned) {
+    let is_unavailable = |connection: &NodeConnection| unavailable.contains(&connection.address);
+    if !router.established_connections().iter().all(is_unavailable) {
         return None;
     }
     let dialer = &router.context().dialer;
-    let attempt = dialer.connect_excluding(partitioned, router.known_addresses());
+    let attempt = dialer.connect_excluding(unavailable, router.known_addresses());
     match attempt.await.map(|session| session.connection) {
         Ok(connection) if Some(connection.cluster) == router.cluster_id() => {
             return Some(connection);
         }
         Ok(other_cluster) => {
-            partitioned.insert(other_cluster.address);
+            unavailable.insert(other_cluster.address);
         }
         Err(error) => {
             tracing::debug!(%error, "no other node is available to provide routes");
-            partitioned.clear();
+            unavailable.clear();
         }
     }
     None

@@ -334,6 +334,15 @@ impl Connector for SeedConnector {
         self.router.on_seed_disconnected(self.index);
     }
 
+    fn on_unresponsive(&self, node: NodeId) {
+        self.router.context.unresponsive.send_replace(node);
+    }
+
+    fn is_replaced(&self, node: NodeId) -> bool {
+        let routes = &self.router.state.lock().routes;
+        routes.owners().next().is_some() && routes.owners().all(|owner| owner.id != node)
+    }
+
     fn fan_out(&self) -> FanOut {
         self.router.topology().fan_out()
     }

@@ -12,6 +12,7 @@ mod connection_log;
 pub(crate) mod endpoint;
 mod error;
 mod files;
+mod ping;
 mod role;
 pub mod tls;
 
@@ -20,4 +21,7 @@ pub(crate) use close::CloseCode;
 pub(crate) use connection_log::ConnectionLog;
 pub(crate) use error::{ALERT_CERT_EXPIRED, CERT_EXPIRED_HINT, error_chain, tls_alert};
 pub use error::{CertError, TransportError};
+#[cfg(feature = "server")]
+pub(crate) use ping::with_ping_replies;
+pub(crate) use ping::{PING_INTERVAL, Pinger};
 pub use role::Role;

@@ -1,4 +1,4 @@
-//! Keeps a connection alive: the reconnect loop and the liveness probe.
+//! Keeps a connection alive: the reconnect loop and failure detection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use super::stream::{FanOut, StreamError, read_responses, write_requests};
 use crate::api::{ConnectError, Stopwatch};
 use crate::client::tasks::Latch;
 use crate::protocol::error::WireError;
-use crate::transport::endpoint::send_probe;
-use crate::transport::{Backoff, ConnectionLog, error_chain};
+use crate::transport::{Backoff, ConnectionLog, PING_INTERVAL, Pinger, error_chain};
+use crate::types::NodeId;
 
 /// The longest delay between connection attempts, and so the time to notice a restarted node.
 pub(crate) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
@@ -26,17 +26,8 @@ pub(crate) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// How long a retired connection waits for its pending calls. It exceeds most timeouts.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The interval of the liveness probe.
-const PROBE_TICK: Duration = Duration::from_millis(100);
-
-/// After this many silent ticks (500 ms), callers prefer other nodes. No slot fails over sooner
-/// than that, and waiting out a brief pause is cheaper than going through a proxy.
-const SUSPECT_AFTER_TICKS: u32 = 5;
-
-/// After this many silent ticks (1 s), the connection is considered dead.
-pub(crate) const DEAD_AFTER_TICKS: u32 = 10;
+/// The interval for polling a connection that is being retired or given up.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What differs between connections to seeds, to slot owners and to peer nodes.
 pub(crate) trait Connector: Send + Sync + 'static {
@@ -55,6 +46,14 @@ pub(crate) trait Connector: Send + Sync + 'static {
 
     fn on_disconnected(&self) {}
 
+    /// Called whenever a ping to `node` times out.
+    fn on_unresponsive(&self, _node: NodeId) {}
+
+    /// Whether other nodes are known to serve all slots of the unresponsive `node`.
+    fn is_replaced(&self, _node: NodeId) -> bool {
+        false
+    }
+
     fn fan_out(&self) -> FanOut {
         FanOut::ManyNodes
     }
@@ -65,7 +64,7 @@ pub(crate) trait Connector: Send + Sync + 'static {
 enum SessionEnd {
     #[error(transparent)]
     Stream(StreamError),
-    #[error("the node stopped acknowledging packets")]
+    #[error("the node stopped responding")]
     NodeDead,
     #[error("an I/O task failed")]
     TaskFailed(#[source] tokio::task::JoinError),
@@ -252,7 +251,7 @@ impl ManagedConnection {
             Some(result) = tasks.join_next() => {
                 result.map_or_else(SessionEnd::TaskFailed, SessionEnd::Stream)
             }
-            () = self.wait_until_dead(&connection.quic) => SessionEnd::NodeDead,
+            () = self.wait_until_dead(&**connector, &connection) => SessionEnd::NodeDead,
             () = self.drain_when_retired() => {
                 connection.close_and_flush().await;
                 SessionEnd::Retired
@@ -276,7 +275,7 @@ impl ManagedConnection {
 
     /// Marks the connection as up without connecting it.
     #[cfg(all(test, feature = "server"))]
-    pub(crate) fn simulate_connected(&self, node: crate::types::NodeId) {
+    pub(crate) fn simulate_connected(&self, node: NodeId) {
         self.multiplexer.set_connected(node, 1);
     }
 
@@ -290,7 +289,7 @@ impl ManagedConnection {
         self.retired.wait().await;
         let drained = async {
             while !self.multiplexer.is_idle() {
-                sleep(DRAIN_POLL_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         timeout(DRAIN_TIMEOUT, drained).await.ok();
@@ -298,21 +297,47 @@ impl ManagedConnection {
 
     /// Resolves when the node is considered dead, and reports it as unresponsive before that.
     ///
-    /// QUIC takes up to 30 s to notice a killed peer. A live node acknowledges packets at once,
-    /// however long its responses take, so this probes it while a response is outstanding.
-    async fn wait_until_dead(&self, quic: &quinn::Connection) {
-        let mut detector = SilenceDetector::default();
-        while detector.silent_ticks < DEAD_AFTER_TICKS {
-            sleep(PROBE_TICK).await;
-            let stats = quic.stats();
-            let (received, sent) = (stats.udp_rx.datagrams, stats.udp_tx.datagrams);
-            let was_suspect = detector.is_suspect();
-            if detector.tick(received, sent, || self.multiplexer.awaits_response()) {
-                send_probe(quic);
+    /// QUIC takes up to 30 s to notice a killed peer. A live node echoes pings at once, however long
+    /// its responses take. Giving up on sent requests may count them twice, so that happens early
+    /// only if the cluster has given up on the node too.
+    async fn wait_until_dead(&self, connector: &impl Connector, connection: &NodeConnection) {
+        let mut pinger = Pinger::new(&connection.quic);
+        loop {
+            sleep(PING_INTERVAL).await;
+            if !self.multiplexer.awaits_response() || pinger.ping().await {
+                continue;
             }
-            if detector.is_suspect() != was_suspect {
-                self.multiplexer.set_unresponsive(detector.is_suspect());
+            self.multiplexer.set_unresponsive(true);
+            let recovered = async {
+                while !pinger.is_dead() {
+                    connector.on_unresponsive(connection.node);
+                    if pinger.ping().await {
+                        return true;
+                    }
+                }
+                false
+            };
+            let replaced = async {
+                while !self.retired.is_set() && !connector.is_replaced(connection.node) {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                recovered = recovered => if !recovered {
+                    return;
+                },
+                () = replaced => return,
             }
+            self.multiplexer.set_unresponsive(false);
+        }
+    }
+
+    /// Resolves when the node is unresponsive or disconnected.
+    #[cfg(feature = "server")]
+    pub(crate) async fn wait_until_not_up(&self) {
+        while self.health() == Health::Up {
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -339,70 +364,4 @@ const fn is_node_full(error: &ConnectError) -> bool {
             ..
         }
     )
-}
-
-/// Counts the consecutive ticks in which a node sent nothing, although it owes a response and has
-/// packets to acknowledge.
-#[derive(Debug, Default)]
-struct SilenceDetector {
-    /// The datagram counts at the last tick at which the node was not silent.
-    received: u64,
-    sent: u64,
-    silent_ticks: u32,
-}
-
-impl SilenceDetector {
-    /// Takes the connection's cumulative datagram counts. Returns whether to send a probe.
-    fn tick(&mut self, received: u64, sent: u64, awaits_response: impl Fn() -> bool) -> bool {
-        if received != self.received || !awaits_response() {
-            *self = Self {
-                received,
-                sent,
-                silent_ticks: 0,
-            };
-            return false;
-        }
-        // A single packet may be our last acknowledgement, which is not itself acknowledged.
-        if sent > self.sent + 1 {
-            self.silent_ticks += 1;
-        }
-        true
-    }
-
-    const fn is_suspect(&self) -> bool {
-        self.silent_ticks >= SUSPECT_AFTER_TICKS
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_is_silent_only_if_it_owes_a_response_and_ignores_packets() {
-        let mut detector = SilenceDetector::default();
-        for (received, sent, awaits_response, silent_ticks) in [
-            (5, 5, true, 0),
-            // Slow, but everything is acknowledged.
-            (6, 7, true, 0),
-            (6, 8, true, 0),
-            (6, 8, true, 0),
-            // Dead: the probes are not acknowledged.
-            (6, 9, true, 1),
-            (6, 9, true, 2),
-            (6, 11, true, 3),
-            (6, 11, true, 4),
-            (6, 11, true, 5),
-            (6, 12, true, 6),
-            (7, 12, true, 0),
-            // Idle: no response is outstanding.
-            (7, 20, false, 0),
-            (7, 21, true, 0),
-            (7, 22, true, 1),
-        ] {
-            detector.tick(received, sent, || awaits_response);
-            assert_eq!(detector.silent_ticks, silent_ticks, "{received} {sent}");
-            assert_eq!(detector.is_suspect(), silent_ticks >= 5);
-        }
-    }
 }

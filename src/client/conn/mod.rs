@@ -21,8 +21,6 @@ mod waiters;
 pub(crate) use dial::Handshake;
 pub use dial::Seed;
 pub(super) use dial::{Dialer, EstablishedSession, NodeConnection};
-#[cfg(all(test, feature = "server"))]
-pub(super) use managed::DEAD_AFTER_TICKS;
 pub(super) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};
 pub(super) use multiplexer::{EnqueueError, Health, Payload, PendingResponse, StaleFilter};
 pub(crate) use request::{EncodedChecks, EncodedRequest};

@@ -36,7 +36,7 @@ pub(crate) enum Health {
     /// A connection attempt is under way. Requests are queued until it ends.
     Connecting,
     Up,
-    /// Connected, but the node has not acknowledged any packet for a while.
+    /// Connected, but the node does not echo pings.
     Unresponsive,
     /// The last connection attempt failed. Requests are rejected.
     Down,

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::fake_node::{FakeNode, granted};
-use crate::client::conn::DEAD_AFTER_TICKS;
 use crate::client::{Client, Error, OnUnavailable, RetryPolicy};
 use crate::protocol::client::ResponseBody;
 use crate::types::{Grant, SlotTime};
@@ -39,7 +38,7 @@ async fn a_check_in_flight_is_resent_on_the_new_connection() {
 }
 
 #[tokio::test]
-async fn a_slow_node_that_acknowledges_packets_is_not_considered_dead() {
+async fn a_slow_node_that_echoes_pings_is_not_considered_dead() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let call = async { client.check("api", "user").await.unwrap() };
@@ -48,8 +47,8 @@ async fn a_slow_node_that_acknowledges_packets_is_not_considered_dead() {
         // This check gets no response either, and times out.
         let late = client.check("api", "late").timeout(SOON);
         late.await.unwrap_err();
-        // Wait for twice as many probes as it takes to declare a silent node dead.
-        while stream.connection.stats().frame_rx.max_data < u64::from(2 * DEAD_AFTER_TICKS) {
+        // Wait for longer than it takes to declare a silent node dead.
+        while stream.connection.stats().frame_tx.datagram < 15 {
             let closed = stream.connection.close_reason();
             assert!(closed.is_none(), "{closed:?}");
             tokio::task::yield_now().await;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use serde::Serialize;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 
 use crate::api::Stopwatch;
 use crate::client::conn::{Dialer, Health};
@@ -20,10 +21,10 @@ use crate::protocol::frame::{self, FrameBuffer};
 use crate::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
 use crate::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
 use crate::routing::KeyHasher;
-use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
+use crate::transport::{Role, with_ping_replies};
 use crate::types::{SLOT_COUNT, Slot};
 
 #[derive(Clone)]
@@ -41,6 +42,7 @@ pub(super) struct NodeStream {
     send: SendStream,
     recv: RecvStream,
     frames: FrameBuffer,
+    _ping_replies: JoinSet<()>,
 }
 
 /// The body of a request frame.
@@ -131,7 +133,12 @@ impl FakeNode {
 
 impl NodeStream {
     fn new(connection: Connection, (send, recv): (SendStream, RecvStream)) -> Self {
+        let (mut ping_replies, pinged) = (JoinSet::new(), connection.clone());
+        ping_replies.spawn(async move {
+            with_ping_replies(&pinged, || true, pinged.closed()).await;
+        });
         Self {
+            _ping_replies: ping_replies,
             connection,
             send,
             recv,
@@ -406,6 +413,7 @@ pub(in crate::client) fn pool_context(connections: usize, max_pending: usize) ->
         tasks: ClientTasks::on_current_runtime(),
         clock: Stopwatch::start(),
         connected: Notify::new(),
+        unresponsive: watch::Sender::default(),
     })
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct ConsensusConfig {
     /// Zero prepares all replicas at once.
     pub(crate) owner_first_timeout: Duration,
     /// How long a slot with a quorum waits for the rest of its batch, in each phase. Longer than an
-    /// fsync, and in total shorter than checks wait for a frozen slot.
+    /// fsync.
     pub(crate) batch_linger: Duration,
     /// How long an owner that was preempted by a higher ballot waits for a newer configuration
     /// before it re-elects itself.
@@ -31,10 +31,9 @@ pub(crate) struct ConsensusConfig {
     pub(crate) min_backoff: Duration,
     /// Upper limit of the backoff.
     pub(crate) max_backoff: Duration,
-    /// How long an owner may be silent before its replicas start a pre-vote.
+    /// How long a node may go without any heartbeat before it is suspected. It applies to nodes
+    /// that cannot be pinged; a ping has a shorter, adaptive timeout.
     pub(crate) failure_timeout: Duration,
-    /// Timeout for pre-vote replies.
-    pub(crate) pre_vote_timeout: Duration,
     /// Failover delay per replica rank, which gives the preceding replica time to finish.
     pub(crate) rank_delay: Duration,
     /// Added to `rank_delay` and `reply_timeout` for each slot beyond `max_batch_slots`. A slot
@@ -62,8 +61,7 @@ impl Default for ConsensusConfig {
             min_backoff: Duration::from_millis(250),
             max_backoff: Duration::from_secs(5),
             failure_timeout: Duration::from_secs(1),
-            pre_vote_timeout: Duration::from_millis(300),
-            rank_delay: Duration::from_millis(300),
+            rank_delay: Duration::from_millis(500),
             transmission_per_slot: Duration::from_millis(20),
             max_catch_up_slots: 128,
             max_concurrent_catch_ups: 4,

@@ -83,8 +83,9 @@ pub(crate) enum ConsensusEvent {
         /// Each slot with the ballot that the replica has promised.
         slots: Vec<(Slot, Epoch)>,
     },
-    /// These peers have sent something since the previous such event. Feeds the failure detector.
-    HeardFrom { peers: Vec<NodeId> },
+    /// A ping to `peer` was echoed or has timed out. Sent several times a second for each peer that
+    /// can be pinged.
+    Heartbeat { peer: NodeId, is_responsive: bool },
     /// The operator declares a node permanently lost. Slots that have no other replica left restart
     /// on this node, empty and quarantined. Must be sent to one node only, and may be repeated.
     ForceRecover { lost: NodeId },

@@ -1,8 +1,9 @@
 //! Decides when a replica should fail over the slots of a silent owner.
 //!
-//! The replica first runs a pre-vote among its peers, and does nothing if a quorum still hears the
-//! owner. Replicas then take turns by rank. Safety does not depend on any of this: it only keeps
-//! replicas from disturbing a healthy owner, or each other. Slots with one replica never fail over.
+//! The replica first runs a pre-vote, and does nothing until a quorum has replied that the owner is
+//! silent. A missing reply is no vote, so a node that cannot receive never starts a failover.
+//! Replicas then take turns by rank. Safety does not depend on any of this: it only keeps replicas
+//! from disturbing a healthy owner, or each other. Slots with one replica never fail over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,49 +13,77 @@ use super::ignored::IgnoreReason;
 use super::message::ConsensusMessage;
 use crate::types::{MonoTime, NodeId, Slot, SlotConfig};
 
-/// Tracks when each node was last heard from, and runs pre-votes about silent owners.
+/// Tracks which nodes are silent, and runs pre-votes about silent owners.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
-    /// The time of the first check. Stands in for nodes that were never heard from.
-    started_at: Option<MonoTime>,
-    last_heard: BTreeMap<NodeId, MonoTime>,
+    last_tick: Option<MonoTime>,
+    /// The time since the first tick, without this node's own stalls, in which it could not listen.
+    uptime: Duration,
+    nodes: BTreeMap<NodeId, NodeStatus>,
     /// The running pre-votes, by suspected owner.
-    pre_votes: BTreeMap<NodeId, PreVoteState>,
+    pre_votes: BTreeMap<NodeId, PreVote>,
 }
 
-#[derive(Debug)]
-struct PreVoteState {
+#[derive(Debug, Default, Clone, Copy)]
+struct NodeStatus {
+    /// The last heartbeat or message. A message does not show that its sender can receive.
+    last_heard: MonoTime,
+    /// The uptime at the last heartbeat.
+    responded_at: Duration,
+    is_unresponsive: bool,
+}
+
+#[derive(Debug, Default)]
+struct PreVote {
     sent_at: MonoTime,
-    voters: BTreeSet<NodeId>,
-    /// For each voter that has replied, whether it still hears the owner.
-    replies: BTreeMap<NodeId, bool>,
-    /// When the pre-vote first completed. The delay by rank counts from here.
-    completed_at: Option<MonoTime>,
-    /// The extra time that a preceding replica needs if the owner has many slots.
-    transmission_allowance: Duration,
-    jitter: Duration,
+    votes: BTreeMap<NodeId, Vote>,
+    /// Since when each voter has found the owner silent. Unlike `votes`, this outlasts a repetition.
+    silent_since: BTreeMap<NodeId, MonoTime>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Vote {
+    Pending,
+    OwnerAlive,
+    OwnerSilent,
 }
 
 impl FailureDetector {
-    pub(super) fn record_heartbeat(&mut self, node: NodeId, now: MonoTime) {
-        self.last_heard.insert(node, now);
+    pub(super) fn on_message(&mut self, cx: &Context, from: NodeId) {
+        self.nodes.entry(from).or_default().last_heard = cx.now();
+    }
+
+    pub(super) fn on_heartbeat(&mut self, cx: &mut Context, peer: NodeId, is_responsive: bool) {
+        let status = self.nodes.entry(peer).or_default();
+        status.is_unresponsive = !is_responsive;
+        if is_responsive {
+            status.last_heard = cx.now();
+            status.responded_at = self.uptime;
+        } else {
+            tick_now(cx);
+        }
     }
 
     pub(super) fn last_heard(&self, node: NodeId) -> Option<MonoTime> {
-        self.last_heard.get(&node).copied()
+        self.nodes.get(&node).map(|status| status.last_heard)
     }
 
-    fn is_silent(&mut self, cx: &Context, node: NodeId) -> bool {
-        let started_at = *self.started_at.get_or_insert_with(|| cx.now());
-        let last_heard = self.last_heard(node).unwrap_or(started_at);
-        cx.now().since(last_heard) > cx.config().failure_timeout
+    pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
+        self.nodes
+            .get(&node)
+            .is_some_and(|status| status.is_unresponsive)
+    }
+
+    fn is_silent(&self, cx: &Context, node: NodeId) -> bool {
+        let status = self.nodes.get(&node).copied().unwrap_or_default();
+        status.is_unresponsive || self.uptime > status.responded_at + cx.config().failure_timeout
     }
 
     /// Removes `peer` from all pre-votes. It is asked again when it reconnects.
     pub(super) fn on_disconnected(&mut self, peer: NodeId) {
         for pre_vote in self.pre_votes.values_mut() {
-            pre_vote.voters.remove(&peer);
-            pre_vote.replies.remove(&peer);
+            pre_vote.votes.remove(&peer);
+            pre_vote.silent_since.remove(&peer);
         }
     }
 
@@ -62,6 +91,12 @@ impl FailureDetector {
         let owner_alive = owner == cx.me() || !self.is_silent(cx, owner);
         cx.outbox()
             .send(from, ConsensusMessage::PreVoteReply { owner, owner_alive });
+        // The sender has noticed the failure later than this node, so ask it again.
+        if let Some(pre_vote) = self.pre_votes.get_mut(&owner)
+            && pre_vote.votes.get(&from) == Some(&Vote::OwnerAlive)
+        {
+            pre_vote.ask(cx, from, owner);
+        }
     }
 
     pub(super) fn on_pre_vote_reply(
@@ -72,8 +107,8 @@ impl FailureDetector {
         owner_alive: bool,
     ) {
         match self.pre_votes.get_mut(&owner) {
-            Some(pre_vote) if pre_vote.voters.contains(&from) => {
-                pre_vote.replies.insert(from, owner_alive);
+            Some(pre_vote) if pre_vote.votes.contains_key(&from) => {
+                pre_vote.record(cx, from, owner_alive);
             }
             // This is normal if the owner has been heard from in the meantime.
             _ => cx.ignore(IgnoreReason::Unsolicited),
@@ -82,113 +117,87 @@ impl FailureDetector {
 
     /// Checks the [`monitored_owners`], runs a pre-vote about each silent one, and returns those.
     pub(super) fn on_tick(&mut self, cx: &mut Context, owners: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        self.last_heard.retain(|&node, &mut heard_at| {
+        let (now, timeout) = (cx.now(), cx.config().failure_timeout);
+        let last_tick = self.last_tick.replace(now).unwrap_or(now);
+        self.uptime += now.since(last_tick).min(timeout / 2);
+        self.nodes.retain(|&node, status| {
             cx.is_connected(node)
                 || owners.contains(&node)
-                || cx.now().since(heard_at) <= cx.config().failure_timeout
+                || now.since(status.last_heard) <= timeout
         });
-        self.pre_votes.retain(|owner, _| owners.contains(owner));
-        let mut suspects = Vec::new();
-        for &owner in owners {
-            if self.is_silent(cx, owner) {
-                let entry = self.pre_votes.entry(owner);
-                let pre_vote = entry.or_insert_with(|| PreVoteState::new(cx, owner));
-                pre_vote.poll(cx, owner);
-                suspects.push(owner);
-            } else {
-                self.pre_votes.remove(&owner);
-            }
+        let mut suspects: Vec<NodeId> = owners.iter().copied().collect();
+        suspects.retain(|&owner| self.is_silent(cx, owner));
+        self.pre_votes.retain(|owner, _| suspects.contains(owner));
+        for &owner in &suspects {
+            self.pre_votes.entry(owner).or_default().poll(cx, owner);
         }
         suspects
     }
 
     /// The slots of `owner` that it is this node's turn to fail over.
     pub(super) fn slots_to_fail_over(&self, cx: &Context, owner: NodeId) -> Vec<Slot> {
-        match self.pre_votes.get(&owner) {
-            Some(pre_vote) if pre_vote.is_complete(cx) => monitored_slots(cx)
-                .filter(|(_, config)| config.owner == owner && pre_vote.allows_failover(cx, config))
-                .map(|(slot, _)| slot)
-                .collect(),
-            _ => Vec::new(),
-        }
+        let Some(pre_vote) = self.pre_votes.get(&owner) else {
+            return Vec::new();
+        };
+        let slots = || monitored_slots(cx).filter(move |(_, config)| config.owner == owner);
+        let turn = cx.config().rank_delay + cx.config().transmission_allowance(slots().count());
+        slots()
+            .filter(|(_, config)| pre_vote.allows_failover(cx, config, turn))
+            .map(|(slot, _)| slot)
+            .collect()
     }
 }
 
-impl PreVoteState {
-    fn new(cx: &mut Context, owner: NodeId) -> Self {
-        let slots = monitored_slots(cx).filter(|(_, config)| config.owner == owner);
-        Self {
-            sent_at: MonoTime::default(),
-            voters: BTreeSet::new(),
-            replies: BTreeMap::new(),
-            completed_at: None,
-            transmission_allowance: cx.config().transmission_allowance(slots.count()),
-            jitter: cx.jitter(cx.config().rank_delay),
-        }
-    }
-
-    /// Sends `PreVote` to the peers that have not received it, including newly connected ones.
-    /// Starts over when the replies are too old.
+impl PreVote {
+    /// Asks the peers that have not been asked, including newly connected ones. Starts over when
+    /// the votes are too old.
     fn poll(&mut self, cx: &mut Context, owner: NodeId) {
-        let now = cx.now();
-        if now.since(self.sent_at) > cx.config().failure_timeout {
-            self.voters.clear();
-            self.replies.clear();
+        if cx.now().since(self.sent_at) > cx.config().failure_timeout {
+            self.sent_at = cx.now();
+            self.votes.clear();
         }
-        let new_voters: Vec<NodeId> = cx
-            .peers()
-            .iter()
-            .copied()
-            .filter(|peer| *peer != owner && !self.voters.contains(peer))
-            .collect();
-        if !new_voters.is_empty() {
-            self.sent_at = now;
-            for &peer in &new_voters {
-                cx.outbox().send(peer, ConsensusMessage::PreVote { owner });
+        for peer in cx.peers().clone() {
+            if peer != owner && !self.votes.contains_key(&peer) {
+                self.ask(cx, peer, owner);
             }
-            self.voters.extend(new_voters);
-            let deadline = now.plus(cx.config().pre_vote_timeout);
-            cx.outbox().wake_at(deadline);
-        }
-        if self.is_complete(cx) {
-            self.completed_at.get_or_insert(now);
         }
     }
 
-    /// Whether there is at least one voter, and all have replied or timed out.
-    fn is_complete(&self, cx: &Context) -> bool {
-        let timed_out = cx.now().since(self.sent_at) >= cx.config().pre_vote_timeout;
-        let all_replied = self
-            .voters
-            .iter()
-            .all(|voter| self.replies.contains_key(voter));
-        !self.voters.is_empty() && (timed_out || all_replied)
+    fn ask(&mut self, cx: &mut Context, voter: NodeId, owner: NodeId) {
+        self.votes.insert(voter, Vote::Pending);
+        cx.outbox().send(voter, ConsensusMessage::PreVote { owner });
     }
 
-    /// Whether the owner has lost its quorum in `config`, and this replica's turn has come.
-    fn allows_failover(&self, cx: &Context, config: &SlotConfig) -> bool {
-        let replicas = config.replicas.as_slice().iter().copied();
-        let backups = replicas.filter(|&node| node != config.owner);
-        let hearing_owner = backups
-            .clone()
-            .filter(|node| self.replies.get(node) == Some(&true))
-            .count();
-        let owner_has_quorum = hearing_owner + 1 >= config.replicas.quorum();
-
-        let mut delay = self.jitter;
-        let mut has_live_predecessor = false;
-        for predecessor in backups.take_while(|&node| node != cx.me()) {
-            delay += cx.config().rank_delay;
-            has_live_predecessor |= cx.is_connected(predecessor);
+    fn record(&mut self, cx: &mut Context, voter: NodeId, owner_alive: bool) {
+        if owner_alive {
+            self.votes.insert(voter, Vote::OwnerAlive);
+            self.silent_since.remove(&voter);
+        } else {
+            self.votes.insert(voter, Vote::OwnerSilent);
+            self.silent_since.entry(voter).or_insert_with(|| cx.now());
+            tick_now(cx);
         }
-        if has_live_predecessor {
-            delay += self.transmission_allowance;
-        }
-        !owner_has_quorum
-            && self
-                .completed_at
-                .is_some_and(|completed_at| completed_at.plus(delay) <= cx.now())
     }
+
+    /// Whether a quorum of `config` finds the owner silent, and each of those that rank before this
+    /// node has had its `turn`.
+    fn allows_failover(&self, cx: &Context, config: &SlotConfig, turn: Duration) -> bool {
+        let agrees = |node: &&NodeId| self.votes.get(*node) == Some(&Vote::OwnerSilent);
+        let replicas = config.replicas.as_slice().iter();
+        let predecessors = replicas.clone().take_while(|&&node| node != cx.me());
+        let my_turn_at = predecessors
+            .filter(agrees)
+            .fold(MonoTime::default(), |at, node| {
+                at.max(self.silent_since[node]).plus(turn)
+            });
+        replicas.filter(agrees).count() + 1 >= config.replicas.quorum() && my_turn_at <= cx.now()
+    }
+}
+
+/// Failovers start in a tick, and must not wait for the regular one.
+fn tick_now(cx: &mut Context) {
+    let now = cx.now();
+    cx.outbox().wake_at(now);
 }
 
 /// The owners of the slots that this node could fail over.

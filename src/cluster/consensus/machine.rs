@@ -203,6 +203,11 @@ impl Consensus {
         self.failure_detector.last_heard(node)
     }
 
+    /// Whether the last ping to `node` has timed out.
+    pub(crate) fn is_unresponsive(&self, node: NodeId) -> bool {
+        self.failure_detector.is_unresponsive(node)
+    }
+
     /// Whether declaring all of `lost` lost would restart any slot empty on this node.
     pub(crate) fn would_force_recover(&self, lost: &BTreeSet<NodeId>) -> bool {
         has_orphaned_slots(&self.cx, lost)
@@ -238,7 +243,7 @@ impl Consensus {
                 if from == cx.me() {
                     cx.ignore(IgnoreReason::FromSelf);
                 } else {
-                    self.failure_detector.record_heartbeat(from, cx.now());
+                    self.failure_detector.on_message(cx, from);
                     self.on_message(from, &message);
                 }
             }
@@ -285,10 +290,11 @@ impl Consensus {
             ConsensusEvent::StaleEpoch { peer, slots } => {
                 self.owner.on_stale_epoch(cx, peer, &slots);
             }
-            ConsensusEvent::HeardFrom { peers } => {
-                for peer in peers {
-                    self.failure_detector.record_heartbeat(peer, cx.now());
-                }
+            ConsensusEvent::Heartbeat {
+                peer,
+                is_responsive,
+            } => {
+                self.failure_detector.on_heartbeat(cx, peer, is_responsive);
             }
             ConsensusEvent::ForceRecover { lost } => {
                 self.force_recovery
@@ -338,7 +344,7 @@ impl Consensus {
         cx.add_peer(peer);
         cx.request_replica_scan();
         self.force_recovery.on_connected(peer);
-        self.failure_detector.record_heartbeat(peer, cx.now());
+        self.failure_detector.on_heartbeat(cx, peer, true);
         self.proposer.on_connected(cx);
         send_digest(cx, peer);
     }
@@ -699,7 +705,7 @@ const fn preserves_quiescence(event: &ConsensusEvent) -> bool {
     matches!(
         event,
         ConsensusEvent::Tick
-            | ConsensusEvent::HeardFrom { .. }
+            | ConsensusEvent::Heartbeat { .. }
             | ConsensusEvent::Received {
                 message: ConsensusMessage::Digest { .. }
                     | ConsensusMessage::PreVote { .. }

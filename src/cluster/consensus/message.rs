@@ -88,7 +88,7 @@ pub(crate) enum ConsensusMessage {
         /// Slots with a higher promise or different data.
         rejected: SlotSet,
     },
-    /// Asks whether the receiver has recently heard from `owner`, which the sender suspects.
+    /// Asks whether the receiver gets heartbeats from `owner`, which the sender suspects.
     PreVote { owner: NodeId },
     /// The reply to `PreVote`.
     PreVoteReply { owner: NodeId, owner_alive: bool },

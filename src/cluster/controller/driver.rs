@@ -26,7 +26,7 @@ use crate::engine::{Engine, clock};
 use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet};
 
 /// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one
-/// round trip if a quorum is reachable. Equal to the time for which checks wait for a frozen slot.
+/// round trip if a quorum is reachable.
 const FREEZE_REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often a pending adoption checks whether its commits have arrived.
@@ -161,14 +161,9 @@ impl ConsensusDriver {
         self.transfers.discard_snapshots(&caught_up);
     }
 
-    /// Feeds the failure detector, runs the consensus timers, and polls pending adoptions.
+    /// Runs the consensus timers, and polls pending adoptions.
     pub(super) async fn tick(&mut self, network: &mut PeerNetwork) {
         self.wake_at = None;
-        let peers = self.streams.recent_peers().take();
-        if !peers.is_empty() {
-            self.step(ConsensusEvent::HeardFrom { peers }, network)
-                .await;
-        }
         self.step(ConsensusEvent::Tick, network).await;
         let now = clock::mono_now();
         for adoption in std::mem::take(&mut self.adoptions) {

@@ -145,6 +145,11 @@ impl Outboxes {
         }
     }
 
+    /// The number of open streams.
+    pub(super) fn count(&self) -> usize {
+        self.by_peer.read().len()
+    }
+
     /// The id of the current stream to `peer`.
     pub(super) fn stream_id(&self, peer: NodeId) -> Option<u64> {
         self.by_peer

@@ -41,7 +41,7 @@ use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameBuffer, decode, encode};
 use crate::protocol::hello::{Hello, HelloResponse, VERSIONS, negotiate_version};
 use crate::transport::tls::{Alpn, RemoteIdentity};
-use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert};
+use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert, with_ping_replies};
 
 /// Time allowed after the drain for close frames to reach the clients. Most need a tenth of it, but
 /// quinn keeps a connection that was abandoned after its first packet for a whole idle timeout.
@@ -216,8 +216,8 @@ impl QuicFrontend {
             match self.exchange_hello(connection, &draining).await {
                 Ok(first) => {
                     let kind = StreamKind::Requests(hop);
-                    self.serve_streams(connection, kind, Some(first), &draining)
-                        .await
+                    let streams = self.serve_streams(connection, kind, Some(first), &draining);
+                    with_ping_replies(connection, || true, streams).await
                 }
                 Err(code) => Some(code),
             }
@@ -273,8 +273,8 @@ impl QuicFrontend {
         first: HelloStream,
     ) -> Close {
         let kind = StreamKind::Requests(Hop::Forwarded);
-        self.serve_streams(connection, kind, Some(first), &self.shutdown)
-            .await
+        let streams = self.serve_streams(connection, kind, Some(first), &self.shutdown);
+        with_ping_replies(connection, || true, streams).await
     }
 
     /// Waits for the hello on the first stream and replies to it.

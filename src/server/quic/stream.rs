@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
@@ -21,7 +20,7 @@ use crate::protocol::frame::{
 use crate::server::dispatch::{Dispatcher, poll_once};
 use crate::server::shutdown::ShutdownSignal;
 use crate::transport::CloseCode;
-use crate::transport::endpoint::{send_probe, wait_for_silence};
+use crate::transport::endpoint::wait_for_silence;
 use crate::transport::tls::RemoteIdentity;
 use crate::types::MonoTime;
 
@@ -30,11 +29,6 @@ const MAX_CHUNKS: usize = 32;
 
 /// Capacity of the output buffer that an idle stream retains.
 const IDLE_OUTPUT_CAPACITY: usize = 16 * 1024;
-
-/// A finishing stream considers its client dead after this many consecutive probes go
-/// unacknowledged.
-const MAX_MISSED_PROBES: u32 = 8;
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How a stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -308,12 +302,6 @@ impl RequestStream {
             return StreamEnd::Lost;
         }
         let slow_reader_timeout = self.dispatcher.limits().slow_reader_timeout;
-        let silence = wait_for_silence(
-            &self.connection,
-            PROBE_INTERVAL,
-            MAX_MISSED_PROBES,
-            send_probe,
-        );
         tokio::select! {
             stopped = timeout(slow_reader_timeout, self.send.stopped()) => match stopped {
                 Ok(Ok(_)) => StreamEnd::Finished,
@@ -322,7 +310,7 @@ impl RequestStream {
             },
             // A live client acknowledges packets even if it does not read. A dead one must not
             // delay shutdown for the whole drain timeout.
-            () = silence => StreamEnd::Lost,
+            () = wait_for_silence(&self.connection) => StreamEnd::Lost,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quinn::{AckFrequencyConfig, Connection, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 /// Clients send three keep-alives per idle timeout, so only dead or unreachable ones time out.
 const IDLE_TIMEOUT_MS: u32 = 30_000;
@@ -20,7 +20,7 @@ const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 #[cfg(feature = "server")]
 const PEER_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// Holds a few rounds of gossip. Datagrams beyond it are dropped, which gossip tolerates.
+/// Holds a few rounds of gossip. Datagrams beyond it are dropped, which gossip and pings tolerate.
 const DATAGRAM_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Concurrent streams per connection. The client library uses one for requests and one for routes;
@@ -30,7 +30,7 @@ const MAX_STREAMS: u32 = 16;
 /// Fits four of the largest frames, so that a large batch never waits for a window update.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 
-const CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
 /// The limit on unacknowledged outgoing data. With [`CONNECTION_WINDOW_BYTES`] it bounds a
 /// connection's memory. At a round trip of 50 ms it still allows over 100,000 responses per second.
@@ -87,7 +87,6 @@ pub(super) fn client_transport() -> TransportConfig {
     let mut config = base_transport();
     config
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
-        .datagram_receive_buffer_size(None)
         .keep_alive_interval(Some(KEEP_ALIVE));
     config
 }
@@ -98,8 +97,6 @@ pub(super) fn client_transport() -> TransportConfig {
 pub(super) fn peer_transport() -> TransportConfig {
     let mut config = client_transport();
     config
-        // quinn sends datagrams only if receiving them is enabled too.
-        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
         .max_idle_timeout(Some(VarInt::from_u32(PEER_IDLE_TIMEOUT_MS).into()))
         .stream_receive_window(VarInt::from_u32(PEER_WINDOW_BYTES))
         .receive_window(VarInt::from_u32(PEER_WINDOW_BYTES))
@@ -117,16 +114,6 @@ fn mtu_discovery(max_mtu: u16) -> MtuDiscoveryConfig {
 
 /// Raises the send window of a connection accepted from a peer, to match the peer's receive window.
 #[cfg(feature = "server")]
-pub(crate) fn use_peer_send_window(connection: &Connection) {
+pub(crate) fn use_peer_send_window(connection: &quinn::Connection) {
     connection.set_send_window(u64::from(PEER_WINDOW_BYTES));
-}
-
-/// Elicits an ACK from the other end of a client connection, even if its responses are delayed.
-///
-/// It does so by growing the receive window by one byte. A short keep-alive interval would work
-/// too, but would also send packets on idle connections.
-pub(crate) fn send_probe(connection: &Connection) {
-    // Only an increase is sent to the other end, so undo the previous one first.
-    connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));
-    connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES + 1));
 }

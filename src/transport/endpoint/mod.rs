@@ -11,7 +11,6 @@ pub(crate) use client::client_endpoint;
 #[cfg(feature = "server")]
 pub(crate) use client::peer_config;
 pub(crate) use client::{client_config, client_endpoint_from};
-pub(crate) use config::send_probe;
 #[cfg(feature = "server")]
 pub(crate) use config::use_peer_send_window;
 #[cfg(feature = "server")]

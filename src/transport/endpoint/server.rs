@@ -12,7 +12,7 @@ use quinn::{
 };
 use ring::hmac::{HMAC_SHA256, Key};
 
-use super::config::{MAX_PEER_MTU, base_transport};
+use super::config::{CONNECTION_WINDOW_BYTES, MAX_PEER_MTU, base_transport};
 use crate::transport::tls::{ClientAuth, Credentials, server_tls};
 use crate::transport::{CertError, TransportError};
 
@@ -108,30 +108,25 @@ impl ConnectionIdGenerator for RandomConnectionIds {
     }
 }
 
-/// Resolves once no packet at all has arrived for `max_silent_intervals` consecutive intervals.
-/// This detects a dead peer long before QUIC's idle timeout. Cancel safe.
-///
-/// `probe` is called at the start of each interval. It must elicit an acknowledgement, unless the
-/// caller sends regularly anyway.
-pub(crate) async fn wait_for_silence(
-    connection: &Connection,
-    interval: Duration,
-    max_silent_intervals: u32,
-    probe: impl Fn(&Connection),
-) {
+/// Resolves once a client has sent no packet for two seconds, although it was given some to
+/// acknowledge. That is long before QUIC's idle timeout. Cancel safe.
+pub(crate) async fn wait_for_silence(connection: &Connection) {
+    const PROBES: u32 = 8;
+    const PROBE_INTERVAL: Duration = Duration::from_millis(250);
     let packets_received = || connection.stats().udp_rx.datagrams;
-    let mut last_count = packets_received();
-    let mut silent_intervals = 0;
-    while silent_intervals < max_silent_intervals {
-        probe(connection);
-        tokio::time::sleep(interval).await;
-        let count = packets_received();
-        if count == last_count {
-            silent_intervals += 1;
+    let mut missed = 0;
+    while missed < PROBES {
+        let before = packets_received();
+        // Clients need not echo pings, but they acknowledge a larger window. Only an increase is
+        // sent, so undo the previous one first.
+        connection.set_receive_window(CONNECTION_WINDOW_BYTES.into());
+        connection.set_receive_window((CONNECTION_WINDOW_BYTES + 1).into());
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        missed = if packets_received() == before {
+            missed + 1
         } else {
-            silent_intervals = 0;
-        }
-        last_count = count;
+            0
+        };
     }
 }
 

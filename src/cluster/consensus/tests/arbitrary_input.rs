@@ -53,7 +53,7 @@ enum Action {
     InSync(u128, SlotSet),
     OutOfSync(u128, SlotSet),
     StaleEpoch(u128, Slot, Epoch),
-    HeardFrom(u128),
+    Heartbeat(u128, bool),
     ForceRecover(u128),
     Crash,
 }
@@ -71,7 +71,7 @@ fn action() -> impl Strategy<Value = Action> {
         2 => (1u128..=3, any_slots()).prop_map(|(n, slots)| Action::InSync(n, slots)),
         1 => (1u128..=3, any_slots()).prop_map(|(n, slots)| Action::OutOfSync(n, slots)),
         1 => (1u128..=3, any_slot(), any_epoch()).prop_map(|(n, slot, epoch)| Action::StaleEpoch(n, slot, epoch)),
-        1 => (1u128..=3).prop_map(Action::HeardFrom),
+        1 => (1u128..=3, any::<bool>()).prop_map(|(n, is_responsive)| Action::Heartbeat(n, is_responsive)),
         1 => (1u128..=3).prop_map(Action::ForceRecover),
         1 => Just(Action::Crash),
     ]
@@ -403,8 +403,9 @@ impl CheckedNode {
                 peer: node(n),
                 slots: vec![(slot, promised)],
             }),
-            Action::HeardFrom(n) => self.step(ConsensusEvent::HeardFrom {
-                peers: vec![node(n)],
+            Action::Heartbeat(n, is_responsive) => self.step(ConsensusEvent::Heartbeat {
+                peer: node(n),
+                is_responsive,
             }),
             Action::ForceRecover(n) => self.step(ConsensusEvent::ForceRecover { lost: node(n) }),
             Action::Crash => self.crash(),

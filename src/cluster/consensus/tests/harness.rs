@@ -416,8 +416,15 @@ impl World {
                 .keys()
                 .filter(|peer| self.is_connected(**peer, id));
             let heard = heard.filter(|peer| !self.paused.contains(peer));
-            let peers = heard.copied().collect();
-            self.event(id.0, ConsensusEvent::HeardFrom { peers });
+            for peer in heard.copied().collect::<Vec<_>>() {
+                self.event(
+                    id.0,
+                    ConsensusEvent::Heartbeat {
+                        peer,
+                        is_responsive: true,
+                    },
+                );
+            }
             self.event(id.0, ConsensusEvent::Tick);
         }
     }

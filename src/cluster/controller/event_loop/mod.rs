@@ -57,8 +57,8 @@ const YIELDS_BEFORE_SYNC: usize = 6;
 /// find it within about a second, and then send what they know at once.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// How long a connected node must have been silent before it can be removed. A live node sends
-/// digests every second, and SWIM takes longer than this to declare a killed node down.
+/// How long a connected node must have been silent before it can be removed. A live node echoes
+/// several pings a second, and SWIM takes longer than this to declare a killed node down.
 const MIN_SILENCE: Duration = Duration::from_secs(2);
 
 /// What the main loop waits for.
@@ -290,6 +290,7 @@ impl Controller {
             sent = self.outgoing.next_sent_pre_copy() => Input::PreCopySent(sent),
             () = std::future::ready(()), if is_timer_overdue => Input::Timer,
             () = tokio::time::sleep(timer_at.since(now)) => Input::Timer,
+            event = self.streams.next_heartbeat() => Input::Replication(event),
             event = self.streams.next_event() => Input::Replication(event),
             event = self.network.next() => Input::Peer(event),
             () = yield_before_sync(), if needs_sync => Input::Sync,
@@ -362,12 +363,10 @@ impl Controller {
         match event {
             PeerEvent::Connected { peer } => self.on_connected(peer).await,
             PeerEvent::Disconnected { peer } => self.on_disconnected(peer).await,
-            PeerEvent::Frame { from, frame } => {
-                self.streams.recent_peers().record(from);
-                self.on_frame(from, frame).await;
-            }
+            PeerEvent::Frame { from, frame } => self.on_frame(from, frame).await,
+            // A node that can send but not receive would report all others as down.
+            PeerEvent::Datagram { from, .. } if self.consensus().is_unresponsive(from) => {}
             PeerEvent::Datagram { from, bytes } => {
-                self.streams.recent_peers().record(from);
                 let dropped_before = self.members.dropped_packets();
                 self.step_swim(SwimEvent::Datagram { from, bytes });
                 if self.members.dropped_packets() > dropped_before {
@@ -393,7 +392,6 @@ impl Controller {
 
     async fn on_connected(&mut self, member: MemberId) {
         let peer = member.node;
-        self.streams.recent_peers().record(peer);
         self.streams.connect(&member);
         self.handle.forwarder.mark_reachable(peer);
         self.members.on_connected(peer);

@@ -1,6 +1,6 @@
 //! What the streams report to the controller.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -16,6 +16,9 @@ use crate::types::{Epoch, NodeId, Slot, SlotSet};
 pub(super) struct StreamEvents {
     pending: Mutex<BTreeMap<NodeId, PeerEvents>>,
     ready: Notify,
+    /// Whether each peer has echoed its latest ping.
+    heartbeats: Mutex<BTreeMap<NodeId, bool>>,
+    heartbeat_ready: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -54,6 +57,25 @@ impl StreamEvents {
                 *highest = promised.max(*highest);
             }
         });
+    }
+
+    pub(super) fn heartbeat(&self, peer: NodeId, is_responsive: bool) {
+        self.heartbeats.lock().insert(peer, is_responsive);
+        self.heartbeat_ready.notify_one();
+    }
+
+    /// Waits for the result of the next ping. Supports a single consumer. Cancel safe.
+    pub(super) async fn next_heartbeat(&self) -> ConsensusEvent {
+        loop {
+            let next = self.heartbeats.lock().pop_first();
+            if let Some((peer, is_responsive)) = next {
+                return ConsensusEvent::Heartbeat {
+                    peer,
+                    is_responsive,
+                };
+            }
+            self.heartbeat_ready.notified().await;
+        }
     }
 
     fn update(&self, peer: NodeId, update: impl FnOnce(&mut PeerEvents)) {
@@ -98,26 +120,6 @@ impl StreamEvents {
 
 fn take_non_empty(slots: &mut SlotSet) -> Option<SlotSet> {
     (!slots.is_empty()).then(|| std::mem::take(slots))
-}
-
-/// The peers from which this node has received something directly since the last
-/// [`RecentPeers::take`]. This is the input of the failure detector that triggers failovers.
-///
-/// Replication acknowledgements do not count, because a node whose fsyncs hang still sends them.
-#[derive(Debug, Default)]
-pub(crate) struct RecentPeers {
-    peers: Mutex<BTreeSet<NodeId>>,
-}
-
-impl RecentPeers {
-    pub(crate) fn record(&self, peer: NodeId) {
-        self.peers.lock().insert(peer);
-    }
-
-    pub(crate) fn take(&self) -> Vec<NodeId> {
-        let peers = std::mem::take(&mut *self.peers.lock());
-        peers.into_iter().collect()
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,9 @@
 //! the stream or the session is lost. Frames in flight are then lost, and the replica starts the
 //! new stream with all of that owner's slots behind (R6).
 //!
+//! The same connections carry the pings of the failure detector, because both of their ends run on
+//! workers. The controller's thread blocks on fsyncs, which is no reason for a failover.
+//!
 //! - [`sender`]: the owner's end.
 //! - [`receiver`]: the replica's end. [`inbound`] is the state that it shares with the controller.
 //! - [`events`]: what both ends report to the controller.
@@ -27,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
-use self::events::{RecentPeers, StreamEvents};
+use self::events::StreamEvents;
 use self::inbound::InboundStreams;
 use self::receiver::StreamAcceptor;
 pub(crate) use self::sender::StreamRuntime;
@@ -48,7 +51,6 @@ pub(crate) struct ReplicationStreams {
     inbound: Arc<InboundStreams>,
     acceptor: Arc<StreamAcceptor>,
     events: Arc<StreamEvents>,
-    recent_peers: Arc<RecentPeers>,
     desired: watch::Sender<DesiredStreams>,
     pool_thread: Mutex<Option<JoinHandle<()>>>,
     #[cfg(test)]
@@ -67,13 +69,13 @@ impl ReplicationStreams {
     ) -> io::Result<Arc<Self>> {
         let first = runtimes.first().ok_or(io::ErrorKind::InvalidInput)?;
         let violations = first.dialer.violation_reporter();
-        let (inbound, events, recent_peers) = (Arc::default(), Arc::default(), Arc::default());
+        let (inbound, events) = (Arc::default(), Arc::default());
         let acceptor = StreamAcceptor::new(
             Arc::clone(engine),
             Arc::clone(&inbound),
             violations.clone(),
             Arc::clone(&events),
-            Arc::clone(&recent_peers),
+            Arc::clone(replicator),
         );
         let pool = Arc::new(SenderPool::new(
             Arc::clone(engine),
@@ -95,7 +97,6 @@ impl ReplicationStreams {
             inbound,
             acceptor: Arc::new(acceptor),
             events,
-            recent_peers,
             desired,
             pool_thread: Mutex::new(Some(pool_thread)),
             #[cfg(test)]
@@ -207,8 +208,9 @@ impl ReplicationStreams {
         }
     }
 
-    pub(crate) fn recent_peers(&self) -> &RecentPeers {
-        &self.recent_peers
+    /// Waits for the next [`ConsensusEvent::Heartbeat`]. Cancel safe.
+    pub(crate) async fn next_heartbeat(&self) -> ConsensusEvent {
+        self.events.next_heartbeat().await
     }
 
     /// Closes all outbound streams. Blocks until the supervisor thread has exited; the sender tasks

@@ -13,15 +13,16 @@ use quinn::{RecvStream, SendStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::events::{RecentPeers, StreamEvents};
+use super::events::StreamEvents;
 use super::inbound::{InboundStream, InboundStreams, PendingAppend, ReceiverExit};
 use crate::cluster::peer::{InboundLink, LinkFuture, LinkHandler, ViolationReporter};
-use crate::engine::Engine;
+use crate::cluster::replication::Replicator;
+use crate::engine::{CommitQuorum, Engine};
 use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode, encode_within};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::storage::fail_stop::StorageFailed;
-use crate::transport::CloseCode;
+use crate::transport::{CloseCode, with_ping_replies};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime};
 
 /// Limit on one read from the stream.
@@ -40,7 +41,7 @@ pub(super) struct StreamAcceptor {
     streams: Arc<InboundStreams>,
     violations: ViolationReporter,
     events: Arc<StreamEvents>,
-    recent_peers: Arc<RecentPeers>,
+    replicator: Arc<Replicator>,
 }
 
 impl StreamAcceptor {
@@ -49,14 +50,14 @@ impl StreamAcceptor {
         streams: Arc<InboundStreams>,
         violations: ViolationReporter,
         events: Arc<StreamEvents>,
-        recent_peers: Arc<RecentPeers>,
+        replicator: Arc<Replicator>,
     ) -> Self {
         Self {
             engine,
             streams,
             violations,
             events,
-            recent_peers,
+            replicator,
         }
     }
 
@@ -110,7 +111,11 @@ impl LinkHandler for StreamAcceptor {
             let Some(guard) = self.streams.register(link.id, owner, connection, table) else {
                 return Some(CloseCode::Replaced);
             };
-            self.receive(guard.stream(), link).await
+            // A node with a stalled disk plays dead, so that its replicas fail over.
+            let is_healthy =
+                || !(self.engine.committer().disk_blocks_grants() && self.replicator.is_active());
+            let connection = link.connection.clone();
+            with_ping_replies(&connection, is_healthy, self.receive(guard.stream(), link)).await
         })
     }
 }
@@ -145,7 +150,6 @@ impl ReplicationReceiver<'_> {
                 read = self.recv.read_chunk(MAX_READ_BYTES, true) => {
                     let chunk = read.ok().flatten().ok_or(ReceiverExit::ConnectionLost)?;
                     self.input.buffer.push(&chunk.bytes);
-                    self.acceptor.recent_peers.record(self.inbound.owner());
                 }
                 batch = self.syncs.finished() => self.on_synced(batch?),
                 () = self.inbound.changed() => {}
@@ -326,7 +330,7 @@ impl FrameInput {
     }
 }
 
-/// Advances the clocks of followed slots to those in the owner's heartbeat.
+/// Advances the clocks of followed slots to those that the owner has sent.
 fn advance_clocks(
     engine: &Engine,
     owner: NodeId,

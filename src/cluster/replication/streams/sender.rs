@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn::{RecvStream, SendStream};
+use quinn::{Connection, RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -29,20 +29,20 @@ use crate::engine::{CommitQuorum, Engine, clock};
 use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
-use crate::transport::endpoint::wait_for_silence;
-use crate::transport::{Backoff, CloseCode};
+use crate::transport::{Backoff, CloseCode, PING_INTERVAL, Pinger};
 use crate::types::{NodeId, Slot};
 
 /// How often the replicator's timer runs.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often a replica is sent the slot clocks. That frame doubles as the owner's heartbeat.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a replica is sent the slot clocks.
+const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A replica that sends no packet for this many heartbeats (two seconds) is partitioned or paused,
-/// since QUIC acknowledges each heartbeat at once. QUIC's own idle timeout of five seconds is too
-/// long: replicas fail over from an owner after two.
-const MAX_MISSED_HEARTBEATS: u32 = 8;
+/// In a large cluster, a node pings each peer less often, and all together once in this time.
+const PING_SPACING: Duration = Duration::from_millis(3);
+
+/// Well below the time after which consensus suspects a node without any heartbeats.
+const MAX_PING_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Limit on one read of acknowledgements.
 const MAX_READ_BYTES: usize = 64 << 10;
@@ -273,18 +273,12 @@ impl ReplicationSender {
         pool.forward_reports();
         tracing::debug!(%peer, stream_id, "replication stream opened");
         let buffer = std::mem::take(&mut link.buffer).with_limit(MAX_REPLICATION_FRAME_BYTES);
-        let silence = wait_for_silence(
-            &link.connection,
-            HEARTBEAT_INTERVAL,
-            MAX_MISSED_HEARTBEATS,
-            |_| {},
-        );
         let exit = tokio::select! {
-            exit = self.write_outbox(&mut link.send, &outbox) => exit,
+            exit = Self::write_outbox(&mut link.send, &outbox) => exit,
             () = outbox.overflowed() => SenderExit::SlowReplica,
             exit = self.read_acks(&mut link.stream, stream_id, buffer) => exit,
-            () = silence => SenderExit::UnresponsiveReplica,
-            never = self.send_heartbeats(stream_id) => match never {},
+            () = self.ping_until_dead(&link.connection) => SenderExit::UnresponsiveReplica,
+            never = self.send_clocks(stream_id) => match never {},
         };
         drop(registration);
         link.close(match exit {
@@ -304,13 +298,22 @@ impl ReplicationSender {
         });
     }
 
-    /// Writes the outbox to the stream, pausing while the local disk is stalled. If only fsyncs
-    /// hang, commits keep coming, and sending them would stop the replicas from failing over.
-    async fn write_outbox(&self, stream: &mut SendStream, outbox: &Outbox) -> SenderExit {
-        while let Some(chunk) = outbox.next_chunk().await {
-            while self.pool.engine.committer().disk_blocks_grants() {
-                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+    /// Reports whether the peer responds, until it has not for so long that the stream is given up.
+    async fn ping_until_dead(&self, connection: &Connection) {
+        let mut pinger = Pinger::new(connection);
+        while !pinger.is_dead() {
+            let is_responsive = pinger.ping().await;
+            self.pool.events.heartbeat(self.peer.node, is_responsive);
+            if is_responsive {
+                let peers = u32::try_from(self.pool.replicator.outboxes().count());
+                let interval = PING_SPACING.saturating_mul(peers.unwrap_or(u32::MAX));
+                tokio::time::sleep(interval.clamp(PING_INTERVAL, MAX_PING_INTERVAL)).await;
             }
+        }
+    }
+
+    async fn write_outbox(stream: &mut SendStream, outbox: &Outbox) -> SenderExit {
+        while let Some(chunk) = outbox.next_chunk().await {
             let len = chunk.len();
             if stream.write_chunk(chunk.into()).await.is_err() {
                 return SenderExit::ConnectionLost;
@@ -368,25 +371,25 @@ impl ReplicationSender {
         Ok(())
     }
 
-    /// Periodically sends the clocks of the peer's slots, even if there are none. Stays silent
-    /// while this node cannot grant, so that the replicas fail over.
-    async fn send_heartbeats(&self, stream_id: u64) -> Infallible {
-        let (engine, replicator) = (&self.pool.engine, &self.pool.replicator);
-        let (committer, peer) = (engine.committer(), self.peer.node);
+    /// Periodically sends the clocks of the peer's slots.
+    async fn send_clocks(&self, stream_id: u64) -> Infallible {
+        let (committer, peer) = (self.pool.engine.committer(), self.peer.node);
         loop {
-            if !committer.disk_blocks_grants() && !engine.fail_stop().is_tripped() {
-                let mut slots = self.slot_clocks(stream_id);
+            let slots = self.slot_clocks(stream_id);
+            if !slots.is_empty() {
                 // The replica expires state by these clocks. Changes that involved no grant, such
                 // as a longer window for a denied key, must get there first, and no caller forces
                 // their commit.
                 let flush = committer.wait_durable(committer.committed() + 1, Durability::Process);
-                if !matches!(timeout(HEARTBEAT_INTERVAL, flush).await, Ok(Ok(()))) {
-                    slots.clear();
+                if matches!(timeout(CLOCK_INTERVAL, flush).await, Ok(Ok(()))) {
+                    let frame = OwnerFrame::Clocks { slots };
+                    self.pool
+                        .replicator
+                        .outboxes()
+                        .send(peer, stream_id, &frame);
                 }
-                let frame = OwnerFrame::Clocks { slots };
-                replicator.outboxes().send(peer, stream_id, &frame);
             }
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            tokio::time::sleep(CLOCK_INTERVAL).await;
         }
     }
 

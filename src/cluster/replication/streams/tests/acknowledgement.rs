@@ -62,7 +62,7 @@ async fn grants_that_the_replica_cannot_append_are_never_acknowledged() {
 }
 
 #[tokio::test]
-async fn heartbeats_advance_the_replicas_clocks_and_show_both_nodes_alive() {
+async fn idle_streams_advance_the_replicas_clocks_and_show_both_nodes_alive() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = start_pair(&authority).await;
     let slot = Slot::new(5).unwrap();
@@ -72,12 +72,12 @@ async fn heartbeats_advance_the_replicas_clocks_and_show_both_nodes_alive() {
         tokio::task::yield_now().await;
     }
     assert!(clock(&replica) <= clock(&owner));
-    assert_eq!(replica.streams.recent_peers().take(), [owner.id()]);
-    while !replica.streams.recent_peers().take().contains(&owner.id()) {
-        tokio::task::yield_now().await;
-    }
-    while !owner.streams.recent_peers().take().contains(&replica.id()) {
-        tokio::task::yield_now().await;
+    for (node, peer) in [(&owner, replica.id()), (&replica, owner.id())] {
+        let alive = ConsensusEvent::Heartbeat {
+            peer,
+            is_responsive: true,
+        };
+        while node.streams.next_heartbeat().await != alive {}
     }
     owner.stop().await;
     replica.stop().await;
