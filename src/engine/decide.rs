@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use super::metrics::{DegradedReason, EngineCounters};
 use super::policies::ActivePolicy;
-use super::quarantine::NodeQuarantine;
 use super::quorum::CommitQuorum;
 use super::response::{CheckMode, OUTAGE_RETRY_MS, PendingDecision};
 use super::state_store::{StateStore, StateUnavailable};
@@ -15,7 +14,7 @@ use crate::algorithm::{Verdict, slot_to_real_ms};
 use crate::policy::{Limits, OnFailure};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::{Outage, WireError};
-use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, quarantine_left_ms};
+use crate::table::{CheckOutcome, KeyQuery, ReservationRequest};
 use crate::types::{ReservationId, SlotTime};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
@@ -59,8 +58,6 @@ pub(super) struct DecisionContext {
     /// The reservation that the decision opened or repeated.
     reserved: Cell<Option<ReservationId>>,
     storage_failed: bool,
-    /// Start of the node-wide quarantine, if one is active.
-    quarantined_since: Option<SlotTime>,
     any_slot_without_quorum: bool,
 }
 
@@ -80,18 +77,9 @@ impl DecisionContext {
         self.reserved.get()
     }
 
-    /// Whether the table alone decides every key that is not quarantined.
+    /// Whether the table alone decides every key.
     const fn is_healthy(&self) -> bool {
         !self.storage_failed && !self.any_slot_without_quorum
-    }
-
-    /// The time left of the node-wide quarantine for one key, or 0. The quarantine stays active for
-    /// the longest window that any caller has used, which must not slow down other keys.
-    #[inline]
-    fn quarantine_left_ms(&self, query: &KeyQuery<'_>) -> u64 {
-        self.quarantined_since.map_or(0, |since| {
-            quarantine_left_ms(since, query.limits.longest_window_ms(), self.now)
-        })
     }
 }
 
@@ -99,7 +87,6 @@ impl DecisionContext {
 #[derive(Debug)]
 pub(super) struct Decider {
     states: Arc<StateStore>,
-    quarantine: Arc<NodeQuarantine>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
 }
@@ -107,28 +94,24 @@ pub(super) struct Decider {
 impl Decider {
     pub(super) fn new(
         states: &Arc<StateStore>,
-        quarantine: &Arc<NodeQuarantine>,
         quorum: &Arc<dyn CommitQuorum>,
         counters: &Arc<EngineCounters>,
     ) -> Self {
         Self {
             states: Arc::clone(states),
-            quarantine: Arc::clone(quarantine),
             quorum: Arc::clone(quorum),
             counters: Arc::clone(counters),
         }
     }
 
     pub(super) fn context(&self, mode: CheckMode, on_evicted: OnEvicted) -> DecisionContext {
-        let now = self.states.now();
         DecisionContext {
-            now,
+            now: self.states.now(),
             mode,
             on_evicted,
             reservation: None,
             reserved: Cell::new(None),
             storage_failed: self.states.fail_stop().is_tripped(),
-            quarantined_since: self.quarantine.since(now),
             any_slot_without_quorum: self.quorum.any_slot_without_quorum(),
         }
     }
@@ -158,7 +141,6 @@ impl Decider {
             if let Ok(check) = check
                 && use_fast_path
                 && check.query.limits.is_counted()
-                && context.quarantine_left_ms(&check.query) == 0
                 && let Some(CheckOutcome::Decided {
                     verdict,
                     at,
@@ -194,22 +176,17 @@ impl Decider {
         check: &ResolvedCheck<'_>,
         context: &DecisionContext,
     ) -> Option<PendingDecision> {
-        let ResolvedCheck { query, policy } = check;
+        let query = &check.query;
         if !query.limits.is_counted() {
             return Some(self.decide_uncounted(check, context.mode));
         }
         let slot = query.id.slot();
-        let quarantine_ms = context.quarantine_left_ms(query);
         // This node's problems must not affect keys that another node owns.
-        if (!context.is_healthy() || quarantine_ms > 0) && !self.states.table().is_served(slot) {
+        if !context.is_healthy() && !self.states.table().is_served(slot) {
             return None;
         }
         if context.storage_failed {
             return Some(self.unavailable(check, StateUnavailable::StorageFailed));
-        }
-        if quarantine_ms > 0 {
-            let reason = DegradedReason::Quarantine;
-            return Some(self.degraded(policy, query.limits, reason, quarantine_ms));
         }
         if context.any_slot_without_quorum && self.quorum.lacks_quorum(slot) {
             return self.decide_without_quorum(check, context);

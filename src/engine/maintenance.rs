@@ -67,6 +67,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
         let sweep = eviction_requested || tick.is_multiple_of(TICKS_PER_SWEEP);
         if sweep {
             table.sweep(states.now());
+            table.purge_expired_quarantines(states.now());
         }
         // First due right after the first sweep: WAL replay may have registered many layouts for
         // states that have expired.
@@ -80,7 +81,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
             continue;
         }
         // The fail-stop latch logs any storage failure from here on.
-        if states.save_clock_stamp().is_err() || engine.quarantine().purge_expired().is_err() {
+        if states.save_clock_stamp().is_err() {
             continue;
         }
         let wal_bytes = states.committer().bytes();

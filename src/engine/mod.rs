@@ -60,7 +60,7 @@ use self::metrics::CounterBatch;
 pub(crate) use self::metrics::DegradedCounts;
 pub(crate) use self::metrics::{CommitLatencies, DegradedReason, EngineCounters, PolicyMetrics};
 use self::policies::{ActivePolicy, PolicyCache, PolicyRegistry};
-use self::quarantine::NodeQuarantine;
+use self::quarantine::QuarantineManager;
 use self::quorum::NoReplicas;
 pub(crate) use self::quorum::{CommitQuorum, SyncWaiters};
 pub(crate) use self::response::{
@@ -111,7 +111,7 @@ pub(crate) struct Engine {
     decider: Decider,
     slots: SlotManager,
     states: Arc<StateStore>,
-    quarantine: Arc<NodeQuarantine>,
+    quarantine: Arc<QuarantineManager>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
     hot_keys: HotKeySampler,
@@ -171,10 +171,11 @@ impl Engine {
         policies: &PolicySet,
         hooks: &ClusterHooks<Q>,
     ) -> Result<(Arc<Self>, Arc<Q>), EngineError> {
-        let recovered = startup::recover_node(opened, options, hooks)?;
+        let window_ms = policies::longest_window_ms(policies);
+        let recovered = startup::recover_node(opened, options, window_ms, hooks)?;
         let quorum: Arc<dyn CommitQuorum> = Arc::<Q>::clone(&recovered.quorum);
         let states = Arc::new(recovered.states);
-        let quarantine = NodeQuarantine::load(Arc::clone(&states), Arc::clone(&quorum))?;
+        let quarantine = QuarantineManager::load(Arc::clone(&states), Arc::clone(&quorum))?;
         let quarantine = Arc::new(quarantine);
         let counters = Arc::new(EngineCounters::default());
         let engine = Self {
@@ -182,7 +183,7 @@ impl Engine {
             inline: InlinePolicies::new(Arc::clone(&quarantine)),
             ipv6_prefix: AtomicU8::new(policies.ipv6_prefix.bits()),
             info: recovered.info,
-            decider: Decider::new(&states, &quarantine, &quorum, &counters),
+            decider: Decider::new(&states, &quorum, &counters),
             slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
             states,
             quarantine,
@@ -193,7 +194,6 @@ impl Engine {
             incomplete_slots: recovered.incomplete_slots,
         };
         engine.activate_policies(policies)?;
-        engine.quarantine.purge_expired()?;
         if let NodeRole::Standalone = options.role {
             let info = &engine.info;
             engine.slots.serve_standalone(info.node, info.boot_counter);
@@ -474,10 +474,7 @@ impl Engine {
             return Ok(Vec::from_iter(blocked.then(WireUsage::default)));
         }
         let usage = self.with_loaded_key(query, on_evicted, |now, query| {
-            match self.quarantine.key_left_ms(query, now) {
-                0 => self.table().usage(now, query),
-                retry_after_ms => Err(UpdateError::Quarantined { retry_after_ms }),
-            }
+            self.table().usage(now, query)
         })?;
         let to_wire = |usage: LimitUsage| WireUsage {
             limit: usage.limit.permits(),
@@ -559,16 +556,13 @@ impl Engine {
         if !query.limits.is_counted() {
             return Ok(status::uncounted_key_inspection(&key, &query));
         }
-        let mut state = loop {
+        loop {
             let now = self.now();
             match self.table().inspect(now, &query) {
-                Ok(state) => break status::key_inspection(&key, &query, state),
+                Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
                 Err(error) => self.prepare_retry(error, &mut query, now, OnEvicted::Load)?,
             }
-        };
-        let node_quarantine_ms = self.quarantine.key_left_ms(&query, self.now());
-        state.quarantine_ms = state.quarantine_ms.max(node_quarantine_ms);
-        Ok(state)
+        }
     }
 
     /// Replaces the configured policies. On error the old ones stay active.
@@ -792,7 +786,7 @@ impl Engine {
         &self.slots
     }
 
-    pub(crate) fn quarantine(&self) -> &NodeQuarantine {
+    pub(crate) fn quarantine(&self) -> &QuarantineManager {
         &self.quarantine
     }
 

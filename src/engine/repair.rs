@@ -5,13 +5,14 @@
 //! |---|---|---|
 //! | corrupt row | its key | a quarantine row replaces it |
 //! | unreadable range of rows | every slot that the range touches | the rows are copied to new files |
-//! | lost commits | every key | a checkpoint, then a new WAL |
+//! | lost commits | every slot of which this node has the only copy | a checkpoint, then a new WAL |
 
 use super::error::EngineError;
 use super::incomplete::{HeldSlots, RowGap, gap_touches};
 use super::wal_source::WalSource;
 use super::{clock, quarantine};
 use crate::config::AfterPowerLoss;
+use crate::policy::MAX_WINDOW_MS;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::recovery::RecoveryReport;
 use crate::storage::row_writer::{RowLock, RowWriter};
@@ -46,14 +47,15 @@ impl<'a> Repair<'a> {
     }
 
     /// Quarantines and repairs whatever `report` lists. If this fails, nothing has been granted and
-    /// the next start tries again.
+    /// the next start tries again. `window_ms` is the longest window of the configured policies.
     pub(super) fn run(
         &self,
         report: &RecoveryReport,
         after_power_loss: AfterPowerLoss,
+        window_ms: u64,
     ) -> Result<(), EngineError> {
         if let Some(reason) = full_quarantine_reason(report, after_power_loss) {
-            self.quarantine_all(&reason)?;
+            self.quarantine_all(&reason, window_ms)?;
         }
         self.repair_rows(report)?;
         if report.lost_commits.is_some() {
@@ -62,38 +64,29 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Quarantines every key of which this node has the only counts.
-    ///
-    /// If other nodes hold some slots, a node-wide quarantine would be too broad: those slots can
-    /// later arrive here with complete counts (R5).
-    fn quarantine_all(&self, reason: &str) -> Result<(), EngineError> {
+    /// Quarantines every slot of which this node has the only copy.
+    fn quarantine_all(&self, reason: &str, window_ms: u64) -> Result<(), EngineError> {
         let slots = self.held.unreplicated();
-        if slots.len() == usize::from(SLOT_COUNT) {
-            tracing::error!(
-                reason,
-                "counts may have been lost; every key is quarantined for one window"
-            );
-            quarantine::persist_start(self.store, self.now)?;
+        // A node that shares the slots with others may have counts under windows it never used.
+        let window_ms = if slots.len() == usize::from(SLOT_COUNT) {
+            window_ms.max(quarantine::stored_window_ms(self.store)?)
         } else {
-            self.store.put_states(&self.quarantine_slots(slots))?;
-            self.store.sync()?;
-            tracing::error!(
-                reason,
-                "counts may have been lost; every key in an unreplicated slot is quarantined for one window"
-            );
-        }
+            MAX_WINDOW_MS
+        };
+        self.store
+            .put_states(&self.quarantine_slots(slots, window_ms))?;
+        self.store.sync()?;
+        tracing::error!(
+            reason,
+            slots = slots.len(),
+            "counts may have been lost; every key that no other node holds is quarantined for one window"
+        );
         Ok(())
     }
 
-    /// Quarantines `slots` in the table and returns the rows that persist this. The rows are part
-    /// of the slots' state, so the quarantine moves with them.
-    fn quarantine_slots(&self, slots: &SlotSet) -> Vec<StateRow> {
-        let quarantine = |slot| {
-            let since = self.table().slot_now(slot, self.now);
-            self.table().quarantine_slot(slot, since);
-            let id = StateId::first_in_slot(slot);
-            (id, quarantine_row(id, since))
-        };
+    /// Quarantines `slots` in the table and returns the rows that persist this.
+    fn quarantine_slots(&self, slots: &SlotSet, window_ms: u64) -> Vec<StateRow> {
+        let quarantine = |slot| self.table().quarantine_slot(slot, window_ms, self.now);
         slots.iter().map(quarantine).collect()
     }
 
@@ -101,8 +94,8 @@ impl<'a> Repair<'a> {
         let mut rows: Vec<StateRow> = Vec::new();
         for &id in &report.bad_rows {
             tracing::error!(state = %id, "stored key state is corrupt; the key is quarantined for one window");
-            let since = self.table().quarantine(id, self.now);
-            rows.push((id, quarantine_row(id, since)));
+            let quarantine = self.table().quarantine(id, self.now);
+            rows.push((id, quarantine_row(id, quarantine)));
         }
         if let Some(gap) = report.unreadable {
             self.store.repair_states(&mut |copied| {
@@ -136,7 +129,7 @@ impl<'a> Repair<'a> {
             slots = slots.len(),
             "some stored key states are unreadable; all keys in these slots are quarantined for one window"
         );
-        self.quarantine_slots(&slots)
+        self.quarantine_slots(&slots, MAX_WINDOW_MS)
     }
 
     /// Checkpoints everything that was recovered, so that the WAL is no longer needed.

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use super::quarantine::NodeQuarantine;
+use super::quarantine::QuarantineManager;
 use super::state_store::StateStore;
+use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotInstall, StoreError, StoreOp};
@@ -70,11 +71,11 @@ struct PendingInstall {
 #[derive(Debug)]
 pub(crate) struct SlotManager {
     states: Arc<StateStore>,
-    quarantine: Arc<NodeQuarantine>,
+    quarantine: Arc<QuarantineManager>,
 }
 
 impl SlotManager {
-    pub(super) const fn new(states: Arc<StateStore>, quarantine: Arc<NodeQuarantine>) -> Self {
+    pub(super) const fn new(states: Arc<StateStore>, quarantine: Arc<QuarantineManager>) -> Self {
         Self { states, quarantine }
     }
 
@@ -88,7 +89,6 @@ impl SlotManager {
     /// The slots stay frozen on error.
     pub(crate) async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
         let (table, now) = (self.table(), self.states.now());
-        self.quarantine.copy_to_slots(slots.iter(), now);
         table.freeze(slots, now);
         self.states.committer().flush().await?;
         let position = |slot| SlotPosition {
@@ -164,7 +164,7 @@ impl SlotManager {
             }
             SlotSource::Lost => {
                 let id = StateId::first_in_slot(slot);
-                Some(vec![(id, quarantine_row(id, clock))])
+                Some(vec![(id, quarantine_row(id, Quarantine::new(clock)))])
             }
         };
         let position = Position { epoch, index };

@@ -106,10 +106,12 @@ pub(super) struct RecoveredNode<Q> {
     pub(super) incomplete_slots: IncompleteSlots,
 }
 
-/// Recovers the store, repairs any damage, and starts the committer.
+/// Recovers the store, repairs any damage, and starts the committer. `window_ms` is the longest
+/// window of the configured policies.
 pub(super) fn recover_node<Q: CommitQuorum>(
     opened: OpenedStore,
     options: &EngineOptions,
+    window_ms: u64,
     hooks: &ClusterHooks<Q>,
 ) -> Result<RecoveredNode<Q>, EngineError> {
     let OpenedStore {
@@ -138,7 +140,11 @@ pub(super) fn recover_node<Q: CommitQuorum>(
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
     let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
     let fail_stop = Arc::new(FailStop::new());
-    Repair::new(&*store, &source, &fail_stop, &held).run(&report, options.after_power_loss)?;
+    Repair::new(&*store, &source, &fail_stop, &held).run(
+        &report,
+        options.after_power_loss,
+        window_ms,
+    )?;
 
     let committer = Committer::start(
         source,

@@ -3,7 +3,7 @@
 use super::clock;
 use super::metrics::EngineCounters;
 use super::policies::{ActivePolicy, PolicySnapshot};
-use super::quarantine::NodeQuarantine;
+use super::quarantine::QuarantineManager;
 use super::startup::NodeInfo;
 use super::state_store::StateStore;
 use crate::policy::{Durability, Limits};
@@ -70,7 +70,7 @@ pub(super) fn node_status(
     info: &NodeInfo,
     states: &StateStore,
     policies: &PolicySnapshot,
-    quarantine: &NodeQuarantine,
+    quarantine: &QuarantineManager,
     counters: &EngineCounters,
 ) -> NodeStatus {
     let (table, committer, now) = (states.table(), states.committer(), states.now());
@@ -103,7 +103,7 @@ pub(super) fn node_status(
         committed: committer.committed(),
         synced: committer.synced(),
         quarantined_keys: table.quarantined_count(now, quarantine.longest_window_ms()),
-        quarantine_ms: quarantine.remaining_ms(now),
+        quarantine_ms: quarantine.all_slots_left_ms(now),
         storage: storage_health(states),
         data_dir: info.data_dir.clone(),
         policies: policies.all().len() as u64,

@@ -414,7 +414,7 @@ pub struct NodeStatus {
     pub synced: u64,
     /// Quarantined keys. A quarantined slot counts as one.
     pub quarantined_keys: u64,
-    /// The remaining time of a node-wide quarantine, or 0.
+    /// If all of the node's slots are quarantined, the time until the last one ends; otherwise 0.
     pub quarantine_ms: u64,
     /// Whether the node can store grants.
     pub storage: StorageHealth,

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use super::commit_record::{CommitEntry, SingleBucketUpdate, SlotGroup};
 use super::evictor::Evictor;
 use super::load::{LoadedRow, TableLoadError};
-use super::quarantine::quarantine_left_ms;
 use super::row_store::RowStore;
 use super::stripe::Stripe;
 use super::stripes::Stripes;
@@ -279,13 +278,16 @@ fn ids_to_fetch(
 /// For a quarantined key, that requires that the entry replaces the lost counts or that they have
 /// expired.
 fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
-    let Some(since) = stripe.quarantine().since(entry.id) else {
+    let Some(quarantine) = stripe.quarantine().get(entry.id) else {
         return true;
     };
-    let is_newer_full_state = entry.is_full() && time > since;
+    let is_newer_full_state = entry.is_full() && time > quarantine.since;
     // A reset may itself have discovered the loss, in the same millisecond.
-    let is_reset = entry.state.reservations.was_reset_after(since, time);
-    let has_expired = quarantine_left_ms(since, entry.state.layout.longest_window_ms(), time) == 0;
+    let is_reset = entry
+        .state
+        .reservations
+        .was_reset_after(quarantine.since, time);
+    let has_expired = quarantine.left_ms(entry.state.layout.longest_window_ms(), time) == 0;
     is_newer_full_state || is_reset || has_expired
 }
 

@@ -389,7 +389,7 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
         layout,
         buckets,
         reservations,
-        quarantined_since: None,
+        quarantine: None,
     };
     Ok(CommitEntry { id, kind, state })
 }

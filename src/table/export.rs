@@ -14,6 +14,7 @@ use super::row_store::RowStore;
 use super::staging::{MAX_CHUNK_BYTES, SlotDigest, row_hash};
 use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripes::{StripeGuard, Stripes, next_stripe, slots_in_stripe, stripe_of};
+use crate::algorithm::Quarantine;
 use crate::types::{Slot, SlotSet, SlotTime, StateId};
 
 /// Why an export cannot continue.
@@ -388,7 +389,10 @@ impl SlotExport {
                         self.send_tombstone(id, rows);
                     }
                 }
-                Ok(Some(_)) | Err(_) => stripes.lock(id.slot()).quarantine_mut().insert(id, clock),
+                Ok(Some(_)) | Err(_) => {
+                    let mut stripe = stripes.lock(id.slot());
+                    stripe.quarantine_mut().insert(id, Quarantine::new(clock));
+                }
             }
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::apply::{GroupOutcome, ReplicaApplier, replay_group};
 use super::checkpoint::{self, CheckpointCursor};
-use super::codec::Row;
+use super::codec::{Row, quarantine_row};
 use super::commit::{CommitSequencer, TakenCommit};
 use super::commit_record::{SlotGroup, SlotGroups};
 use super::decide::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, LockedKey, UpdateError};
@@ -15,15 +15,14 @@ use super::fuzzy_snapshot::FuzzySnapshot;
 use super::load::{self, PreparedSlot, ReloadOutcome, TableLoadError};
 use super::manifest::InstalledSlot;
 use super::memory::TableMemory;
-use super::quarantine::quarantine_left_ms;
 use super::row_store::RowStore;
 use super::slot_clocks::SlotClocks;
 use super::slot_states::NotInstalled;
 use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripes::{STRIPE_COUNT, Stripes};
-use crate::algorithm::LimitUsage;
 use crate::algorithm::layout::LayoutRegistry;
 use crate::algorithm::reservation::ReservationRequest;
+use crate::algorithm::{LimitUsage, Quarantine};
 use crate::types::{
     AtomicSlotSet, Epoch, NodeId, Position, ReservationId, Slot, SlotPosition, SlotSet, SlotTime,
     StateId,
@@ -589,32 +588,36 @@ impl Table {
 
     // Quarantine
 
-    /// Quarantines a key whose counts were lost. Returns the slot time at which that begins.
-    pub(crate) fn quarantine(&self, id: StateId, now: SlotTime) -> SlotTime {
+    /// Quarantines a key whose counts were lost. The caller stores the result.
+    pub(crate) fn quarantine(&self, id: StateId, now: SlotTime) -> Quarantine {
         let mut stripe = self.stripes.lock(id.slot());
         let since = stripe.slots().time(id.slot(), now);
-        stripe.quarantine_mut().insert(id, since);
         // Whatever is in memory is incomplete, and must not overwrite the quarantine row.
         stripe.remove(id);
-        since
+        stripe.quarantine_mut().insert(id, Quarantine::new(since))
     }
 
-    /// Quarantines all keys of a slot from `since` on. Never shortens an existing quarantine.
-    pub(crate) fn quarantine_slot(&self, slot: Slot, since: SlotTime) {
-        let mut stripe = self.stripes.lock(slot);
-        stripe.quarantine_mut().insert_slot(slot, since);
+    /// Quarantines all keys of a slot whose lost counts had windows of at most `window_ms`. Never
+    /// shortens an existing quarantine. Returns the row for the caller to store.
+    pub(crate) fn quarantine_slot(&self, slot: Slot, window_ms: u64, now: SlotTime) -> Row {
+        let (id, mut stripe) = (StateId::first_in_slot(slot), self.stripes.lock(slot));
+        let quarantine = Quarantine::with_window(stripe.slots().time(slot, now), window_ms);
+        let merged = stripe.quarantine_mut().insert(id, quarantine);
+        (id, quarantine_row(id, merged))
     }
 
-    /// The time left, or 0, of the quarantine of the key's whole slot.
-    pub(crate) fn slot_quarantine_left_ms(&self, now: SlotTime, query: &KeyQuery<'_>) -> u64 {
-        self.slot_left_ms(query.id.slot(), query.limits.longest_window_ms(), now)
+    /// The time left, or 0, of the quarantine of a whole slot, for a window of `window_ms`.
+    pub(crate) fn slot_quarantine_left_ms(&self, slot: Slot, window_ms: u64, now: SlotTime) -> u64 {
+        let stripe = self.stripes.lock(slot);
+        let slot_now = stripe.slots().time(slot, now);
+        stripe.quarantine().slot_left_ms(slot, window_ms, slot_now)
     }
 
     /// The number of slots that are still quarantined for a window of `window_ms`, and the longest
     /// time left in milliseconds.
     pub(crate) fn quarantined_slots(&self, now: SlotTime, window_ms: u64) -> (u64, u64) {
         Slot::all()
-            .map(|slot| self.slot_left_ms(slot, window_ms, now))
+            .map(|slot| self.slot_quarantine_left_ms(slot, window_ms, now))
             .filter(|&left_ms| left_ms > 0)
             .fold((0, 0), |(count, max_ms), left_ms| {
                 (count + 1, max_ms.max(left_ms))
@@ -624,37 +627,35 @@ impl Table {
     /// The number of keys and slots that are still quarantined for a window of `window_ms`.
     pub(crate) fn quarantined_count(&self, now: SlotTime, window_ms: u64) -> u64 {
         let per_stripe = self.stripes.lock_each().map(|stripe| {
-            let active = stripe.quarantine().iter().filter(|&(id, since)| {
-                quarantine_left_ms(since, window_ms, stripe.slots().time(id.slot(), now)) > 0
+            let active = stripe.quarantine().iter().filter(|&(id, quarantine)| {
+                quarantine.left_ms(window_ms, stripe.slots().time(id.slot(), now)) > 0
             });
             active.count() as u64
         });
         per_stripe.sum()
     }
 
-    /// Ends the slot quarantines that have lasted longer than `window_ms`. Returns those slots.
-    pub(crate) fn end_slot_quarantines(&self, now: SlotTime, window_ms: u64) -> SlotSet {
-        let ended = Slot::all().filter(|&slot| {
+    /// Moves the end of each slot's quarantine to `until(quarantine, slot time)`. Returns the rows
+    /// that changed, for the caller to store.
+    pub(crate) fn set_quarantine_ends(
+        &self,
+        now: SlotTime,
+        until: impl Fn(Quarantine, SlotTime) -> SlotTime,
+    ) -> Vec<Row> {
+        let changed = Slot::all().filter_map(|slot| {
             let mut stripe = self.stripes.lock(slot);
-            stripe.advance(now);
-            let slot_now = stripe.slot_time(slot);
-            stripe.quarantine_mut().end_slot(slot, window_ms, slot_now)
+            let slot_now = stripe.slots().time(slot, now);
+            let quarantines = stripe.quarantine_mut();
+            quarantines.set_slot_end(slot, |quarantine| until(quarantine, slot_now))
         });
-        ended.collect()
+        changed.collect()
     }
 
-    /// Removes the quarantines that have ended for every possible window. The windows configured
-    /// here are not enough: a quarantine received from another node may cover windows only it knew.
+    /// Removes the quarantines that have ended for every possible window.
     pub(crate) fn purge_expired_quarantines(&self, now: SlotTime) {
         for mut stripe in self.stripes.lock_each() {
             stripe.purge_expired_quarantines(now);
         }
-    }
-
-    fn slot_left_ms(&self, slot: Slot, window_ms: u64, now: SlotTime) -> u64 {
-        let stripe = self.stripes.lock(slot);
-        let slot_now = stripe.slots().time(slot, now);
-        stripe.quarantine().slot_left_ms(slot, window_ms, slot_now)
     }
 
     // Background maintenance

@@ -6,9 +6,9 @@ use super::manifest::InstalledSlot;
 use super::record_map::{StateFlags, StateRecord};
 use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
 use super::stripes::Stripes;
-use crate::algorithm::KeyState;
 use crate::algorithm::layout::{LayoutPins, LayoutRegistry, TooManyLayouts};
 use crate::algorithm::reservation::Reservations;
+use crate::algorithm::{KeyState, Quarantine};
 use crate::types::{Slot, SlotTime, StateId};
 
 /// Why a row or a commit entry could not be loaded.
@@ -44,8 +44,7 @@ pub(crate) enum ReloadOutcome {
 )]
 pub(super) enum LoadedRow {
     Expired,
-    /// The key's counts were lost at this slot time.
-    Quarantined(SlotTime),
+    Quarantined(Quarantine),
     Live(LoadedState),
 }
 
@@ -66,8 +65,10 @@ impl LoadedRow {
         pins: &mut LayoutPins,
     ) -> Result<Self, TableLoadError> {
         let decoded = decode_row(id, row)?;
-        if let Some(since) = decoded.quarantined_since {
-            return Ok(Self::Quarantined(since));
+        match decoded.quarantine {
+            Some(quarantine) if quarantine.until <= now => return Ok(Self::Expired),
+            Some(quarantine) => return Ok(Self::Quarantined(quarantine)),
+            None => {}
         }
         let mut state = KeyState::new();
         state.set_all(decoded.buckets.lists());
@@ -119,7 +120,9 @@ pub(super) fn load_at_startup(
     let mut pins = LayoutPins::default();
     match LoadedRow::decode(id, row, now, stripe.layouts(), &mut pins)? {
         LoadedRow::Expired => {}
-        LoadedRow::Quarantined(since) => stripe.quarantine_mut().insert(id, since),
+        LoadedRow::Quarantined(quarantine) => {
+            stripe.quarantine_mut().insert(id, quarantine);
+        }
         LoadedRow::Live(state) if evictor.is_full(stripe) => state.leave_in_store(stripe, evictor),
         LoadedRow::Live(state) => state.insert_into(stripe),
     }
@@ -171,7 +174,7 @@ pub(super) fn reload_evicted(
 pub(crate) struct PreparedSlot {
     slot: Slot,
     states: Vec<LoadedState>,
-    quarantined: Vec<(StateId, SlotTime)>,
+    quarantined: Vec<(StateId, Quarantine)>,
     longest_window_ms: u64,
     pins: LayoutPins,
 }
@@ -193,7 +196,7 @@ impl PreparedSlot {
         for (id, row) in rows.iter().filter(|(id, _)| id.slot() == slot) {
             match LoadedRow::decode(*id, row, SlotTime::ZERO, layouts, &mut prepared.pins)? {
                 LoadedRow::Expired => {}
-                LoadedRow::Quarantined(since) => prepared.quarantined.push((*id, since)),
+                LoadedRow::Quarantined(quarantine) => prepared.quarantined.push((*id, quarantine)),
                 LoadedRow::Live(state) => {
                     let window_ms = layouts.get(state.record.layout).longest_window_ms();
                     prepared.longest_window_ms = prepared.longest_window_ms.max(window_ms);
@@ -218,8 +221,8 @@ impl PreparedSlot {
     pub(super) fn install(self, stripes: &Stripes, evictor: &Evictor, installed: &InstalledSlot) {
         let mut stripe = stripes.lock(self.slot);
         stripe.slots_mut().install(self.slot, installed);
-        for (id, since) in self.quarantined {
-            stripe.quarantine_mut().insert(id, since);
+        for (id, quarantine) in self.quarantined {
+            stripe.quarantine_mut().insert(id, quarantine);
         }
         drop(stripe);
 

@@ -68,7 +68,6 @@ pub(crate) use fuzzy_snapshot::FuzzySnapshot;
 pub(crate) use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
-pub(crate) use quarantine::quarantine_left_ms;
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_states::NotInstalled;
 

@@ -183,6 +183,7 @@ impl StagedSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::algorithm::Quarantine;
     use crate::table::codec::{expires_at, quarantine_row};
 
     fn slot() -> Slot {
@@ -191,7 +192,10 @@ mod tests {
 
     fn row(n: u128, since_ms: u64) -> Row {
         let id = StateId(StateId::first_in_slot(slot()).0 | n);
-        (id, quarantine_row(id, SlotTime::from_ms(since_ms)))
+        (
+            id,
+            quarantine_row(id, Quarantine::new(SlotTime::from_ms(since_ms))),
+        )
     }
 
     fn digest(rows: &[Row]) -> SlotDigest {

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use super::codec::{Row, decode_row, encode_row, is_live_at};
 use super::commit_record::{CommitEntry, CommitWriter, EntryKind, SingleBucketUpdate};
 use super::memory::TableMemory;
-use super::quarantine::{QuarantineMap, quarantine_left_ms};
+use super::quarantine::QuarantineMap;
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
 use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
-use crate::algorithm::KeyState;
 use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use crate::algorithm::reservation::Reservations;
-use crate::policy::MAX_WINDOW_MS;
+use crate::algorithm::{KeyState, Quarantine};
 use crate::types::{Slot, SlotTime, StateId};
 
 /// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
@@ -408,10 +407,10 @@ impl Stripe {
         }
         let now = self.slot_time(id.slot());
         let Ok(decoded) = decode_row(id, row) else {
-            self.quarantine.insert(id, now);
+            self.quarantine.insert(id, Quarantine::new(now));
             return false;
         };
-        decoded.quarantined_since.is_none() && is_live_at(row, now)
+        decoded.quarantine.is_none() && is_live_at(row, now)
     }
 
     // Expiry and eviction
@@ -456,9 +455,8 @@ impl Stripe {
     /// Removes the quarantines that have ended for even the longest possible window.
     pub(super) fn purge_expired_quarantines(&mut self, node_now: SlotTime) {
         let node_now = self.advance(node_now);
-        self.quarantine.retain(|id, since| {
-            quarantine_left_ms(since, MAX_WINDOW_MS, self.slots.time(id.slot(), node_now)) > 0
-        });
+        self.quarantine
+            .retain(|id, quarantine| self.slots.time(id.slot(), node_now) < quarantine.until);
     }
 
     /// Removes everything about a slot except its records, and returns their ids so that the caller

@@ -60,16 +60,13 @@ impl CatchUpPlan {
         if !add_learner(&served) {
             return None;
         }
-        // A node-wide quarantine has to travel with the snapshots.
-        let now = engine.now();
-        let is_quarantined = engine.quarantine().since(now).is_some();
-        engine.quarantine().copy_to_slots(served.iter(), now);
         let mut plan = Self::default();
         for (&slot, &(epoch, replica_position)) in request {
             let position = table.position(slot);
             if !served.contains(slot) || position.epoch != epoch {
                 plan.not_served.push(slot);
-            } else if replica_position == Some(position) && !is_quarantined {
+            } else if replica_position == Some(position) && !engine.quarantine().covers(slot) {
+                // A quarantine does not advance the position, so only a snapshot carries it.
                 plan.up_to_date.push((slot, position));
             } else {
                 plan.outdated.push((slot, position));

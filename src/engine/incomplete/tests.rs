@@ -132,25 +132,15 @@ async fn only_unreplicated_slots_are_quarantined_and_stay_so_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), NodeRole::Bootstrap);
     let [one, two] = [1, 2].map(NodeId);
-    let repair_after_power_loss = |replicas: &[NodeId]| {
-        let held = classify(&engine, one, &[(slot(5), acceptor_state(replicas))]);
-        let report = RecoveryReport {
-            unclean: true,
-            rebooted: true,
-            ..intact()
-        };
-        let source = engine.committer().source();
-        let repair = Repair::new(&**engine.store(), source, engine.fail_stop(), &held);
-        repair.run(&report, AfterPowerLoss::Quarantine).unwrap();
+    let held = classify(&engine, one, &[(slot(5), acceptor_state(&[one, two]))]);
+    let report = RecoveryReport {
+        unclean: true,
+        rebooted: true,
+        ..intact()
     };
-    repair_after_power_loss(&[one]);
-    assert_eq!(
-        quarantined(&engine),
-        0,
-        "a node-wide quarantine is used instead"
-    );
-    assert!(engine.store().meta("quarantined_since").unwrap().is_some());
-    repair_after_power_loss(&[one, two]);
+    let source = engine.committer().source();
+    let repair = Repair::new(&**engine.store(), source, engine.fail_stop(), &held);
+    repair.run(&report, AfterPowerLoss::Quarantine, 0).unwrap();
     let denied = u64::from(SLOT_COUNT) - 1;
     assert_eq!(quarantined(&engine), denied);
     // Slot 6 has gained a replica since, which lacks the same counts.

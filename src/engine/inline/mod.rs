@@ -14,7 +14,7 @@ use std::sync::Arc;
 use quick_cache::sync::Cache;
 
 use super::policies::{ActivePolicy, PolicyRegistry, truncate_name};
-use super::quarantine::NodeQuarantine;
+use super::quarantine::QuarantineManager;
 use crate::algorithm::layout::{LayoutRegistry, WindowLayout};
 use crate::policy::{Limit, Limits, MAX_WINDOW_MS, is_policy_name};
 use crate::protocol::client::Namespace;
@@ -57,11 +57,11 @@ const COMBINABLE_WINDOWS_MS: [u64; 25] = [
 pub(super) struct InlinePolicies {
     /// By namespace, hash of the name, and requested limits.
     cache: Cache<(Namespace, u64, Limits), Arc<ActivePolicy>>,
-    quarantine: Arc<NodeQuarantine>,
+    quarantine: Arc<QuarantineManager>,
 }
 
 impl InlinePolicies {
-    pub(super) fn new(quarantine: Arc<NodeQuarantine>) -> Self {
+    pub(super) fn new(quarantine: Arc<QuarantineManager>) -> Self {
         Self {
             cache: Cache::new(CACHE_CAPACITY),
             quarantine,

@@ -2,9 +2,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
-use crate::algorithm::KeyState;
 use crate::algorithm::layout::WindowLayout;
 use crate::algorithm::reservation::Reservations;
+use crate::algorithm::{KeyState, Quarantine};
 use crate::engine::Engine;
 use crate::engine::test_util::{check_all, open_on, open_with, policies};
 use crate::policy::{Durability, Limit, Limits};
@@ -58,7 +58,7 @@ async fn the_thread_count_does_not_affect_which_rows_are_loaded_or_reported_corr
     let mut collect = |id, row: &[u8]| rows.push((id, row.to_vec()));
     engine.store().scan_states(ALL_IDS, &mut collect).unwrap();
     let lost = rows[1].0;
-    rows[1].1 = quarantine_row(lost, engine.now());
+    rows[1].1 = quarantine_row(lost, Quarantine::new(engine.now()));
     let damaged = rows.iter_mut().step_by(5).map(|(id, row)| {
         row[0] ^= 1;
         *id
@@ -170,6 +170,6 @@ async fn expired_rows_with_more_layouts_than_the_registry_holds_do_not_affect_st
     drop(engine);
 
     let engine = open_with(dir.path(), &policies(Durability::Process));
-    assert_eq!(engine.quarantine().since(engine.now()), None);
+    assert_eq!(engine.status().quarantined_keys, 0);
     assert!(check_all(&engine).iter().all(|result| *result == Ok(true)));
 }

@@ -1,11 +1,12 @@
-//! The node-wide quarantine: after a possible loss of counts, no key is granted for one window.
+//! Extends, ends and reports the quarantines of slots.
 //!
-//! The quarantine lasts as long as the longest window that was ever active on this node. That
-//! includes inline policies, which are forgotten on restart, so the longest window is persisted
-//! before the first grant under it. Each key is denied only for its own window, so overestimating
-//! it is harmless.
+//! Every [`Quarantine`] is a row of its slot, so it is stored, replicated and handed off with the
+//! slot's counts. A node that may have lost any of its counts quarantines each of its slots.
 //!
-//! Quarantines of single keys and slots live in the table.
+//! A single node knows every window that its lost counts can have had, so its quarantine ends for
+//! good after the longest. That includes inline policies, which are forgotten on restart, so the
+//! longest window is persisted before the first grant under it. Each key is denied only for its own
+//! window, so overestimating it is harmless.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,94 +15,44 @@ use parking_lot::Mutex;
 
 use super::quorum::CommitQuorum;
 use super::state_store::StateStore;
-use crate::algorithm::slot_to_real_ms;
+use crate::algorithm::{Quarantine, slot_to_real_ms};
 use crate::protocol::error::WireError;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
-use crate::table::codec::empty_row;
-use crate::table::{KeyQuery, quarantine_left_ms};
-use crate::types::{Slot, SlotTime, StateId};
-
-/// Metadata key of the quarantine's start in slot time (ms, little-endian `u64`), or [`INACTIVE`].
-const SINCE_KEY: &str = "quarantined_since";
+use crate::table::KeyQuery;
+use crate::types::{Slot, SlotTime};
 
 /// Metadata key of the longest window that was ever active (ms, little-endian `u64`).
 const LONGEST_WINDOW_KEY: &str = "longest_window_ms";
 
-const INACTIVE: u64 = u64::MAX;
-
-/// Durably starts a node-wide quarantine. Must be called before [`NodeQuarantine::load`].
-pub(super) fn persist_start(store: &dyn Store, since: SlotTime) -> Result<(), StoreError> {
-    store.put_meta(SINCE_KEY, &since.as_ms().to_le_bytes())
+/// The longest window that [`QuarantineManager::record_window`] has persisted, or 0.
+pub(super) fn stored_window_ms(store: &dyn Store) -> Result<u64, StoreError> {
+    let value = store.meta(LONGEST_WINDOW_KEY)?;
+    let bytes = value.and_then(|value| value.first_chunk().copied());
+    Ok(bytes.map_or(0, u64::from_le_bytes))
 }
 
-/// Tracks whether the whole node is quarantined, and for how long.
+/// Changes the quarantines of this node's slots, in the store and in the table.
 #[derive(Debug)]
-pub(crate) struct NodeQuarantine {
+pub(crate) struct QuarantineManager {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
-    since_ms: AtomicU64,
-    /// The value in the store. It lags behind `since_ms` until [`NodeQuarantine::purge_expired`]
-    /// runs.
-    stored_since_ms: AtomicU64,
     longest_window_ms: AtomicU64,
     /// Serializes writes of the longest window.
     write_lock: Mutex<()>,
 }
 
-impl NodeQuarantine {
+impl QuarantineManager {
     pub(super) fn load(
         states: Arc<StateStore>,
         quorum: Arc<dyn CommitQuorum>,
     ) -> Result<Self, StoreError> {
-        let read_u64 = |key| -> Result<Option<u64>, StoreError> {
-            let value = states.store().meta(key)?;
-            let bytes = value.and_then(|value| value.first_chunk().copied());
-            Ok(bytes.map(u64::from_le_bytes))
-        };
-        let since_ms = read_u64(SINCE_KEY)?.unwrap_or(INACTIVE);
-        let longest_window_ms = read_u64(LONGEST_WINDOW_KEY)?.unwrap_or(0);
         Ok(Self {
+            longest_window_ms: AtomicU64::new(stored_window_ms(&**states.store())?),
             states,
             quorum,
-            since_ms: AtomicU64::new(since_ms),
-            stored_since_ms: AtomicU64::new(since_ms),
-            longest_window_ms: AtomicU64::new(longest_window_ms),
             write_lock: Mutex::new(()),
         })
-    }
-
-    /// When the quarantine started, if it is active. Ends it once the longest window has passed.
-    pub(crate) fn since(&self, now: SlotTime) -> Option<SlotTime> {
-        let since_ms = self.since_ms.load(Ordering::Acquire);
-        if since_ms == INACTIVE {
-            return None;
-        }
-        let since = SlotTime::from_ms(since_ms);
-        if self.ends_at(since) <= now {
-            self.since_ms.store(INACTIVE, Ordering::Release);
-            tracing::info!("node-wide quarantine ended: the longest window has passed");
-            return None;
-        }
-        Some(since)
-    }
-
-    /// Slot time until the quarantine ends for all keys; 0 if it is not active.
-    pub(super) fn remaining_ms(&self, now: SlotTime) -> u64 {
-        let since = self.since(now);
-        since.map_or(0, |since| self.ends_at(since).ms_since(now))
-    }
-
-    /// Slot time until the quarantine ends for the key of `query`, which depends only on its own
-    /// window; 0 if it has ended.
-    pub(super) fn key_left_ms(&self, query: &KeyQuery<'_>, now: SlotTime) -> u64 {
-        let window_ms = query.limits.longest_window_ms();
-        let since = self.since(now);
-        since.map_or(0, |since| quarantine_left_ms(since, window_ms, now))
-    }
-
-    fn ends_at(&self, since: SlotTime) -> SlotTime {
-        since.plus_ms(self.longest_window_ms()).plus_ms(1)
     }
 
     /// The longest window that was ever active on this node.
@@ -109,9 +60,29 @@ impl NodeQuarantine {
         self.longest_window_ms.load(Ordering::Acquire)
     }
 
+    /// Whether `slot` is quarantined for any window that this node knows.
+    pub(crate) fn covers(&self, slot: Slot) -> bool {
+        let (table, now) = (self.states.table(), self.states.now());
+        table.slot_quarantine_left_ms(slot, self.longest_window_ms(), now) > 0
+    }
+
+    /// If all slots of this node are quarantined, the slot time until the last one ends; else 0.
+    pub(super) fn all_slots_left_ms(&self, now: SlotTime) -> u64 {
+        let table = self.states.table();
+        let (slots, left_ms) = table.quarantined_slots(now, self.longest_window_ms());
+        if slots > 0 && slots == table.local_slots().len() as u64 {
+            left_ms
+        } else {
+            0
+        }
+    }
+
     /// Must be called before anything is granted under a window of this length, because a later
     /// quarantine has to outlast those grants. Blocks for a synced write if it is the longest so
     /// far.
+    ///
+    /// Quarantines that have not ended are extended to the new window: it may have been in use
+    /// before, and the record of that lost together with the counts.
     pub(super) fn record_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
         if window_ms <= self.longest_window_ms() {
             return Ok(());
@@ -120,6 +91,14 @@ impl NodeQuarantine {
         let _sync_waiter = self.quorum.sync_waiters().register();
         let _guard = self.write_lock.lock();
         if window_ms > self.longest_window_ms() {
+            self.set_ends(self.states.now(), |quarantine, slot_now| {
+                let extended = Quarantine::with_window(quarantine.since, window_ms);
+                if slot_now < quarantine.until {
+                    quarantine.until.max(extended.until)
+                } else {
+                    quarantine.until
+                }
+            })?;
             self.states
                 .store()
                 .put_meta(LONGEST_WINDOW_KEY, &window_ms.to_le_bytes())
@@ -129,26 +108,12 @@ impl NodeQuarantine {
         Ok(())
     }
 
-    /// Copies an active node-wide quarantine into the state of `slots`, so that a node that
-    /// receives them keeps denying their keys.
-    pub(crate) fn copy_to_slots(&self, slots: impl Iterator<Item = Slot>, now: SlotTime) {
-        let Some(since) = self.since(now) else {
-            return;
-        };
-        let table = self.states.table();
-        let elapsed_ms = now.ms_since(since);
-        for slot in slots {
-            table.quarantine_slot(slot, table.slot_now(slot, now).minus_ms(elapsed_ms));
-        }
-    }
-
     /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
-    /// quarantine, but not that of its slot or of the node.
+    /// quarantine, but not that of its slot.
     pub(super) fn check_reset_allowed(&self, query: &KeyQuery<'_>) -> Result<(), WireError> {
-        let now = self.states.now();
-        let node_ms = self.key_left_ms(query, now);
-        let slot_ms = self.states.table().slot_quarantine_left_ms(now, query);
-        let remaining_ms = node_ms.max(slot_ms);
+        let (table, now) = (self.states.table(), self.states.now());
+        let window_ms = query.limits.longest_window_ms();
+        let remaining_ms = table.slot_quarantine_left_ms(query.id.slot(), window_ms, now);
         if remaining_ms == 0 {
             return Ok(());
         }
@@ -161,18 +126,7 @@ impl NodeQuarantine {
         })
     }
 
-    /// Removes expired quarantines. The node-wide one is also cleared in the store, or a longer
-    /// window could revive it after a restart.
-    pub(super) fn purge_expired(&self) -> Result<(), StorageFailed> {
-        let now = self.states.now();
-        self.states.table().purge_expired_quarantines(now);
-        if self.since(now).is_none() && self.stored_since_ms.load(Ordering::Acquire) != INACTIVE {
-            self.persist_end()?;
-        }
-        Ok(())
-    }
-
-    /// Ends the node and slot quarantines that have lasted for `window_ms`. Blocks.
+    /// Ends the slot quarantines that have lasted for `window_ms`. Blocks.
     ///
     /// The operator asserts that no longer window was active when the counts were lost. No node can
     /// know that: a lost node may have had inline policies that no other node has seen.
@@ -181,33 +135,35 @@ impl NodeQuarantine {
         window_ms: u64,
         now: SlotTime,
     ) -> Result<(), StorageFailed> {
-        let since = self.since(now);
-        if since.is_some_and(|since| since.plus_ms(window_ms) < now) {
-            self.persist_end()?;
-            self.since_ms.store(INACTIVE, Ordering::Release);
-        }
-        let slots = self.states.table().end_slot_quarantines(now, window_ms);
-        let rows = slots
-            .iter()
-            .filter(|_| self.states.is_persistent())
-            .map(StateId::first_in_slot)
-            .map(|id| (id, empty_row(id)));
-        self.states.row_writer().put_rows(rows)?;
+        self.set_ends(now, |quarantine, slot_now| {
+            match quarantine.left_ms(window_ms, slot_now) {
+                // Not `slot_now`, because the clock may resume earlier after a reboot.
+                0 => SlotTime::ZERO,
+                _ => quarantine.until,
+            }
+        })?;
         // Once the command is acknowledged, a power loss must not bring the quarantines back.
         self.states.sync()
     }
 
-    #[cfg(test)]
-    pub(crate) fn begin(&self, since: SlotTime) {
-        persist_start(&**self.states.store(), since).unwrap();
-        self.stored_since_ms.store(since.as_ms(), Ordering::Release);
-        self.since_ms.store(since.as_ms(), Ordering::Release);
+    /// Moves the end of each slot's quarantine, and writes the changed rows without syncing them.
+    fn set_ends(
+        &self,
+        now: SlotTime,
+        until: impl Fn(Quarantine, SlotTime) -> SlotTime,
+    ) -> Result<(), StorageFailed> {
+        let (table, source) = (self.states.table(), self.states.committer().source());
+        let collect = |rows: &mut Vec<_>| rows.extend(table.set_quarantine_ends(now, until));
+        self.states.row_writer().save(source, collect).map(drop)
     }
 
-    fn persist_end(&self) -> Result<(), StorageFailed> {
-        self.states.put_meta(SINCE_KEY, &INACTIVE.to_le_bytes())?;
-        self.stored_since_ms.store(INACTIVE, Ordering::Release);
-        Ok(())
+    /// Quarantines all slots, as a single node does when it finds that commits were lost.
+    #[cfg(test)]
+    pub(crate) fn begin(&self, now: SlotTime) {
+        let (table, window_ms) = (self.states.table(), self.longest_window_ms());
+        let rows = Slot::all().map(|slot| table.quarantine_slot(slot, window_ms, now));
+        let rows: Vec<_> = rows.collect();
+        self.states.store().put_states(&rows).unwrap();
     }
 }
 

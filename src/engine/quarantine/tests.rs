@@ -1,3 +1,4 @@
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
@@ -11,19 +12,17 @@ use crate::engine::test_util::{
 use crate::engine::{
     CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted,
 };
-use crate::policy::{Durability, OnFailure, PolicySet};
+use crate::policy::{Durability, MAX_WINDOW_MS, OnFailure, PolicySet};
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
-use crate::storage::store::StateRow;
-use crate::table::Table;
 use crate::table::codec::quarantine_row;
+use crate::types::{SLOT_COUNT, StateId};
 
-fn quarantine_slot(table: &Table, slot: Slot, now: SlotTime) -> StateRow {
-    let since = table.slot_now(slot, now);
-    table.quarantine_slot(slot, since);
-    let id = StateId::first_in_slot(slot);
-    (id, quarantine_row(id, since))
+/// Restarts an engine that was not closed as if the machine had lost power.
+fn open_quarantined(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
+    lose_power(dir);
+    open_after(AfterPowerLoss::Quarantine, dir, policies)
 }
 
 /// Policies whose longest configured window is one second.
@@ -59,12 +58,12 @@ async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart()
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     assert!(check_hourly(&engine, "one").unwrap().allowed);
-    let started = engine.now();
-    engine.quarantine().begin(started);
     drop(engine);
+    drop(open_quarantined(dir.path(), &short_windows()));
     let engine = open_with(dir.path(), &short_windows());
-    let later = engine.now().plus_ms(60_000);
-    assert_eq!(engine.quarantine().since(later), Some(started));
+    let status = engine.status();
+    assert_eq!(status.quarantined_keys, u64::from(SLOT_COUNT));
+    assert!(status.quarantine_ms > 3_000_000, "{status:?}");
     let denied = check_hourly(&engine, "two").unwrap_err();
     assert!(denied.retry_after_ms() > Some(3_000_000), "{denied:?}");
     let mut policies = engine.policies().metrics().into_iter();
@@ -77,14 +76,23 @@ async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart()
         assert_eq!((count.allowed, count.denied), (0, expected), "{reason:?}");
     }
     let longest_ms = 3_600_000_u64.next_power_of_two();
-    assert_eq!(
-        engine.quarantine().since(started.plus_ms(longest_ms)),
-        Some(started)
-    );
-    assert_eq!(
-        engine.quarantine().since(started.plus_ms(longest_ms + 1)),
-        None
-    );
+    let later = engine.now().plus_ms(longest_ms + 1);
+    assert_eq!(engine.table().quarantined_count(later, MAX_WINDOW_MS), 0);
+}
+
+#[tokio::test]
+async fn a_longer_window_durably_extends_a_quarantine_that_has_not_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open_with(dir.path(), &short_windows());
+    engine
+        .table()
+        .quarantine_slot(engine.slot_of("one"), 600_000, engine.now());
+    let denied = check_hourly(&engine, "one").unwrap_err();
+    assert!(denied.retry_after_ms() > Some(3_000_000), "{denied:?}");
+    drop(engine);
+    let engine = open_with(dir.path(), &short_windows());
+    let denied = check_hourly(&engine, "one").unwrap_err();
+    assert!(denied.retry_after_ms() > Some(3_000_000), "{denied:?}");
 }
 
 #[tokio::test]
@@ -100,7 +108,7 @@ async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_p
     while engine.now() <= started.plus_ms(1) {
         thread::sleep(Duration::from_millis(1));
     }
-    assert_eq!(engine.quarantine().since(engine.now()), Some(started));
+    assert!(engine.quarantine().covers(engine.slot_of("key")));
     let decision = engine.check_one("short", "key", 1).decision.unwrap();
     assert_eq!(
         (decision.allowed, decision.source),
@@ -150,13 +158,16 @@ fn a_request_that_persists_a_longer_window_counts_as_a_sync_waiter() {
 async fn a_longer_window_does_not_revive_an_expired_quarantine() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
-    engine.quarantine().begin(SlotTime::ZERO);
-    assert_eq!(engine.quarantine().since(SlotTime::from_ms(1001)), None);
-    engine.quarantine().purge_expired().unwrap();
+    engine.quarantine().begin(engine.now());
+    // Advance the stored slot clock past the quarantine.
+    let stamp = [100_000_u64, 0, 0].map(u64::to_le_bytes).concat();
+    engine.store().put_meta("clock", &stamp).unwrap();
+    drop(engine);
+    let engine = open_with(dir.path(), &short_windows());
     assert!(check_hourly(&engine, "one").unwrap().allowed);
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
-    assert_eq!(engine.quarantine().since(engine.now()), None);
+    assert_eq!(engine.status().quarantined_keys, 0);
     assert!(check_hourly(&engine, "two").unwrap().allowed);
 }
 
@@ -166,7 +177,7 @@ async fn an_operator_can_end_the_quarantine_of_a_lost_slot() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let lost_at = engine.now();
-    let rows = Slot::all().map(|slot| quarantine_slot(engine.table(), slot, lost_at));
+    let rows = Slot::all().map(|slot| engine.table().quarantine_slot(slot, MAX_WINDOW_MS, lost_at));
     let rows: Vec<_> = rows.collect();
     engine.store().put_states(&rows).unwrap();
     // The hourly window was introduced after the loss, but no node can know that.
@@ -189,7 +200,9 @@ async fn a_slot_quarantine_that_a_longer_window_revives_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let lost_at = engine.now();
-    quarantine_slot(engine.table(), engine.slot_of("key"), lost_at);
+    engine
+        .table()
+        .quarantine_slot(engine.slot_of("key"), MAX_WINDOW_MS, lost_at);
     let later = lost_at.plus_ms(60_000);
     let quarantined = |window_ms| engine.table().quarantined_slots(later, window_ms);
     assert_eq!(quarantined(1000), (0, 0));
@@ -249,7 +262,9 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
         .quarantine(id_of(&engine, "key"), engine.now());
     assert_eq!(reset("api", "key"), ResponseBody::Refunded { permits: 0 });
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
-    quarantine_slot(engine.table(), engine.slot_of("key"), engine.now());
+    engine
+        .table()
+        .quarantine_slot(engine.slot_of("key"), MAX_WINDOW_MS, engine.now());
     assert!(stays_denied(reset("api", "key")));
     let quarantined = engine.check_one("api", "key", 1).decision;
     assert!(quarantined.unwrap_err().is_outage());
@@ -280,8 +295,8 @@ async fn wal_replay_does_not_restore_part_of_a_quarantined_key() {
     owner.check_one("api", "key", 1).decision.unwrap();
     owner.committer().flush().await.unwrap();
     let id = id_of(&owner, "key");
-    let since = owner.table().quarantine(id, owner.now());
-    let row = (id, quarantine_row(id, since));
+    let quarantine = owner.table().quarantine(id, owner.now());
+    let row = (id, quarantine_row(id, quarantine));
     owner.store().put_states(&[row]).unwrap();
     drop(owner);
     let owner = open(dirs[0].path(), NodeRole::Bootstrap);

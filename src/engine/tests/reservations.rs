@@ -176,32 +176,22 @@ async fn usage_reports_every_limit_of_a_key_even_if_it_was_evicted() {
 
 #[tokio::test]
 async fn the_usage_of_a_quarantined_key_is_an_error_even_if_its_policy_fails_open() {
-    let quarantines: [fn(&Engine); 2] = [
-        |engine| engine.quarantine().begin(engine.now()),
-        |engine| {
-            engine
-                .table()
-                .quarantine_slot(engine.slot_of("key"), engine.now());
-        },
-    ];
-    for quarantine in quarantines {
-        let dir = tempfile::tempdir().unwrap();
-        let mut set = policies(Durability::Process);
-        set.policies.get_mut("api").unwrap().on_failure = OnFailure::Allow;
-        let engine = open_with(dir.path(), &set);
-        quarantine(&engine);
-        let error = usage(&engine).unwrap_err();
-        assert!(
-            matches!(
-                error,
-                WireError::CountsUnavailable {
-                    cause: Outage::Quarantine,
-                    retry_ms: 1_800_000..
-                }
-            ),
-            "{error:?}"
-        );
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = policies(Durability::Process);
+    set.policies.get_mut("api").unwrap().on_failure = OnFailure::Allow;
+    let engine = open_with(dir.path(), &set);
+    engine.quarantine().begin(engine.now());
+    let error = usage(&engine).unwrap_err();
+    assert!(
+        matches!(
+            error,
+            WireError::CountsUnavailable {
+                cause: Outage::Quarantine,
+                retry_ms: 1_800_000..
+            }
+        ),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]

@@ -268,7 +268,7 @@ async fn a_lost_slot_denies_its_keys() {
 }
 
 #[tokio::test]
-async fn a_node_wide_quarantine_moves_with_the_slots() {
+async fn a_quarantine_of_all_slots_moves_with_each_slot() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
     engine.quarantine().begin(engine.now());

@@ -204,7 +204,7 @@ fn write_memory(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result 
     out.gauge("ratelimit_quarantined_keys", status.quarantined_keys,
         "Quarantined keys. A quarantined slot counts as one.")?;
     out.seconds("ratelimit_quarantine_seconds", status.quarantine_ms,
-        "Remaining time of a node-wide quarantine.")
+        "Remaining time of the quarantine, if it covers all of the node's slots.")
 }
 
 #[rustfmt::skip]

@@ -22,12 +22,12 @@
 
 use smallvec::SmallVec;
 
-use crate::algorithm::KeyState;
 use crate::algorithm::layout::{WindowLayout, WindowSpec};
 use crate::algorithm::reservation::{
     MAX_RESERVATIONS, ReservationEntry, ReservationPatch, Reservations, ResetMarker,
 };
 use crate::algorithm::window::Bucket;
+use crate::algorithm::{KeyState, Quarantine};
 use crate::policy::{MAX_LIMITS, MAX_WINDOW_MS};
 use crate::types::{
     ByteReader, Grant, MalformedBytes, ReservationId, SlotTime, StateId, put_varint,
@@ -78,7 +78,7 @@ pub(crate) struct DecodedState {
     pub(crate) buckets: DecodedBuckets,
     pub(crate) reservations: Reservations,
     /// Set for a quarantine row, in which case the other fields are empty.
-    pub(crate) quarantined_since: Option<SlotTime>,
+    pub(crate) quarantine: Option<Quarantine>,
 }
 
 /// The buckets of all limits. A typical commit entry has one or two, which need no allocation.
@@ -130,25 +130,11 @@ pub(crate) fn encode_row(
     })
 }
 
-/// Encodes the row which records that the counts of `id` were lost at `since`.
-pub(crate) fn quarantine_row(id: StateId, since: SlotTime) -> Vec<u8> {
-    build_row(
-        id,
-        QUARANTINE_VERSION,
-        since.plus_ms(MAX_WINDOW_MS + 1),
-        |row| {
-            row.extend_from_slice(&since.as_ms().to_le_bytes());
-        },
-    )
-}
-
-/// Encodes a row without counts, to overwrite a quarantine row.
-pub(crate) fn empty_row(id: StateId) -> Vec<u8> {
-    let layout = WindowLayout::from_specs([WindowSpec {
-        window_ms: 1,
-        bucket_ms: 1,
-    }]);
-    encode_row(id, &KeyState::new(), &layout, &Reservations::new())
+/// Encodes the row which records that the counts of `id` were lost.
+pub(crate) fn quarantine_row(id: StateId, quarantine: Quarantine) -> Vec<u8> {
+    build_row(id, QUARANTINE_VERSION, quarantine.until, |row| {
+        row.extend_from_slice(&quarantine.since.as_ms().to_le_bytes());
+    })
 }
 
 pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
@@ -160,10 +146,11 @@ pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecE
     if version != ROW_VERSION && version != QUARANTINE_VERSION {
         return Err(CodecError::Version(version));
     }
-    let _expires_at = reader.u64()?;
+    let until = SlotTime::from_ms(reader.u64()?);
     let mut decoded = DecodedState::default();
     if version == QUARANTINE_VERSION {
-        decoded.quarantined_since = Some(SlotTime::from_ms(reader.u64()?));
+        let since = SlotTime::from_ms(reader.u64()?);
+        decoded.quarantine = Some(Quarantine { since, until });
     } else {
         (decoded.layout, decoded.buckets) = read_body(&mut reader)?;
         decoded.reservations = read_reservations(&mut reader)?;

@@ -65,10 +65,11 @@ fn row_format_is_stable() {
 
 #[test]
 fn quarantine_row_format_is_stable() {
-    let row = quarantine_row(ID, SlotTime::from_ms(2000));
+    let quarantine = Quarantine::new(SlotTime::from_ms(2000));
+    let row = quarantine_row(ID, quarantine);
     assert_eq!(hex(&row), "55ddc08502d18fd75c07000000d007000000000000");
     let decoded = decode_row(ID, &row).unwrap();
-    assert_eq!(decoded.quarantined_since, Some(SlotTime::from_ms(2000)));
+    assert_eq!(decoded.quarantine, Some(quarantine));
     let expiry = SlotTime::from_ms(2001).plus_ms(MAX_WINDOW_MS);
     assert_eq!(expires_at(&row), Some(expiry));
     assert!(decode_row(StateId::first_in_slot(ID.slot()), &row).is_err());

@@ -133,8 +133,8 @@ fn a_reset_ends_the_keys_quarantine_across_restarts() {
         let mut node = node_with("100/min");
         let lost_at = ms(400);
         for id in [2, 4].map(state_id) {
-            let since = node.table.quarantine(id, lost_at);
-            node.disk.rows.insert(id, quarantine_row(id, since));
+            let quarantine = node.table.quarantine(id, lost_at);
+            node.disk.rows.insert(id, quarantine_row(id, quarantine));
         }
         node.now = lost_at.plus_ms(delay_ms);
         assert_eq!(node.update(2, KeyUpdate::Reset), Ok(0));

@@ -3,9 +3,9 @@
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, slot_set, state_id,
 };
-use crate::algorithm::KeyState;
 use crate::algorithm::layout::WindowLayout;
 use crate::algorithm::reservation::Reservations;
+use crate::algorithm::{KeyState, Quarantine};
 use crate::policy::MAX_WINDOW_MS;
 use crate::table::codec::{Row, encode_row, quarantine_row};
 use crate::table::record_map::StateFlags;
@@ -116,7 +116,7 @@ fn a_quarantine_is_purged_only_after_the_longest_possible_window() {
     const HOUR_MS: u64 = 3_600_000;
     let node = new_node();
     let (table, hour_later) = (&node.table, START.plus_ms(HOUR_MS));
-    table.quarantine_slot(SLOT, START);
+    table.quarantine_slot(SLOT, MAX_WINDOW_MS, START);
     table.quarantine(state_id(1), START);
     assert_eq!(table.quarantined_count(hour_later, HOUR_MS), 2);
     assert_eq!(table.quarantined_count(hour_later.plus_ms(1), HOUR_MS), 0);
@@ -135,10 +135,10 @@ fn a_quarantine_keeps_only_its_own_keys_off_the_fast_path_and_only_while_it_last
     };
     assert!(is_granted(node.check(0, 1)));
     node.table.quarantine(state_id(4), START);
-    node.table.quarantine_slot(SLOTS[1], START);
+    node.table.quarantine_slot(SLOTS[1], MAX_WINDOW_MS, START);
     assert!(takes_fast_path(&node, 0));
 
-    node.table.quarantine_slot(SLOT, START);
+    node.table.quarantine_slot(SLOT, MAX_WINDOW_MS, START);
     assert!(!takes_fast_path(&node, 0));
     node.now = START.plus_ms(1001);
     assert!(takes_fast_path(&node, 0));
@@ -147,8 +147,8 @@ fn a_quarantine_keeps_only_its_own_keys_off_the_fast_path_and_only_while_it_last
 #[test]
 fn an_earlier_quarantine_does_not_shorten_a_later_one() {
     let mut node = new_node();
-    node.table.quarantine_slot(SLOT, ms(1000));
-    node.table.quarantine_slot(SLOT, ms(10));
+    node.table.quarantine_slot(SLOT, MAX_WINDOW_MS, ms(1000));
+    node.table.quarantine_slot(SLOT, 1, ms(10));
     node.now = ms(1012);
     let outcome = node.check(0, 1);
     assert!(
@@ -198,7 +198,7 @@ fn a_quarantine_moves_with_its_slot_and_ends_by_the_slot_clock() {
 fn a_quarantined_slot_denies_all_its_keys_for_one_window() {
     let mut node = new_node();
     let id = StateId::first_in_slot(SLOT);
-    let rows = [(id, quarantine_row(id, SlotTime::ZERO))];
+    let rows = [(id, quarantine_row(id, Quarantine::new(SlotTime::ZERO)))];
     node.take_over(SLOT, epoch(9), &rows, SlotTime::ZERO);
     node.now = ms(1401);
     for key in [2, 4] {

@@ -305,7 +305,7 @@ struct RemainingQuarantine {
     address: String,
     /// A whole slot counts as one key.
     quarantined_keys: u64,
-    /// The remaining time of a node-wide quarantine.
+    /// The remaining time, if all of the node's slots are quarantined.
     quarantine_ms: u64,
 }
 

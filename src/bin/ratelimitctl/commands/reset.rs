@@ -18,7 +18,7 @@ reset. Its open reservations are dropped too.
 An inline policy is named after its frontend: native/NAME, http/NAME, envoy/UNIT, gubernator/NAME or
 redis/throttle. All but the first require an admin certificate.
 
-A reset cannot lift the quarantine of a whole slot or node. In that case it fails and reports the
+A reset cannot lift the quarantine of a whole slot. In that case it fails and reports the
 remaining time; see `cluster end-quarantine`.";
 
 #[derive(Debug, clap::Args)]

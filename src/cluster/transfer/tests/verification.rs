@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::algorithm::Quarantine;
 use crate::cluster::peer::PeerEvent;
 use crate::cluster::peer::tests::connected_pair;
 use crate::cluster::transfer::receiver::{SnapshotReceiver, StagedSlots, TransferError};
@@ -45,7 +46,10 @@ fn slot_end(
 
 fn row(number: u16) -> (StateId, Vec<u8>) {
     let id = StateId::first_in_slot(slot(number));
-    (id, quarantine_row(id, SlotTime::from_ms(5)))
+    (
+        id,
+        quarantine_row(id, Quarantine::new(SlotTime::from_ms(5))),
+    )
 }
 
 /// Receives one row for each of slots 1 to 5, followed by `chunks`. Only slots 1 to 4 are expected.
