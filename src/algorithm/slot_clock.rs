@@ -36,7 +36,7 @@ impl SlotClock {
     }
 }
 
-/// A simultaneous reading of all clocks. The node stores one about every second.
+/// A simultaneous reading of all clocks. The node stores one every second unless it is idle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClockStamp {
     pub(crate) slot: SlotTime,

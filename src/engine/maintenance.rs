@@ -1,12 +1,12 @@
-//! The maintenance thread: saves the clock stamp, sweeps expired states, writes checkpoints and
-//! evicts states under memory pressure.
+//! The maintenance thread: sweeps expired states and runs the [`Checkpointer`].
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::Engine;
+use super::checkpointer::Checkpointer;
 use super::state_store::Wakeup;
+use super::{Engine, clock};
 use crate::config::StorageConfig;
 use crate::telemetry::join_threads;
 
@@ -55,9 +55,7 @@ impl Drop for MaintenanceThread {
 
 fn run(engine: &Engine, config: &StorageConfig) {
     let (states, table) = (engine.states(), engine.table());
-    let ticks_per_checkpoint = config.checkpoint_interval.as_secs().max(1);
-    let mut next_checkpoint = ticks_per_checkpoint;
-    let mut checkpointed_bytes = 0;
+    let mut checkpointer = Checkpointer::new(states, config);
     for tick in 1u64.. {
         let eviction_requested = match states.maintenance().wait(TICK) {
             Wakeup::Tick => false,
@@ -80,21 +78,9 @@ fn run(engine: &Engine, config: &StorageConfig) {
             }
             continue;
         }
-        // The fail-stop latch logs any storage failure from here on.
-        if states.save_clock_stamp().is_err() {
-            continue;
-        }
-        let wal_bytes = states.committer().bytes();
-        let wal_is_large = wal_bytes - checkpointed_bytes >= config.checkpoint_bytes;
-        // Existing keys grow too, so the table can exceed its limit without any insert failing.
-        let needs_eviction = eviction_requested || table.is_over_memory_limit();
-        if needs_eviction || wal_is_large || tick >= next_checkpoint {
-            checkpointed_bytes = wal_bytes;
-            next_checkpoint = tick.saturating_add(ticks_per_checkpoint);
-            states.checkpoint().ok();
-            if needs_eviction {
-                table.evict_to_target(states.now());
-            }
-        }
+        // The fail-stop latch logs any failure.
+        checkpointer
+            .tick(states, tick, clock::start_clocks(), eviction_requested)
+            .ok();
     }
 }

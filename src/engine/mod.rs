@@ -14,8 +14,9 @@
 //!
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
-//! writes checkpoints in the background.
+//! runs the [`checkpointer`] in the background.
 
+mod checkpointer;
 pub mod clock;
 mod clock_stamp;
 pub(crate) mod data_dir;

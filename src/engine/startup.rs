@@ -165,7 +165,14 @@ pub(super) fn recover_node<Q: CommitQuorum>(
         "counts recovered"
     );
     Ok(RecoveredNode {
-        states: StateStore::new(committer, store, fail_stop, slot_clocks, info.persistent),
+        states: StateStore::new(
+            committer,
+            store,
+            fail_stop,
+            slot_clocks,
+            info.persistent,
+            report.rows + report.records,
+        ),
         // Uptime does not include recovery.
         info: NodeInfo {
             started: clock::mono_now(),

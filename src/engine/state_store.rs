@@ -7,7 +7,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
-use crate::algorithm::SlotClock;
+use crate::algorithm::{SlotClock, StartupClocks};
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::row_writer::{RowLock, RowWriter};
@@ -18,7 +18,7 @@ use crate::table::staging::MAX_CHUNK_BYTES;
 use crate::table::{ReloadOutcome, RowStore, Table, TableLoadError};
 use crate::telemetry::LogThrottle;
 use crate::transport::error_chain;
-use crate::types::{Slot, SlotTime, StateId};
+use crate::types::{MonoTime, Slot, SlotTime, StateId};
 
 /// Why a key's state cannot be used right now. Its counts are unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +47,8 @@ pub(crate) struct StateStore {
     row_lock: RowLock,
     /// False if there is no data directory.
     persistent: bool,
+    /// The rows and commit records that recovery read, including expired ones.
+    recovered_entries: u64,
     maintenance: MaintenanceSignal,
     read_error_log: Mutex<LogThrottle>,
 }
@@ -58,6 +60,7 @@ impl StateStore {
         fail_stop: Arc<FailStop>,
         slot_clocks: Arc<SlotClocks>,
         persistent: bool,
+        recovered_entries: u64,
     ) -> Self {
         Self {
             table: Arc::clone(committer.source().table()),
@@ -68,6 +71,7 @@ impl StateStore {
             slot_clocks,
             row_lock: RowLock::default(),
             persistent,
+            recovered_entries,
             maintenance: MaintenanceSignal::default(),
             read_error_log: Mutex::default(),
         }
@@ -99,6 +103,10 @@ impl StateStore {
 
     pub(super) const fn is_persistent(&self) -> bool {
         self.persistent
+    }
+
+    pub(super) const fn recovered_entries(&self) -> u64 {
+        self.recovered_entries
     }
 
     pub(crate) fn row_writer(&self) -> RowWriter<'_> {
@@ -201,19 +209,33 @@ impl StateStore {
         Ok(())
     }
 
-    /// Stores the current slot time, so that the clock can resume from it after a restart.
-    pub(super) fn save_clock_stamp(&self) -> Result<(), StorageFailed> {
-        let clocks = clock::start_clocks();
-        let slot_time = self.clock.read(clocks.mono);
-        self.slot_clocks.publish(slot_time);
-        let stamp = clock_stamp::encode(slot_time, &clocks);
+    /// See [`Store::check_dir`]. A failure trips the fail-stop latch.
+    pub(super) fn check_dir(&self) -> Result<(), StorageFailed> {
+        let checked = self.store.check_dir();
+        checked.map_err(|error| self.fail_stop.trip(error))
+    }
+
+    /// See [`Store::compact`]. A failure trips the fail-stop latch.
+    pub(super) fn compact(&self) -> Result<(), StorageFailed> {
+        let compacted = self.store.compact();
+        compacted.map_err(|error| self.fail_stop.trip(error))
+    }
+
+    /// Lets compactions drop the rows that have expired by `now`.
+    pub(super) fn publish_clock(&self, now: MonoTime) {
+        self.slot_clocks.publish(self.clock.read(now));
+    }
+
+    /// Stores the slot time at `clocks`, so that the clock can resume from it after a restart.
+    pub(super) fn save_clock_stamp(&self, clocks: &StartupClocks) -> Result<(), StorageFailed> {
+        let stamp = clock_stamp::encode(self.clock.read(clocks.mono), clocks);
         self.put_meta(clock_stamp::META_KEY, &stamp)
     }
 
     /// Commits, checkpoints and syncs everything, and marks the store as cleanly closed.
     pub(super) async fn close(&self) -> Result<(), StorageFailed> {
         if self.persistent {
-            self.save_clock_stamp()?;
+            self.save_clock_stamp(&clock::start_clocks())?;
             self.committer.flush().await?;
             self.checkpoint()?;
         }

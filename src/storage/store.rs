@@ -40,6 +40,18 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// The condition in which the store was found when it was opened.
     fn open_state(&self) -> OpenState;
 
+    /// Fails with [`StoreError::Displaced`] if the store has lost its directory. Writes nothing. A
+    /// node calls this every second.
+    fn check_dir(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Frees the disk space, if any, of expired rows and dropped commit records. It may rewrite all
+    /// other rows, and must not overlap with [`Store::drop_journal`].
+    fn compact(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Reads a meta value.
     ///
     /// # Errors
@@ -49,8 +61,7 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Writes and syncs a meta value.
     ///
     /// # Errors
-    /// This call also detects [`StoreError::Displaced`]. A node saves its clock every second, so it
-    /// soon notices that its directory is gone.
+    /// This call also detects [`StoreError::Displaced`].
     fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StoreError>;
 
     /// Appends a commit record. `seq` must be above all earlier sequence numbers.
@@ -232,6 +243,7 @@ pub(crate) enum StoreOp {
     PutStates,
     ReplaceSlots,
     DropJournal,
+    Compact,
     PutWatermark,
     Repair,
 }
@@ -246,6 +258,7 @@ impl fmt::Display for StoreOp {
             Self::PutStates => "writing state rows",
             Self::ReplaceSlots => "replacing the states of slots",
             Self::DropJournal => "truncating the journal after a checkpoint",
+            Self::Compact => "compacting the database",
             Self::PutWatermark => "writing the watermark",
             Self::Repair => "repairing damaged files",
         })

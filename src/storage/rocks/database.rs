@@ -7,7 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, MEM_TABLE_FLUSH_PENDING, NUM_RUNNING_FLUSHES};
+use rocksdb::properties::{
+    CUR_SIZE_ALL_MEM_TABLES, MEM_TABLE_FLUSH_PENDING, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES,
+    PropName, TOTAL_SST_FILES_SIZE,
+};
 use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, Options, ReadOptions, WriteBatch, WriteOptions,
 };
@@ -31,6 +34,9 @@ const REPAIR_COPY: &str = "mended_state";
 
 /// The size of one write during a repair.
 const REPAIR_BATCH_BYTES: usize = 1 << 20;
+
+/// A journal and rows smaller than this are not worth the writes and syncs of a compaction.
+const MIN_COMPACTION_BYTES: u64 = 256 << 10;
 
 /// An open RocksDB database, with the watermark file and directory lock that belong to it.
 ///
@@ -243,32 +249,55 @@ impl Database {
         self.db
             .delete_file_in_range_cf(journal, 0_u64.to_be_bytes(), through.to_be_bytes())
             .map_err(from_rocksdb(StoreOp::DropJournal))?;
-        self.flush_truncated_journal(journal)
+        // If the dropped records occupy a lot of memory, free it and their part of the WAL.
+        if self.property(journal, CUR_SIZE_ALL_MEM_TABLES)? >= WRITE_BUFFER_BYTES as u64 {
+            self.start_journal_flush(StoreOp::DropJournal)?;
+        }
+        Ok(())
     }
 
-    /// If the dropped records occupy a lot of memory, starts a flush to free it and their part of
-    /// the WAL. `meta` is flushed too, since the new floor would otherwise keep that WAL file
-    /// alive.
+    /// Starts a flush of the journal, and of `meta`, whose journal floor would otherwise keep the
+    /// same WAL files alive. Returns `false` if flushes are backed up, so that none was started.
     ///
     /// This must not wait for the flush. If one is running already, RocksDB forgets the request for
     /// the newest memtable, and the wait would last until eleven more are full (RocksDB issue
     /// 12094).
-    fn flush_truncated_journal(&self, journal: &ColumnFamily) -> Result<(), StoreError> {
-        let memtable_bytes = self
-            .db
-            .property_int_value_cf(journal, CUR_SIZE_ALL_MEM_TABLES)
-            .map_err(from_rocksdb(StoreOp::DropJournal))?;
-        if memtable_bytes.unwrap_or(0) < WRITE_BUFFER_BYTES as u64 {
-            return Ok(());
-        }
+    fn start_journal_flush(&self, operation: StoreOp) -> Result<bool, StoreError> {
         let mut options = FlushOptions::default();
         options.set_wait(false);
-        for family in [journal, self.family(META)?] {
-            match self.db.flush_cf_opt(family, &options) {
-                // Flushes are backed up. The next checkpoint tries again.
-                Err(error) if error.kind() == ErrorKind::TryAgain => {}
-                result => result.map_err(from_rocksdb(StoreOp::DropJournal))?,
+        for name in [JOURNAL, META] {
+            match self.db.flush_cf_opt(self.family(name)?, &options) {
+                Err(error) if error.kind() == ErrorKind::TryAgain => return Ok(false),
+                result => result.map_err(from_rocksdb(operation))?,
             }
+        }
+        Ok(true)
+    }
+
+    fn property(&self, family: &ColumnFamily, name: &PropName) -> Result<u64, StoreError> {
+        let value = self.db.property_int_value_cf(family, name);
+        Ok(value.map_err(from_rocksdb(StoreOp::Read))?.unwrap_or(0))
+    }
+
+    /// Flushes every column family, which frees the WAL files, and compacts the rows and the
+    /// dropped part of the journal.
+    pub(super) fn compact(&self) -> Result<(), StoreError> {
+        let journal = self.family(JOURNAL)?;
+        let mut bytes = 0;
+        for family in [journal, self.family(STATE)?] {
+            bytes += self.property(family, CUR_SIZE_ALL_MEM_TABLES)?;
+            bytes += self.property(family, TOTAL_SST_FILES_SIZE)?;
+        }
+        if bytes < MIN_COMPACTION_BYTES {
+            return Ok(());
+        }
+        let is_flushing = self.start_journal_flush(StoreOp::Compact)?;
+        self.compact_states()?;
+        self.wait_for_flushes()?;
+        // If a memtable still overlapped the range, RocksDB would wait for its flush.
+        if is_flushing && self.property(journal, NUM_IMMUTABLE_MEM_TABLE)? == 0 {
+            let (start, end) = (0_u64.to_be_bytes(), self.journal_floor()?.to_be_bytes());
+            self.db.compact_range_cf(journal, Some(start), Some(end));
         }
         Ok(())
     }
@@ -299,6 +328,17 @@ impl Database {
             batch.put_cf(family, id.to_bytes(), row);
         }
         self.write(batch, StoreOp::PutStates)
+    }
+
+    /// Flushes and compacts all rows, which runs the compaction filter. If the compaction fails, so
+    /// does the next write.
+    pub(crate) fn compact_states(&self) -> Result<(), StoreError> {
+        let family = self.family(STATE)?;
+        self.db
+            .flush_cf(family)
+            .map_err(from_rocksdb(StoreOp::Compact))?;
+        self.db.compact_range_cf::<&[u8], &[u8]>(family, None, None);
+        Ok(())
     }
 
     pub(super) fn state(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
@@ -546,15 +586,6 @@ impl Database {
     }
 
     // Test support
-
-    /// Flushes and compacts all rows, which runs the compaction filter.
-    #[cfg(test)]
-    pub(crate) fn compact_states(&self) -> Result<(), StoreError> {
-        let family = self.family(STATE)?;
-        self.db.flush_cf(family).unwrap();
-        self.db.compact_range_cf::<&[u8], &[u8]>(family, None, None);
-        Ok(())
-    }
 
     #[cfg(test)]
     pub(crate) fn set_journal_buffer_size(&self, bytes: usize) -> Result<(), StoreError> {

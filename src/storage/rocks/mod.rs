@@ -213,7 +213,7 @@ impl RocksStore {
             if let Some(db) = &*database.read()
                 && let Err(error) = db.check_dir().and_then(|()| db.flush_meta())
             {
-                // The next write, or the periodic save of the clock, will trip the fail-stop latch.
+                // The next write, or the periodic directory check, will trip the fail-stop latch.
                 tracing::error!(%error, "cannot flush acceptor states");
             }
         });
@@ -238,6 +238,14 @@ impl RocksStore {
 impl Store for RocksStore {
     fn open_state(&self) -> OpenState {
         self.open_state
+    }
+
+    fn check_dir(&self) -> Result<(), StoreError> {
+        self.with(Database::check_dir)
+    }
+
+    fn compact(&self) -> Result<(), StoreError> {
+        self.with(Database::compact)
     }
 
     fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {

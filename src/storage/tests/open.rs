@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::conformance::{journal, options, states};
-use super::fixtures::{Location, files, filled};
+use super::fixtures::{Location, files, filled, with_extension};
 use crate::storage::data_dir::{DataDir, DirContent, is_new};
 use crate::storage::meta::{FORMAT_VERSION, NodeIdentity};
 use crate::storage::open::OpenError;
@@ -313,6 +313,26 @@ fn compaction_drops_expired_rows_only_by_the_published_clock() {
 }
 
 #[test]
+fn compaction_frees_journal_files_and_keeps_what_is_live() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path(), true).unwrap();
+    let stored_bytes = || -> u64 {
+        let names = ["sst", "log"].map(|extension| with_extension(dir.path(), extension));
+        let size = |name| fs::metadata(dir.path().join(name)).unwrap().len();
+        names.into_iter().flatten().map(size).sum()
+    };
+    store.append_commit(1, &vec![1; 1 << 20]).unwrap();
+    store.append_commit(2, b"live").unwrap();
+    store.put_states(&[(StateId(1), b"live".to_vec())]).unwrap();
+    store.compact().unwrap();
+    assert!(stored_bytes() > 1 << 20);
+    store.drop_journal(1).unwrap();
+    store.compact().unwrap();
+    assert!(stored_bytes() < 1 << 16, "{} bytes", stored_bytes());
+    assert_eq!((journal(&store).len(), states(&store).len()), (1, 1));
+}
+
+#[test]
 fn a_deleted_moved_or_replaced_directory_is_detected() {
     let changes: [fn(&Path, &Path); 3] = [
         |path, _| fs::remove_dir_all(path).unwrap(),
@@ -329,6 +349,7 @@ fn a_deleted_moved_or_replaced_directory_is_detected() {
         let store = open(&path, true).unwrap();
         store.put_meta("clock", b"1").unwrap();
         change(&path, &dir.path().join("beside"));
+        assert!(store.check_dir().is_err(), "change {n}");
         let error = store.put_meta("clock", b"2").unwrap_err();
         let is_detected = matches!(error, StoreError::Displaced { .. });
         assert!(is_detected, "change {n}: {error:?}");

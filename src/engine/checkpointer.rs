@@ -1,0 +1,233 @@
+//! Decides when the maintenance thread writes to the store: clock stamps, checkpoints and
+//! compactions.
+//!
+//! A node is *idle* while its last checkpoint holds every change. It then writes nothing, except
+//! for one checkpoint every few minutes.
+
+use super::state_store::StateStore;
+use crate::algorithm::StartupClocks;
+use crate::config::StorageConfig;
+use crate::storage::fail_stop::StorageFailed;
+
+/// An idle checkpoint stores only the clocks. A crash can set a replica's slot clocks back by this
+/// much, which prolongs denials. The write also reveals a disk that has failed.
+const TICKS_PER_IDLE_CHECKPOINT: u64 = 300;
+
+/// How far the wall clock may move against the monotonic clock before the stamp is renewed.
+const MAX_STAMP_DRIFT_MS: u64 = 10;
+
+/// How long most keys must be gone before their space is reclaimed, so that a pause between two
+/// bursts does not cause a compaction.
+const TICKS_PER_COMPACTION: u64 = 60;
+
+/// Runs on the maintenance thread, once per tick of about a second.
+#[derive(Debug)]
+pub(super) struct Checkpointer {
+    ticks_per_checkpoint: u64,
+    max_wal_bytes: u64,
+    checkpointed_tick: u64,
+    /// The bytes that had been committed when the last checkpoint began.
+    checkpointed_bytes: u64,
+    /// The clocks in the stored stamp, if this process wrote it.
+    stamp: Option<StartupClocks>,
+    /// The most keys at any time since the last compaction.
+    peak_keys: u64,
+    /// The most keys since a compaction was last considered.
+    recent_keys: u64,
+}
+
+impl Checkpointer {
+    pub(super) fn new(states: &StateStore, config: &StorageConfig) -> Self {
+        Self {
+            ticks_per_checkpoint: config.checkpoint_interval.as_secs().max(1),
+            max_wal_bytes: config.checkpoint_bytes,
+            checkpointed_tick: 0,
+            checkpointed_bytes: 0,
+            stamp: None,
+            // Keys that expired while the node was down never enter the table.
+            peak_keys: states.recovered_entries(),
+            recent_keys: 0,
+        }
+    }
+
+    /// Writes whatever is due, and evicts states if the table needs it. Blocks.
+    pub(super) fn tick(
+        &mut self,
+        states: &StateStore,
+        tick: u64,
+        clocks: StartupClocks,
+        eviction_requested: bool,
+    ) -> Result<(), StorageFailed> {
+        states.check_dir()?;
+        states.publish_clock(clocks.mono);
+
+        let (table, wal_bytes) = (states.table(), states.committer().bytes());
+        let new_wal_bytes = wal_bytes - self.checkpointed_bytes;
+        let is_idle = new_wal_bytes == 0 && table.unsaved_count() == 0;
+        let interval = if is_idle {
+            TICKS_PER_IDLE_CHECKPOINT
+        } else {
+            self.ticks_per_checkpoint
+        };
+        // Existing keys grow too, so the table can exceed its limit without any insert failing.
+        let needs_eviction = eviction_requested || table.is_over_memory_limit();
+        let needs_compaction = self.needs_compaction(states, tick);
+        let needs_checkpoint = needs_eviction
+            || needs_compaction
+            || new_wal_bytes >= self.max_wal_bytes
+            || tick - self.checkpointed_tick >= interval;
+
+        if needs_checkpoint || !is_idle || !self.stamp_predicts(&clocks) {
+            states.save_clock_stamp(&clocks)?;
+            self.stamp = Some(clocks);
+        }
+        if needs_checkpoint {
+            (self.checkpointed_tick, self.checkpointed_bytes) = (tick, wal_bytes);
+            states.checkpoint()?;
+        }
+        if needs_eviction {
+            table.evict_to_target(states.now());
+        }
+        if needs_compaction {
+            states.compact()?;
+        }
+        Ok(())
+    }
+
+    /// Whether a restart would resume the same slot time from the stored stamp as from a new one.
+    /// It would not after a suspend or a step of the wall clock, and could then run ahead.
+    fn stamp_predicts(&self, clocks: &StartupClocks) -> bool {
+        self.stamp.as_ref().is_some_and(|stamp| {
+            let elapsed_ms = clocks.mono.since(stamp.mono).as_millis();
+            let drift_ms = (u128::from(stamp.wall_ms) + elapsed_ms).abs_diff(clocks.wall_ms.into());
+            stamp.boot_id == clocks.boot_id && drift_ms <= u128::from(MAX_STAMP_DRIFT_MS)
+        })
+    }
+
+    /// Whether more than half of the keys have expired or moved away. RocksDB compacts as it is
+    /// written to, so it would keep their rows once the traffic has stopped.
+    ///
+    /// Each compaction rewrites fewer rows than it drops, and without new keys there can be only a
+    /// logarithmic number of them.
+    fn needs_compaction(&mut self, states: &StateStore, tick: u64) -> bool {
+        self.recent_keys = self.recent_keys.max(states.table().counters().keys);
+        self.peak_keys = self.peak_keys.max(self.recent_keys);
+        if !tick.is_multiple_of(TICKS_PER_COMPACTION) {
+            return false;
+        }
+        let keys = std::mem::take(&mut self.recent_keys);
+        // Evicted keys are not counted, so any number of rows may be live while there are some.
+        let is_due = 2 * keys < self.peak_keys && !states.table().may_need_store();
+        if is_due {
+            self.peak_keys = keys;
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::engine::test_util::{check, open_engine, open_on, options, policies};
+    use crate::engine::{Engine, NodeRole, clock};
+    use crate::policy::Durability;
+    use crate::storage::memory::MemoryStore;
+    use crate::types::MonoTime;
+
+    /// Ticks a checkpointer on simulated clocks.
+    struct Driver {
+        engine: Arc<Engine>,
+        checkpointer: Checkpointer,
+        clocks: StartupClocks,
+        tick: u64,
+    }
+
+    impl Driver {
+        fn new(engine: Arc<Engine>) -> Self {
+            Self {
+                checkpointer: Checkpointer::new(engine.states(), &StorageConfig::default()),
+                engine,
+                clocks: clock::start_clocks(),
+                tick: 0,
+            }
+        }
+
+        fn advance_clocks(&mut self, seconds: u64) {
+            let mono_ns = self.clocks.mono.as_ns() + seconds * 1_000_000_000;
+            self.clocks.mono = MonoTime::from_ns(mono_ns);
+            self.clocks.wall_ms += seconds * 1000;
+        }
+
+        fn run(&mut self, ticks: u64) -> Result<(), StorageFailed> {
+            (0..ticks).try_for_each(|_| {
+                self.tick += 1;
+                self.advance_clocks(1);
+                let (states, clocks) = (self.engine.states(), self.clocks.clone());
+                self.checkpointer.tick(states, self.tick, clocks, false)
+            })
+        }
+    }
+
+    #[tokio::test]
+    async fn an_idle_node_writes_only_after_a_grant_a_clock_step_or_some_minutes() {
+        let triggers: [fn(&mut Driver); 3] = [
+            |driver| drop(check(&driver.engine, 0..1)),
+            |driver| driver.clocks.wall_ms += 1000,
+            |driver| driver.tick = TICKS_PER_IDLE_CHECKPOINT,
+        ];
+        for (n, trigger) in triggers.into_iter().enumerate() {
+            let store = Arc::new(MemoryStore::new());
+            let mut driver = Driver::new(open_on(&store, &policies(Durability::Process)));
+            driver.run(1).unwrap();
+            store.fail_write(1);
+            // An empty commit, as replication heartbeats cause.
+            driver.engine.committer().commit_all().await.unwrap();
+            assert_eq!(driver.run(2 * TICKS_PER_COMPACTION), Ok(()), "trigger {n}");
+            trigger(&mut driver);
+            assert_eq!(driver.run(1), Err(StorageFailed), "trigger {n}");
+        }
+    }
+
+    /// The total size of RocksDB's SST and WAL files.
+    fn stored_bytes(dir: &Path) -> u64 {
+        let entries = std::fs::read_dir(dir.join("db")).unwrap().flatten();
+        let is_data = |path: &Path| path.extension().is_some_and(|e| e == "sst" || e == "log");
+        let files = entries.filter(|entry| is_data(&entry.path()));
+        files.flat_map(|f| f.metadata()).map(|m| m.len()).sum()
+    }
+
+    #[tokio::test]
+    async fn the_space_of_expired_keys_is_reclaimed_without_traffic() {
+        const EXPIRED: usize = 4000;
+        for restart in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut options = options(Some(dir.path()), NodeRole::Standalone);
+            options.max_keys = 100_000;
+            let open = || open_engine(&options, &policies(Durability::Process)).unwrap();
+            let mut driver = Driver::new(open());
+            check(&driver.engine, 0..EXPIRED);
+            driver.engine.committer().flush().await.unwrap();
+            driver.run(TICKS_PER_COMPACTION).unwrap();
+            let full = stored_bytes(dir.path());
+
+            driver.advance_clocks(2 * 3600);
+            if restart {
+                // The stamp of a fictitious later time makes the clock resume from there.
+                let states = driver.engine.states();
+                states.save_clock_stamp(&driver.clocks).unwrap();
+                drop(driver);
+                driver = Driver::new(open());
+                assert_eq!(driver.engine.table().counters().keys, 0);
+            } else {
+                let later = driver.engine.now().plus_ms(2 * 3_600_000);
+                while driver.engine.table().sweep(later) > 0 {}
+            }
+            driver.run(TICKS_PER_COMPACTION).unwrap();
+            let left = stored_bytes(dir.path());
+            assert!(left < full / 3, "restart {restart}: {left} of {full} bytes");
+        }
+    }
+}
