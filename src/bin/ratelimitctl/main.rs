@@ -12,6 +12,7 @@ mod format;
 mod output;
 mod pages;
 mod prompt;
+mod stall;
 mod watch;
 
 use std::process::ExitCode;

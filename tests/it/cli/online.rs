@@ -284,8 +284,13 @@ fn changing_the_replica_count_explains_its_effect() {
         ),
         (
             &["cluster", "set", "replicas", "3"],
-            0,
+            1,
             "the replica count is now 3, but the cluster has only 1 active node".to_owned(),
+        ),
+        (
+            &["cluster", "set", "replicas", "3", "--no-wait"],
+            0,
+            "is already 3, but the cluster has only 1 active node".to_owned(),
         ),
         (
             &["cluster", "status"],

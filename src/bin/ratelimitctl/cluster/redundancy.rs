@@ -25,7 +25,7 @@ pub(crate) struct Redundancy {
     /// The number of replicas that the current members allow.
     pub(crate) possible: u8,
     /// Nodes that accept slots.
-    members: u32,
+    pub(crate) members: u32,
     slot_count: u64,
     /// Served slots with fewer in-sync replicas than `wanted`.
     pub(crate) under_replicated: u64,

@@ -1,18 +1,20 @@
 //! `cluster`: reports fault tolerance and changes cluster-wide settings.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use distributed_rate_limiter::client::{Admin, NodeCommand, RingReplicas};
 use distributed_rate_limiter::config::parse_duration;
 use serde::Serialize;
+use tokio::time::sleep;
 
 use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, duration, escape, millis, number, plural};
-use crate::output::{GREEN, Output, Page, RED, Render};
+use crate::output::{self, GREEN, Output, Page, RED, Render};
 use crate::prompt::confirm;
+use crate::stall::{POLL_INTERVAL, StallDetector};
 use crate::watch::WatchArgs;
 
 const HELP: &str = "\
@@ -69,10 +71,16 @@ enum ClusterSetting {
     ///
     /// With 3 replicas, losing any one node loses no counts, and its keys fail over to another
     /// node. This needs three active nodes. With fewer, each slot has a single replica.
+    ///
+    /// The command waits until every slot has 3 in-sync replicas. It exits with 1 if there are too
+    /// few nodes, or after a minute without progress. The setting stays in effect either way.
     Replicas {
         /// Replicas per slot, 1 or 3
         #[arg(value_name = "N", value_parser = parse_replicas)]
         replicas: u8,
+        /// Return without waiting for the new replicas
+        #[arg(long)]
+        no_wait: bool,
         /// Do not prompt before dropping replicas
         #[arg(long)]
         yes: bool,
@@ -103,10 +111,22 @@ impl ClusterArgs {
                 };
                 ClusterClient::scope(connector, status).await
             }
-            ClusterCommand::Set(ClusterSetting::Replicas { replicas, yes }) => {
+            ClusterCommand::Set(ClusterSetting::Replicas {
+                replicas,
+                no_wait,
+                yes,
+            }) => {
                 let set = async |admin: &Admin| set_replicas(admin, replicas, yes).await;
-                output.print(&connector.with_admin(set).await?)?;
-                Ok(Exit::Success)
+                let mut result = connector.with_admin(set).await?;
+                let should_wait = replicas > 1 && !no_wait;
+                if should_wait {
+                    let wait = async |cluster: &mut ClusterClient<'_>| result.wait(cluster).await;
+                    let waited = ClusterClient::scope(connector, wait).await;
+                    output::eprint_status("");
+                    waited?;
+                }
+                output.print(&result)?;
+                Ok(Exit::success_if(result.done || !should_wait))
             }
             ClusterCommand::EndQuarantine { window } => {
                 let end = async |cluster: &mut ClusterClient<'_>| {
@@ -238,6 +258,10 @@ struct ReplicasOutput {
     changed: bool,
     /// The number of nodes that accept slots.
     nodes: u32,
+    /// Whether every slot was seen to have all its replicas in sync.
+    done: bool,
+    /// What is missing, if the command gave up waiting.
+    stalled: Option<FaultTolerance>,
 }
 
 impl ReplicasOutput {
@@ -246,11 +270,53 @@ impl ReplicasOutput {
             replicas,
             changed: current.wanted != replicas,
             nodes: current.members,
+            done: false,
+            stalled: None,
         }
     }
 
     const fn may_drop_replicas(&self) -> bool {
         self.changed && self.replicas == 1
+    }
+
+    fn has_too_few_nodes(&self) -> bool {
+        self.replicas > 1 && self.nodes < u32::from(self.replicas)
+    }
+
+    /// Polls every node until all slots have their replicas, there are too few nodes for that, or
+    /// progress stalls. Shows the progress on stderr.
+    async fn wait(&mut self, cluster: &mut ClusterClient<'_>) -> Result<(), CliError> {
+        let mut stall_detector = StallDetector::default();
+        loop {
+            let replies = cluster.poll().await?;
+            let missing = self.observe(&replies);
+            if self.done || self.has_too_few_nodes() {
+                return Ok(());
+            }
+            if stall_detector.is_stalled(missing, Instant::now()) {
+                self.stalled = Some(FaultTolerance::new(&replies));
+                return Ok(());
+            }
+            let (slots, replicas) = (plural(missing, "slot"), self.replicas);
+            output::eprint_status(&format!("waiting for {slots} to have {replicas} replicas"));
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Updates the result from a poll, and returns the number of slots that lack a replica.
+    fn observe(&mut self, replies: &[NodeReply]) -> u64 {
+        let cluster = ClusterSnapshot::new(replies);
+        let redundancy = &cluster.redundancy;
+        if redundancy.wanted > 0 {
+            self.nodes = redundancy.members;
+        }
+        if redundancy.wanted != self.replicas {
+            // The setting has not reached most nodes yet.
+            return cluster.slots.slot_count();
+        }
+        let missing = redundancy.under_replicated + redundancy.unserved;
+        self.done = missing == 0 && !self.has_too_few_nodes();
+        missing
     }
 }
 
@@ -259,15 +325,23 @@ impl Render for ReplicasOutput {
         let replicas = self.replicas;
         let when = if self.changed { "now" } else { "already" };
         let setting = format!("the replica count is {when} {replicas}");
-        page.line(&if replicas > 1 && self.nodes < u32::from(replicas) {
+        page.line(&if self.has_too_few_nodes() {
             format!(
                 "{setting}, but the cluster has only {}: until it has {replicas}, each slot has \
                  one replica and is unavailable while its node is down",
                 plural(self.nodes, "active node")
             )
+        } else if self.done {
+            format!("{setting}, and every slot has {replicas} in-sync replicas")
+        } else if self.stalled.is_some() {
+            format!("{setting}, but replication has made no progress for a minute:")
         } else {
             format!("{setting}; `ratelimitctl cluster status` shows the progress")
         });
+        if let Some(status) = &self.stalled {
+            status.render(page);
+            page.line("the cluster keeps trying; run this again to keep waiting");
+        }
     }
 }
 
@@ -465,6 +539,26 @@ mod tests {
             let text = output.to_plain_text(None);
             assert!(text.contains(expected), "{text}");
         }
+    }
+
+    #[test]
+    fn set_replicas_is_done_only_when_every_replica_is_in_sync() {
+        let mut output = set(1, 3, 4);
+        assert_eq!((output.observe(&healthy(4)), output.done), (4096, false));
+        let mut replies = replicated(4);
+        ring_mut(&mut replies[1]).replicas.sets[0].in_sync = 0b011;
+        replies[3].result = Err("timeout".into());
+        assert_eq!((output.observe(&replies), output.done), (2048, false));
+        output.stalled = Some(FaultTolerance::new(&replies));
+        let text = output.to_plain_text(None);
+        for expected in [
+            "no progress",
+            "1,024 slots under-replicated",
+            "7400 is unreachable",
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
+        assert_eq!((output.observe(&replicated(4)), output.done), (0, true));
     }
 
     #[test]

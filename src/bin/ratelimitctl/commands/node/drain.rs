@@ -1,6 +1,6 @@
 //! Waits until a node has handed off its slots.
 
-use std::time::Duration;
+use std::time::Instant;
 
 use distributed_rate_limiter::client::{Error, NodeCommand, NodeState, RingStatus};
 use tokio::time::sleep;
@@ -9,11 +9,7 @@ use crate::cluster::find_member;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, number};
 use crate::output;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// One minute without progress counts as stalled. A healthy hand-off pauses for seconds at most.
-const MAX_IDLE_POLLS: u32 = 240;
+use crate::stall::{POLL_INTERVAL, StallDetector};
 
 const INTERRUPTED_LEAVE_HINT: &str =
     "the node may not have left; check `ratelimitctl ring`, and restart it if it is still a member";
@@ -90,7 +86,7 @@ pub(super) async fn wait(
             break Ok(DrainOutcome::Done);
         }
         output::eprint_status(&progress_line(&ring, initial_slots, goal));
-        if stall_detector.observe(&ring) >= MAX_IDLE_POLLS {
+        if stall_detector.is_stalled((ring.owned(), ring.replicas.held), Instant::now()) {
             let slots = ring.owned();
             break Ok(DrainOutcome::Stalled { slots });
         }
@@ -107,26 +103,6 @@ fn progress_line(ring: &RingStatus, initial_slots: u32, goal: DrainGoal) -> Stri
     match goal {
         DrainGoal::Drained => line,
         DrainGoal::Left => format!("{line}; replicas left: {}", number(ring.replicas.held)),
-    }
-}
-
-#[derive(Debug, Default)]
-struct StallDetector {
-    /// The numbers of owned and of replicated slots at the previous poll.
-    previous: Option<(u32, u32)>,
-    idle_polls: u32,
-}
-
-impl StallDetector {
-    /// Returns the number of consecutive polls without progress.
-    fn observe(&mut self, ring: &RingStatus) -> u32 {
-        let current = (ring.owned(), ring.replicas.held);
-        if self.previous.replace(current) == Some(current) {
-            self.idle_polls += 1;
-        } else {
-            self.idle_polls = 0;
-        }
-        self.idle_polls
     }
 }
 
@@ -158,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_and_stalls_cover_slots_and_replicas() {
+    fn progress_covers_slots_and_replicas() {
         let mut ring = ring(1, &[1], &[(1365, 0, 0)]);
         // Frozen slots are owned but not served.
         ring.load.slots = 0;
@@ -169,10 +145,6 @@ mod tests {
             progress_line(&ring, 2000, DrainGoal::Left),
             format!("{slots}; replicas left: 1,200")
         );
-        let mut detector = StallDetector::default();
-        assert_eq!([(); 3].map(|()| detector.observe(&ring)), [0, 1, 2]);
-        ring.replicas.held -= 1;
-        assert_eq!(detector.observe(&ring), 0);
     }
 
     #[test]
