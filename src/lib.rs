@@ -40,9 +40,9 @@
 //! 5. [`Engine::wait_durable`](engine::Engine::wait_durable) waits for that commit. In
 //!    [`storage::committer`], the first waiter appends all dirty keys to the WAL as one record.
 //!    [`cluster::replication`] ships the same record to the replicas and waits for a quorum.
-//! 6. The frontend writes the response. If the commit failed or missed its quorum,
-//!    [`GrantFilter`](engine::GrantFilter) first replaces the affected grants with errors, or
-//!    with degraded decisions if their policy fails open.
+//! 6. The frontend writes the response. If the commit failed or missed its slot's quorum,
+//!    [`PendingDecision::release`](engine::PendingDecision::release) first replaces the grant with
+//!    an error, or with a degraded decision if its policy fails open.
 //!
 //! An atomic check sends all of its keys down this path as one batch, and refunds the grants if any
 //! key is denied. HTTP, Envoy, `Client` and `Limiter` all use `src/api/group.rs` for that.

@@ -9,8 +9,8 @@ use tokio::sync::OnceCell;
 
 use super::maintenance::MaintenanceThread;
 use super::{
-    CheckMode, CommitBarrier, CommitOutcome, Engine, EngineError, EngineOptions, GrantFilter,
-    NodeRole, OnEvicted, release_command_response,
+    CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
+    release_command_response,
 };
 use crate::api::{
     self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
@@ -270,14 +270,12 @@ impl Limiter {
         let mut decisions = Vec::new();
         self.engine
             .check_batch(requests, mode, OnEvicted::Load, &mut decisions);
-        let barriers = decisions.iter().filter_map(|pending| pending.barrier);
-        let durable = self
-            .wait_durable(barriers.reduce(CommitBarrier::join))
-            .await;
+        let barriers: Vec<_> = decisions.iter().filter_map(|d| d.barrier).collect();
+        self.engine.wait_durable(&barriers, None).await;
         let engine = Arc::clone(&self.engine);
         decisions
             .into_iter()
-            .map(move |pending| Ok(pending.release(GrantFilter::new(&durable, &*engine))?))
+            .map(move |pending| Ok(pending.release(&*engine)?))
     }
 
     /// Applies a command. Returns its response, and the commit that makes it durable.
@@ -288,16 +286,6 @@ impl Limiter {
         let executed = self.engine.execute(command, OnEvicted::Load);
         let (response, barrier) = executed.ok_or(WireError::Unavailable)?;
         Ok((response.into_result()?, barrier))
-    }
-
-    async fn wait_durable(
-        &self,
-        barrier: Option<CommitBarrier>,
-    ) -> Result<CommitOutcome, WireError> {
-        match barrier {
-            Some(barrier) => self.engine.wait_durable(barrier).await,
-            None => Ok(CommitOutcome::Durable),
-        }
     }
 }
 
@@ -314,8 +302,10 @@ impl RateLimiter for Limiter {
         };
         Box::pin(async move {
             let pending = self.engine.check_single(&check.to_request()?, mode);
-            let durable = self.wait_durable(pending.barrier).await;
-            let decision = pending.release(GrantFilter::new(&durable, &*self.engine))?;
+            if let Some(barrier) = pending.barrier {
+                self.engine.wait_durable(&[barrier], None).await;
+            }
+            let decision = pending.release(&*self.engine)?;
             Ok(decision.decision(check.permits()))
         })
     }
@@ -373,9 +363,8 @@ impl KeyBackend<Error> for Limiter {
     ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
         Box::pin(async move {
             let (response, barrier) = self.apply(command)?;
-            let durable = self.wait_durable(barrier).await;
-            let filter = GrantFilter::new(&durable, &*self.engine);
-            Ok(release_command_response(&response, barrier, filter).into_result()?)
+            self.engine.wait_durable(barrier.as_slice(), None).await;
+            Ok(release_command_response(response, barrier, &*self.engine).into_result()?)
         })
     }
 

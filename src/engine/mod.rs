@@ -47,6 +47,9 @@ mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
 
 pub(crate) use self::decide::OnEvicted;
 use self::decide::{Decider, ResolvedCheck};
@@ -65,8 +68,8 @@ use self::quarantine::QuarantineManager;
 use self::quorum::NoReplicas;
 pub(crate) use self::quorum::{CommitQuorum, SyncWaiters};
 pub(crate) use self::response::{
-    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, GrantTracker,
-    OWNER_UNREACHABLE, PendingDecision, release_command_response,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
+    PendingDecision, release_command_response,
 };
 use self::response::{NO_QUORUM, OUTAGE_RETRY_MS};
 use self::slots::SlotManager;
@@ -88,7 +91,7 @@ use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::top_keys::KeySample;
 use crate::table::{KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError};
-use crate::types::{Grant, ReservationId, Slot, SlotTime, validate_key};
+use crate::types::{DurabilityLevel, Grant, ReservationId, Slot, SlotTime, validate_key};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 4;
@@ -295,27 +298,30 @@ impl Engine {
         pending.decision
     }
 
-    /// Resolves when the barrier's commit is durable on this node and on a quorum of every
-    /// replicated slot. Cancel safe.
-    ///
-    /// # Errors
-    /// [`WireError::StorageFailed`]: no grant behind the barrier may be sent.
+    /// [`GrantTracker::wait_durable`], without the allocation.
     pub(crate) async fn wait_durable(
         &self,
-        barrier: CommitBarrier,
-    ) -> Result<CommitOutcome, WireError> {
+        barriers: &[CommitBarrier],
+        quorum_timeout: Option<Duration>,
+    ) -> bool {
+        let latest = barriers.iter().map(|barrier| barrier.commit).max();
+        let strongest = barriers.iter().map(|barrier| barrier.durability).max();
+        let Some((commit, durability)) = latest.zip(strongest) else {
+            return true;
+        };
         // Registered before the commit is taken, so that the replicas sync in parallel with this
         // node.
-        let needs_sync = self.quorum.is_active() && barrier.durability == Durability::Fsync;
+        let needs_sync = self.quorum.is_active() && durability == Durability::Fsync;
         let _sync_waiter = needs_sync.then(|| self.quorum.sync_waiters().register());
-        self.committer()
-            .wait_durable(barrier.commit, barrier.durability)
-            .await
-            .map_err(|_| WireError::StorageFailed)?;
-        if !self.quorum.is_active() {
-            return Ok(CommitOutcome::Durable);
+        let written = self.committer().wait_durable(commit, durability).await;
+        if written.is_err() || !self.quorum.is_active() {
+            return written.is_ok();
         }
-        Ok(self.quorum.wait_replicated(barrier).await)
+        let replicated = self.quorum.wait_replicated(barriers);
+        match quorum_timeout {
+            Some(timeout) => tokio::time::timeout(timeout, replicated).await == Ok(true),
+            None => replicated.await,
+        }
     }
 
     /// Executes a [command](RequestBody::command_target). Returns `None` if it was
@@ -833,8 +839,29 @@ impl Engine {
 }
 
 impl GrantTracker for Engine {
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
-        self.quorum.is_in_doubt(barrier)
+    fn wait_durable<'a>(
+        &'a self,
+        barriers: &'a [CommitBarrier],
+        quorum_timeout: Option<Duration>,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(Self::wait_durable(self, barriers, quorum_timeout))
+    }
+
+    fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus {
+        let committer = self.committer();
+        let written = match barrier.level() {
+            DurabilityLevel::Appended => committer.committed(),
+            DurabilityLevel::Synced => committer.synced(),
+        };
+        let status = if written >= barrier.commit {
+            self.quorum.status(barrier)
+        } else {
+            CommitStatus::Pending
+        };
+        if status == CommitStatus::Pending && committer.has_stopped() {
+            return CommitStatus::StorageFailed;
+        }
+        status
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

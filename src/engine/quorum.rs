@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
 
-use super::response::{CommitBarrier, CommitOutcome};
+use super::response::{CommitBarrier, CommitStatus};
 use crate::table::codec::CodecError;
 use crate::types::Slot;
 
@@ -18,11 +18,11 @@ pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
     ///
     /// # Errors
     /// If `record` is malformed, which takes a bug in the encoder. No replica gets the commit, so
-    /// the caller must stop the node: a later commit would carry the quorum watermark past this
-    /// one.
+    /// the caller must stop the node: the acknowledgement of a later commit would count for this
+    /// one too.
     fn on_commit(&self, seq: u64, record: &[u8], empty: bool) -> Result<(), CodecError>;
 
-    /// Whether any slot has ever had another replica. Until then there is nothing to wait for.
+    /// Whether any slot has, or recently had, another replica. Otherwise there is nothing to wait for.
     fn is_active(&self) -> bool;
 
     /// Whether [`CommitQuorum::lacks_quorum`] may be true for some slot. Checked once per batch.
@@ -35,12 +35,12 @@ pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
     /// The tasks that wait for an fsync. While there are any, replicas must sync each commit.
     fn sync_waiters(&self) -> &SyncWaiters;
 
-    /// Resolves when every commit up to the barrier is on a quorum or in doubt. Cancel safe.
-    fn wait_replicated(&self, barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome>;
+    /// Resolves when none of `barriers` is pending, and returns whether all are on a quorum. Their
+    /// commits must have been passed to [`CommitQuorum::on_commit`]. Cancel safe.
+    fn wait_replicated<'a>(&'a self, barriers: &'a [CommitBarrier]) -> BoxFuture<'a, bool>;
 
-    /// Whether the change behind `barrier` failed to reach a quorum, so that its grant must not be
-    /// sent.
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool;
+    /// The status of `barrier`, assuming that its commit is durable on this node.
+    fn status(&self, barrier: CommitBarrier) -> CommitStatus;
 }
 
 /// Counts the tasks that are waiting for an fsync.
@@ -94,11 +94,11 @@ impl CommitQuorum for NoReplicas {
         &self.0
     }
 
-    fn wait_replicated(&self, _barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome> {
-        Box::pin(std::future::ready(CommitOutcome::Durable))
+    fn wait_replicated<'a>(&'a self, _barriers: &'a [CommitBarrier]) -> BoxFuture<'a, bool> {
+        Box::pin(std::future::ready(true))
     }
 
-    fn is_in_doubt(&self, _barrier: CommitBarrier) -> bool {
-        false
+    fn status(&self, _barrier: CommitBarrier) -> CommitStatus {
+        CommitStatus::Durable
     }
 }

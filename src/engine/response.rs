@@ -4,11 +4,15 @@
 //! replaced with an error, or with a degraded decision if its policy fails open. The permits may
 //! stay counted, which is safe.
 
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
 use crate::policy::Durability;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
 use crate::protocol::error::{Outage, WireError};
-use crate::types::Slot;
+use crate::types::{DurabilityLevel, Slot};
 
 /// The final result of a check.
 pub(crate) type CheckResult = Result<WireDecision, WireError>;
@@ -53,35 +57,56 @@ pub(crate) struct CommitBarrier {
     /// Sequence number of the commit that contains the change.
     pub(crate) commit: u64,
     pub(crate) durability: Durability,
-    /// The slot that changed. For a joined barrier, the slot of the latest commit.
+    /// The slot that changed.
     pub(crate) slot: Slot,
-    /// Whether the policy allows a request even if its grant cannot be made durable. Meaningless
-    /// for a joined barrier.
+    /// Whether the policy allows a request even if its grant cannot be made durable.
     pub(crate) fails_open: bool,
 }
 
 impl CommitBarrier {
-    /// Returns a barrier that covers both: the later commit at the stronger durability.
-    pub(crate) fn join(self, other: Self) -> Self {
-        let later = if self.commit >= other.commit {
-            self
-        } else {
-            other
-        };
-        Self {
-            durability: self.durability.max(other.durability),
-            ..later
+    pub(crate) const fn level(self) -> DurabilityLevel {
+        self.durability.level()
+    }
+}
+
+/// How far the change behind a [`CommitBarrier`] has got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommitStatus {
+    /// It is stored on this node and on a quorum of its slot's replicas.
+    Durable,
+    Pending,
+    /// Its slot was frozen, or has lost its quorum, before the change reached one.
+    InDoubt,
+    StorageFailed,
+}
+
+impl CommitStatus {
+    /// The error to send instead of a response that can wait no longer, if any.
+    const fn error(self) -> Option<WireError> {
+        match self {
+            Self::Durable => None,
+            Self::Pending | Self::InDoubt => Some(WireError::ResponseLost),
+            Self::StorageFailed => Some(WireError::StorageFailed),
         }
     }
 }
 
-/// The result of waiting for a [`CommitBarrier`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CommitOutcome {
-    /// Every change behind the barrier is durable.
-    Durable,
-    /// Some slots lost their quorum. [`GrantTracker::is_in_doubt`] identifies the affected changes.
-    PartlyInDoubt,
+/// Tells when the changes of the limiter that made some decisions are durable.
+pub(crate) trait GrantTracker: Send + Sync {
+    /// Waits until none of `barriers` is pending, and returns whether all are durable. Once their
+    /// commits are durable on this node, it waits for replicas only up to `quorum_timeout`.
+    ///
+    /// Cancel safe. Commits are written by the tasks that wait for them.
+    fn wait_durable<'a>(
+        &'a self,
+        barriers: &'a [CommitBarrier],
+        quorum_timeout: Option<Duration>,
+    ) -> BoxFuture<'a, bool>;
+
+    fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus;
+
+    /// Counts a grant that was replaced with a degraded decision, or else with an error.
+    fn record_replaced_grant(&self, failed_open: bool);
 }
 
 /// A decision that may not be sent before its barrier is reached.
@@ -103,99 +128,71 @@ impl PendingDecision {
         }
     }
 
-    /// The result to send instead of this decision, if it is a grant that did not become durable.
+    /// The result to send now. A grant that is not durable yet is replaced.
     #[inline]
-    pub(crate) fn replacement(&self, filter: GrantFilter<'_>) -> Option<CheckResult> {
-        let barrier = self.barrier?;
-        let error = filter.error_for(barrier)?;
-        let grant = self.decision.as_ref().ok().filter(|grant| grant.allowed)?;
-        Some(if barrier.fails_open {
+    pub(crate) fn release(mut self, tracker: &dyn GrantTracker) -> CheckResult {
+        self.try_release(tracker, true);
+        self.decision
+    }
+
+    /// Makes the decision final and removes its barrier, unless that is still pending and `expired`
+    /// is false. Returns whether it is final.
+    #[inline]
+    pub(crate) fn try_release(&mut self, tracker: &dyn GrantTracker, expired: bool) -> bool {
+        let Some(barrier) = self.barrier else {
+            return true;
+        };
+        let status = tracker.commit_status(barrier);
+        if status == CommitStatus::Pending && !expired {
+            return false;
+        }
+        if let Some(error) = status.error() {
+            self.replace_grant(error, barrier.fails_open, tracker);
+        }
+        self.barrier = None;
+        true
+    }
+
+    #[cold]
+    fn replace_grant(&mut self, error: WireError, fails_open: bool, tracker: &dyn GrantTracker) {
+        let Ok(grant @ WireDecision { allowed: true, .. }) = self.decision else {
+            return;
+        };
+        tracker.record_replaced_grant(fails_open);
+        self.decision = if fails_open {
             Ok(WireDecision {
                 remaining: 0,
                 source: WireSource::Degraded,
                 granted_at_ms: None,
-                ..*grant
+                ..grant
             })
         } else {
-            Err(error.clone())
-        })
-    }
-
-    /// The result to send after the barrier was waited for.
-    pub(crate) fn release(self, filter: GrantFilter<'_>) -> CheckResult {
-        let replacement = self.replacement(filter);
-        filter.record(replacement.iter().cloned());
-        replacement.unwrap_or(self.decision)
+            Err(error)
+        };
     }
 }
 
-/// What a [`GrantFilter`] needs from the limiter that made the decisions.
-pub(crate) trait GrantTracker: Send + Sync {
-    /// Whether the change behind a single decision failed to reach a quorum. Valid once a wait that
-    /// covers `barrier` has returned [`CommitOutcome::PartlyInDoubt`].
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool;
-
-    /// Counts a grant that was replaced with a degraded decision, or else with an error.
-    fn record_replaced_grant(&self, failed_open: bool);
-}
-
-/// Decides, from the result of a durability wait, which grants may be sent.
-#[derive(Clone, Copy)]
-pub(crate) enum GrantFilter<'a> {
-    /// All of them.
-    Durable,
-    /// All except those that the tracker reports as in doubt.
-    PartlyInDoubt(&'a dyn GrantTracker),
-    /// None: each fails with this error.
-    Failed(&'a dyn GrantTracker, &'a WireError),
-}
-
-/// Sent instead of a grant that did not reach a quorum.
-const IN_DOUBT: WireError = WireError::ResponseLost;
-
-impl<'a> GrantFilter<'a> {
-    pub(crate) const fn new(
-        outcome: &'a Result<CommitOutcome, WireError>,
-        tracker: &'a dyn GrantTracker,
-    ) -> Self {
-        match outcome {
-            Ok(CommitOutcome::Durable) => Self::Durable,
-            Ok(CommitOutcome::PartlyInDoubt) => Self::PartlyInDoubt(tracker),
-            Err(error) => Self::Failed(tracker, error),
-        }
-    }
-
-    /// Counts the results that replace grants. Call it once per response that is sent.
-    pub(crate) fn record(self, replacements: impl Iterator<Item = CheckResult>) {
-        if let Self::PartlyInDoubt(tracker) | Self::Failed(tracker, _) = self {
-            replacements.for_each(|result| tracker.record_replaced_grant(result.is_ok()));
-        }
-    }
-
-    /// The error to send instead of a response that waited for `barrier`, if any.
-    pub(crate) fn error_for(self, barrier: CommitBarrier) -> Option<&'a WireError> {
-        match self {
-            Self::Durable => None,
-            Self::PartlyInDoubt(tracker) => tracker.is_in_doubt(barrier).then_some(&IN_DOUBT),
-            Self::Failed(_, error) => Some(error),
-        }
-    }
-}
-
-/// The response to send for a command after its barrier was waited for.
+/// The response to send now for a command. It is an error unless the command's change is durable.
 pub(crate) fn release_command_response(
-    body: &ResponseBody,
+    body: ResponseBody,
     barrier: Option<CommitBarrier>,
-    filter: GrantFilter<'_>,
+    tracker: &dyn GrantTracker,
 ) -> ResponseBody {
-    let Some(error) = barrier.and_then(|barrier| filter.error_for(barrier)) else {
-        return body.clone();
+    let Some(barrier) = barrier else {
+        return body;
     };
-    let ResponseBody::Reserved { decision, .. } = *body else {
-        return ResponseBody::Failed(error.clone());
+    let Some(error) = tracker.commit_status(barrier).error() else {
+        return body;
     };
-    let decision = Ok(decision);
-    match (PendingDecision { decision, barrier }).release(filter) {
+    let ResponseBody::Reserved { decision, .. } = body else {
+        return ResponseBody::Failed(error);
+    };
+    let mut pending = PendingDecision {
+        decision: Ok(decision),
+        barrier: None,
+    };
+    pending.replace_grant(error, barrier.fails_open, tracker);
+    match pending.decision {
         Ok(decision) => ResponseBody::Reserved {
             decision,
             reservation: None,

@@ -9,9 +9,7 @@ use crate::cluster::admin::AdminApi;
 use crate::cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, RequestRouter,
 };
-use crate::engine::{
-    CheckMode, CommitBarrier, CommitOutcome, Engine, GrantTracker, PendingDecision,
-};
+use crate::engine::{CheckMode, Engine, GrantTracker, PendingDecision};
 use crate::policy::Limits;
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
@@ -101,11 +99,8 @@ impl Backend for NodeBackend {
         })
     }
 
-    fn wait_durable(
-        &self,
-        barrier: CommitBarrier,
-    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
-        Box::pin(self.engine.wait_durable(barrier))
+    fn grants(&self) -> &dyn GrantTracker {
+        &*self.engine
     }
 
     fn set_open_connections(&self, open: usize) {
@@ -114,15 +109,5 @@ impl Backend for NodeBackend {
 
     fn record_overload(&self) {
         self.engine.counters().record_overload();
-    }
-}
-
-impl GrantTracker for NodeBackend {
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
-        self.engine.is_in_doubt(barrier)
-    }
-
-    fn record_replaced_grant(&self, failed_open: bool) {
-        self.engine.record_replaced_grant(failed_open);
     }
 }

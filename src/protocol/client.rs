@@ -265,6 +265,19 @@ pub(crate) enum ResponseBody {
     ReplicaRoutes(Box<ReplicaRoutes>),
     /// One entry per limit, in the policy's order.
     Usage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<WireUsage>),
+    /// Results that are ready while other checks of the request are slow. Each is sent early at
+    /// most once, and again in the [`Self::Decisions`] that still follow.
+    EarlyDecisions(
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<EarlyDecision>,
+    ),
+}
+
+/// The result of one check of a request that has not finished.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EarlyDecision {
+    /// The check's position in the request.
+    pub(crate) index: u32,
+    pub(crate) result: Result<WireDecision, WireError>,
 }
 
 /// How much of one limit a key has used.

@@ -99,11 +99,11 @@ pub(super) struct Admission {
     client_connections: ConnectionLimiter,
     tcp_connections: ConnectionLimiter,
     cluster_connections: Gauge,
-    /// Checks that wait for a local commit.
+    /// Checks that wait for their commit.
     in_flight: Gauge,
     /// Checks and commands that wait for another node or a disk read. Not included in `in_flight`.
     deferred: Gauge,
-    /// All decisions of the requests that contain a deferred check.
+    /// All decisions of the requests that wait for some of their checks.
     buffered_decisions: Gauge,
     unread_quic_bytes: Gauge,
     unread_tcp_bytes: PerHostQuota,

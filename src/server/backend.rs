@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
-use crate::engine::{CheckMode, CommitBarrier, CommitOutcome, GrantTracker, PendingDecision};
+use crate::engine::{CheckMode, GrantTracker, PendingDecision};
 use crate::policy::Limits;
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
@@ -19,7 +19,7 @@ use crate::protocol::hello::Welcome;
 /// The limiter as the frontends see it: the local engine plus forwarding to other nodes.
 ///
 /// No method may block, because all of them run on worker threads.
-pub(crate) trait Backend: GrantTracker + Debug + 'static {
+pub(crate) trait Backend: Debug + Send + Sync + 'static {
     /// Decides `checks` as one batch and appends one decision per check, in order.
     ///
     /// Returns the ascending indices of the checks that cannot be decided immediately, because
@@ -39,14 +39,8 @@ pub(crate) trait Backend: GrantTracker + Debug + 'static {
     /// [`WireError::Malformed`].
     fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse;
 
-    /// Waits until the commit of `barrier` is durable, locally and on a quorum. Cancel safe.
-    ///
-    /// # Errors
-    /// If storage has failed. No grant that waits for the barrier may then be sent.
-    fn wait_durable(
-        &self,
-        barrier: CommitBarrier,
-    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>>;
+    /// Tells when the results of [`Backend::decide`] and [`Backend::command`] may be sent.
+    fn grants(&self) -> &dyn GrantTracker;
 
     /// Executes an admin request. The frontend has already authorized it.
     fn admin<'a>(&'a self, request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse>;

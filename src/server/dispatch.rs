@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::task::yield_now;
 
 use super::admission::{Admission, OVERLOADED, ServerLimits};
@@ -19,8 +20,7 @@ use crate::api::{
 };
 use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use crate::engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, PendingDecision,
-    release_command_response,
+    CheckMode, CheckResult, CommitBarrier, PendingDecision, release_command_response,
 };
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage};
@@ -159,9 +159,10 @@ impl Dispatcher {
     ) -> Vec<CheckResult> {
         let mut decisions = Vec::with_capacity(checks.len());
         let deferred = self.decide_local(checks, mode, &mut decisions);
-        let barrier = joint_barrier(&decisions);
-        let outcome = if deferred.is_empty() {
-            self.wait_durable(barrier, checks.len(), timeout).await
+        let barriers: SmallVec<[_; 4]> = decisions.iter().filter_map(|d| d.barrier).collect();
+        let durable = self.wait_durable(&barriers, checks.len() - deferred.len(), timeout);
+        if deferred.is_empty() {
+            durable.await;
         } else {
             let deferred_checks: Vec<_> = deferred
                 .iter()
@@ -172,16 +173,11 @@ impl Dispatcher {
                 })
                 .collect();
             let tasks = self.backend().defer(&deferred_checks, Hop::Client);
-            let (outcome, ()) = tokio::join!(
-                self.wait_durable(barrier, checks.len() - deferred.len(), timeout),
-                self.run_deferred(tasks, &deferred, &mut decisions),
-            );
-            outcome
-        };
-        let filter = self.grant_filter(&outcome);
+            tokio::join!(durable, self.run_deferred(tasks, &deferred, &mut decisions));
+        }
         decisions
             .into_iter()
-            .map(|decision| decision.release(filter))
+            .map(|decision| decision.release(self.backend().grants()))
             .collect()
     }
 
@@ -239,8 +235,7 @@ impl Dispatcher {
         }
         match self.backend().command(body, timeout, Hop::Client) {
             CommandResponse::Ready(body, barrier) => {
-                let outcome = self.wait_durable(barrier, 1, timeout).await;
-                release_command_response(&body, barrier, self.grant_filter(&outcome))
+                self.release_command(body, barrier, timeout).await
             }
             CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
                 if !self.admission().can_defer() {
@@ -327,40 +322,32 @@ impl Dispatcher {
         self.inner.token_key.get_or_init(derive)
     }
 
-    /// Waits for `barrier`, counting `checks` as in flight meanwhile.
-    async fn wait_durable(
+    /// Waits until an executed command is durable, and returns the response to send.
+    pub(super) async fn release_command(
         &self,
+        body: ResponseBody,
         barrier: Option<CommitBarrier>,
-        checks: usize,
         timeout: Duration,
-    ) -> Result<CommitOutcome, WireError> {
-        let Some(barrier) = barrier else {
-            return Ok(CommitOutcome::Durable);
-        };
-        let _permit = self.admission().track_in_flight(checks);
-        let mut durable = self.backend().wait_durable(barrier);
-        // Most commits finish once the other tasks of this thread have run, so avoid the cost of a
-        // timer.
-        if let Some(outcome) = poll_once(&mut durable).await {
-            return outcome;
-        }
-        yield_now().await;
-        if let Some(outcome) = poll_once(&mut durable).await {
-            return outcome;
-        }
-        // On timeout the permits stay counted, and may or may not become durable.
-        tokio::time::timeout(timeout, durable)
-            .await
-            .unwrap_or(Err(WireError::ResponseLost))
+    ) -> ResponseBody {
+        self.wait_durable(barrier.as_slice(), 1, timeout).await;
+        release_command_response(body, barrier, self.backend().grants())
     }
 
-    /// Returns the filter that replaces grants with errors unless `outcome` says that they are
-    /// durable.
-    pub(super) fn grant_filter<'a>(
-        &'a self,
-        outcome: &'a Result<CommitOutcome, WireError>,
-    ) -> GrantFilter<'a> {
-        GrantFilter::new(outcome, self.backend())
+    /// Waits for `barriers`, counting `checks` as in flight meanwhile.
+    async fn wait_durable(&self, barriers: &[CommitBarrier], checks: usize, timeout: Duration) {
+        if barriers.is_empty() {
+            return;
+        }
+        let _permit = self.admission().track_in_flight(checks);
+        let mut durable = self.backend().grants().wait_durable(barriers, None);
+        // Most commits finish once the other tasks of this thread have run, so avoid the cost of a
+        // timer.
+        if poll_once(&mut durable).await.is_none() {
+            yield_now().await;
+            if poll_once(&mut durable).await.is_none() {
+                tokio::time::timeout(timeout, durable).await.ok();
+            }
+        }
     }
 
     /// Counts a rejection and returns the error to send.
@@ -466,14 +453,6 @@ impl<P> Drop for OpenConnection<P> {
         self.permit = None;
         self.dispatcher.report_open_connections();
     }
-}
-
-/// Returns a barrier that covers all of `decisions`, if any of them has one.
-pub(super) fn joint_barrier(decisions: &[PendingDecision]) -> Option<CommitBarrier> {
-    decisions
-        .iter()
-        .filter_map(|decision| decision.barrier)
-        .reduce(CommitBarrier::join)
 }
 
 /// Polls `future` once. Unlike `FutureExt::now_or_never`, this registers the current task's waker.

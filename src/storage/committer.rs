@@ -222,6 +222,11 @@ impl<C: CommitSource> Committer<C> {
         self.shared.group.synced()
     }
 
+    /// Whether storage has failed or was closed, so that waiting for a commit is futile.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.shared.fail_stop.is_tripped() || self.shared.group.is_closed()
+    }
+
     /// The number of records written since start-up.
     pub(crate) fn commits(&self) -> u64 {
         self.records_written.load(Ordering::Relaxed)

@@ -63,6 +63,11 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
         self.synced.current()
     }
 
+    /// Whether no further commit can be appended.
+    pub(super) fn is_closed(&self) -> bool {
+        self.finished_rounds.is_closed()
+    }
+
     /// Waits until commit `seq` has reached `level`, calling `commit` whenever this task is elected
     /// leader. Cancel safe.
     pub(super) async fn wait_durable<'a>(

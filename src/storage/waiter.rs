@@ -59,7 +59,7 @@ impl<G: GenericMutex<WaitQueue>> SequenceWaiter<G> {
     /// Waits until the sequence number is at least `target`. Cancel safe.
     ///
     /// Fails only after [`close`](Self::close), and only if `target` has not been reached.
-    pub(crate) fn wait(&self, target: u64) -> impl Future<Output = Result<(), Closed>> {
+    pub(crate) fn wait(&self, target: u64) -> impl Future<Output = Result<(), Closed>> + Unpin {
         WaitFuture {
             waiter: self,
             target,

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{SLOT_COUNT, Slot};
+use super::{SLOT_COUNT, Slot, SlotSet};
 
 /// A bitmap of slots. Each update is atomic on its own; [`len`](Self::len) is not a snapshot.
 #[derive(Debug)]
@@ -25,6 +25,13 @@ impl AtomicSlotSet {
             .iter()
             .map(|word| u64::from(word.load(Ordering::Acquire).count_ones()))
             .sum()
+    }
+
+    /// Replaces the contents with `slots`.
+    pub(crate) fn store(&self, slots: &SlotSet) {
+        for (word, bits) in self.0.iter().zip(slots.words().iter()) {
+            word.store(*bits, Ordering::Release);
+        }
     }
 
     /// Inserts `slot` if `present` is true, and removes it otherwise.

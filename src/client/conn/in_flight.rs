@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::waiters::{CallFailure, Reply, WaiterId, WaiterSlab};
 use crate::api::Error;
-use crate::protocol::client::ResponseBody;
+use crate::protocol::client::{EarlyDecision, ResponseBody};
 
 /// The minimum time for which an unanswered request is remembered, even if its callers time out
 /// sooner. The liveness probe only runs while a request is outstanding, and needs one second.
@@ -121,6 +121,32 @@ impl InFlight {
         self.latency.record(now.saturating_sub(request.sent_at));
         self.checks -= request.checks;
         Some(request)
+    }
+
+    /// Completes the callers of some checks of request `id`, which stays outstanding. A caller that
+    /// has sent the whole request waits for the final response.
+    pub(super) fn deliver_early(
+        &mut self,
+        id: u64,
+        decisions: Vec<EarlyDecision>,
+        waiters: &mut WaiterSlab,
+        wakers: &mut Vec<Waker>,
+    ) {
+        let Some(request) = self.requests.get_mut(&id) else {
+            return;
+        };
+        let answered = decisions.len().min(request.checks);
+        request.checks -= answered;
+        self.checks -= answered;
+        let Recipients::PerCheck(ids) = &request.recipients else {
+            return;
+        };
+        for EarlyDecision { index, result } in decisions {
+            if let Some(&waiter) = ids.get(index as usize) {
+                let outcome = result.map(Reply::Decision).map_err(CallFailure::Refused);
+                wakers.extend(waiters.complete(waiter, outcome));
+            }
+        }
     }
 
     pub(super) fn flush_policy(&self) -> FlushPolicy {

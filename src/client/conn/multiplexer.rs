@@ -20,7 +20,7 @@ use super::request::EncodedRequest;
 use super::send_queue::{Envelope, SendQueue};
 use super::waiters::{CallFailure, Outcome, WaiterId, WaiterSlab};
 use crate::api::{ConnectError, Error, Stopwatch};
-use crate::protocol::client::Response;
+use crate::protocol::client::{Response, ResponseBody};
 use crate::types::NodeId;
 
 /// The size at which the writer stops adding frames to a write.
@@ -255,8 +255,13 @@ impl Multiplexer {
         state.last_heard = now;
         state.has_responded |= !responses.is_empty();
         for response in responses.drain(..) {
-            if let Some(sent) = state.in_flight.remove(response.id, now) {
-                sent.deliver(response.body, &mut state.waiters, wakers);
+            let MultiplexerState {
+                in_flight, waiters, ..
+            } = &mut *state;
+            if let ResponseBody::EarlyDecisions(decisions) = response.body {
+                in_flight.deliver_early(response.id, decisions, waiters, wakers);
+            } else if let Some(sent) = in_flight.remove(response.id, now) {
+                sent.deliver(response.body, waiters, wakers);
             }
         }
         wakers.extend(state.take_ready_writer());
@@ -517,7 +522,6 @@ mod tests {
 
     use super::super::send_queue::{Destination, MAX_COALESCED_CHECKS};
     use super::*;
-    use crate::protocol::client::ResponseBody;
     use crate::protocol::error::WireError;
 
     const NOW: Duration = Duration::from_millis(100);

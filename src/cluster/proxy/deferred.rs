@@ -4,7 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
-use crate::engine::{CheckMode, CommitBarrier, CommitOutcome};
+use crate::engine::{CheckMode, CommitBarrier};
 use crate::protocol::client::{CheckRequest, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 
@@ -77,19 +77,6 @@ impl fmt::Debug for CommandResponse {
             Self::LongPoll(_) => f.write_str("LongPoll"),
         }
     }
-}
-
-/// Runs a durability wait in its own task.
-///
-/// A stream does not poll its [`BoxedTask`]s while it waits for something else. The wait must make
-/// progress regardless, because it may be the one that leads the group commit.
-pub(crate) async fn spawn_durability_wait(
-    wait: impl Future<Output = Result<CommitOutcome, WireError>> + Send + 'static,
-) -> Result<CommitOutcome, WireError> {
-    // The task fails only if it panics or the runtime shuts down.
-    tokio::spawn(wait)
-        .await
-        .unwrap_or(Err(WireError::StorageFailed))
 }
 
 /// Shortens a timeout by 10 % (1 to 50 ms), so that a late result still reaches the caller before

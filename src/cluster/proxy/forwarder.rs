@@ -229,6 +229,12 @@ impl Forwarder {
         self.map.route(slot)
     }
 
+    /// A value that is the same for slots with the same replicas, in whatever order.
+    pub(super) fn replica_group(&self, slot: Slot) -> Option<u128> {
+        let replicas = self.map.owner_info(slot)?.replicas;
+        Some(replicas.as_slice().iter().fold(0, |all, node| all ^ node.0))
+    }
+
     pub(super) fn subscribe(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }

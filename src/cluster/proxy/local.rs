@@ -5,14 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::deferred::spawn_durability_wait;
 use crate::engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitOutcome, Engine, GrantTracker, OnEvicted,
-    PendingDecision,
+    CheckMode, CheckResult, CommitBarrier, Engine, GrantTracker, OnEvicted, PendingDecision,
 };
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
@@ -47,11 +44,6 @@ pub(crate) trait LocalLimiter: GrantTracker + Debug + 'static {
     ) -> Option<(ResponseBody, Option<CommitBarrier>)>;
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult;
-
-    fn wait_durable(
-        &self,
-        barrier: CommitBarrier,
-    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>>;
 }
 
 impl LocalLimiter for Engine {
@@ -84,16 +76,9 @@ impl LocalLimiter for Engine {
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
         Self::owner_unreachable(self, request)
     }
-
-    fn wait_durable(
-        &self,
-        barrier: CommitBarrier,
-    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
-        Box::pin(Self::wait_durable(self, barrier))
-    }
 }
 
-/// Puts timeouts on the local limiter's slow operations: disk reads and durability waits.
+/// Runs the local limiter's disk reads on blocking threads, with a timeout.
 #[derive(Debug)]
 pub(super) struct LocalExecutor {
     limiter: Arc<dyn LocalLimiter>,
@@ -110,25 +95,6 @@ impl LocalExecutor {
 
     pub(super) fn limiter(&self) -> &dyn LocalLimiter {
         &*self.limiter
-    }
-
-    /// Waits for `barrier`.
-    ///
-    /// # Errors
-    /// [`WireError::ResponseLost`] on timeout; the commit may still become durable.
-    pub(super) async fn wait_durable(
-        &self,
-        barrier: CommitBarrier,
-        timeout: Duration,
-    ) -> Result<CommitOutcome, WireError> {
-        let limiter = Arc::clone(&self.limiter);
-        // The timeout is inside the task, so that tasks do not pile up while the disk stalls.
-        spawn_durability_wait(async move {
-            tokio::time::timeout(timeout, limiter.wait_durable(barrier))
-                .await
-                .unwrap_or(Err(WireError::ResponseLost))
-        })
-        .await
     }
 
     /// Runs `work`, which may read from disk, on a blocking thread.

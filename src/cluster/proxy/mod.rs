@@ -26,9 +26,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use self::deferred::{
-    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, spawn_durability_wait,
-};
+pub(crate) use self::deferred::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 pub(crate) use self::forwarder::{Forwarder, ProxyOptions};
 use self::local::LocalExecutor;
 pub(crate) use self::local::LocalLimiter;

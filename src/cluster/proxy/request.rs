@@ -3,7 +3,7 @@
 use super::local::LocalLimiter;
 use crate::client::{EncodedChecks, EncodedRequest};
 use crate::engine::{
-    CheckMode, CommitBarrier, GrantFilter, OWNER_UNREACHABLE, OnEvicted, PendingDecision,
+    CheckMode, CommitBarrier, GrantTracker, OWNER_UNREACHABLE, OnEvicted, PendingDecision,
     release_command_response,
 };
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision, WireSource};
@@ -49,7 +49,7 @@ pub(super) trait Request: Clone + Send + Sync + 'static {
     /// The result to send after the barrier was waited for.
     fn release(
         pending: Self::Pending,
-        filter: GrantFilter<'_>,
+        tracker: &dyn GrantTracker,
     ) -> Result<Self::Response, WireError>;
 
     /// The results when no owner has answered. For a check, the policy's `on_failure` applies.
@@ -130,9 +130,9 @@ impl Request for Checks {
 
     fn release(
         pending: PendingDecision,
-        filter: GrantFilter<'_>,
+        tracker: &dyn GrantTracker,
     ) -> Result<WireDecision, WireError> {
-        pending.release(filter)
+        pending.release(tracker)
     }
 
     fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<WireDecision, WireError>> {
@@ -205,9 +205,9 @@ impl Request for Command {
 
     fn release(
         (body, barrier): Self::Pending,
-        filter: GrantFilter<'_>,
+        tracker: &dyn GrantTracker,
     ) -> Result<ResponseBody, WireError> {
-        release_command_response(&body, barrier, filter).into_result()
+        release_command_response(body, barrier, tracker).into_result()
     }
 
     fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<ResponseBody, WireError>> {

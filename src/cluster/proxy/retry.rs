@@ -14,6 +14,7 @@
 //! [ownerless]: Forwarder::set_ownerless
 //! [will not be replaced]: Forwarder::can_fail_over
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use super::local::{LocalExecutor, LocalLimiter};
 use super::request::{Checks, Command, Request, SideEffect};
 use crate::client::deadline_slack;
 use crate::client::peer::{BacklogPermit, ForwardError};
-use crate::engine::{CommitBarrier, CommitOutcome, GrantFilter, OnEvicted, clock};
+use crate::engine::{OnEvicted, clock};
 use crate::protocol::client::{RequestBody, ResponseBody};
 use crate::protocol::error::{Outage, WireError};
 use crate::routing::slot_map::SlotRoute;
@@ -128,7 +129,9 @@ impl RetryLoop {
         Self { local, forwarder }
     }
 
-    /// Returns one task per batch of checks with the same destination, mode and similar deadlines.
+    /// Returns one task per batch of checks with the same destination and mode, and similar
+    /// deadlines. A batch is answered as a whole, so its slots also have the same replicas: a slot
+    /// without a quorum must not delay others.
     pub(super) fn start_checks(
         self: &Arc<Self>,
         checks: &[DeferredCheck<'_>],
@@ -136,12 +139,14 @@ impl RetryLoop {
     ) -> Vec<BoxedTask<DeferredResults>> {
         let now = clock::mono_now();
         // Each with the timeout of its first check.
-        let mut jobs: Vec<(Destination, Duration, Job<Checks>)> = Vec::new();
+        let mut groups = BTreeMap::<_, Vec<(Destination, Duration, Job<Checks>)>>::new();
         let mut tasks: Vec<BoxedTask<DeferredResults>> = Vec::new();
         for (index, check) in checks.iter().enumerate() {
             let part = self.part(index, check.request.target.key);
             let destination = self.destination(part.slot);
             let deadline = now.plus(with_margin(check.timeout));
+            let jobs = groups.entry(self.forwarder.replica_group(part.slot));
+            let jobs = jobs.or_default();
             let newest = jobs
                 .iter_mut()
                 .rfind(|(other, _, job)| *other == destination && job.request.mode() == check.mode);
@@ -164,7 +169,8 @@ impl RetryLoop {
                 tasks.push(Box::pin(std::future::ready(failed.into())));
             }
         }
-        tasks.extend(jobs.into_iter().map(|(_, _, job)| self.task(job)));
+        let jobs = groups.into_values().flatten();
+        tasks.extend(jobs.map(|(_, _, job)| self.task(job)));
         tasks
     }
 
@@ -414,13 +420,10 @@ impl RetryLoop {
                 Err(error) => return job.all(|| Outcome::Final(Err(error.clone()))),
             };
         }
-        let barriers = executed.iter().flatten().filter_map(R::barrier);
-        let commit = match barriers.reduce(CommitBarrier::join) {
-            Some(barrier) => self.local.wait_durable(barrier, job.remaining()).await,
-            None => Ok(CommitOutcome::Durable),
-        };
-        let filter = GrantFilter::new(&commit, limiter);
-        let release = |pending| match R::release(pending, filter) {
+        let barriers: Vec<_> = executed.iter().flatten().filter_map(R::barrier).collect();
+        let durable = limiter.wait_durable(&barriers, None);
+        tokio::time::timeout(job.remaining(), durable).await.ok();
+        let release = |pending| match R::release(pending, limiter) {
             Err(WireError::ResponseLost) => Outcome::InDoubt,
             result => Outcome::Final(result),
         };

@@ -8,7 +8,7 @@
 //! 2. The groups travel over one stream per peer ([`streams`]).
 //! 3. At the replica, the [`Follower`] keeps the groups in order. They are applied to the table,
 //!    appended to the replica's own WAL, and then acknowledged (R1).
-//! 4. The tracker advances the quorum [`Watermarks`], which releases the waiting responses (O3).
+//! 4. A grant is released once enough replicas of its own slot have acknowledged its commit (O3).
 //!
 //! # Terms
 //!
@@ -16,7 +16,7 @@
 //!   ones as they arrive. Only then do its acknowledgements count. Otherwise it is *behind*, and
 //!   catches up from a snapshot (see [`crate::cluster::transfer`]).
 //! - A *learner* receives a slot's commits but is not part of its quorum.
-//! - A commit is *in doubt* if its slot was frozen, or lost its quorum, before a quorum had
+//! - A commit is *in doubt* if its slot was frozen, or has lost its quorum, before a quorum had
 //!   acknowledged it. Its grants stay counted, but their callers get an error.
 //!
 //! The tracker and the follower are sans-IO, and the simulator runs them unchanged. Rule codes such

@@ -6,12 +6,11 @@ use crate::types::DurabilityLevel;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Watermarks {
     pub(crate) appended: u64,
-    /// Never above `appended`.
     pub(crate) synced: u64,
 }
 
 impl Watermarks {
-    /// Above every commit: the identity of [`Watermarks::min`].
+    /// Above every commit.
     pub(crate) const MAX: Self = Self::both(u64::MAX);
 
     pub(crate) const fn both(seq: u64) -> Self {
@@ -46,9 +45,8 @@ impl Watermarks {
         }
     }
 
-    /// The bound on the node's watermarks that is imposed by slots which are replicated up to
-    /// `self` and last changed in `last_commit`. A level that has reached that commit imposes no
-    /// bound.
+    /// For a slot that is replicated up to `self` and last changed in `last_commit`: raises each
+    /// level that has reached that commit to `u64::MAX`, since nothing is outstanding at it.
     #[must_use]
     pub(crate) fn bound_for(self, last_commit: u64) -> Self {
         let bound = |mark| if last_commit > mark { mark } else { u64::MAX };

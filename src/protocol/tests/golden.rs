@@ -8,8 +8,8 @@ use crate::protocol::admin::{
     NodeStatus, PolicySummary,
 };
 use crate::protocol::client::{
-    CheckRequest, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response, ResponseBody,
-    WireDecision, WireSource, WireUsage,
+    CheckRequest, EarlyDecision, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
+    ResponseBody, WireDecision, WireSource, WireUsage,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
@@ -173,6 +173,13 @@ fn response_encodings_are_stable() {
             "13000000c80102010064e0d40363e0d40300000101014d",
         ),
         (ResponseBody::Done, "03000000c80103"),
+        (
+            ResponseBody::EarlyDecisions(vec![EarlyDecision {
+                index: 2,
+                result: Err(WireError::KeyEmpty),
+            }]),
+            "07000000c8010701020101",
+        ),
         (
             ResponseBody::Usage(vec![WireUsage {
                 limit: 100,

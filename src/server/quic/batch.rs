@@ -4,17 +4,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::framing::{encode_decisions, encode_error, encode_response};
-use super::pending::{DecisionIndex, FsyncGroup, PendingResponses};
+use super::pending::{DecisionIndex, MAX_COUPLING, PendingResponses};
 use crate::cluster::proxy::{CommandResponse, DeferredCheck, Hop};
-use crate::engine::{
-    CheckMode, CommitBarrier, CommitOutcome, GrantFilter, PendingDecision, release_command_response,
-};
+use crate::engine::{CheckMode, CommitBarrier, PendingDecision};
 use crate::policy::Durability;
 use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
 use crate::protocol::client::{CheckRequest, Namespace, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
-use crate::server::dispatch::{Dispatcher, joint_barrier};
+use crate::server::dispatch::Dispatcher;
 use crate::transport::Role;
 use crate::transport::tls::RemoteIdentity;
 use crate::types::MonoTime;
@@ -46,6 +44,8 @@ pub(super) struct RequestBatch {
     spare: Checks<'static>,
     decisions: BatchDecisions,
     requests: Vec<AdmittedRequest>,
+    /// Those of `requests`, while they are waited for.
+    barriers: Vec<CommitBarrier>,
     /// The checks, peeks and commands that have been admitted while reading the batch.
     in_flight: usize,
 }
@@ -91,6 +91,7 @@ impl RequestBatch {
             spare: Checks::default(),
             decisions: BatchDecisions::default(),
             requests: Vec::new(),
+            barriers: Vec::new(),
             in_flight: 0,
         }
     }
@@ -123,12 +124,15 @@ impl RequestBatch {
 
         let deferred_checks = self.decide_local(&batch.checks, CheckMode::Consume);
         let deferred_peeks = self.decide_local(&batch.peeks, CheckMode::Peek);
-        if !(deferred_checks.is_empty() && deferred_peeks.is_empty()) {
-            self.defer(&batch, &deferred_checks, &deferred_peeks, pending);
-        }
+        let needs_fsync = |barrier: CommitBarrier| barrier.durability == Durability::Fsync;
+        self.hold(
+            &batch,
+            [&deferred_checks, &deferred_peeks],
+            needs_fsync,
+            pending,
+        );
         self.spare = batch.recycle();
         input.consume(bytes_read);
-        self.move_fsync_requests(pending);
         framing
     }
 
@@ -237,10 +241,10 @@ impl RequestBatch {
                 {
                     CommandResponse::Ready(body, barrier) => AdmittedBody::Command(body, barrier),
                     CommandResponse::Deferred(task) => {
-                        return pending.deferred().push_command(id, task, self.arrived);
+                        return pending.push_command(id, task, self.arrived);
                     }
                     CommandResponse::LongPoll(task) => {
-                        return pending.deferred().push_long_poll(id, task, self.arrived);
+                        return pending.push_long_poll(id, task, self.arrived);
                     }
                 }
             }
@@ -265,110 +269,101 @@ impl RequestBatch {
         self.dispatcher.decide_local(checks, mode, decisions)
     }
 
-    /// Moves every request that contains a deferred check to `pending`, with the tasks that decide
-    /// those checks.
-    fn defer(
+    /// Moves to `pending` every request that contains a deferred check or peek, or has a barrier
+    /// that `is_slow`, so that it does not delay the others.
+    fn hold(
         &mut self,
         batch: &Checks<'_>,
-        deferred_checks: &[usize],
-        deferred_peeks: &[usize],
+        [deferred_checks, deferred_peeks]: [&[usize]; 2],
+        is_slow: impl Fn(CommitBarrier) -> bool,
         pending: &mut PendingResponses,
     ) {
+        let read_at = self.arrived.plus(Duration::from_millis(self.queued_ms));
         let mut deferred = Vec::new();
         let mut destinations = Vec::new();
         self.requests.retain(|request| {
-            let AdmittedBody::Checks(mode, range) = &request.body else {
-                return true;
+            let (id, timeout) = (request.id, request.timeout);
+            let is_slow = self.decisions.barriers(request).any(&is_slow);
+            let (mode, range) = match &request.body {
+                AdmittedBody::Checks(mode, range) => (*mode, range),
+                AdmittedBody::Command(body, barrier) => {
+                    if is_slow {
+                        pending.push_executed(id, body.clone(), *barrier, self.arrived, timeout);
+                    }
+                    return !is_slow;
+                }
             };
             let (checks, indices) = match mode {
                 CheckMode::Consume => (&batch.checks, indices_within(deferred_checks, range)),
                 CheckMode::Peek => (&batch.peeks, indices_within(deferred_peeks, range)),
             };
-            if indices.is_empty() {
+            if indices.is_empty() && !is_slow {
                 return true;
             }
-            let key = pending.deferred().push_checks(
-                request.id,
+            let key = pending.push_checks(
+                id,
                 self.decisions.of(request).to_vec(),
-                indices.len(),
+                indices.iter().map(|index| index - range.start),
                 self.arrived,
-                request.timeout,
+                read_at.plus(timeout),
             );
             for &index in indices {
                 destinations.push(DecisionIndex::new(key, index - range.start));
                 deferred.push(DeferredCheck {
                     request: &checks[index],
-                    mode: *mode,
-                    timeout: request.timeout,
+                    mode,
+                    timeout,
                 });
             }
             false
         });
-        let tasks = self.dispatcher.backend().defer(&deferred, self.hop);
-        pending.deferred().push_tasks(tasks, &destinations.into());
-    }
-
-    /// Moves the requests that need an fsync to `pending`, so that they do not delay the others.
-    fn move_fsync_requests(&mut self, pending: &mut PendingResponses) {
-        let mut group = FsyncGroup::default();
-        let mut longest_timeout = Duration::ZERO;
-        self.requests.retain(|request| {
-            let barrier = self.decisions.barrier(request);
-            let Some(barrier) = barrier.filter(|barrier| barrier.durability == Durability::Fsync)
-            else {
-                return true;
-            };
-            longest_timeout = longest_timeout.max(request.timeout);
-            match &request.body {
-                AdmittedBody::Checks(..) => {
-                    group.push_decisions(request.id, self.decisions.of(request), barrier);
-                }
-                AdmittedBody::Command(body, _) => {
-                    group.push_command(request.id, body.clone(), barrier);
-                }
-            }
-            false
-        });
-        let read_at = self.arrived.plus(Duration::from_millis(self.queued_ms));
-        pending
-            .fsync()
-            .push(group, self.arrived, read_at.plus(longest_timeout));
+        pending.watch_grants(MAX_COUPLING);
+        if !deferred.is_empty() {
+            let tasks = self.dispatcher.backend().defer(&deferred, self.hop);
+            pending.push_tasks(tasks, &destinations.into());
+        }
     }
 
     /// Waits for the commit of the requests still in the batch, appends their responses and clears
-    /// the batch.
-    pub(super) async fn respond(&mut self, output: &mut Vec<u8>) {
+    /// the batch. Requests whose replicas are slow to acknowledge it move to `pending`.
+    pub(super) async fn respond(&mut self, pending: &mut PendingResponses, output: &mut Vec<u8>) {
         // Encode first and assume success, so that the responses can be written as soon as the
         // commit is done.
         let start = output.len();
-        self.encode(GrantFilter::Durable, output);
-        let barrier = self
-            .requests
-            .iter()
-            .filter_map(|request| self.decisions.barrier(request))
-            .reduce(CommitBarrier::join);
-        if let Some(barrier) = barrier {
-            let outcome = self.dispatcher.backend().wait_durable(barrier).await;
-            if outcome != Ok(CommitOutcome::Durable) {
-                output.truncate(start);
-                self.encode(self.dispatcher.grant_filter(&outcome), output);
+        self.encode(output);
+        for request in &self.requests {
+            self.barriers.extend(self.decisions.barriers(request));
+        }
+        let grants = self.dispatcher.backend().grants();
+        if !self.barriers.is_empty()
+            && !grants
+                .wait_durable(&self.barriers, Some(MAX_COUPLING))
+                .await
+        {
+            output.truncate(start);
+            for request in &self.requests {
+                if let AdmittedBody::Checks(CheckMode::Consume, range) = &request.body {
+                    for decision in &mut self.decisions.checks[range.clone()] {
+                        decision.try_release(grants, false);
+                    }
+                }
             }
+            self.hold(&Checks::default(), [&[], &[]], |_| true, pending);
+            self.encode(output);
+            pending.encode_early(output);
         }
         self.dispatcher
             .record_latency(self.requests.len(), self.arrived);
         self.clear();
     }
 
-    fn encode(&self, filter: GrantFilter<'_>, output: &mut Vec<u8>) {
+    fn encode(&self, output: &mut Vec<u8>) {
         for request in &self.requests {
             match &request.body {
                 AdmittedBody::Checks(..) => {
-                    encode_decisions(request.id, self.decisions.of(request), filter, output);
+                    encode_decisions(request.id, self.decisions.of(request), output);
                 }
-                AdmittedBody::Command(body, barrier) => {
-                    let body = release_command_response(body, *barrier, filter);
-                    encode_response(request.id, body, output);
-                }
+                AdmittedBody::Command(body, _) => encode_response(request.id, body.clone(), output),
             }
         }
     }
@@ -383,6 +378,7 @@ impl RequestBatch {
         clear_and_shrink(&mut self.decisions.checks);
         clear_and_shrink(&mut self.decisions.peeks);
         clear_and_shrink(&mut self.requests);
+        clear_and_shrink(&mut self.barriers);
     }
 }
 
@@ -408,12 +404,16 @@ impl BatchDecisions {
         }
     }
 
-    /// Returns the barrier that the response to `request` must wait for.
-    fn barrier(&self, request: &AdmittedRequest) -> Option<CommitBarrier> {
-        match &request.body {
-            AdmittedBody::Checks(..) => joint_barrier(self.of(request)),
-            AdmittedBody::Command(_, barrier) => *barrier,
-        }
+    /// Returns the barriers that the response to `request` must wait for.
+    fn barriers(&self, request: &AdmittedRequest) -> impl Iterator<Item = CommitBarrier> {
+        let command = match request.body {
+            AdmittedBody::Checks(..) => None,
+            AdmittedBody::Command(_, barrier) => barrier,
+        };
+        let checks = self.of(request).iter();
+        checks
+            .filter_map(|decision| decision.barrier)
+            .chain(command)
     }
 }
 

@@ -3,7 +3,7 @@
 use quinn::RecvStream;
 use serde::ser::{Serialize, Serializer};
 
-use crate::engine::{GrantFilter, PendingDecision};
+use crate::engine::PendingDecision;
 use crate::protocol::batch::Decisions;
 use crate::protocol::client::{Response, ResponseBody};
 use crate::protocol::error::WireError;
@@ -39,23 +39,12 @@ pub(super) async fn read_frame<'a>(
     buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
 }
 
-/// Appends the response to a check or peek request, with any grant that `filter` rejects replaced.
-pub(super) fn encode_decisions(
-    id: u64,
-    decisions: &[PendingDecision],
-    filter: GrantFilter<'_>,
-    out: &mut Vec<u8>,
-) {
-    filter.record(
-        decisions
-            .iter()
-            .filter_map(|decision| decision.replacement(filter)),
-    );
+/// Appends the response to a check or peek request. It ignores the decisions' barriers.
+pub(super) fn encode_decisions(id: u64, decisions: &[PendingDecision], out: &mut Vec<u8>) {
     let frame = |strip_error_text| Decisions {
         id,
         items: DecisionList {
             decisions,
-            filter,
             strip_error_text,
         },
     };
@@ -82,34 +71,16 @@ fn append(frame: &impl Serialize, out: &mut Vec<u8>) {
 /// Serializes like a `Vec<CheckResult>`.
 struct DecisionList<'a> {
     decisions: &'a [PendingDecision],
-    filter: GrantFilter<'a>,
     strip_error_text: bool,
 }
 
 impl Serialize for DecisionList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.decisions.iter().map(|pending| DecisionItem {
-            pending,
-            list: self,
-        }))
-    }
-}
-
-struct DecisionItem<'a> {
-    pending: &'a PendingDecision,
-    list: &'a DecisionList<'a>,
-}
-
-impl Serialize for DecisionItem<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if let Some(result) = self.pending.replacement(self.list.filter) {
-            return result.serialize(serializer);
-        }
-        match &self.pending.decision {
-            Err(error) if self.list.strip_error_text => {
-                Err::<(), _>(without_text(error)).serialize(serializer)
-            }
-            result => result.serialize(serializer),
+        let results = self.decisions.iter().map(|pending| &pending.decision);
+        if self.strip_error_text {
+            serializer.collect_seq(results.map(|result| result.as_ref().map_err(without_text)))
+        } else {
+            serializer.collect_seq(results)
         }
     }
 }

@@ -1,314 +1,95 @@
-//! Responses that a stream holds back while it keeps reading.
+//! Responses that a stream holds back while it keeps reading: those that wait for an fsync, slow
+//! replicas, another node, a moving slot or a disk read.
 //!
 //! Their number is bounded by `ServerLimits::max_in_flight`, which is enforced before requests are
 //! decided.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::ops::Range;
-use std::pin::Pin;
+use std::mem;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{sleep, timeout};
 
 use super::framing::{encode_decisions, encode_error, encode_response};
-use crate::cluster::proxy::{BoxedTask, DeferredResults, spawn_durability_wait};
-use crate::engine::{CommitBarrier, CommitOutcome, PendingDecision, release_command_response};
-use crate::protocol::client::ResponseBody;
+use crate::cluster::proxy::{BoxedTask, DeferredResults};
+use crate::engine::{CommitBarrier, PendingDecision};
+use crate::protocol::client::{EarlyDecision, Response, ResponseBody};
 use crate::protocol::error::WireError;
+use crate::protocol::frame::encode;
 use crate::server::admission::Permit;
-use crate::server::dispatch::{Dispatcher, joint_barrier, poll_once};
+use crate::server::dispatch::{Dispatcher, poll_once};
 use crate::types::MonoTime;
 
-/// How often deadlines are checked during a slow fsync. This needs one timer per stream instead of
-/// one per group, and a client that has already timed out is not hurt by a late error.
-const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a check that is ready waits for others of its batch or request. They may come from
+/// different callers, and a slot without a quorum must not delay other slots. Nearly all batches
+/// finish sooner, and answering them as a whole is cheaper.
+pub(super) const MAX_COUPLING: Duration = Duration::from_millis(5);
+
+/// The longest interval at which waiting grants are examined one by one, and their deadlines
+/// checked. A client that has already timed out is not hurt by a late error.
+const MAX_GRANT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.
 const MAX_LONG_POLLS: usize = 2;
 
-type CommitResult = Result<CommitOutcome, WireError>;
-
-/// All pending responses of one stream.
+/// All pending responses of one stream. Requests never wait for each other.
 pub(super) struct PendingResponses {
-    fsync: AwaitingFsync,
-    deferred: DeferredRequests,
-}
-
-/// An event from [`PendingResponses::next`], which must be passed straight to
-/// [`PendingResponses::complete`].
-pub(super) enum ResponseReady {
-    /// The first fsync group is durable, has failed or has timed out.
-    Fsync(CommitResult),
-    Deferred(DeferredEvent),
-}
-
-impl PendingResponses {
-    pub(super) fn new(dispatcher: &Dispatcher) -> Self {
-        Self {
-            fsync: AwaitingFsync::new(dispatcher.clone()),
-            deferred: DeferredRequests::new(dispatcher.clone()),
-        }
-    }
-
-    pub(super) const fn fsync(&mut self) -> &mut AwaitingFsync {
-        &mut self.fsync
-    }
-
-    pub(super) const fn deferred(&mut self) -> &mut DeferredRequests {
-        &mut self.deferred
-    }
-
-    /// Returns the number of checks and commands in all pending responses.
-    pub(super) const fn in_flight(&self) -> usize {
-        self.fsync.in_flight + self.deferred.in_flight
-    }
-
-    /// Whether nothing is pending, apart from long polls.
-    pub(super) fn is_idle(&self) -> bool {
-        self.fsync.groups.is_empty() && self.deferred.tasks.is_empty()
-    }
-
-    /// Waits for the next completion. Never resolves if nothing is pending. Cancel safe.
-    pub(super) async fn next(&mut self) -> ResponseReady {
-        tokio::select! {
-            biased;
-            result = self.fsync.wait_front() => ResponseReady::Fsync(result),
-            event = self.deferred.next() => ResponseReady::Deferred(event),
-        }
-    }
-
-    /// Appends the responses that `completion` has made ready.
-    pub(super) fn complete(&mut self, completion: ResponseReady, output: &mut Vec<u8>) {
-        match completion {
-            ResponseReady::Fsync(result) => self.fsync.encode_front(&result, output),
-            ResponseReady::Deferred(event) => self.deferred.on_event(event, output),
-        }
-    }
-
-    /// Appends all responses that are ready, without waiting.
-    pub(super) async fn encode_ready(&mut self, output: &mut Vec<u8>) {
-        while let Some(result) = poll_once(self.fsync.wait_front()).await {
-            self.fsync.encode_front(&result, output);
-        }
-        self.poll_deferred(output).await;
-    }
-
-    /// Starts newly added deferred tasks and appends the responses that are ready, without waiting.
-    pub(super) async fn poll_deferred(&mut self, output: &mut Vec<u8>) {
-        while let Some(event) = poll_once(self.deferred.next()).await {
-            self.deferred.on_event(event, output);
-        }
-    }
-
-    /// Fails all long polls with `Unavailable`, so that the stream can end.
-    pub(super) fn cancel_long_polls(&mut self, output: &mut Vec<u8>) {
-        self.deferred.cancel_long_polls(output);
-    }
-}
-
-/// The responses of one batch that wait for an fsync.
-#[derive(Debug, Default)]
-pub(super) struct FsyncGroup {
-    /// Covers all `responses`.
-    barrier: Option<CommitBarrier>,
-    decisions: Vec<PendingDecision>,
-    responses: Vec<FsyncResponse>,
-}
-
-#[derive(Debug)]
-enum FsyncResponse {
-    Decisions {
-        id: u64,
-        range: Range<usize>,
-    },
-    Command {
-        id: u64,
-        body: ResponseBody,
-        barrier: CommitBarrier,
-    },
-}
-
-impl FsyncGroup {
-    pub(super) fn push_decisions(
-        &mut self,
-        id: u64,
-        decisions: &[PendingDecision],
-        barrier: CommitBarrier,
-    ) {
-        let start = self.decisions.len();
-        self.decisions.extend_from_slice(decisions);
-        let range = start..self.decisions.len();
-        self.push(FsyncResponse::Decisions { id, range }, barrier);
-    }
-
-    pub(super) fn push_command(&mut self, id: u64, body: ResponseBody, barrier: CommitBarrier) {
-        self.push(FsyncResponse::Command { id, body, barrier }, barrier);
-    }
-
-    fn push(&mut self, response: FsyncResponse, barrier: CommitBarrier) {
-        self.barrier = Some(self.barrier.map_or(barrier, |joint| joint.join(barrier)));
-        self.responses.push(response);
-    }
-
-    /// Returns how much the group counts towards the in-flight limits.
-    fn weight(&self) -> usize {
-        self.responses.len().max(self.decisions.len())
-    }
-}
-
-/// A queue of [`FsyncGroup`]s.
-///
-/// Commit numbers only increase, so groups become durable in order. A group whose clients have all
-/// timed out is failed out of order, so that a stalled fsync does not hold capacity that other
-/// requests could use.
-pub(super) struct AwaitingFsync {
     dispatcher: Dispatcher,
-    groups: VecDeque<QueuedGroup>,
-    /// The wait for the first group. It must survive cancellation: a waiter leads the commit only
-    /// after it has been polled several times, which a busy stream would never reach if the wait
-    /// restarted on every read.
-    front_wait: Option<BoxedTask<CommitResult>>,
-    in_flight: usize,
-    deadline_timer: Pin<Box<Sleep>>,
-}
-
-#[derive(Debug)]
-struct QueuedGroup {
-    group: FsyncGroup,
-    barrier: CommitBarrier,
-    arrived: MonoTime,
-    /// The latest deadline of the group's requests.
-    deadline: MonoTime,
-    _permit: Permit,
-}
-
-impl AwaitingFsync {
-    fn new(dispatcher: Dispatcher) -> Self {
-        Self {
-            dispatcher,
-            groups: VecDeque::new(),
-            front_wait: None,
-            in_flight: 0,
-            deadline_timer: Box::pin(sleep(DEADLINE_CHECK_INTERVAL)),
-        }
-    }
-
-    /// Queues `group` unless it is empty.
-    pub(super) fn push(&mut self, group: FsyncGroup, arrived: MonoTime, deadline: MonoTime) {
-        let Some(barrier) = group.barrier else { return };
-        self.in_flight += group.weight();
-        self.groups.push_back(QueuedGroup {
-            _permit: self.dispatcher.admission().track_in_flight(group.weight()),
-            group,
-            barrier,
-            arrived,
-            deadline,
-        });
-    }
-
-    /// Resolves when the first group can be encoded. An expired group is moved to the front first.
-    /// Cancel safe.
-    async fn wait_front(&mut self) -> CommitResult {
-        while let Some(front) = self.groups.front() {
-            let barrier = front.barrier;
-            let front_wait = self.front_wait.get_or_insert_with(|| {
-                let dispatcher = self.dispatcher.clone();
-                Box::pin(async move { dispatcher.backend().wait_durable(barrier).await })
-            });
-            tokio::select! {
-                biased;
-                result = front_wait => {
-                    self.front_wait = None;
-                    return result;
-                }
-                () = &mut self.deadline_timer => {}
-            }
-            let now = self.dispatcher.now();
-            let expired = self.groups.iter().position(|queued| queued.deadline <= now);
-            if let Some(expired) = expired.and_then(|index| self.groups.remove(index)) {
-                self.groups.push_front(expired);
-                self.front_wait = None;
-                // Its permits stay counted, and may or may not become durable.
-                return Err(WireError::ResponseLost);
-            }
-            self.deadline_timer.set(sleep(DEADLINE_CHECK_INTERVAL));
-        }
-        std::future::pending().await
-    }
-
-    /// Removes the first group and appends its responses.
-    fn encode_front(&mut self, result: &CommitResult, output: &mut Vec<u8>) {
-        let Some(QueuedGroup { group, arrived, .. }) = self.groups.pop_front() else {
-            return;
-        };
-        self.in_flight -= group.weight();
-        self.dispatcher
-            .record_latency(group.responses.len(), arrived);
-        let filter = self.dispatcher.grant_filter(result);
-        for response in group.responses {
-            match response {
-                FsyncResponse::Decisions { id, range } => {
-                    encode_decisions(id, &group.decisions[range], filter, output);
-                }
-                FsyncResponse::Command { id, body, barrier } => {
-                    let body = release_command_response(&body, Some(barrier), filter);
-                    encode_response(id, body, output);
-                }
-            }
-        }
-    }
-}
-
-/// Requests that wait for another node, a moving slot or a disk read.
-///
-/// A request completes when all its checks are decided and its local grants are durable. Requests
-/// never wait for each other.
-pub(super) struct DeferredRequests {
-    dispatcher: Dispatcher,
-    requests: BTreeMap<RequestKey, DeferredRequest>,
+    requests: BTreeMap<RequestKey, PendingRequest>,
     next_key: RequestKey,
+    /// The sum of the requests' weights.
     in_flight: usize,
-    tasks: FuturesUnordered<BoxedTask<DeferredEvent>>,
+    tasks: FuturesUnordered<BoxedTask<Completion>>,
     /// Kept apart from `tasks` because they are cancelled, not awaited, when the stream ends.
-    long_polls: FuturesUnordered<BoxedTask<DeferredEvent>>,
+    long_polls: FuturesUnordered<BoxedTask<Completion>>,
+    /// Grants that no task waits for yet.
+    unwatched: Vec<(DecisionIndex, CommitBarrier)>,
+    /// Requests with results to send early. Unless this is empty, a timer is among the `tasks`.
+    partly_ready: Vec<RequestKey>,
 }
 
-/// Identifies a deferred request. Request ids are unsuitable, because the client chooses them and
+/// Identifies a pending request. Request ids are unsuitable, because the client chooses them and
 /// may repeat one.
 type RequestKey = u64;
 
-struct DeferredRequest {
+#[derive(Default)]
+struct PendingRequest {
     id: u64,
     arrived: MonoTime,
+    /// When its local grants stop waiting.
+    deadline: MonoTime,
+    is_long_poll: bool,
     /// Empty for a command.
     decisions: Vec<PendingDecision>,
-    /// The number of deferred checks and commit waits that have not completed.
+    /// The number of `decisions` that are deferred or have a barrier.
     outstanding: usize,
-    /// The result of committing the checks that were granted locally.
-    commit: CommitResult,
-    /// Covers `outstanding`. Long polls have none, because idle clients would otherwise use up the
-    /// limit.
+    /// The indices of the other `decisions`, unless they were sent early.
+    unsent: Vec<usize>,
+    /// How much the request counts towards the stream's in-flight limit.
+    weight: usize,
+    /// Covers what is deferred. Long polls have none, because idle clients would otherwise use up
+    /// the limit.
     permit: Option<Permit>,
     _buffered: Option<Permit>,
 }
 
-impl DeferredRequest {
-    const fn is_long_poll(&self) -> bool {
-        self.permit.is_none()
-    }
-
-    /// Returns how much the request counts towards the stream's in-flight limit.
-    fn weight(&self) -> usize {
-        self.decisions.len().max(1)
+impl PendingRequest {
+    fn command(id: u64, arrived: MonoTime) -> Self {
+        Self {
+            id,
+            arrived,
+            weight: 1,
+            ..Self::default()
+        }
     }
 }
 
-/// Where the result of a deferred check belongs.
+/// Identifies one check of a pending request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DecisionIndex {
     request: RequestKey,
@@ -321,68 +102,138 @@ impl DecisionIndex {
     }
 }
 
-/// The output of a deferred task.
-pub(super) enum DeferredEvent {
-    /// Some checks were decided. Their positions index the slice.
+/// An event from [`PendingResponses::next`], which must be passed straight to
+/// [`PendingResponses::complete`].
+pub(super) enum Completion {
+    /// Some deferred checks were decided. Their positions index the slice.
     Decided(DeferredResults, Arc<[DecisionIndex]>),
-    /// The wait for a request's local grants has ended.
-    Committed(RequestKey, CommitResult),
+    /// A wait of up to `interval` for local grants has ended.
+    Waited {
+        grants: Vec<DecisionIndex>,
+        all_durable: bool,
+        interval: Duration,
+    },
     Command(RequestKey, ResponseBody),
+    /// The results that are ready have waited for [`MAX_COUPLING`].
+    SendEarly,
 }
 
-impl DeferredRequests {
-    fn new(dispatcher: Dispatcher) -> Self {
+impl PendingResponses {
+    pub(super) fn new(dispatcher: &Dispatcher) -> Self {
         Self {
-            dispatcher,
+            dispatcher: dispatcher.clone(),
             requests: BTreeMap::new(),
             next_key: 0,
             in_flight: 0,
             tasks: FuturesUnordered::new(),
             long_polls: FuturesUnordered::new(),
+            unwatched: Vec::new(),
+            partly_ready: Vec::new(),
         }
     }
 
-    /// Adds a request in which `deferred_checks` of the `decisions` are placeholders.
+    /// Returns the number of checks and commands that have not been answered.
+    pub(super) const fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    /// Whether nothing is pending, apart from long polls.
+    pub(super) fn is_idle(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
+    /// Adds a request whose `decisions` are placeholders at the ascending `deferred` indices.
     ///
-    /// The caller must pass the tasks that decide them to [`push_tasks`](Self::push_tasks).
+    /// The caller must pass the tasks that decide them to [`push_tasks`](Self::push_tasks), and
+    /// call [`watch_grants`](Self::watch_grants).
     pub(super) fn push_checks(
         &mut self,
         id: u64,
         decisions: Vec<PendingDecision>,
-        deferred_checks: usize,
+        deferred: impl ExactSizeIterator<Item = usize>,
         arrived: MonoTime,
-        timeout: Duration,
+        deadline: MonoTime,
     ) -> RequestKey {
-        let barrier = joint_barrier(&decisions);
-        let outstanding = deferred_checks + usize::from(barrier.is_some());
-        let permit = self.dispatcher.admission().track_deferred(outstanding);
-        let key = self.insert(id, arrived, decisions, outstanding, Some(permit));
-        if let Some(barrier) = barrier {
-            let dispatcher = self.dispatcher.clone();
-            let durable = spawn_durability_wait(async move {
-                tokio::time::timeout(timeout, dispatcher.backend().wait_durable(barrier))
-                    .await
-                    .unwrap_or(Err(WireError::ResponseLost))
-            });
-            self.tasks.push(Box::pin(async move {
-                DeferredEvent::Committed(key, durable.await)
-            }));
+        let (key, admission) = (self.next_key, self.dispatcher.admission());
+        let permit = (deferred.len() > 0).then(|| admission.track_deferred(deferred.len()));
+        let buffered = admission.track_buffered(decisions.len());
+        let mut deferred = deferred.peekable();
+        let mut unsent = Vec::new();
+        for (index, decision) in decisions.iter().enumerate() {
+            if let Some(barrier) = decision.barrier {
+                self.unwatched
+                    .push((DecisionIndex::new(key, index), barrier));
+            } else if deferred.next_if_eq(&index).is_none() {
+                unsent.push(index);
+            }
         }
-        key
+        if !unsent.is_empty() {
+            self.mark_partly_ready(key);
+        }
+        self.insert(PendingRequest {
+            id,
+            arrived,
+            deadline,
+            is_long_poll: false,
+            outstanding: decisions.len() - unsent.len(),
+            weight: decisions.len(),
+            decisions,
+            unsent,
+            permit,
+            _buffered: buffered,
+        })
+    }
+
+    /// Starts one task that waits for the grants added since the last call. If they are not all
+    /// durable within `interval`, those that are go first, and the others wait twice as long.
+    pub(super) fn watch_grants(&mut self, interval: Duration) {
+        if self.unwatched.is_empty() {
+            return;
+        }
+        let (grants, barriers): (Vec<_>, Vec<_>) =
+            mem::take(&mut self.unwatched).into_iter().unzip();
+        let dispatcher = self.dispatcher.clone();
+        let permit = dispatcher.admission().track_in_flight(grants.len());
+        self.tasks.push(Box::pin(async move {
+            let durable = dispatcher.backend().grants().wait_durable(&barriers, None);
+            let all_durable = timeout(interval, durable).await == Ok(true);
+            drop(permit);
+            Completion::Waited {
+                grants,
+                all_durable,
+                interval,
+            }
+        }));
     }
 
     /// Adds tasks that decide deferred checks. The positions in their results index `destinations`.
     pub(super) fn push_tasks(
-        &mut self,
+        &self,
         tasks: Vec<BoxedTask<DeferredResults>>,
         destinations: &Arc<[DecisionIndex]>,
     ) {
         for task in tasks {
             let destinations = Arc::clone(destinations);
             self.tasks.push(Box::pin(async move {
-                DeferredEvent::Decided(task.await, destinations)
+                Completion::Decided(task.await, destinations)
             }));
         }
+    }
+
+    /// Adds a command that has been executed, and waits for its commit.
+    pub(super) fn push_executed(
+        &mut self,
+        id: u64,
+        body: ResponseBody,
+        barrier: Option<CommitBarrier>,
+        arrived: MonoTime,
+        timeout: Duration,
+    ) {
+        let key = self.insert(PendingRequest::command(id, arrived));
+        let dispatcher = self.dispatcher.clone();
+        self.tasks.push(command_task(key, async move {
+            dispatcher.release_command(body, barrier, timeout).await
+        }));
     }
 
     /// Adds a deferred command, or returns `Overloaded` without starting it.
@@ -396,8 +247,11 @@ impl DeferredRequests {
         if !admission.can_defer() {
             return Err(self.dispatcher.reject_overloaded());
         }
-        let permit = admission.track_deferred(1);
-        let key = self.insert(id, arrived, Vec::new(), 1, Some(permit));
+        let permit = Some(admission.track_deferred(1));
+        let key = self.insert(PendingRequest {
+            permit,
+            ..PendingRequest::command(id, arrived)
+        });
         self.tasks.push(command_task(key, task));
         Ok(())
     }
@@ -412,46 +266,16 @@ impl DeferredRequests {
         if self.long_polls.len() >= MAX_LONG_POLLS {
             return Err(self.dispatcher.reject_overloaded());
         }
-        let key = self.insert(id, arrived, Vec::new(), 1, None);
+        let key = self.insert(PendingRequest {
+            is_long_poll: true,
+            ..PendingRequest::command(id, arrived)
+        });
         self.long_polls.push(command_task(key, task));
         Ok(())
     }
 
-    fn insert(
-        &mut self,
-        id: u64,
-        arrived: MonoTime,
-        decisions: Vec<PendingDecision>,
-        outstanding: usize,
-        permit: Option<Permit>,
-    ) -> RequestKey {
-        let request = DeferredRequest {
-            id,
-            arrived,
-            _buffered: self.dispatcher.admission().track_buffered(decisions.len()),
-            decisions,
-            outstanding,
-            commit: Ok(CommitOutcome::Durable),
-            permit,
-        };
-        let key = self.next_key;
-        self.next_key += 1;
-        self.in_flight += request.weight();
-        self.requests.insert(key, request);
-        key
-    }
-
-    fn remove(&mut self, key: RequestKey) -> Option<DeferredRequest> {
-        let request = self.requests.remove(&key)?;
-        self.in_flight -= request.weight();
-        if !request.is_long_poll() {
-            self.dispatcher.record_latency(1, request.arrived);
-        }
-        Some(request)
-    }
-
     /// Waits for the next task to finish. Never resolves if there is none. Cancel safe.
-    async fn next(&mut self) -> DeferredEvent {
+    pub(super) async fn next(&mut self) -> Completion {
         poll_fn(|cx| {
             for tasks in [&mut self.tasks, &mut self.long_polls] {
                 if !tasks.is_empty()
@@ -465,73 +289,158 @@ impl DeferredRequests {
         .await
     }
 
-    /// Applies `event` and appends the responses of the requests that it completes.
-    fn on_event(&mut self, event: DeferredEvent, output: &mut Vec<u8>) {
-        match event {
-            DeferredEvent::Decided(done, destinations) => {
+    /// Appends the responses that `completion` has made ready.
+    pub(super) fn complete(&mut self, completion: Completion, output: &mut Vec<u8>) {
+        match completion {
+            Completion::Decided(done, destinations) => {
                 self.push_tasks(done.remaining, &destinations);
                 for (position, result) in done.results {
-                    let DecisionIndex { request, index } = destinations[position];
-                    self.complete_part(request, output, |request| {
-                        request.decisions[index].decision = result;
-                    });
+                    let check = destinations[position];
+                    let request = self.requests.get_mut(&check.request);
+                    let request = request.expect("a deferred check is decided once");
+                    request.decisions[check.index].decision = result;
+                    if let Some(permit) = &mut request.permit {
+                        permit.release(1);
+                    }
+                    self.finish_check(check, output);
                 }
             }
-            DeferredEvent::Committed(key, result) => {
-                self.complete_part(key, output, |request| request.commit = result);
+            Completion::Waited {
+                grants,
+                all_durable,
+                interval,
+            } => {
+                self.release_grants(grants, all_durable, output);
+                self.watch_grants((interval * 2).min(MAX_GRANT_INTERVAL));
             }
-            DeferredEvent::Command(key, body) => {
-                if let Some(request) = self.remove(key) {
-                    encode_response(request.id, body, output);
-                }
-            }
+            Completion::Command(key, body) => encode_response(self.remove(key).id, body, output),
+            Completion::SendEarly => self.encode_early(output),
         }
         if self.tasks.is_empty() {
             // Only a backend bug can leave a request without a task. Its checks are still set to
             // `Unavailable`.
-            for key in self.keys_where(|request| !request.is_long_poll()) {
+            for key in self.keys_where(|request| !request.is_long_poll) {
                 tracing::error!("a deferred check was never decided; please report this bug");
                 self.respond(key, output);
             }
         }
     }
 
-    /// Stores one outstanding result of a request, and responds if it was the last.
-    fn complete_part(
-        &mut self,
-        key: RequestKey,
-        output: &mut Vec<u8>,
-        store: impl FnOnce(&mut DeferredRequest),
-    ) {
-        let Some(request) = self.requests.get_mut(&key) else {
+    /// Starts newly added tasks and appends all responses that are ready, without waiting.
+    pub(super) async fn encode_ready(&mut self, output: &mut Vec<u8>) {
+        while let Some(completion) = poll_once(self.next()).await {
+            self.complete(completion, output);
+        }
+    }
+
+    /// Appends the results that are ready in requests that are not. They stop counting as in
+    /// flight, which is safe only while the node can afford to buffer more decisions.
+    pub(super) fn encode_early(&mut self, output: &mut Vec<u8>) {
+        let keys = mem::take(&mut self.partly_ready);
+        if !self.dispatcher.admission().can_defer() {
             return;
-        };
-        store(request);
-        request.outstanding -= 1;
-        if request.outstanding == 0 {
-            self.respond(key, output);
-        } else if let Some(permit) = &mut request.permit {
-            permit.release(1);
         }
-    }
-
-    fn respond(&mut self, key: RequestKey, output: &mut Vec<u8>) {
-        if let Some(request) = self.remove(key) {
-            let filter = self.dispatcher.grant_filter(&request.commit);
-            encode_decisions(request.id, &request.decisions, filter, output);
-        }
-    }
-
-    fn cancel_long_polls(&mut self, output: &mut Vec<u8>) {
-        self.long_polls.clear();
-        for key in self.keys_where(DeferredRequest::is_long_poll) {
-            if let Some(request) = self.remove(key) {
-                encode_error(request.id, WireError::Unavailable, output);
+        for key in keys {
+            let Some(request) = self.requests.get_mut(&key) else {
+                continue;
+            };
+            let early = request.unsent.iter().map(|&index| EarlyDecision {
+                index: u32::try_from(index).expect("batches are small"),
+                result: request.decisions[index].decision.clone(),
+            });
+            let (id, body) = (request.id, ResponseBody::EarlyDecisions(early.collect()));
+            // If long error texts do not fit, the final response still has these results.
+            if encode(&Response { id, body }, output).is_ok() {
+                let sent = mem::take(&mut request.unsent).len();
+                request.weight -= sent;
+                self.in_flight -= sent;
             }
         }
     }
 
-    fn keys_where(&self, predicate: impl Fn(&DeferredRequest) -> bool) -> Vec<RequestKey> {
+    /// Fails all long polls with `Unavailable`, so that the stream can end.
+    pub(super) fn cancel_long_polls(&mut self, output: &mut Vec<u8>) {
+        self.long_polls.clear();
+        for key in self.keys_where(|request| request.is_long_poll) {
+            encode_error(self.remove(key).id, WireError::Unavailable, output);
+        }
+    }
+
+    /// Finishes those of `grants` that need not or cannot wait any longer.
+    fn release_grants(
+        &mut self,
+        grants: Vec<DecisionIndex>,
+        all_durable: bool,
+        output: &mut Vec<u8>,
+    ) {
+        let now = self.dispatcher.now();
+        for check in grants {
+            let request = self.requests.get_mut(&check.request);
+            let request = request.expect("a request waits for its grants");
+            let decision = &mut request.decisions[check.index];
+            if all_durable {
+                decision.barrier = None;
+            }
+            decision.try_release(self.dispatcher.backend().grants(), request.deadline <= now);
+            match decision.barrier {
+                Some(barrier) => self.unwatched.push((check, barrier)),
+                None => self.finish_check(check, output),
+            }
+        }
+    }
+
+    /// Records that a check's decision is final, and responds if it was the request's last.
+    fn finish_check(&mut self, check: DecisionIndex, output: &mut Vec<u8>) {
+        let request = self.requests.get_mut(&check.request);
+        let request = request.expect("the request is pending");
+        request.outstanding -= 1;
+        if request.outstanding == 0 {
+            return self.respond(check.request, output);
+        }
+        request.unsent.push(check.index);
+        if request.unsent.len() == 1 {
+            self.mark_partly_ready(check.request);
+        }
+    }
+
+    fn mark_partly_ready(&mut self, key: RequestKey) {
+        if self.partly_ready.is_empty() {
+            self.tasks.push(Box::pin(async {
+                sleep(MAX_COUPLING).await;
+                Completion::SendEarly
+            }));
+        }
+        self.partly_ready.push(key);
+    }
+
+    fn respond(&mut self, key: RequestKey, output: &mut Vec<u8>) {
+        let request = self.remove(key);
+        let is_final = |decision: &PendingDecision| decision.barrier.is_none();
+        assert!(
+            request.decisions.iter().all(is_final),
+            "a grant is not durable"
+        );
+        encode_decisions(request.id, &request.decisions, output);
+    }
+
+    fn insert(&mut self, request: PendingRequest) -> RequestKey {
+        let key = self.next_key;
+        self.next_key += 1;
+        self.in_flight += request.weight;
+        self.requests.insert(key, request);
+        key
+    }
+
+    fn remove(&mut self, key: RequestKey) -> PendingRequest {
+        let request = self.requests.remove(&key).expect("the request is pending");
+        self.in_flight -= request.weight;
+        if !request.is_long_poll {
+            self.dispatcher.record_latency(1, request.arrived);
+        }
+        request
+    }
+
+    fn keys_where(&self, predicate: impl Fn(&PendingRequest) -> bool) -> Vec<RequestKey> {
         self.requests
             .iter()
             .filter_map(|(&key, request)| predicate(request).then_some(key))
@@ -539,38 +448,9 @@ impl DeferredRequests {
     }
 }
 
-fn command_task(key: RequestKey, task: BoxedTask<ResponseBody>) -> BoxedTask<DeferredEvent> {
-    Box::pin(async move { DeferredEvent::Command(key, task.await) })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::policy::Durability;
-    use crate::server::{FakeBackend, ServerLimits};
-    use crate::types::Slot;
-
-    #[tokio::test]
-    async fn fsync_wait_makes_progress_although_it_is_cancelled_after_every_poll() {
-        let clock = || MonoTime::from_ns(0);
-        let backend = Arc::new(FakeBackend::default());
-        let dispatcher = Dispatcher::new(backend, ServerLimits::default(), clock);
-        let barrier = CommitBarrier {
-            commit: 1,
-            durability: Durability::Fsync,
-            slot: Slot::new(0).unwrap(),
-            fails_open: false,
-        };
-        let mut group = FsyncGroup::default();
-        group.push_decisions(1, &[], barrier);
-        let mut queue = AwaitingFsync::new(dispatcher);
-        queue.push(group, clock(), clock().plus(Duration::from_secs(1)));
-        for _ in 0..10 {
-            if let Some(result) = poll_once(queue.wait_front()).await {
-                assert_eq!(result, Ok(CommitOutcome::Durable));
-                return;
-            }
-        }
-        panic!("the wait restarts on every poll");
-    }
+fn command_task(
+    key: RequestKey,
+    task: impl Future<Output = ResponseBody> + Send + 'static,
+) -> BoxedTask<Completion> {
+    Box::pin(async move { Completion::Command(key, task.await) })
 }

@@ -9,7 +9,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::batch::RequestBatch;
 use super::framing::{FrameReadError, MAX_READ_BYTES, read_frame};
-use super::pending::{PendingResponses, ResponseReady};
+use super::pending::{Completion, PendingResponses};
 use crate::cluster::proxy::Hop;
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::error::WireError;
@@ -66,7 +66,7 @@ pub(super) struct RequestStream {
 
 enum StreamEvent {
     Read(ReadResult),
-    Completed(ResponseReady),
+    Completed(Completion),
     FrameTimeout,
     Shutdown,
 }
@@ -214,8 +214,10 @@ impl RequestStream {
             &mut self.output,
         );
         // Start forwarding before waiting for the local commit, so that the two overlap.
-        self.pending.poll_deferred(&mut self.output).await;
-        self.batch.respond(&mut self.output).await;
+        self.pending.encode_ready(&mut self.output).await;
+        self.batch
+            .respond(&mut self.pending, &mut self.output)
+            .await;
         self.pending.encode_ready(&mut self.output).await;
         self.flush().await?;
         if framing.is_err() {
@@ -232,7 +234,7 @@ impl RequestStream {
     }
 
     /// Writes the responses of `completion`, together with any others that are ready.
-    async fn complete(&mut self, completion: ResponseReady) -> Result<(), StreamEnd> {
+    async fn complete(&mut self, completion: Completion) -> Result<(), StreamEnd> {
         self.pending.complete(completion, &mut self.output);
         self.pending.encode_ready(&mut self.output).await;
         self.flush().await

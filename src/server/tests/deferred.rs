@@ -118,6 +118,8 @@ async fn local_grant_that_is_not_durable_in_time_fails_alone() {
         ..check(1, &["fsync", "deferred"])
     };
     client.send_frames(&[short]).await;
+    node.backend.wait_for_batch(2).await;
+    advance_ms(50);
     let response = client.response().await;
     let ResponseBody::Decisions(results) = response.body else {
         panic!("{response:?}");

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use crate::engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OWNER_UNREACHABLE,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     PendingDecision,
 };
 use crate::policy::address::Ipv6Prefix;
@@ -55,6 +55,8 @@ pub(crate) struct FakeBackend {
     progress: watch::Sender<CommitProgress>,
     /// Slots that have lost their quorum.
     pub(super) in_doubt_slots: Mutex<BTreeSet<u16>>,
+    /// Slots whose replicas do not respond.
+    pub(super) stalled_slots: Mutex<BTreeSet<u16>>,
     /// The size of each batch of checks. Peeks are not recorded.
     pub(crate) batches: Mutex<Vec<usize>>,
     commands: Mutex<Vec<String>>,
@@ -74,6 +76,7 @@ impl Default for FakeBackend {
     fn default() -> Self {
         Self {
             in_doubt_slots: Mutex::default(),
+            stalled_slots: Mutex::default(),
             progress: watch::Sender::new(CommitProgress {
                 committed: u64::MAX,
                 synced: u64::MAX,
@@ -357,30 +360,8 @@ impl Backend for FakeBackend {
         })
     }
 
-    fn wait_durable(
-        &self,
-        barrier: CommitBarrier,
-    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
-        Box::pin(async move {
-            // Like group commit, let other tasks join first.
-            tokio::task::yield_now().await;
-            let mut progress = self.progress.subscribe();
-            let reached = progress.wait_for(|progress| {
-                let durable = match barrier.durability {
-                    Durability::None => u64::MAX,
-                    Durability::Process => progress.committed,
-                    Durability::Fsync => progress.synced,
-                };
-                progress.failed || durable >= barrier.commit
-            });
-            if reached.await.unwrap().failed {
-                Err(WireError::StorageFailed)
-            } else if self.in_doubt_slots.lock().is_empty() {
-                Ok(CommitOutcome::Durable)
-            } else {
-                Ok(CommitOutcome::PartlyInDoubt)
-            }
-        })
+    fn grants(&self) -> &dyn GrantTracker {
+        self
     }
 
     fn set_open_connections(&self, open: usize) {
@@ -393,8 +374,42 @@ impl Backend for FakeBackend {
 }
 
 impl GrantTracker for FakeBackend {
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
-        self.in_doubt_slots.lock().contains(&barrier.slot.number())
+    fn wait_durable<'a>(
+        &'a self,
+        barriers: &'a [CommitBarrier],
+        quorum_timeout: Option<Duration>,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            // Like group commit, let other tasks join first.
+            tokio::task::yield_now().await;
+            let any = |status| barriers.iter().any(|b| self.commit_status(*b) == status);
+            let mut progress = self.progress.subscribe();
+            // Only a stalled slot makes the quorum timeout expire, and it does so at once.
+            let timed_out = || quorum_timeout.is_some() && !self.stalled_slots.lock().is_empty();
+            while any(CommitStatus::Pending) && !timed_out() {
+                progress.changed().await.unwrap();
+            }
+            let mut barriers = barriers.iter();
+            barriers.all(|b| self.commit_status(*b) == CommitStatus::Durable)
+        })
+    }
+
+    fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus {
+        let (progress, slot) = (self.progress.borrow(), barrier.slot.number());
+        let written = match barrier.durability {
+            Durability::None => u64::MAX,
+            Durability::Process => progress.committed,
+            Durability::Fsync => progress.synced,
+        };
+        if progress.failed {
+            CommitStatus::StorageFailed
+        } else if written < barrier.commit || self.stalled_slots.lock().contains(&slot) {
+            CommitStatus::Pending
+        } else if self.in_doubt_slots.lock().contains(&slot) {
+            CommitStatus::InDoubt
+        } else {
+            CommitStatus::Durable
+        }
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

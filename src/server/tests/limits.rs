@@ -41,9 +41,8 @@ async fn checks_above_the_in_flight_limit_get_a_retry_delay() {
         assert_eq!(*node.backend.overloads.lock(), 1);
 
         node.backend.update_progress(|progress| progress.synced = 1);
-        for id in [1, 2] {
-            assert_eq!(client.response().await.id, id);
-        }
+        let responses = client.responses(2).await;
+        assert_eq!([responses[0].id, responses[1].id], [1, 2]);
         client.send_frames(&[check(4, &["fsync"; 4])]).await;
         let fourth = client.response().await;
         assert!(

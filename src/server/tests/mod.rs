@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 use self::fake_backend::FakeBackend;
 use super::{Server, ServerLimits, TcpFrontend};
-use crate::protocol::client::{CheckRequest, Request, RequestBody, Response};
+use crate::protocol::client::{CheckRequest, Request, RequestBody, Response, ResponseBody};
 use crate::protocol::frame::{FrameBuffer, decode, encode};
 use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
 use crate::transport::certs::CertificateAuthority;
@@ -173,8 +173,24 @@ impl TestClient {
         }
     }
 
+    /// Returns the next final response.
     async fn response(&mut self) -> Response {
-        self.read_frame().await.unwrap()
+        loop {
+            let response: Response = self.read_frame().await.unwrap();
+            if !matches!(response.body, ResponseBody::EarlyDecisions(_)) {
+                return response;
+            }
+        }
+    }
+
+    /// Returns the next `count` final responses, ordered by id.
+    async fn responses(&mut self, count: usize) -> Vec<Response> {
+        let mut responses = Vec::new();
+        for _ in 0..count {
+            responses.push(self.response().await);
+        }
+        responses.sort_by_key(|response| response.id);
+        responses
     }
 
     /// Finishes the stream and waits until the node has received all of it.

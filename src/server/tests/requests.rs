@@ -3,8 +3,8 @@
 use super::fake_backend::decision;
 use super::{TestClient, TestNode, advance_ms, check, request, single_check};
 use crate::protocol::client::{
-    CheckRequest, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
-    ResponseBody,
+    CheckRequest, EarlyDecision, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request,
+    RequestBody, Response, ResponseBody,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::decode;
@@ -71,11 +71,6 @@ async fn checks_peeks_and_commands_of_one_batch_get_their_own_responses() {
             request(5, RequestBody::Check(vec![])),
         ])
         .await;
-    let mut responses = Vec::new();
-    for _ in 0..5 {
-        responses.push(client.response().await);
-    }
-    responses.sort_by_key(|response| response.id);
     let done = Response {
         id: 3,
         body: ResponseBody::Refunded { permits: 0 },
@@ -87,7 +82,7 @@ async fn checks_peeks_and_commands_of_one_batch_get_their_own_responses() {
         decisions(4, &[false]),
         decisions(5, &[]),
     ];
-    assert_eq!(responses, expected);
+    assert_eq!(client.responses(5).await, expected);
     assert_eq!(*node.backend.batches.lock(), [2]);
 }
 
@@ -107,8 +102,34 @@ async fn response_that_waits_for_fsync_does_not_delay_others() {
         .await;
     assert_eq!(client.response().await, decisions(5, &[false]));
     node.backend.update_progress(|progress| progress.synced = 1);
-    assert_eq!(client.response().await, decisions(1, &[true, false]));
-    assert_eq!(client.response().await, decisions(4, &[true]));
+    let expected = [decisions(1, &[true, false]), decisions(4, &[true])];
+    assert_eq!(client.responses(2).await, expected);
+}
+
+#[tokio::test]
+async fn slot_that_waits_for_its_replicas_delays_neither_its_frame_nor_its_stream() {
+    for policy in ["process", "fsync"] {
+        let node = TestNode::start(ServerLimits {
+            max_in_flight: 2,
+            ..ServerLimits::default()
+        });
+        node.backend.stalled_slots.lock().insert(2);
+        let mut client = node.client().await;
+        let checks = vec![single_check(policy, "kk"), single_check(policy, "k")];
+        client
+            .send_frames(&[request(1, RequestBody::Check(checks))])
+            .await;
+        let (index, result) = (1, Ok(decision(true, 1)));
+        let body = ResponseBody::EarlyDecisions(vec![EarlyDecision { index, result }]);
+        assert_eq!(client.read_frame().await, Ok(Response { id: 1, body }));
+        // The early decision no longer counts as in flight.
+        client.send_frames(&[check(2, &[policy])]).await;
+        assert_eq!(client.response().await, decisions(2, &[true]));
+        node.backend.stalled_slots.lock().clear();
+        node.backend.update_progress(|_| ());
+        let both = [2, 1].map(|slot| Ok(decision(true, slot))).to_vec();
+        assert_eq!(client.response().await.body, ResponseBody::Decisions(both));
+    }
 }
 
 #[tokio::test]

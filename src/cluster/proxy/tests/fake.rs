@@ -13,7 +13,7 @@ use crate::cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, LocalLimiter, RequestRouter,
 };
 use crate::engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OWNER_UNREACHABLE,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     OnEvicted, PendingDecision,
 };
 use crate::policy::address::Ipv6Prefix;
@@ -227,19 +227,6 @@ impl LocalLimiter for FakeLimiter {
             ..decision(true, request.target.key)
         })
     }
-
-    fn wait_durable(
-        &self,
-        _barrier: CommitBarrier,
-    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
-        Box::pin(async {
-            let mut released = self.released.subscribe();
-            let kept = released.wait_for(|released| *released).await;
-            // Leave the verdict to `is_in_doubt`.
-            kept.map(|_| CommitOutcome::PartlyInDoubt)
-                .map_err(|_| WireError::StorageFailed)
-        })
-    }
 }
 
 /// Serves a [`RequestRouter`] to clients and peers.
@@ -292,11 +279,8 @@ impl Backend for RouterBackend {
         Box::pin(async { AdminResponse::Failed(WireError::Unavailable) })
     }
 
-    fn wait_durable(
-        &self,
-        barrier: CommitBarrier,
-    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
-        self.limiter.wait_durable(barrier)
+    fn grants(&self) -> &dyn GrantTracker {
+        &*self.limiter
     }
 
     fn set_open_connections(&self, _open: usize) {}
@@ -304,19 +288,29 @@ impl Backend for RouterBackend {
     fn record_overload(&self) {}
 }
 
-impl GrantTracker for RouterBackend {
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
-        self.limiter.is_in_doubt(barrier)
-    }
-
-    fn record_replaced_grant(&self, failed_open: bool) {
-        self.limiter.record_replaced_grant(failed_open);
-    }
-}
-
 impl GrantTracker for FakeLimiter {
-    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
-        self.in_doubt.lock().contains(&wait.slot.number())
+    fn wait_durable<'a>(
+        &'a self,
+        barriers: &'a [CommitBarrier],
+        _quorum_timeout: Option<Duration>,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let mut released = self.released.subscribe();
+            let is_done = |released: &bool| *released || barriers.is_empty();
+            released.wait_for(is_done).await.unwrap();
+            // Leave the verdict to `commit_status`.
+            false
+        })
+    }
+
+    fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus {
+        if !*self.released.borrow() {
+            CommitStatus::Pending
+        } else if self.in_doubt.lock().contains(&barrier.slot.number()) {
+            CommitStatus::InDoubt
+        } else {
+            CommitStatus::Durable
+        }
     }
 
     fn record_replaced_grant(&self, _failed_open: bool) {

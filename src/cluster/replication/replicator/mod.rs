@@ -1,31 +1,33 @@
 //! The node's [`QuorumTracker`] behind a lock, with lock-free copies of what the request path
 //! reads.
 //!
-//! Until some slot has a second replica or a learner, a commit costs one atomic store and one load.
-//! After that, the lock is held while a commit's frames are queued, so that they leave in commit
-//! order. Waiters are always woken outside the lock.
+//! While no slot has a second replica or a learner, a commit costs one atomic store and one load.
+//! Otherwise the lock is held while a commit's frames are queued, so that they leave in commit
+//! order. Waiters are always woken outside the lock, and only by the replicas of their own slots.
 
 mod shipper;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
 
-use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
+use futures_util::future::{BoxFuture, FutureExt};
+use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use self::shipper::LogShipper;
 use super::outbox::Outboxes;
-use super::tracker::{AckRejectionCounts, QuorumTracker, ReplicaLag, ReplicaReport};
-use crate::engine::{CommitBarrier, CommitOutcome, CommitQuorum, SyncWaiters};
+use super::tracker::{AckRejectionCounts, PeerIndex, QuorumTracker, ReplicaLag, ReplicaReport};
+use crate::engine::{CommitBarrier, CommitQuorum, CommitStatus, SyncWaiters};
 use crate::storage::waiter::SequenceWaiter;
 use crate::table::codec::CodecError;
 use crate::types::{
-    AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
-    SlotSet,
+    AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet,
 };
 
 /// Ships the engine's commits to replicas, and releases responses once a quorum has them.
@@ -34,23 +36,17 @@ use crate::types::{
 pub(crate) struct Replicator {
     state: Mutex<ReplicatorState>,
     outboxes: Outboxes,
-    /// The tracker's two watermarks.
-    appended: SequenceWaiter,
-    synced: SequenceWaiter,
     /// The sequence number of the last commit, maintained even while inactive.
     last_seq: AtomicU64,
-    /// Whether commits are reported to the tracker. Never reset.
+    /// Whether commits are reported to the tracker. Changes only under the lock.
     is_active: AtomicBool,
     /// Slots with other replicas or learners. Shared with the table, which journals every change to
     /// them whatever the policy's durability.
     replicated_slots: Arc<AtomicSlotSet>,
     without_quorum: AtomicSlotSet,
     any_without_quorum: AtomicBool,
-    /// Per slot, the last commit that may be in doubt, or 0.
-    in_doubt_through: SlotArray<AtomicU64>,
-    any_in_doubt: AtomicBool,
     sync_waiters: SyncWaiters,
-    /// Notified after every change to `state`.
+    /// Notified when a slot's voters or quorum state change, or it stops being served.
     changed: Notify,
 }
 
@@ -58,6 +54,29 @@ pub(crate) struct Replicator {
 struct ReplicatorState {
     tracker: QuorumTracker,
     shipper: LogShipper,
+    /// By [`PeerIndex`].
+    acks: Vec<Arc<PeerAcks>>,
+}
+
+impl ReplicatorState {
+    fn acks(&mut self, peer: PeerIndex) -> Arc<PeerAcks> {
+        if peer >= self.acks.len() {
+            self.acks.resize_with(peer + 1, || {
+                Arc::new(PeerAcks {
+                    appended: SequenceWaiter::new(0),
+                    synced: SequenceWaiter::new(0),
+                })
+            });
+        }
+        Arc::clone(&self.acks[peer])
+    }
+}
+
+/// Wakes the tasks that wait for one peer. They then ask the tracker, which alone decides.
+#[derive(Debug)]
+struct PeerAcks {
+    appended: SequenceWaiter,
+    synced: SequenceWaiter,
 }
 
 impl Replicator {
@@ -66,17 +85,14 @@ impl Replicator {
             state: Mutex::new(ReplicatorState {
                 tracker: QuorumTracker::new(local_node),
                 shipper: LogShipper::default(),
+                acks: Vec::new(),
             }),
             outboxes: Outboxes::default(),
-            appended: SequenceWaiter::new(0),
-            synced: SequenceWaiter::new(0),
             last_seq: AtomicU64::new(0),
             is_active: AtomicBool::new(false),
             replicated_slots: Arc::clone(replicated_slots),
             without_quorum: AtomicSlotSet::default(),
             any_without_quorum: AtomicBool::new(false),
-            in_doubt_through: SlotArray::default(),
-            any_in_doubt: AtomicBool::new(false),
             sync_waiters: SyncWaiters::default(),
             changed: Notify::new(),
         }
@@ -101,22 +117,20 @@ impl Replicator {
         self.update(|tracker, _| tracker.stop_serving(slots));
     }
 
-    /// Resolves when the commits made so far in `slots` are on a quorum or in doubt. They must be
-    /// synced there if any caller is waiting for a sync. Other slots do not delay it. Cancel safe.
+    /// Resolves when the commits made so far in `slots` are on a quorum, except in slots that have
+    /// too few replicas in sync. They must be synced there if any caller is waiting for a sync.
+    /// Other slots do not delay it. Cancel safe.
     pub(crate) async fn wait_slots_replicated(&self, slots: &SlotSet) {
-        loop {
-            // Created before the check, so that no notification is missed.
-            let changed = self.changed.notified();
+        self.wait_while(|tracker| {
             let level = if self.sync_waiters.any() {
                 DurabilityLevel::Synced
             } else {
                 DurabilityLevel::Appended
             };
-            if !self.state.lock().tracker.has_outstanding(slots, level) {
-                return;
-            }
-            changed.await;
-        }
+            let mut slots = slots.iter();
+            slots.find_map(|slot| Some((slot, tracker.outstanding(slot, level)?, level)))
+        })
+        .await;
     }
 
     // Called by the streams.
@@ -151,11 +165,15 @@ impl Replicator {
         through: u64,
         rejected: &SlotSet,
     ) -> bool {
-        self.update(|tracker, _| tracker.on_applied(peer, stream_id, through, rejected))
+        self.acknowledge(peer, stream_id, |tracker| {
+            tracker.on_applied(peer, stream_id, through, rejected)
+        })
     }
 
     pub(super) fn on_synced(&self, peer: NodeId, stream_id: u64, through: u64) -> bool {
-        self.update(|tracker, _| tracker.on_synced(peer, stream_id, through))
+        self.acknowledge(peer, stream_id, |tracker| {
+            tracker.on_synced(peer, stream_id, through)
+        })
     }
 
     pub(super) fn on_in_sync(&self, peer: NodeId, stream_id: u64, slots: &[(Slot, Position)]) {
@@ -179,6 +197,9 @@ impl Replicator {
         self.update(|tracker, shipper| {
             tracker.tick(now);
             shipper.request_syncs(has_waiters, tracker, &self.outboxes);
+            if tracker.is_idle() {
+                self.is_active.store(false, Ordering::SeqCst);
+            }
         });
     }
 
@@ -221,41 +242,91 @@ impl Replicator {
     /// no slot had another replica then.
     fn activate(&self, tracker: &mut QuorumTracker) {
         if !self.is_active.swap(true, Ordering::SeqCst) {
-            tracker.on_empty_commit(self.last_seq.load(Ordering::SeqCst));
+            tracker.resume(self.last_seq.load(Ordering::SeqCst));
         }
     }
 
-    /// Runs `update` under the lock, publishes the results, and wakes the waiters that they
-    /// release.
+    /// Runs `update` under the lock, and publishes the changes to slots that it has made.
     fn update<R>(&self, update: impl FnOnce(&mut QuorumTracker, &mut LogShipper) -> R) -> R {
-        let mut state = self.state.lock();
-        let ReplicatorState { tracker, shipper } = &mut *state;
-        let result = update(tracker, shipper);
-        // A commit must be visible as in doubt before a watermark passes it.
-        self.publish_changed_slots(tracker);
-        let watermarks = tracker.replicated();
-        drop(state);
-        self.appended.advance(watermarks.appended);
-        self.synced.advance(watermarks.synced);
-        self.changed.notify_waiters();
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        let result = update(&mut state.tracker, &mut state.shipper);
+        self.publish_changes(guard);
         result
     }
 
-    fn publish_changed_slots(&self, tracker: &mut QuorumTracker) {
-        let Some(changed) = tracker.take_changed_slots() else {
-            return;
-        };
-        for slot in changed.iter() {
-            let through = tracker.in_doubt_through(slot);
-            if through > 0 {
-                self.any_in_doubt.store(true, Ordering::Release);
-            }
-            self.in_doubt_through[slot].store(through, Ordering::Release);
-            self.without_quorum.set(slot, !tracker.has_quorum(slot));
+    /// Like [`Self::update`], for an acknowledgement from `node`. Wakes the tasks that wait for it.
+    fn acknowledge(
+        &self,
+        node: NodeId,
+        stream_id: u64,
+        update: impl FnOnce(&mut QuorumTracker) -> bool,
+    ) -> bool {
+        let mut state = self.state.lock();
+        let is_valid = update(&mut state.tracker);
+        let acknowledged = state.tracker.acknowledged(node, stream_id);
+        let acknowledged = acknowledged.map(|(peer, marks)| (state.acks(peer), marks));
+        self.publish_changes(state);
+        if let Some((acks, marks)) = acknowledged {
+            acks.appended.advance(marks.appended);
+            acks.synced.advance(marks.synced);
         }
-        let any_without_quorum = !tracker.slots_without_quorum().is_empty();
-        self.any_without_quorum
-            .store(any_without_quorum, Ordering::Release);
+        is_valid
+    }
+
+    fn publish_changes(&self, mut state: MutexGuard<'_, ReplicatorState>) {
+        if state.tracker.take_changed() {
+            let without_quorum = state.tracker.slots_without_quorum();
+            self.without_quorum.store(without_quorum);
+            self.any_without_quorum
+                .store(!without_quorum.is_empty(), Ordering::Release);
+            drop(state);
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Waits for as long as `pending` finds a slot's commit that has yet to reach a quorum at some
+    /// level. It is called again whenever that may have changed. Cancel safe.
+    async fn wait_while(
+        &self,
+        mut pending: impl FnMut(&QuorumTracker) -> Option<(Slot, u64, DurabilityLevel)>,
+    ) {
+        loop {
+            // Created before the check, so that no notification is missed.
+            let changed = self.changed.notified();
+            let (awaited, level) = {
+                let mut state = self.state.lock();
+                let Some((slot, seq, level)) = pending(&state.tracker) else {
+                    return;
+                };
+                let peers: SmallVec<[_; 2]> =
+                    state.tracker.awaited_acks(slot, seq, level).collect();
+                let peers = peers.into_iter();
+                let awaited: SmallVec<[_; 2]> =
+                    peers.map(|(peer, seq)| (state.acks(peer), seq)).collect();
+                (awaited, level)
+            };
+            let mut waits = SmallVec::<[_; 2]>::new();
+            for (acks, seq) in &awaited {
+                waits.push(match level {
+                    DurabilityLevel::Appended => acks.appended.wait(*seq),
+                    DurabilityLevel::Synced => acks.synced.wait(*seq),
+                });
+            }
+            let any_ack = poll_fn(|cx| {
+                let is_ready = waits.iter_mut().any(|wait| wait.poll_unpin(cx).is_ready());
+                if is_ready {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            });
+            tokio::select! {
+                biased;
+                () = any_ack => {}
+                () = changed => {}
+            }
+        }
     }
 }
 
@@ -297,46 +368,50 @@ impl CommitQuorum for Replicator {
         &self.sync_waiters
     }
 
-    fn wait_replicated(&self, barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome> {
+    fn wait_replicated<'a>(&'a self, mut barriers: &'a [CommitBarrier]) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             if !self.is_active() {
-                return CommitOutcome::Durable;
+                return true;
             }
-            let watermark = match barrier.durability.level() {
-                DurabilityLevel::Appended => &self.appended,
-                DurabilityLevel::Synced => {
-                    if self.synced.current() < barrier.commit {
-                        self.update(|tracker, shipper| {
-                            shipper.request_syncs(true, tracker, &self.outboxes);
-                        });
+            if barriers
+                .iter()
+                .any(|b| b.level() == DurabilityLevel::Synced)
+            {
+                self.update(|tracker, shipper| {
+                    shipper.request_syncs(true, tracker, &self.outboxes);
+                });
+            }
+            let mut all_durable = true;
+            self.wait_while(|tracker| {
+                while let [barrier, rest @ ..] = barriers {
+                    let (slot, seq, level) = (barrier.slot, barrier.commit, barrier.level());
+                    match tracker.status(slot, seq, level) {
+                        CommitStatus::Pending => return Some((slot, seq, level)),
+                        CommitStatus::Durable => {}
+                        CommitStatus::InDoubt | CommitStatus::StorageFailed => all_durable = false,
                     }
-                    &self.synced
+                    barriers = rest;
                 }
-            };
-            watermark
-                .wait(barrier.commit)
-                .await
-                .expect("the watermarks are never closed");
-            if self.any_in_doubt.load(Ordering::Acquire) {
-                CommitOutcome::PartlyInDoubt
-            } else {
-                CommitOutcome::Durable
-            }
+                None
+            })
+            .await;
+            all_durable
         })
     }
 
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
-        let (slot, seq, level) = (barrier.slot, barrier.commit, barrier.durability.level());
-        seq <= self.in_doubt_through[slot].load(Ordering::Acquire)
-            && self.state.lock().tracker.is_in_doubt(slot, seq, level)
+    fn status(&self, barrier: CommitBarrier) -> CommitStatus {
+        if !self.is_active() {
+            return CommitStatus::Durable;
+        }
+        let state = self.state.lock();
+        (state.tracker).status(barrier.slot, barrier.commit, barrier.level())
     }
 }
 
 impl fmt::Debug for Replicator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replicator")
-            .field("appended", &self.appended)
-            .field("synced", &self.synced)
+            .field("last_seq", &self.last_seq)
             .finish_non_exhaustive()
     }
 }

@@ -84,7 +84,7 @@ fn invalid_messages_are_counted_and_do_not_advance_the_watermark() {
         } else {
             0
         };
-        assert_eq!(world.tracker.replicated().appended, acknowledged);
+        assert_eq!(world.settled(slot(0)).appended, acknowledged);
     }
 }
 
@@ -97,7 +97,7 @@ fn a_promise_of_the_current_epoch_is_ignored() {
     assert_eq!(world.tracker.rejections(), AckRejectionCounts::default());
     assert_eq!(world.tracker.take_reports(), []);
     assert!(world.tracker.on_applied(A, stream_id, 3, &SlotSet::EMPTY));
-    assert_eq!(world.tracker.replicated().appended, 3);
+    assert_eq!(world.settled(slot(0)).appended, 3);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn acknowledgements_on_a_replaced_stream_do_not_count() {
     world
         .tracker
         .on_in_sync(A, stream_id, &[(slot(0), at(1, 3))]);
-    assert_eq!(world.tracker.replicated().appended, 0);
+    assert_eq!(world.settled(slot(0)).appended, 0);
     assert_eq!(
         world.tracker.rejections().count(AckRejection::StaleStream),
         2
@@ -200,7 +200,7 @@ fn a_rejection_a_disconnect_and_a_higher_promise_each_take_a_replica_out_of_sync
         .tracker
         .on_applied(A, stream_id, 3, &set(&[slot(0)]));
     assert_eq!(rejecting.tracker.take_reports(), slice::from_ref(&out));
-    assert_eq!(rejecting.tracker.replicated().appended, 0);
+    assert_eq!(rejecting.settled(slot(0)).appended, 0);
     let (mut disconnected, _) = world();
     disconnected.disconnect(A);
     assert_eq!(disconnected.tracker.take_reports(), slice::from_ref(&out));
@@ -358,7 +358,7 @@ fn a_new_peer_reuses_the_entry_of_a_disconnected_one_that_is_not_a_replica() {
     assert_eq!(nodes(&world), [A, B, new, gone]);
     world.commit(&[slot(0)], 1);
     world.settle();
-    assert_eq!(world.tracker.replicated().synced, world.seq);
+    assert_eq!(world.settled(slot(0)).synced, world.seq);
 }
 
 #[test]
@@ -377,7 +377,7 @@ fn a_learner_receives_commits_but_its_acknowledgements_do_not_count() {
         slots: set(&[slot(0)]),
     };
     assert_eq!(reported, [in_sync]);
-    assert_eq!(world.tracker.replicated().appended, 0);
+    assert_eq!(world.settled(slot(0)).appended, 0);
     assert_eq!(
         world.tracker.subscribed_slots(NodeId(3), stream_id),
         [(slot(0), epoch(1))]

@@ -1,10 +1,10 @@
-//! The watermark never passes a commit that is neither on a quorum nor in doubt, and reaches every
-//! commit once the faults stop.
+//! A commit is durable only once it is on a quorum, and none stays pending once the faults stop.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::world::{ME, PEERS, World, slot};
+use crate::engine::CommitStatus;
 use crate::types::{DurabilityLevel, NodeId};
 
 #[derive(Debug, Clone)]
@@ -84,14 +84,14 @@ fn run(world: &mut World, op: &Op) {
         Op::Forge(peer, stream_id, seq_step) => {
             let (peer, through) = (NodeId(peer), world.seq + seq_step);
             let stream_id = world.replicas[&peer].stream_id.unwrap_or(stream_id);
-            let marks = world.tracker.replicated();
+            let marks = [0, 1, 2].map(|n| world.settled(slot(n)));
             world
                 .tracker
                 .on_applied(peer, stream_id, through, &super::world::set(&[]));
             world.tracker.on_synced(peer, stream_id, through);
             world.tracker.on_synced(NodeId(9), stream_id, 1);
             world.tracker.on_synced(ME, stream_id, 1);
-            assert_eq!(world.tracker.replicated(), marks);
+            assert_eq!([0, 1, 2].map(|n| world.settled(slot(n))), marks);
         }
     }
 }
@@ -103,24 +103,25 @@ fn explore(ops: &[Op]) {
         world.check();
     }
     world.settle();
-    let marks = world.tracker.replicated();
-    assert_eq!((marks.appended, marks.synced), (world.seq, world.seq));
+    for marks in [0, 1, 2].map(|n| world.settled(slot(n))) {
+        assert_eq!((marks.appended, marks.synced), (world.seq, world.seq));
+    }
     // New commits are not in doubt, and reach a quorum too.
     let slots: Vec<_> = world.serving.keys().copied().collect();
     world.commit(&slots, 1);
     world.settle();
+    assert!(world.tracker.slots_without_quorum().is_empty());
     for slot in slots {
-        assert!(world.tracker.has_quorum(slot));
         for level in [DurabilityLevel::Appended, DurabilityLevel::Synced] {
-            assert!(!world.tracker.is_in_doubt(slot, world.seq, level));
+            let status = world.tracker.status(slot, world.seq, level);
+            assert_eq!(status, CommitStatus::Durable);
         }
     }
-    assert_eq!(world.tracker.replicated().synced, world.seq);
 }
 
 proptest! {
     #[test]
-    fn the_watermark_passes_only_commits_that_are_on_a_quorum_or_in_doubt(ops in vec(op(), 1..150)) {
+    fn only_commits_that_are_on_a_quorum_are_durable(ops in vec(op(), 1..150)) {
         explore(&ops);
     }
 }
@@ -134,14 +135,14 @@ fn a_commit_is_replicated_once_one_of_two_replicas_has_it() {
     }
     world.serve(slot(0), &peers, &peers);
     world.commit(&[slot(0)], 1);
-    assert_eq!(world.tracker.replicated().appended, 0);
+    assert_eq!(world.settled(slot(0)).appended, 0);
     world.deliver(NodeId(2));
     world.deliver_reply(NodeId(2));
-    let marks = world.tracker.replicated();
+    let marks = world.settled(slot(0));
     assert_eq!((marks.appended, marks.synced), (1, 0));
     world.sync(NodeId(2));
     world.deliver_reply(NodeId(2));
-    assert_eq!(world.tracker.replicated().synced, 1);
+    assert_eq!(world.settled(slot(0)).synced, 1);
 }
 
 #[test]
@@ -175,60 +176,53 @@ fn a_sequence_number_between_two_commits_belongs_to_the_later_one() {
     world.serve(slot(0), &[NodeId(1)], &[NodeId(1)]);
     world.commit(&[slot(0)], 1);
     world.settle();
-    assert_eq!(world.tracker.replicated().appended, 1);
+    assert_eq!(world.settled(slot(0)).appended, 1);
     // Numbers 2 and 3 went to records replicated from other owners.
     world.commit(&[slot(0)], 3);
-    assert_eq!(world.tracker.replicated().appended, 1);
+    assert_eq!(world.settled(slot(0)).appended, 1);
     world.settle();
-    assert_eq!(world.tracker.replicated().appended, 4);
+    assert_eq!(world.settled(slot(0)).appended, 4);
+}
+
+fn status(world: &World, slot_number: u16, seq: u64) -> CommitStatus {
+    (world.tracker).status(slot(slot_number), seq, DurabilityLevel::Appended)
 }
 
 #[test]
-fn a_slot_without_quorum_holds_back_other_slots_only_for_the_grace_period() {
+fn a_slot_without_quorum_does_not_hold_back_other_slots() {
+    use CommitStatus::{Durable, InDoubt, Pending};
     let mut world = World::new();
-    let peers = [NodeId(1), NodeId(2)];
-    for peer in peers {
+    let [a, b, c] = [1, 2, 3].map(NodeId);
+    for peer in [a, b, c] {
         world.connect(peer);
     }
-    world.serve(slot(0), &peers, &peers);
-    world.serve(slot(1), &[], &[]);
-    for peer in peers {
+    world.serve(slot(0), &[a, b], &[a, b]);
+    world.serve(slot(1), &[a, c], &[a, c]);
+    world.serve(slot(2), &[], &[]);
+    world.commit(&[slot(0), slot(1), slot(2)], 1);
+    world.deliver(c);
+    world.deliver_reply(c);
+    let statuses = |world: &World| [0, 1, 2].map(|n| status(world, n, 1));
+    assert_eq!(statuses(&world), [Pending, Durable, Durable]);
+    for peer in [a, b] {
         world.disconnect(peer);
     }
-    world.commit(&[slot(0), slot(1)], 1);
     world.advance_time(0);
     world.advance_time(500);
-    assert_eq!(world.tracker.replicated().appended, 0);
-    assert!(world.tracker.has_quorum(slot(0)));
+    assert_eq!(statuses(&world), [Pending, Durable, Durable]);
     world.advance_time(1);
-    assert_eq!(world.tracker.replicated().appended, 1);
-    assert!(!world.tracker.has_quorum(slot(0)));
-    assert!(
-        world
-            .tracker
-            .is_in_doubt(slot(0), 1, DurabilityLevel::Appended)
-    );
-    assert!(
-        !world
-            .tracker
-            .is_in_doubt(slot(1), 1, DurabilityLevel::Appended)
-    );
+    assert_eq!(statuses(&world), [InDoubt, Durable, Durable]);
     world.settle();
-    assert!(world.tracker.has_quorum(slot(0)));
-    assert!(
-        world
-            .tracker
-            .is_in_doubt(slot(0), 1, DurabilityLevel::Appended)
-    );
-    assert!(
-        !world
-            .tracker
-            .is_in_doubt(slot(0), 2, DurabilityLevel::Appended)
+    assert_eq!(
+        statuses(&world),
+        [Durable; 3],
+        "the replicas have caught up"
     );
 }
 
 #[test]
-fn outstanding_commits_are_in_doubt_when_their_slot_is_frozen() {
+fn commits_stay_in_doubt_if_their_slot_is_frozen_before_they_reach_a_quorum() {
+    use CommitStatus::{Durable, InDoubt};
     let mut world = World::new();
     let peers = [NodeId(1), NodeId(2)];
     for peer in peers {
@@ -236,15 +230,11 @@ fn outstanding_commits_are_in_doubt_when_their_slot_is_frozen() {
     }
     world.serve(slot(0), &peers, &peers);
     world.commit(&[slot(0)], 1);
-    world.deliver(NodeId(1));
-    world.deliver_reply(NodeId(1));
-    world.commit(&[slot(0)], 1);
     world.stop(slot(0));
-    let is_in_doubt = |seq| {
-        world
-            .tracker
-            .is_in_doubt(slot(0), seq, DurabilityLevel::Appended)
-    };
-    assert_eq!([1, 2, 3, 4].map(is_in_doubt), [false, true, true, true]);
-    assert_eq!(world.tracker.replicated().appended, world.seq);
+    assert_eq!([1, 2, 3].map(|seq| status(&world, 0, seq)), [InDoubt; 3]);
+    world.serve(slot(0), &peers, &peers);
+    world.commit(&[slot(0)], 1);
+    world.settle();
+    let statuses = [1, 2, 3].map(|seq| status(&world, 0, seq));
+    assert_eq!(statuses, [InDoubt, InDoubt, Durable]);
 }

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::cluster::replication::{
-    ApplyOutcome, CommitFanout, Follower, GroupAction, QuorumTracker,
+    ApplyOutcome, CommitFanout, Follower, GroupAction, QuorumTracker, Watermarks,
 };
+use crate::engine::CommitStatus;
 use crate::types::{
     DurabilityLevel, Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet,
     SlotTime,
@@ -321,14 +322,26 @@ impl World {
         }
     }
 
-    /// Checks the invariant: every commit below the watermark has been on a quorum, or is in doubt.
+    /// The commits up to which none is pending in `slot`.
+    pub(super) fn settled(&self, slot: Slot) -> Watermarks {
+        let mark = |level| {
+            let is_settled =
+                |seq: &u64| self.tracker.status(slot, *seq, level) != CommitStatus::Pending;
+            (1..=self.seq).take_while(is_settled).last().unwrap_or(0)
+        };
+        Watermarks {
+            appended: mark(DurabilityLevel::Appended),
+            synced: mark(DurabilityLevel::Synced),
+        }
+    }
+
+    /// Checks the invariant: every commit that is reported as durable has been on a quorum.
     pub(super) fn check(&self) {
-        let marks = self.tracker.replicated();
         for (level, appended) in [
             (DurabilityLevel::Appended, &self.appended),
             (DurabilityLevel::Synced, &self.synced),
         ] {
-            for (seq, groups) in self.commits.range(..=marks.get(level)) {
+            for (seq, groups) in &self.commits {
                 for (slot, at) in groups {
                     let replicas = self.epochs[&at.epoch].1.replicas;
                     let others = replicas.as_slice().iter().filter(|node| **node != ME);
@@ -341,8 +354,8 @@ impl World {
                         .count();
                     assert!(
                         acks + 1 >= replicas.quorum()
-                            || self.tracker.is_in_doubt(*slot, *seq, level),
-                        "the {level:?} watermark passed commit {seq} of slot {slot} at {at:?}, which only {acks} peers of {replicas:?} have"
+                            || self.tracker.status(*slot, *seq, level) != CommitStatus::Durable,
+                        "commit {seq} of slot {slot} at {at:?} counts as {level:?}, but only {acks} peers of {replicas:?} have it"
                     );
                 }
             }

@@ -1,8 +1,8 @@
-//! The owner's side of replication: which commits go to which peer, and how far all of them are on
-//! a quorum. Sans-IO.
+//! The owner's side of replication: which commits go to which peer, and which of a slot's commits
+//! are on a quorum. Sans-IO.
 //!
-//! **Invariant.** The watermarks pass a commit only when, for each slot in it, the commit is either
-//! on a quorum in the epoch in which it was made, or marked as in doubt.
+//! **Invariant (O3).** [`QuorumTracker::status`] reports a slot's commit as durable only if it is on
+//! a quorum in the epoch in which it was made. That depends on the slot's own replicas alone.
 //!
 //! The caller must report commits in sequence order, call [`QuorumTracker::start_serving`] before
 //! the table serves a slot, and call [`QuorumTracker::stop_serving`] after the table has frozen it.
@@ -11,9 +11,7 @@
 //! Messages from replicas are validated first. Invalid ones are counted and change nothing.
 
 mod fanout;
-mod in_doubt;
 mod progress;
-mod quorum;
 mod report;
 
 use std::collections::BTreeSet;
@@ -22,15 +20,15 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 pub(crate) use self::fanout::CommitFanout;
-use self::in_doubt::InDoubtCommits;
-use self::progress::{PeerIndex, PeerTable};
-pub(crate) use self::progress::{ReplicaLag, SyncRequest};
-use self::quorum::{GroupIndex, QuorumGroups, Voters};
+use self::progress::PeerTable;
+pub(crate) use self::progress::{PeerIndex, ReplicaLag, SyncRequest};
 use self::report::PendingReports;
 pub(crate) use self::report::{AckRejection, AckRejectionCounts, ReplicaReport};
 use super::watermarks::Watermarks;
+use crate::engine::CommitStatus;
 use crate::types::{
-    DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig, SlotSet,
+    DurabilityLevel, Epoch, MAX_REPLICAS, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
+    SlotSet,
 };
 
 /// How long a slot may lack a quorum before its outstanding commits are declared in doubt. A
@@ -56,18 +54,14 @@ struct Subscriber {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QuorumState {
-    /// The owner is a quorum by itself.
-    Unreplicated,
-    /// Enough replicas are in sync.
-    Healthy(GroupIndex),
+    /// Enough replicas are in sync, or the owner is a quorum by itself.
+    Healthy,
     /// Too few replicas are in sync. Commits wait for up to [`GRACE_PERIOD`].
     Grace {
-        /// The slot's commits up to here are on a quorum.
-        replicated: Watermarks,
         /// Set by the first tick in this state.
         since: Option<MonoTime>,
     },
-    /// The grace period has expired. The slot's commits are in doubt until a quorum is back.
+    /// The grace period has expired. The slot's outstanding commits are in doubt until a quorum is back.
     Lost,
 }
 
@@ -83,13 +77,38 @@ struct ServedSlot {
     subscribers: SmallVec<[Subscriber; 2]>,
     /// The sequence number of the last commit that touched the slot.
     last_commit: u64,
+    /// What was on a quorum when a replica last fell out of sync.
+    confirmed: Watermarks,
     state: QuorumState,
 }
 
 impl ServedSlot {
-    fn voters(&self) -> Voters {
+    /// The replicas whose acknowledgements count.
+    fn voters(&self) -> impl Iterator<Item = PeerIndex> {
         let in_sync = self.subscribers.iter().filter(|s| s.is_voter && s.in_sync);
-        Voters::new(in_sync.map(|s| s.peer), self.acks_needed)
+        in_sync.map(|s| s.peer)
+    }
+
+    /// The last commit that `count` voters have at `level`, or 0 if there are fewer voters.
+    fn acknowledged_by(&self, count: usize, level: DurabilityLevel, peers: &PeerTable) -> u64 {
+        let mut marks = [0; MAX_REPLICAS];
+        for (mark, peer) in marks.iter_mut().zip(self.voters()) {
+            *mark = peers[peer].watermarks().get(level);
+        }
+        marks.sort_unstable();
+        marks[MAX_REPLICAS - count]
+    }
+
+    /// The commits up to which the slot's changes are on a quorum; `u64::MAX` if all are.
+    fn replicated(&self, peers: &PeerTable) -> Watermarks {
+        if self.acks_needed == 0 {
+            return Watermarks::MAX;
+        }
+        let acknowledged = Watermarks {
+            appended: self.acknowledged_by(self.acks_needed, DurabilityLevel::Appended, peers),
+            synced: self.acknowledged_by(self.acks_needed, DurabilityLevel::Synced, peers),
+        };
+        acknowledged.max(self.confirmed).bound_for(self.last_commit)
     }
 
     fn subscriber(&self, peer: PeerIndex) -> Option<&Subscriber> {
@@ -100,20 +119,11 @@ impl ServedSlot {
         self.subscribers.iter_mut().find(|s| s.peer == peer)
     }
 
-    /// The slot's last commit if `replicated` does not cover it, otherwise 0.
-    const fn outstanding_after(&self, replicated: Watermarks) -> u64 {
-        if self.last_commit > replicated.synced {
-            self.last_commit
-        } else {
-            0
-        }
-    }
-
     /// Whether the slot has had no quorum since at least the last tick.
     const fn lacks_quorum(&self) -> bool {
         match self.state {
-            QuorumState::Unreplicated | QuorumState::Healthy(_) => false,
-            QuorumState::Grace { since, .. } => since.is_some(),
+            QuorumState::Healthy => false,
+            QuorumState::Grace { since } => since.is_some(),
             QuorumState::Lost => true,
         }
     }
@@ -125,19 +135,20 @@ pub(crate) struct QuorumTracker {
     local_node: NodeId,
     /// The highest sequence number reported so far.
     last_seq: u64,
-    replicated: Watermarks,
     slots: SlotArray<Option<ServedSlot>>,
     /// The occupied entries of `slots`.
     served: SlotSet,
     peers: PeerTable,
-    groups: QuorumGroups,
     /// Slots in [`QuorumState::Grace`].
     in_grace: SlotSet,
-    /// The bound that those slots put on the watermarks; `None` if it must be recomputed.
-    grace_bound: Option<Watermarks>,
     /// Slots in [`QuorumState::Lost`].
     without_quorum: SlotSet,
-    in_doubt: InDoubtCommits,
+    /// Per slot, the commits up to which everything counts as in doubt, because an epoch ended
+    /// before all of its commits were on a quorum. Kept for the lifetime of the process, because a
+    /// paused process may examine a response long after it was decided.
+    in_doubt: SlotArray<Watermarks>,
+    /// Whether some slot's voters or [`QuorumState`] have changed since this was last taken.
+    has_changed: bool,
     reports: PendingReports,
     rejections: AckRejectionCounts,
 }
@@ -147,15 +158,13 @@ impl QuorumTracker {
         Self {
             local_node,
             last_seq: 0,
-            replicated: Watermarks::default(),
             slots: SlotArray::default(),
             served: SlotSet::EMPTY,
             peers: PeerTable::default(),
-            groups: QuorumGroups::default(),
             in_grace: SlotSet::EMPTY,
-            grace_bound: None,
             without_quorum: SlotSet::EMPTY,
-            in_doubt: InDoubtCommits::default(),
+            in_doubt: SlotArray::default(),
+            has_changed: false,
             reports: PendingReports::default(),
             rejections: AckRejectionCounts::default(),
         }
@@ -168,7 +177,8 @@ impl QuorumTracker {
     /// following it.
     pub(crate) fn start_serving(&mut self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
         self.remove_slot(slot);
-        self.in_doubt.close(slot, self.last_seq);
+        let earlier_epochs = Watermarks::both(self.last_seq);
+        self.in_doubt[slot] = self.in_doubt[slot].min(earlier_epochs);
         if chosen.owner != self.local_node {
             return;
         }
@@ -187,23 +197,14 @@ impl QuorumTracker {
             }
         }
         let acks_needed = chosen.replicas.quorum() - 1;
-        let state = if acks_needed == 0 {
-            QuorumState::Unreplicated
-        } else {
-            self.in_grace.insert(slot);
-            self.grace_bound = None;
-            QuorumState::Grace {
-                replicated: Watermarks::both(self.last_seq),
-                since: None,
-            }
-        };
         self.slots[slot] = Some(ServedSlot {
             epoch: chosen.epoch,
             index: (acks_needed > 0).then_some(0),
             acks_needed,
             subscribers: subscribers.clone(),
             last_commit: 0,
-            state,
+            confirmed: earlier_epochs,
+            state: QuorumState::Healthy,
         });
         self.served.insert(slot);
         for subscriber in subscribers {
@@ -216,7 +217,6 @@ impl QuorumTracker {
             }
         }
         self.recompute_quorum(slot);
-        self.advance_watermarks();
     }
 
     /// Stops tracking slots that were frozen or dropped. Their outstanding commits are in doubt.
@@ -224,7 +224,6 @@ impl QuorumTracker {
         for slot in slots.iter() {
             self.remove_slot(slot);
         }
-        self.advance_watermarks();
     }
 
     /// Starts sending `node` the commits of every slot of which it is a replica. Nothing that it
@@ -264,16 +263,12 @@ impl QuorumTracker {
                 continue;
             };
             subscriber.is_streaming = false;
-            let was_in_sync = std::mem::take(&mut subscriber.in_sync);
+            // This needs the peer's acknowledgements, so it must precede the reset below.
+            self.mark_out_of_sync(peer, slot);
+            let served = self.slots[slot].as_mut().expect("slot is served");
             served.subscribers.retain(|s| s.is_voter || s.is_streaming);
-            if was_in_sync {
-                self.reports.out_of_sync(node, slot);
-                // This needs the peer's acknowledgements, so it must precede the reset below.
-                self.recompute_quorum(slot);
-            }
         }
         self.peers[peer].reset(None);
-        self.advance_watermarks();
     }
 
     /// Sends `node` all further commits of `slots`, so that it can catch up. It becomes a learner
@@ -311,18 +306,13 @@ impl QuorumTracker {
     pub(crate) fn tick(&mut self, now: MonoTime) {
         for slot in self.in_grace.clone().iter() {
             let served = self.slots[slot].as_mut().expect("slot is served");
-            let QuorumState::Grace { replicated, since } = &mut served.state else {
+            let QuorumState::Grace { since } = &mut served.state else {
                 unreachable!("slot is in its grace period");
             };
             if now.since(*since.get_or_insert(now)) > GRACE_PERIOD {
-                self.in_doubt.open(slot, *replicated);
-                self.in_grace.remove(slot);
-                self.grace_bound = None;
-                self.without_quorum.insert(slot);
-                served.state = QuorumState::Lost;
+                self.set_state(slot, QuorumState::Lost);
             }
         }
-        self.advance_watermarks();
     }
 
     // Commits.
@@ -338,23 +328,13 @@ impl QuorumTracker {
     ) {
         fanout.clear();
         let previous = self.last_seq;
-        // A separate, tight pass lets the CPU overlap the cache misses on the slots.
-        for &(slot, position) in groups {
-            if let Some(served) = &self.slots[slot]
-                && served.epoch != position.epoch
-                && served.acks_needed > 0
-            {
-                // The group's epoch has ended, so it can never reach a quorum.
-                self.in_doubt.add(slot, previous, seq);
-            }
-        }
         for (group, &(slot, position)) in groups.iter().enumerate() {
-            let Some(served) = &mut self.slots[slot] else {
+            let served = self.slots[slot].as_mut();
+            let Some(served) = served.filter(|served| served.epoch == position.epoch) else {
+                // The group's epoch has ended, so it can never reach a quorum.
+                self.in_doubt[slot] = self.in_doubt[slot].max(Watermarks::both(seq));
                 continue;
             };
-            if position.epoch != served.epoch {
-                continue;
-            }
             served.index = Some(position.index);
             for subscriber in served.subscribers.iter_mut().filter(|s| s.is_streaming) {
                 subscriber
@@ -365,26 +345,10 @@ impl QuorumTracker {
                     fanout.add(subscriber.peer, peer.node(), stream_id, group);
                 }
             }
-            match &mut served.state {
-                QuorumState::Unreplicated | QuorumState::Lost => {}
-                QuorumState::Healthy(index) => self.groups.record_commit(*index, seq),
-                QuorumState::Grace { replicated, .. } => {
-                    // If nothing was outstanding, the slot holds back only this commit and later
-                    // ones.
-                    if served.last_commit <= replicated.appended {
-                        replicated.appended = previous;
-                    }
-                    if served.last_commit <= replicated.synced {
-                        replicated.synced = previous;
-                    }
-                    self.grace_bound = self.grace_bound.map(|bound| bound.min(*replicated));
-                }
-            }
             served.last_commit = seq;
         }
         self.last_seq = previous.max(seq);
         self.record_sent(seq, previous, fanout);
-        self.advance_watermarks();
     }
 
     /// Records the commit on each stream that has a batch, and disconnects peers that lag too far.
@@ -405,7 +369,15 @@ impl QuorumTracker {
     /// Records that all sequence numbers up to `seq` have been used, with nothing new to replicate.
     pub(crate) fn on_empty_commit(&mut self, seq: u64) {
         self.last_seq = self.last_seq.max(seq);
-        self.advance_watermarks();
+    }
+
+    /// Records that the commits up to `seq` were not reported, because the tracker [was
+    /// idle](Self::is_idle).
+    pub(crate) fn resume(&mut self, seq: u64) {
+        self.on_empty_commit(seq);
+        for slot in self.served.iter() {
+            self.slots[slot].as_mut().expect("slot is served").index = None;
+        }
     }
 
     /// Records that the last commit's group for `slot` could not be sent to `node`, which must
@@ -422,7 +394,6 @@ impl QuorumTracker {
         }
         self.mark_out_of_sync(peer, slot);
         self.reports.behind(node, stream_id, slot);
-        self.advance_watermarks();
     }
 
     /// Appends the sync requests that are due: for every peer with unsynced commits if
@@ -457,7 +428,6 @@ impl QuorumTracker {
             self.mark_out_of_sync(peer, slot);
         }
         self.peers[peer].record_applied(through);
-        self.advance_watermarks();
         true
     }
 
@@ -472,7 +442,6 @@ impl QuorumTracker {
             self.rejections.record(rejection);
             return false;
         }
-        self.advance_watermarks();
         true
     }
 
@@ -506,7 +475,6 @@ impl QuorumTracker {
                 }
             }
         }
-        self.advance_watermarks();
     }
 
     /// Handles the peer's report that it has stopped following `slots`.
@@ -517,7 +485,6 @@ impl QuorumTracker {
         for slot in slots.iter() {
             self.mark_out_of_sync(peer, slot);
         }
-        self.advance_watermarks();
     }
 
     /// Handles the peer's report that it has promised the given ballots, and so rejects commits of
@@ -541,25 +508,69 @@ impl QuorumTracker {
                 self.reports.stale_epoch(node, slot, promised);
             }
         }
-        self.advance_watermarks();
     }
 
     // Queries.
 
-    /// The commits up to which everything is on a quorum or in doubt.
-    pub(crate) const fn replicated(&self) -> Watermarks {
-        self.replicated
+    /// Whether the slot's change that waits for commit `seq` is on a quorum at `level`, not counting
+    /// this node's own write.
+    pub(crate) fn status(&self, slot: Slot, seq: u64, level: DurabilityLevel) -> CommitStatus {
+        if seq <= self.in_doubt[slot].get(level) {
+            return CommitStatus::InDoubt;
+        }
+        match &self.slots[slot] {
+            _ if seq > self.last_seq => CommitStatus::Pending,
+            Some(served) if seq > served.replicated(&self.peers).get(level) => match served.state {
+                QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
+                QuorumState::Lost => CommitStatus::InDoubt,
+            },
+            Some(_) | None => CommitStatus::Durable,
+        }
     }
 
-    /// The last commit that is synced on a quorum that excludes this node, for all slots that have
-    /// a quorum. 0 if there are no such slots.
+    /// The acknowledgements that a pending commit waits for: each peer with the commit that it has
+    /// to reach. The status can change only when one does, or [the slot changes](Self::take_changed).
+    pub(crate) fn awaited_acks(
+        &self,
+        slot: Slot,
+        seq: u64,
+        level: DurabilityLevel,
+    ) -> impl Iterator<Item = (PeerIndex, u64)> {
+        let acks = self.slots[slot].iter().flat_map(move |served| {
+            let target = seq.min(served.last_commit);
+            served.voters().map(move |peer| (peer, target))
+        });
+        acks.filter(move |&(peer, target)| self.peers[peer].watermarks().get(level) < target)
+    }
+
+    /// The commits up to which `node` has everything that was sent to it. They never decrease for
+    /// one index, even across streams.
+    pub(crate) fn acknowledged(
+        &self,
+        node: NodeId,
+        stream_id: u64,
+    ) -> Option<(PeerIndex, Watermarks)> {
+        let peer = self.peers.on_stream(node, stream_id).ok()?;
+        let marks = self.peers[peer].watermarks();
+        Some((peer, marks.min(Watermarks::both(self.last_seq))))
+    }
+
+    /// The slot's last commit, if it is not on a quorum yet but enough replicas are in sync.
+    pub(crate) fn outstanding(&self, slot: Slot, level: DurabilityLevel) -> Option<u64> {
+        let served = self.slots[slot].as_ref()?;
+        let is_outstanding = served.last_commit > served.replicated(&self.peers).get(level);
+        (is_outstanding && served.state == QuorumState::Healthy).then_some(served.last_commit)
+    }
+
+    /// The last commit that is synced on a quorum that excludes this node, for all replicated slots
+    /// that have a quorum. 0 if there are no such slots.
     pub(crate) fn synced_elsewhere(&self) -> u64 {
-        self.groups.synced_without_owner(&self.peers)
-    }
-
-    /// Whether the slot has a quorum, or is still within its grace period.
-    pub(crate) fn has_quorum(&self, slot: Slot) -> bool {
-        !self.without_quorum.contains(slot)
+        let served = self.served_slots().map(|(_, served)| served);
+        served
+            .filter(|served| served.acks_needed > 0 && served.state == QuorumState::Healthy)
+            .map(|s| s.acknowledged_by(s.acks_needed + 1, DurabilityLevel::Synced, &self.peers))
+            .min()
+            .unwrap_or(0)
     }
 
     /// The slots whose grace period has expired.
@@ -567,17 +578,14 @@ impl QuorumTracker {
         &self.without_quorum
     }
 
-    /// Whether any of `slots` has a commit that is still waiting for a quorum at `level`.
-    pub(crate) fn has_outstanding(&self, slots: &SlotSet, level: DurabilityLevel) -> bool {
-        let mut served = slots.iter().filter_map(|slot| self.slots[slot].as_ref());
-        served.any(|served| {
-            let replicated = match served.state {
-                QuorumState::Unreplicated | QuorumState::Lost => return false,
-                QuorumState::Healthy(group) => self.groups.watermarks(group, &self.peers),
-                QuorumState::Grace { replicated, .. } => replicated,
-            };
-            served.last_commit > replicated.get(level)
-        })
+    /// Whether no commit has to be sent anywhere, and none is pending or in doubt.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.served_slots()
+            .all(|(_, served)| served.subscribers.is_empty())
+            && self
+                .in_doubt
+                .values()
+                .all(|&marks| marks == Watermarks::default())
     }
 
     /// Whether this node serves replicated slots and none of them had a quorum at the last tick.
@@ -590,20 +598,10 @@ impl QuorumTracker {
             .all(|(_, served)| served.acks_needed == 0 || served.lacks_quorum())
     }
 
-    /// Whether commit `seq` of the slot is in doubt for a caller that requires `level`.
-    pub(crate) fn is_in_doubt(&self, slot: Slot, seq: u64, level: DurabilityLevel) -> bool {
-        self.in_doubt.contains(slot, seq, level)
-    }
-
-    /// The slot's last commit that may be in doubt, or 0 if there is none.
-    pub(crate) fn in_doubt_through(&self, slot: Slot) -> u64 {
-        self.in_doubt.last(slot)
-    }
-
-    /// Returns the slots for which [`Self::has_quorum`] or [`Self::in_doubt_through`] may have
-    /// changed since the last call.
-    pub(crate) fn take_changed_slots(&mut self) -> Option<SlotSet> {
-        self.in_doubt.take_changed()
+    /// Whether some slot has gained or lost a voter or its quorum, or has stopped being served,
+    /// since the last call.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
     pub(crate) fn take_reports(&mut self) -> Vec<ReplicaReport> {
@@ -699,10 +697,12 @@ impl QuorumTracker {
         let Some(served) = &mut self.slots[slot] else {
             return;
         };
+        let replicated = served.replicated(&self.peers);
         let Some(subscriber) = served.subscriber_mut(peer) else {
             return self.rejections.record(AckRejection::NotSubscribed);
         };
         if std::mem::take(&mut subscriber.in_sync) {
+            served.confirmed = replicated.min(Watermarks::both(self.last_seq));
             self.reports.out_of_sync(self.peers[peer].node(), slot);
             self.recompute_quorum(slot);
         }
@@ -710,89 +710,39 @@ impl QuorumTracker {
 
     /// Updates a served slot's [`QuorumState`] after its set of in-sync replicas has changed.
     fn recompute_quorum(&mut self, slot: Slot) {
-        let served = self.slots[slot].as_mut().expect("slot is served");
-        let voters = served.voters();
-        served.state = match served.state {
-            QuorumState::Unreplicated => return,
-            QuorumState::Healthy(group) if self.groups.voters(group) == voters => return,
-            QuorumState::Grace { .. } | QuorumState::Lost if !voters.has_quorum() => return,
-            QuorumState::Healthy(group) => {
-                let replicated = self.groups.watermarks(group, &self.peers);
-                let replicated = replicated.min(Watermarks::both(self.last_seq));
-                self.groups.leave(group);
-                if voters.has_quorum() {
-                    let outstanding = served.outstanding_after(replicated);
-                    QuorumState::Healthy(self.groups.join(voters, outstanding))
-                } else {
-                    self.in_grace.insert(slot);
-                    self.grace_bound = None;
-                    QuorumState::Grace {
-                        replicated,
-                        since: None,
-                    }
-                }
-            }
-            QuorumState::Grace { replicated, .. } => {
-                self.in_grace.remove(slot);
-                self.grace_bound = None;
-                let outstanding = served.outstanding_after(replicated);
-                QuorumState::Healthy(self.groups.join(voters, outstanding))
-            }
-            QuorumState::Lost => {
-                // Commits so far stay in doubt, and later ones are not. The slot's last commit must
-                // still reach the quorum: it may hold a change that waits for the next number.
-                self.in_doubt.close(slot, self.last_seq);
-                self.in_doubt.mark_changed(slot);
-                self.without_quorum.remove(slot);
-                QuorumState::Healthy(self.groups.join(voters, served.last_commit))
-            }
+        let served = self.slots[slot].as_ref().expect("slot is served");
+        let state = match served.state {
+            _ if served.voters().count() >= served.acks_needed => QuorumState::Healthy,
+            QuorumState::Healthy => QuorumState::Grace { since: None },
+            state @ (QuorumState::Grace { .. } | QuorumState::Lost) => state,
         };
+        self.set_state(slot, state);
     }
 
-    /// Stops tracking a slot, if it is served, and puts its outstanding commits in doubt.
+    fn set_state(&mut self, slot: Slot, state: QuorumState) {
+        self.slots[slot].as_mut().expect("slot is served").state = state;
+        let in_grace = matches!(state, QuorumState::Grace { .. });
+        self.in_grace.set(slot, in_grace);
+        self.without_quorum.set(slot, state == QuorumState::Lost);
+        self.has_changed = true;
+    }
+
+    /// Stops tracking a slot, if it is served. At a level at which it has outstanding commits, all
+    /// its commits are in doubt until it is served again.
     fn remove_slot(&mut self, slot: Slot) {
         let Some(served) = self.slots[slot].take() else {
             return;
         };
-        self.served.remove(slot);
-        match served.state {
-            QuorumState::Unreplicated => {}
-            QuorumState::Healthy(group) => {
-                let replicated = self.groups.watermarks(group, &self.peers);
-                self.groups.leave(group);
-                self.in_doubt
-                    .open(slot, replicated.min(Watermarks::both(self.last_seq)));
-            }
-            QuorumState::Grace { replicated, .. } => {
-                self.in_grace.remove(slot);
-                self.grace_bound = None;
-                self.in_doubt.open(slot, replicated);
-            }
-            QuorumState::Lost => {
-                self.without_quorum.remove(slot);
-                self.in_doubt.mark_changed(slot);
-            }
+        let replicated = served.replicated(&self.peers);
+        if replicated.appended < served.last_commit {
+            self.in_doubt[slot].appended = u64::MAX;
         }
-    }
-
-    /// Raises the watermarks as far as the invariant allows.
-    fn advance_watermarks(&mut self) {
-        let bound = (self.groups.min_watermarks(&self.peers))
-            .min(self.grace_bound())
-            .min(Watermarks::both(self.last_seq));
-        self.replicated = self.replicated.max(bound);
-    }
-
-    fn grace_bound(&mut self) -> Watermarks {
-        *self.grace_bound.get_or_insert_with(|| {
-            let bounds = self.in_grace.iter().map(|slot| {
-                let served = self.slots[slot].as_ref().expect("slot is served");
-                let QuorumState::Grace { replicated, .. } = served.state else {
-                    unreachable!("slot is in its grace period");
-                };
-                replicated.bound_for(served.last_commit)
-            });
-            bounds.fold(Watermarks::MAX, Watermarks::min)
-        })
+        if replicated.synced < served.last_commit {
+            self.in_doubt[slot].synced = u64::MAX;
+        }
+        self.served.remove(slot);
+        self.in_grace.remove(slot);
+        self.without_quorum.remove(slot);
+        self.has_changed = true;
     }
 }

@@ -12,7 +12,7 @@ use crate::cluster::replication::watermarks::Watermarks;
 use crate::types::{NodeId, Position, Slot};
 
 /// Index of a peer in [`PeerTable`].
-pub(super) type PeerIndex = usize;
+pub(crate) type PeerIndex = usize;
 
 /// Limit on the commits that were sent to a peer and are not known to be synced there: a few
 /// seconds at 10,000 commits per second. A peer that exceeds it is disconnected and has to catch
@@ -58,6 +58,8 @@ pub(super) struct PeerProgress {
     stream_id: Option<u64>,
     /// Commits that were sent and are not synced, in order.
     unsynced: VecDeque<SentCommit>,
+    /// How many of `unsynced` the peer has acknowledged.
+    acked: usize,
     sent: u64,
     applied: u64,
     synced: u64,
@@ -72,6 +74,7 @@ impl PeerProgress {
             node,
             stream_id: None,
             unsynced: VecDeque::new(),
+            acked: 0,
             sent: 0,
             applied: 0,
             synced: 0,
@@ -101,19 +104,17 @@ impl PeerProgress {
         let before =
             |commit: Option<&SentCommit>| commit.map_or(u64::MAX, |commit| commit.previous);
         Watermarks {
-            appended: before(self.unsynced.get(self.first_unacked())),
+            appended: before(self.unsynced.get(self.acked)),
             synced: before(self.unsynced.front()),
         }
     }
 
     /// Records that commit `seq` is being sent. Returns `false` if too many commits are unsynced.
     pub(super) fn record_sent(&mut self, seq: u64, previous: u64) -> bool {
-        if self.unsynced.len() >= MAX_UNSYNCED {
-            return false;
-        }
+        // Recorded even then, or the watermarks would pass a commit that the peer never gets.
         self.unsynced.push_back(SentCommit { seq, previous });
         self.sent = seq;
-        true
+        self.unsynced.len() <= MAX_UNSYNCED
     }
 
     /// Checks an acknowledgement without recording it.
@@ -137,6 +138,7 @@ impl PeerProgress {
     pub(super) fn record_applied(&mut self, through: u64) {
         assert!(through >= self.applied, "acknowledgement was not validated");
         self.applied = through;
+        self.acked = self.unsynced_through(through);
     }
 
     pub(super) fn record_synced(&mut self, through: u64) -> Result<(), AckRejection> {
@@ -146,7 +148,7 @@ impl PeerProgress {
         if through > self.applied {
             return Err(AckRejection::NotApplied);
         }
-        self.unsynced.drain(..self.unsynced_through(through));
+        self.acked -= self.unsynced.drain(..self.unsynced_through(through)).len();
         self.synced = through;
         Ok(())
     }
@@ -182,16 +184,8 @@ impl PeerProgress {
         ReplicaLag {
             node: self.node,
             connected: self.stream_id.is_some(),
-            unacked: self.unsynced.len() - self.first_unacked(),
+            unacked: self.unsynced.len() - self.acked,
             unsynced: self.unsynced_through(self.sync_requested),
-        }
-    }
-
-    /// Index in `unsynced` of the first unacknowledged commit, or its length if there is none.
-    fn first_unacked(&self) -> usize {
-        match self.unsynced.back() {
-            Some(last) if last.seq > self.applied => self.unsynced_through(self.applied),
-            Some(_) | None => self.unsynced.len(),
         }
     }
 

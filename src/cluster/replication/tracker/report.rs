@@ -1,4 +1,4 @@
-//! The tracker's outputs besides the watermarks: changes in the state of replicas, and counts of
+//! The tracker's reports: changes in the state of replicas, and counts of
 //! the replica messages that it ignored.
 
 use std::collections::BTreeMap;

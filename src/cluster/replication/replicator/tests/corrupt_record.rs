@@ -34,12 +34,12 @@ impl CommitQuorum for TruncatingReplicator {
         self.0.sync_waiters()
     }
 
-    fn wait_replicated(&self, barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome> {
-        self.0.wait_replicated(barrier)
+    fn wait_replicated<'a>(&'a self, barriers: &'a [CommitBarrier]) -> BoxFuture<'a, bool> {
+        self.0.wait_replicated(barriers)
     }
 
-    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
-        self.0.is_in_doubt(barrier)
+    fn status(&self, barrier: CommitBarrier) -> CommitStatus {
+        self.0.status(barrier)
     }
 }
 
@@ -65,7 +65,7 @@ async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() 
     quorum.0.start_serving(slot, &chosen, &[A]);
 
     let barrier = engine.check_one("api", "key", 1).barrier.unwrap();
-    engine.wait_durable(barrier).await.unwrap_err();
+    assert!(!engine.wait_durable(&[barrier], None).await);
     assert!(engine.fail_stop().is_tripped());
     assert_eq!(try_wait(&quorum.0, barrier), None);
     assert!(sent(&outbox).is_empty());

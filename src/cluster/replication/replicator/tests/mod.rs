@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use super::Replicator;
 use crate::cluster::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
 use crate::engine::test_util::options;
-use crate::engine::{CommitBarrier, CommitOutcome, CommitQuorum, Engine, NodeRole, OnEvicted};
+use crate::engine::{CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted};
 use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
@@ -133,9 +133,9 @@ fn barrier(commit: u64, slot_number: u16, durability: Durability) -> CommitBarri
     }
 }
 
-/// The outcome of a wait, if it completes immediately.
-fn try_wait(replicator: &Replicator, barrier: CommitBarrier) -> Option<CommitOutcome> {
-    replicator.wait_replicated(barrier).now_or_never()
+/// Whether the barrier is durable, if a wait for it completes immediately.
+fn try_wait(replicator: &Replicator, barrier: CommitBarrier) -> Option<bool> {
+    replicator.wait_replicated(&[barrier]).now_or_never()
 }
 
 #[tokio::test]
@@ -147,14 +147,13 @@ async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
     assert_eq!(sent(&outbox), ["commit 1 at 55: 20 bytes"]);
     let granted = barrier(1, 1, Durability::None);
     assert_eq!(try_wait(&replicator, granted), None);
-    let waiting = replicator.wait_replicated(granted);
+    let waiting = replicator.wait_replicated(std::slice::from_ref(&granted));
     let acknowledge = async {
         tokio::task::yield_now().await;
         assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
     };
     let (outcome, ()) = tokio::join!(waiting, acknowledge);
-    assert_eq!(outcome, CommitOutcome::Durable);
-    assert!(!replicator.is_in_doubt(granted));
+    assert!(outcome);
 }
 
 #[test]
@@ -170,7 +169,7 @@ fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
     let granted = barrier(1, 1, Durability::Fsync);
     assert_eq!(try_wait(&replicator, granted), None);
     assert!(replicator.on_synced(A, 5, 1));
-    assert_eq!(try_wait(&replicator, granted), Some(CommitOutcome::Durable));
+    assert_eq!(try_wait(&replicator, granted), Some(true));
     replicator
         .on_commit(2, &record(2, &[(1, 2, 19)]), false)
         .unwrap();
@@ -190,7 +189,10 @@ fn losing_a_quorum_puts_only_that_slots_commits_in_doubt() {
         .unwrap();
     assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
     let [one, two, three] = [1, 2, 3].map(|n| barrier(1, n, Durability::Process));
-    assert_eq!(try_wait(&replicator, one), None);
+    let waits = [one, two, three].map(|barrier| try_wait(&replicator, barrier));
+    assert_eq!(waits, [Some(true), None, Some(true)]);
+    let mut waiting = replicator.wait_replicated(std::slice::from_ref(&two));
+    assert_eq!((&mut waiting).now_or_never(), None);
     assert!(!replicator.any_slot_without_quorum());
     expire_grace_periods(&replicator);
     assert!(replicator.any_slot_without_quorum());
@@ -198,12 +200,9 @@ fn losing_a_quorum_puts_only_that_slots_commits_in_doubt() {
         [1, 2, 3].map(|n| replicator.lacks_quorum(slot(n))),
         [false, true, false]
     );
+    assert_eq!(waiting.now_or_never(), Some(false));
     assert_eq!(
-        try_wait(&replicator, one),
-        Some(CommitOutcome::PartlyInDoubt)
-    );
-    assert_eq!(
-        [one, two, three].map(|barrier| replicator.is_in_doubt(barrier)),
+        [one, two, three].map(|barrier| replicator.status(barrier) == CommitStatus::InDoubt),
         [false, true, false]
     );
     // The quorum is restored.
@@ -213,8 +212,7 @@ fn losing_a_quorum_puts_only_that_slots_commits_in_doubt() {
     };
     replicator.on_in_sync(A, 5, &[(slot(2), at)]);
     assert!(!replicator.any_slot_without_quorum() && !replicator.lacks_quorum(slot(2)));
-    assert!(replicator.is_in_doubt(two));
-    assert!(!replicator.is_in_doubt(barrier(2, 2, Durability::Process)));
+    assert_eq!(replicator.status(two), CommitStatus::Durable);
 }
 
 /// Whether a wait for these slots completes immediately.
@@ -241,21 +239,14 @@ async fn a_freeze_waits_for_the_commits_of_its_own_slots_only() {
         assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
     };
     tokio::join!(replicator.wait_slots_replicated(&frozen), acknowledge);
-    // Slot 2 has no quorum, and holds back the watermark.
-    assert_eq!(
-        try_wait(&replicator, barrier(1, 1, Durability::Process)),
-        None
+    assert!(
+        is_replicated(&replicator, &[2]),
+        "no replica could acknowledge"
     );
-    assert!(!is_replicated(&replicator, &[2]));
     let _sync_waiter = replicator.sync_waiters().register();
     assert!(!is_replicated(&replicator, &[1]), "A has not synced yet");
     assert!(replicator.on_synced(A, 5, 1));
     assert!(is_replicated(&replicator, &[1]));
-    expire_grace_periods(&replicator);
-    assert!(
-        is_replicated(&replicator, &[2]),
-        "in-doubt commits are not waited for"
-    );
 }
 
 #[test]
@@ -309,12 +300,15 @@ fn a_stream_with_too_many_unsynced_commits_is_closed() {
     let mut seq = 0;
     while replicator.replica_lags()[0].connected {
         assert_eq!(outbox.overflowed().now_or_never(), None);
+        assert!(replicator.on_applied(A, 5, seq, &SlotSet::EMPTY));
         seq += 1;
         replicator
             .on_commit(seq, &record(seq, &[(1, 1, 12)]), false)
             .unwrap();
     }
     assert_eq!(seq, (1 << 16) + 1);
+    let never_sent = barrier(seq, 1, Durability::Process);
+    assert_eq!(try_wait(&replicator, never_sent), None);
     assert_eq!(outbox.overflowed().now_or_never(), Some(()));
 }
 
@@ -334,7 +328,12 @@ fn a_large_commit_is_split_between_groups_and_an_oversized_group_is_skipped() {
         .unwrap();
     assert_eq!(sent(&outbox), ["commit 2 at 55: 0 bytes"]);
     assert!(replicator.on_applied(A, 5, 2, &SlotSet::EMPTY));
-    assert_eq!(replicator.appended.current(), 0, "A is behind on slot 1");
+    let skipped = barrier(2, 1, Durability::Process);
+    assert_eq!(
+        try_wait(&replicator, skipped),
+        None,
+        "A is behind on slot 1"
+    );
     assert_eq!(replicator.take_reports().len(), 2);
 }
 
@@ -345,6 +344,13 @@ fn nothing_waits_while_no_slot_is_replicated() {
         .on_commit(1, &record(1, &[(3, 1, 12)]), false)
         .unwrap();
     let granted = barrier(9, 3, Durability::Fsync);
-    assert_eq!(try_wait(&replicator, granted), Some(CommitOutcome::Durable));
-    assert!(!replicator.is_active() && !replicator.is_in_doubt(granted));
+    assert_eq!(try_wait(&replicator, granted), Some(true));
+    assert!(!replicator.is_active());
+    // A learner activates the replicator only for as long as it is there.
+    replicator.on_connected(A, 5);
+    replicator.add_learner(A, 5, &SlotSet::from_iter([slot(3)]));
+    assert!(replicator.is_active());
+    replicator.on_disconnected(A, 5);
+    replicator.tick(MonoTime::from_ns(1));
+    assert!(!replicator.is_active());
 }

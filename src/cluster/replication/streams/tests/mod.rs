@@ -26,7 +26,9 @@ use crate::cluster::peer::{
 };
 use crate::engine::slots::{Installation, SlotSource};
 use crate::engine::test_util::{open_engine, options, replicator};
-use crate::engine::{CheckMode, CommitBarrier, CommitQuorum, Engine, NodeRole, OnEvicted, clock};
+use crate::engine::{
+    CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted, clock,
+};
 use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::CheckRequest;
 use crate::protocol::snapshot::SnapshotRequest;
@@ -314,21 +316,14 @@ impl TestNode {
         durability: Durability,
     ) -> Vec<String> {
         let barriers = self.grant(keys, durability);
-        // Nothing else is granted meanwhile, so the last barrier covers all others.
-        if let Some(barrier) = barriers.last() {
-            let committer = self.engine.committer();
-            committer
-                .wait_durable(barrier.commit, barrier.durability)
-                .await
-                .unwrap();
-            replicator(&self.engine).wait_replicated(*barrier).await;
-        }
+        self.engine.wait_durable(&barriers, None).await;
         if barriers.len() < keys.len() {
             return Vec::new();
         }
         let acknowledged = keys.iter().zip(barriers);
-        let acknowledged =
-            acknowledged.filter(|(_, barrier)| !replicator(&self.engine).is_in_doubt(*barrier));
+        let acknowledged = acknowledged.filter(|(_, barrier)| {
+            replicator(&self.engine).status(*barrier) == CommitStatus::Durable
+        });
         acknowledged.map(|(key, _)| key.clone()).collect()
     }
 
