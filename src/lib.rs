@@ -82,8 +82,12 @@ pub mod node;
 pub mod policy;
 mod protocol;
 mod routing;
+mod runtime;
 #[cfg(feature = "server")]
 mod server;
+#[cfg(feature = "simulator")]
+#[doc(hidden)]
+pub mod sim;
 #[cfg(feature = "server")]
 mod storage;
 #[cfg(feature = "server")]

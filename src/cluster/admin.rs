@@ -12,6 +12,7 @@ use crate::protocol::admin::{
 };
 use crate::protocol::error::WireError;
 use crate::protocol::replicas::ReplicaLink;
+use crate::runtime::spawn_blocking;
 use crate::types::{SLOT_COUNT, Slot};
 
 /// The status truncates a policy file error to this many characters.
@@ -99,7 +100,7 @@ impl AdminApi {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, WireError> {
         let this = Arc::clone(self);
-        let result = tokio::task::spawn_blocking(move || work(&this)).await;
+        let result = spawn_blocking(move || work(&this)).await;
         // The task panicked or the runtime is shutting down.
         result.map_err(|_| WireError::Unavailable)
     }

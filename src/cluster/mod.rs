@@ -41,12 +41,15 @@ use std::sync::Arc;
 
 use self::consensus::AcceptorState;
 use self::replication::Replicator;
-use crate::engine::{ClusterHooks, Engine, EngineError, EngineOptions, StoredSlotState};
+use crate::engine::{
+    ClusterHooks, Engine, EngineError, EngineOptions, OpenedStore, StoredSlotState,
+};
 use crate::policy::PolicySet;
 use crate::types::{Epoch, NodeId};
 
 /// Opens the engine of a cluster node, together with the replicator that ships its commits.
 pub(crate) fn open_engine(
+    store: OpenedStore,
     options: &EngineOptions,
     policies: &PolicySet,
 ) -> Result<(Arc<Engine>, Arc<Replicator>), EngineError> {
@@ -54,7 +57,7 @@ pub(crate) fn open_engine(
         new_quorum: Replicator::new,
         decode_slot_state,
     };
-    Engine::open_in_cluster(options, policies, &hooks)
+    Engine::open_in_cluster(store, options, policies, &hooks)
 }
 
 /// Extracts what the engine's recovery needs from a stored acceptor state.

@@ -5,6 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::algorithm::StartupClocks;
+use crate::runtime::simulation;
 use crate::types::MonoTime;
 
 /// Reads `CLOCK_MONOTONIC_RAW`, which all processes of one boot and time namespace share. NTP does
@@ -13,6 +14,9 @@ use crate::types::MonoTime;
 /// It stops during suspend, which only prolongs denials. `CLOCK_BOOTTIME` keeps running but is
 /// slewed, and adding the difference between the two afterwards would make recent grants look old.
 pub fn mono_now() -> MonoTime {
+    if let Some(host) = simulation::host() {
+        return host.mono_now();
+    }
     let now = clock_gettime(ClockId::MonotonicRaw);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
     let ns = u64::try_from(now.tv_nsec).unwrap_or(0);
@@ -26,6 +30,9 @@ pub fn mono_now() -> MonoTime {
     reason = "the one place that reads the wall clock"
 )]
 pub(crate) fn wall_now_ms() -> u64 {
+    if let Some(host) = simulation::host() {
+        return host.wall_now_ms();
+    }
     let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
@@ -34,6 +41,9 @@ pub(crate) fn wall_now_ms() -> u64 {
 
 /// The kernel's boot ID. Empty if it is unreadable, which is treated as a reboot.
 pub(crate) fn boot_id() -> String {
+    if let Some(host) = simulation::host() {
+        return host.boot_id();
+    }
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .map(|id| id.trim().to_owned())
         .unwrap_or_default()

@@ -1,14 +1,13 @@
 //! The maintenance thread: sweeps expired states and runs the [`Checkpointer`].
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::checkpointer::Checkpointer;
 use super::state_store::Wakeup;
 use super::{Engine, clock};
 use crate::config::StorageConfig;
-use crate::telemetry::join_threads;
+use crate::runtime::Thread;
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -25,15 +24,15 @@ const TICKS_PER_LAYOUT_RELEASE: u64 = 600;
 #[derive(Debug)]
 pub(crate) struct MaintenanceThread {
     engine: Arc<Engine>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Thread>,
 }
 
 impl MaintenanceThread {
     pub(crate) fn start(engine: Arc<Engine>, config: StorageConfig) -> std::io::Result<Self> {
         let thread_engine = Arc::clone(&engine);
-        let thread = std::thread::Builder::new()
-            .name("maintenance".to_owned())
-            .spawn(move || run(&thread_engine, &config))?;
+        let thread = Thread::spawn("maintenance", async move || {
+            run(&thread_engine, &config).await
+        })?;
         Ok(Self {
             engine,
             thread: Some(thread),
@@ -43,7 +42,7 @@ impl MaintenanceThread {
     /// Stops the thread and waits for it to exit.
     pub(crate) fn stop(&mut self) {
         self.engine.states().maintenance().request_stop();
-        join_threads(self.thread.take());
+        self.thread = None;
     }
 }
 
@@ -53,11 +52,11 @@ impl Drop for MaintenanceThread {
     }
 }
 
-fn run(engine: &Engine, config: &StorageConfig) {
+async fn run(engine: &Engine, config: &StorageConfig) {
     let (states, table) = (engine.states(), engine.table());
     let mut checkpointer = Checkpointer::new(states, config);
     for tick in 1u64.. {
-        let eviction_requested = match states.maintenance().wait(TICK) {
+        let eviction_requested = match states.maintenance().wait(TICK).await {
             Wakeup::Tick => false,
             Wakeup::Evict => true,
             Wakeup::Stop => return,
@@ -74,7 +73,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
         }
         if !states.is_persistent() || states.fail_stop().is_tripped() {
             if eviction_requested {
-                std::thread::sleep(TABLE_FULL_PAUSE);
+                tokio::time::sleep(TABLE_FULL_PAUSE).await;
             }
             continue;
         }

@@ -73,8 +73,9 @@ pub(crate) use self::response::{
 };
 use self::response::{NO_QUORUM, OUTAGE_RETRY_MS};
 use self::slots::SlotManager;
-use self::startup::OpenedStore;
-pub(crate) use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole};
+pub(crate) use self::startup::{
+    ClusterHooks, EngineOptions, NodeInfo, NodeRole, OpenedStore, open_store,
+};
 use self::state_store::StateStore;
 use self::wal_source::WalSource;
 use crate::algorithm::{LimitUsage, slot_to_real_ms};
@@ -153,7 +154,7 @@ impl Engine {
         options: &EngineOptions,
         policies: &PolicySet,
     ) -> Result<Arc<Self>, EngineError> {
-        Ok(Self::open_in_cluster(options, policies, &NO_CLUSTER)?.0)
+        Ok(Self::open_in_cluster(open_store(options)?, options, policies, &NO_CLUSTER)?.0)
     }
 
     /// Recovers the data directory and activates `policies`. Also returns the quorum that `hooks`
@@ -162,14 +163,6 @@ impl Engine {
     /// A [`NodeRole::Standalone`] engine serves all slots immediately. Any other serves none until
     /// consensus has decided who owns them.
     pub(crate) fn open_in_cluster<Q: CommitQuorum>(
-        options: &EngineOptions,
-        policies: &PolicySet,
-        hooks: &ClusterHooks<Q>,
-    ) -> Result<(Arc<Self>, Arc<Q>), EngineError> {
-        Self::recover(startup::open_store(options)?, options, policies, hooks)
-    }
-
-    fn recover<Q: CommitQuorum>(
         opened: OpenedStore,
         options: &EngineOptions,
         policies: &PolicySet,

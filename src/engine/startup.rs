@@ -90,11 +90,29 @@ pub(crate) struct NodeInfo {
 }
 
 /// A store that has been opened but not recovered yet.
-pub(super) struct OpenedStore {
+pub(crate) struct OpenedStore {
     pub(super) store: Arc<dyn Store>,
     pub(super) info: NodeInfo,
     /// Shared with the store's compaction filter.
     pub(super) slot_clocks: Arc<SlotClocks>,
+}
+
+#[cfg(feature = "simulator")]
+impl OpenedStore {
+    /// Wraps a simulated disk. `identity` is `None` if the disk is new, and is then filled in.
+    pub(crate) fn simulated(
+        store: Arc<MemoryStore>,
+        identity: &mut Option<NodeIdentity>,
+        boot_counter: u64,
+        options: &EngineOptions,
+    ) -> Self {
+        let identity = identity.get_or_insert_with(|| new_identity(options.role));
+        Self {
+            store,
+            info: node_info(options, identity, boot_counter),
+            slot_clocks: Arc::default(),
+        }
+    }
 }
 
 /// The result of [`recover_node`].
@@ -184,7 +202,7 @@ pub(super) fn recover_node<Q: CommitQuorum>(
     })
 }
 
-pub(super) fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
+pub(crate) fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
     let slot_clocks = Arc::new(SlotClocks::default());
     let new_identity = new_identity(options.role);
     let Some(path) = &options.data_dir else {

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
@@ -278,7 +279,7 @@ impl std::fmt::Debug for StateStore {
 #[derive(Debug, Default)]
 pub(super) struct MaintenanceSignal {
     request: Mutex<Wakeup>,
-    changed: Condvar,
+    changed: Notify,
 }
 
 /// Why the maintenance thread woke up, in order of precedence.
@@ -306,12 +307,11 @@ impl MaintenanceSignal {
         self.changed.notify_one();
     }
 
-    /// Blocks until there is a request, or for at most `tick`.
-    pub(super) fn wait(&self, tick: Duration) -> Wakeup {
-        let mut request = self.request.lock();
-        if *request == Wakeup::Tick {
-            self.changed.wait_for(&mut request, tick);
-        }
-        std::mem::take(&mut *request)
+    /// Waits until there is a request, or for at most `tick`.
+    pub(super) async fn wait(&self, tick: Duration) -> Wakeup {
+        tokio::time::timeout(tick, self.changed.notified())
+            .await
+            .ok();
+        std::mem::take(&mut *self.request.lock())
     }
 }

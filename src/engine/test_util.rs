@@ -24,7 +24,7 @@ pub(crate) fn open_engine(
     options: &EngineOptions,
     policies: &PolicySet,
 ) -> Result<Arc<Engine>, EngineError> {
-    Ok(crate::cluster::open_engine(options, policies)?.0)
+    Ok(crate::cluster::open_engine(super::open_store(options)?, options, policies)?.0)
 }
 
 /// Opens a standalone engine that treats `store` as its disk, so that a test can inject faults.
@@ -33,7 +33,7 @@ pub(crate) fn open_on(store: &Arc<MemoryStore>, policies: &PolicySet) -> Arc<Eng
     let mut opened = super::startup::open_store(&options).unwrap();
     opened.store = Arc::<MemoryStore>::clone(store);
     opened.info.persistent = true;
-    Engine::recover(opened, &options, policies, &super::NO_CLUSTER)
+    Engine::open_in_cluster(opened, &options, policies, &super::NO_CLUSTER)
         .unwrap()
         .0
 }

@@ -8,7 +8,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -18,9 +17,8 @@ use tokio::time::sleep;
 use super::backend::NodeBackend;
 use super::http::HttpHandle;
 use super::listener::{Listeners, ServeFn};
-use super::workers::runtime;
+use crate::runtime::Thread;
 use crate::server::{Server, ShutdownSignal};
-use crate::telemetry::join_threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -30,9 +28,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Handle to the thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct FallbackWorker {
-    /// The thread exits when this is dropped.
-    stop: Option<oneshot::Sender<Infallible>>,
-    thread: Option<JoinHandle<()>>,
+    /// The thread exits when this is dropped, which precedes the join.
+    _stop: oneshot::Sender<Infallible>,
+    _thread: Thread,
 }
 
 impl FallbackWorker {
@@ -43,16 +41,10 @@ impl FallbackWorker {
         http: Option<&HttpHandle>,
         listeners: &Listeners,
     ) -> std::io::Result<Self> {
-        let runtime = runtime()?;
-        if let Some(http) = http {
-            let _guard = runtime.enter();
-            http.frontend()
-                .start_readiness_probe(server.dispatcher(), &server.shutdown_signal());
-        }
         let (stop, stopped) = oneshot::channel();
         let shutdown = server.shutdown_signal().triggered();
         let serve = serve_while_slow(Arc::clone(backend), Arc::clone(server), listeners.all());
-        let work = async move {
+        let work = async move || {
             // At shutdown `serve` must be dropped, because it keeps the sockets open.
             tokio::select! {
                 () = shutdown => {}
@@ -61,20 +53,16 @@ impl FallbackWorker {
             // Keep the readiness probe running while the workers drain.
             drop(stopped.await);
         };
-        let thread = std::thread::Builder::new()
-            .name("fallback-worker".to_owned())
-            .spawn(move || runtime.block_on(work))?;
+        let thread = Thread::spawn("fallback-worker", work)?;
+        if let Some(http) = http {
+            let _guard = thread.runtime().enter();
+            http.frontend()
+                .start_readiness_probe(server.dispatcher(), &server.shutdown_signal());
+        }
         Ok(Self {
-            stop: Some(stop),
-            thread: Some(thread),
+            _stop: stop,
+            _thread: thread,
         })
-    }
-}
-
-impl Drop for FallbackWorker {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        join_threads(self.thread.take());
     }
 }
 

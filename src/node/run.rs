@@ -19,9 +19,10 @@ use crate::cluster::gossip::policies::selector::PolicyFileState;
 use crate::cluster::open_engine;
 use crate::cluster::proxy::RequestRouter;
 use crate::engine::maintenance::MaintenanceThread;
-use crate::engine::{Engine, clock};
+use crate::engine::{Engine, EngineError, EngineOptions, OpenedStore, clock, open_store};
 use crate::policy::PolicySet;
 use crate::protocol::error::WireError;
+use crate::runtime::block_on;
 use crate::server::Server;
 use crate::storage::data_dir::is_new;
 use crate::transport::endpoint::{ServerEndpointConfig, bind};
@@ -37,12 +38,13 @@ const HEALTH_CHECK_GRACE: Duration = Duration::from_secs(3);
 pub struct Node {
     engine: Arc<Engine>,
     address: SocketAddr,
+    /// Dropped first, because the workers' connections depend on the other threads.
+    workers: Workers,
     maintenance: MaintenanceThread,
     controller: ControllerThread,
     server: Arc<Server>,
     http: Option<HttpHandle>,
     resp: Option<RespHandle>,
-    workers: Workers,
     _fallback_worker: FallbackWorker,
     drain_timeout: Duration,
     certificates: Certificates,
@@ -57,7 +59,7 @@ impl Node {
     /// # Errors
     /// See [`StartError`].
     pub fn start(options: &NodeOptions, policies: &PolicySet) -> Result<Self, StartError> {
-        Self::launch(options, Ok(policies))
+        Self::launch_blocking(options, Ok(policies))
     }
 
     /// Starts a node with the policies stored in its data directory, because its policy file is
@@ -72,12 +74,25 @@ impl Node {
         if options.data_dir.as_deref().is_none_or(is_new) {
             return Err(StartError::NoStoredPolicies);
         }
-        Self::launch(options, Err(file_error))
+        Self::launch_blocking(options, Err(file_error))
     }
 
-    fn launch(
+    fn launch_blocking(
         options: &NodeOptions,
         policy_file: LoadedPolicyFile<'_>,
+    ) -> Result<Self, StartError> {
+        let is_new = options.data_dir.as_deref().is_none_or(is_new);
+        let launch = async || Self::launch(options, policy_file, is_new, open_store).await;
+        block_on(launch).map_err(StartError::Thread)?
+    }
+
+    /// Starts a node on the store that `open_store` returns. `is_new` says whether that store does
+    /// not exist yet.
+    pub(crate) async fn launch(
+        options: &NodeOptions,
+        policy_file: LoadedPolicyFile<'_>,
+        is_new: bool,
+        open_store: impl FnOnce(&EngineOptions) -> Result<OpenedStore, EngineError>,
     ) -> Result<Self, StartError> {
         // Check the credentials and bind first, so that configuration errors surface before
         // recovery.
@@ -95,11 +110,13 @@ impl Node {
         let resp_password = options.resp.load_password()?;
 
         let cluster_options = options.cluster_options(address);
-        let role = bootstrap(&cluster_options, options.data_dir.as_deref())?;
+        let role = bootstrap(&cluster_options, is_new).await?;
         // The controller activates the stored policies before anything is served.
         let no_policies = PolicySet::default();
         let policies = policy_file.unwrap_or(&no_policies);
-        let (engine, replicator) = open_engine(&options.engine_options(role), policies)?;
+        let engine_options = options.engine_options(role);
+        let store = open_store(&engine_options)?;
+        let (engine, replicator) = open_engine(store, &engine_options, policies)?;
         persist_reset_secret(
             &mut endpoint_config,
             &options.credentials,
@@ -124,7 +141,8 @@ impl Node {
             &cluster_options,
             policy_file,
             workers.runtimes(),
-        )?;
+        )
+        .await?;
         let cluster = cluster_cell.get_or_init(|| Arc::clone(&controller.cluster));
 
         let router = RequestRouter::new(
@@ -274,27 +292,24 @@ impl Node {
     ///
     /// # Errors
     /// [`WireError::StorageFailed`]: the latest grants may not survive a power loss.
-    pub fn stop(mut self, drain: Duration) -> Result<(), WireError> {
+    pub fn stop(self, drain: Duration) -> Result<(), WireError> {
+        block_on(async || self.shut_down(drain).await).unwrap_or(Err(WireError::Unavailable))
+    }
+
+    /// The implementation of [`Node::stop`].
+    pub(crate) async fn shut_down(mut self, drain: Duration) -> Result<(), WireError> {
         let started = clock::mono_now();
-        let handed_off = self.controller.drain(self.drain_timeout);
+        let handed_off = self.controller.drain(self.drain_timeout).await;
         if handed_off && self.http.is_some() {
             let grace = HEALTH_CHECK_GRACE.min(self.drain_timeout);
-            std::thread::sleep(grace.saturating_sub(clock::mono_now().since(started)));
+            tokio::time::sleep(grace.saturating_sub(clock::mono_now().since(started))).await;
         }
         self.controller.announce_leave();
         self.server.shutdown(drain);
-        self.workers.join();
-        self.controller.stop();
+        self.workers.join().await;
+        self.controller.stop().await;
         self.maintenance.stop();
-        let close = || {
-            tokio::runtime::Builder::new_current_thread()
-                .build()
-                .map_err(|_| WireError::Unavailable)?
-                .block_on(self.engine.close())
-        };
-        // A separate thread, because the caller may be inside a runtime, where `block_on` panics.
-        let closed = std::thread::scope(|scope| scope.spawn(close).join());
-        closed.unwrap_or(Err(WireError::StorageFailed))
+        self.engine.close().await
     }
 
     #[cfg(test)]
@@ -302,12 +317,12 @@ impl Node {
         self.server.dispatcher()
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulator"))]
     pub(crate) const fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulator"))]
     pub(crate) const fn cluster(&self) -> &Arc<crate::cluster::controller::ClusterHandle> {
         &self.controller.cluster
     }
@@ -316,6 +331,5 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.server.shutdown(Duration::ZERO);
-        self.workers.join();
     }
 }

@@ -6,21 +6,19 @@
 //! worker drives, and the kernel routes a connection's packets to the right socket only while all
 //! sockets are open.
 
-use std::net::UdpSocket;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use futures_util::future::{join, join_all};
 use quinn::Endpoint;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use super::backend::NodeBackend;
 use super::error::StartError;
 use super::listener::{Listeners, ServeFn};
+use crate::runtime::Thread;
 use crate::server::Server;
-use crate::telemetry::join_threads;
-use crate::transport::endpoint::ServerEndpointConfig;
+use crate::transport::endpoint::{QuicSocket, ServerEndpointConfig};
 
 /// Handles to the worker threads. Dropping it joins them, so shut the server down first.
 #[derive(Debug)]
@@ -44,7 +42,9 @@ impl Workers {
 
     pub(super) fn runtimes(&self) -> Vec<Handle> {
         let workers = self.workers.iter();
-        workers.map(|worker| worker.runtime.clone()).collect()
+        workers
+            .map(|worker| worker.thread.runtime().clone())
+            .collect()
     }
 
     /// Gives each worker one QUIC socket and its TCP listeners to serve until the server shuts
@@ -53,14 +53,14 @@ impl Workers {
         &mut self,
         backend: &Arc<NodeBackend>,
         server: &Arc<Server>,
-        sockets: Vec<UdpSocket>,
+        sockets: Vec<QuicSocket>,
         config: &ServerEndpointConfig,
         listeners: Listeners,
     ) -> Result<(), StartError> {
         let sockets = sockets.into_iter().zip(listeners.into_per_worker());
         for (worker, (socket, listeners)) in self.workers.iter_mut().zip(sockets) {
             let endpoint = {
-                let _guard = worker.runtime.enter();
+                let _guard = worker.thread.runtime().enter();
                 config.endpoint(socket).map_err(StartError::Listen)?
             };
             if let Some(assign) = worker.assign.take() {
@@ -77,44 +77,44 @@ impl Workers {
     }
 
     /// Waits for all threads to exit.
-    pub(super) fn join(&mut self) {
+    pub(super) async fn join(&mut self) {
+        self.cancel_assignments();
+        for worker in &mut self.workers {
+            worker.thread.join().await;
+        }
+    }
+
+    fn cancel_assignments(&mut self) {
         for worker in &mut self.workers {
             worker.assign = None;
         }
-        join_threads(self.workers.drain(..).map(|worker| worker.thread));
     }
 }
 
 impl Drop for Workers {
     fn drop(&mut self) {
-        self.join();
+        self.cancel_assignments();
     }
 }
 
 #[derive(Debug)]
 struct Worker {
-    runtime: Handle,
     /// If this is dropped unused, the thread exits without serving.
     assign: Option<oneshot::Sender<Assignment>>,
-    thread: JoinHandle<()>,
+    thread: Thread,
 }
 
 impl Worker {
     /// `serving` counts the workers that are serving.
     fn start(index: usize, serving: watch::Sender<usize>) -> std::io::Result<Self> {
-        let runtime = runtime()?;
-        let handle = runtime.handle().clone();
         let (assign, assigned) = oneshot::channel::<Assignment>();
-        let work = async move {
+        let work = async move || {
             if let Ok(assignment) = assigned.await {
                 assignment.serve(&serving).await;
             }
         };
-        let thread = std::thread::Builder::new()
-            .name(format!("worker-{index}"))
-            .spawn(move || runtime.block_on(work))?;
+        let thread = Thread::spawn(&format!("worker-{index}"), work)?;
         Ok(Self {
-            runtime: handle,
             assign: Some(assign),
             thread,
         })
@@ -171,9 +171,4 @@ impl Drop for ServingGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
-}
-
-/// Builds a single-threaded runtime. Fails if the process is out of file descriptors.
-pub(super) fn runtime() -> std::io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().build()
 }

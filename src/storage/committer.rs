@@ -14,12 +14,11 @@ use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crossbeam::channel::{Receiver, Sender, bounded, tick};
-use crossbeam::select;
 use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::MissedTickBehavior;
 
 use super::disk_monitor::{DiskMonitor, DiskOp};
 use super::fail_stop::{FailStop, StorageFailed, TripOnUnwind};
@@ -29,8 +28,8 @@ use super::replicated::{ReplicatedQueue, ReplicatedRecord, mergeable_runs};
 use super::store::{Store, StoreError, StoreOp};
 use super::timings::{ClockFn, CommitTimings, TimedOp};
 use crate::policy::Durability;
+use crate::runtime::{Thread, simulation};
 use crate::table::TakenCommit;
-use crate::telemetry::join_threads;
 use crate::types::DurabilityLevel;
 
 /// The record buffer shrinks back to this capacity after a large commit.
@@ -83,12 +82,9 @@ impl<C: CommitSource> Committer<C> {
         clock: ClockFn,
     ) -> Result<Self, StoreError> {
         store.put_watermark(recovered, false)?;
-        let (sync_sender, sync_requests) = bounded(1);
-        let request_sync = move || {
-            // If the channel is full, a request is pending already. If it is disconnected, the sync
-            // thread has stopped and all waits have failed.
-            sync_sender.try_send(()).ok();
-        };
+        let sync_requests = Arc::new(Notify::new());
+        let notify = Arc::clone(&sync_requests);
+        let request_sync = move || notify.notify_one();
         let group = Arc::new(GroupCommit::new(recovered, Box::new(request_sync)));
         let shared = Arc::new(JournalState {
             store,
@@ -375,48 +371,51 @@ impl JournalState {
 
 /// The thread that syncs on request and on every tick. Dropping the handle stops and joins it.
 struct SyncThread {
-    /// The thread exits when this is dropped.
-    stop: Option<Sender<Infallible>>,
-    thread: Option<JoinHandle<()>>,
+    /// The thread exits when this is dropped, which precedes the join.
+    _stop: oneshot::Sender<Infallible>,
+    _thread: Thread,
 }
 
 impl SyncThread {
     fn spawn(
         shared: Arc<JournalState>,
-        requests: Receiver<()>,
+        requests: Arc<Notify>,
         interval: Duration,
     ) -> Result<Self, StoreError> {
-        let (stop, stopped) = bounded(0);
+        let (stop, stopped) = oneshot::channel();
         // Read before spawning: commits may be written before the thread first runs.
         let watermark = shared.last_written.load(Ordering::Acquire);
-        let ticks = tick(interval.max(MIN_SYNC_INTERVAL));
-        let thread = thread::Builder::new()
-            .name("storage-sync".to_owned())
-            .spawn(move || Self::run(&shared, &requests, &ticks, &stopped, watermark))
-            .map_err(|error| StoreError::Failed {
-                operation: StoreOp::Sync,
-                source: Box::new(error),
-            })?;
+        let main = async move || {
+            tokio::select! {
+                biased;
+                _ = stopped => {}
+                () = Self::run(&shared, &requests, interval, watermark) => {}
+            }
+        };
+        let thread = Thread::spawn("storage-sync", main).map_err(|error| StoreError::Failed {
+            operation: StoreOp::Sync,
+            source: Box::new(error),
+        })?;
         Ok(Self {
-            stop: Some(stop),
-            thread: Some(thread),
+            _stop: stop,
+            _thread: thread,
         })
     }
 
     /// The watermark is written at most once per tick, after a sync and never ahead of it.
-    fn run(
-        shared: &JournalState,
-        requests: &Receiver<()>,
-        ticks: &Receiver<Instant>,
-        stopped: &Receiver<Infallible>,
-        mut watermark: u64,
-    ) {
+    async fn run(shared: &JournalState, requests: &Notify, interval: Duration, mut watermark: u64) {
+        let mut ticks = tokio::time::interval(interval.max(MIN_SYNC_INTERVAL));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks.reset();
         loop {
-            let ticked = select! {
-                recv(stopped) -> _ => return,
-                recv(requests) -> _ => ticks.try_recv().is_ok(),
-                recv(ticks) -> _ => true,
+            // Timers advance only when this task yields, which continual requests would prevent.
+            tokio::task::yield_now().await;
+            let ticked = tokio::select! {
+                biased;
+                _ = ticks.tick() => true,
+                () = requests.notified() => false,
             };
+            simulation::disk_latency().await;
             shared.disk.begin(DiskOp::Sync, shared.timings.now());
             let result = shared.sync().and_then(|synced| {
                 if ticked && synced > watermark {
@@ -431,12 +430,5 @@ impl SyncThread {
                 return;
             }
         }
-    }
-}
-
-impl Drop for SyncThread {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        join_threads(self.thread.take());
     }
 }

@@ -7,8 +7,6 @@
 mod histogram;
 #[cfg(feature = "server")]
 mod logging;
-#[cfg(feature = "server")]
-mod threads;
 mod throttle;
 #[cfg(feature = "otlp")]
 mod traces;
@@ -21,8 +19,6 @@ pub(crate) use self::histogram::{
 };
 #[cfg(feature = "server")]
 pub use self::logging::{LogError, LogFormat, TraceGuard, check_level, init, init_with_traces};
-#[cfg(feature = "server")]
-pub(crate) use self::threads::join_threads;
 pub(crate) use self::throttle::LogThrottle;
 #[cfg(feature = "server")]
 pub(crate) use self::throttle::NodeLogThrottle;

@@ -255,6 +255,13 @@ impl IssuedCert {
 }
 
 fn generate_key() -> Result<KeyPair, CertError> {
+    if crate::runtime::simulation::is_active() {
+        // ECDSA signatures vary in length, and ring's randomness does not follow the seed. The
+        // prefix is that of an Ed25519 key in PKCS #8 (RFC 8410, section 10.3).
+        let prefix = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+        let key = [prefix.as_slice(), &rand::random::<[u8; 32]>()].concat();
+        return KeyPair::try_from(key).map_err(generate_error);
+    }
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)
 }
 

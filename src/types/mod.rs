@@ -62,8 +62,6 @@ pub(crate) use node::{BootCounter, MAX_WEIGHT};
 pub(crate) use node::{MAX_KNOWN_NODES, NodeId};
 #[cfg(feature = "server")]
 pub(crate) use random::SplitMix64;
-#[cfg(all(feature = "server", any(test, feature = "internals")))]
-pub(crate) use random::mix;
 #[cfg(feature = "tower")]
 pub(crate) use rate_limit_headers::{Quota, QuotaUsage, ceil_seconds, render_quotas};
 #[cfg(feature = "server")]

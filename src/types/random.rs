@@ -16,7 +16,7 @@ impl SplitMix64 {
 }
 
 /// The `SplitMix64` finalizer, usable as an integer hash.
-pub(crate) const fn mix(bits: u64) -> u64 {
+const fn mix(bits: u64) -> u64 {
     let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     bits ^ (bits >> 31)

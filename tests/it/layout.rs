@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The library's modules from top to bottom. A module may import only those listed after it.
-const LAYERS: [&str; 18] = [
+const LAYERS: [&str; 19] = [
     "testing",
     "sim",
     "node",
@@ -22,11 +22,12 @@ const LAYERS: [&str; 18] = [
     "policy",
     "routing",
     "telemetry",
+    "runtime",
     "types",
 ];
 
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
-const SANS_IO: [&str; 10] = [
+const SANS_IO: [&str; 9] = [
     "src/algorithm",
     "src/cluster/consensus",
     "src/cluster/gossip",
@@ -34,7 +35,6 @@ const SANS_IO: [&str; 10] = [
     "src/policy",
     "src/protocol",
     "src/routing",
-    "src/sim",
     "src/table",
     "src/types",
 ];

@@ -23,6 +23,7 @@ use crate::cluster::replication::streams::ReplicationStreams;
 use crate::cluster::transfer::{CatchUpRequest, FinishedTransfer, IncomingTransfers};
 use crate::engine::slots::Installation;
 use crate::engine::{Engine, clock};
+use crate::runtime::{Mutation, simulation};
 use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet};
 
 /// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one
@@ -175,6 +176,7 @@ impl ConsensusDriver {
 
     /// Syncs the acceptor state written so far, and reports it as persisted.
     pub(super) async fn sync(&mut self, network: &mut PeerNetwork) {
+        simulation::disk_latency().await;
         let persisted = self.unsynced.take();
         let (fail_stop, store) = (self.engine.fail_stop(), self.engine.store());
         let result = fail_stop
@@ -205,8 +207,14 @@ impl ConsensusDriver {
         effect: ConsensusEffect,
         network: &mut PeerNetwork,
     ) -> Option<ConsensusEvent> {
+        simulation::observe(&effect);
         match effect {
-            ConsensusEffect::Persist { task, states } => self.persist(task, &states),
+            ConsensusEffect::Persist { task, states } => {
+                self.persist(task, &states);
+                if Mutation::PromiseNotSynced.is_active() {
+                    return self.unsynced.take().into_iter().next();
+                }
+            }
             ConsensusEffect::Freeze { task, slots } => return self.freeze(task, &slots).await,
             ConsensusEffect::Install { task, epoch, slots } => {
                 return self.install(task, epoch, slots);

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam::channel::Sender;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -44,7 +43,7 @@ pub(super) enum ControllerCommand {
     Replicas(oneshot::Sender<RingReplicas>),
     /// Hands all slots to other nodes before a shutdown. Replies `true` once this node owns none,
     /// or `false` if it cannot hand them over.
-    Drain(Sender<bool>),
+    Drain(oneshot::Sender<bool>),
     /// Announces that this node is about to close its connections.
     AnnounceLeave,
 }

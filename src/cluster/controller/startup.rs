@@ -3,10 +3,7 @@
 
 use std::error::Error;
 use std::net::IpAddr;
-use std::path::Path;
 use std::time::Duration;
-
-use tokio::runtime::Builder;
 
 use crate::cluster::consensus::{AcceptorState, Consensus};
 use crate::cluster::gossip::cluster_settings::ClusterSettings;
@@ -19,7 +16,6 @@ use crate::config::{ClusterConfig, render_policies};
 use crate::engine::{Engine, NodeInfo, NodeRole, clock};
 use crate::policy::PolicySet;
 use crate::protocol::peer::PeerRejection;
-use crate::storage::data_dir::is_new;
 use crate::storage::store::StoreError;
 use crate::transport::tls::Credentials;
 use crate::transport::{CertError, certs};
@@ -105,15 +101,15 @@ impl ClusterOptions<'_> {
 }
 
 /// Determines how a new data directory is to be initialized. If the directory is new and seeds are
-/// configured, this blocks until a seed has admitted the node.
+/// configured, this waits until a seed has admitted the node.
 ///
 /// # Errors
 /// If an address is invalid or joining fails. Nothing has changed on any node.
-pub(crate) fn bootstrap(
+pub(crate) async fn bootstrap(
     options: &ClusterOptions<'_>,
-    data_dir: Option<&Path>,
+    is_new: bool,
 ) -> Result<NodeRole, ClusterStartError> {
-    if !data_dir.is_none_or(is_new) || options.config.join.is_empty() {
+    if !is_new || options.config.join.is_empty() {
         return Ok(NodeRole::Bootstrap);
     }
     let local = JoiningNode {
@@ -123,17 +119,9 @@ pub(crate) fn bootstrap(
     };
     let seeds = options.seeds()?;
     tracing::info!(seeds = %options.config.join.join(", "), timeout = ?JOIN_TIMEOUT, "joining the cluster");
-    let join_blocking = || {
-        Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(ClusterStartError::Thread)?
-            .block_on(join(&seeds, options.credentials, &local, JOIN_TIMEOUT))
-            .map_err(|error| ClusterStartError::Join(Box::new(error)))
-    };
-    // A separate thread, because the caller may be inside a runtime, where `block_on` panics.
-    let joined = std::thread::scope(|scope| scope.spawn(join_blocking).join())
-        .unwrap_or(Err(ClusterStartError::NotReady))?;
+    let joined = join(&seeds, options.credentials, &local, JOIN_TIMEOUT)
+        .await
+        .map_err(|error| ClusterStartError::Join(Box::new(error)))?;
     tracing::info!(peer = %joined.seed.node, "joined the cluster");
     Ok(NodeRole::Join {
         node: local.node,

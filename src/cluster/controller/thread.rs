@@ -2,22 +2,18 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::LocalSet;
 
 use super::event_loop::Controller;
 use super::handle::{ClusterHandle, ControllerCommand};
 use super::startup::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
-use crate::cluster::gossip::identity::Address;
 use crate::cluster::peer::PeerListener;
 use crate::cluster::replication::Replicator;
 use crate::engine::{Engine, clock};
-use crate::telemetry::join_threads;
+use crate::runtime::Thread;
 use crate::types::SlotSet;
 
 /// How long a node may take to start serving its own slots: several synced writes on a slow disk.
@@ -35,18 +31,18 @@ pub(crate) struct ControllerThread {
     pub(crate) cluster: Arc<ClusterHandle>,
     /// Accepts connections from peers; to be registered with the QUIC server.
     pub(crate) listener: Arc<PeerListener>,
-    /// The controller exits when this is dropped.
+    /// The controller exits when this is dropped, which precedes the join.
     stop: Option<oneshot::Sender<Infallible>>,
-    thread: Option<JoinHandle<()>>,
+    thread: Thread,
 }
 
 impl ControllerThread {
-    /// Starts the controller, and blocks until the node serves its unreplicated slots. Replicated
+    /// Starts the controller, and waits until the node serves its unreplicated slots. Replicated
     /// slots need other nodes, and follow later. Replication streams run on `workers`.
     ///
     /// # Errors
     /// [`ClusterStartError`]; the node then serves nothing.
-    pub(crate) fn start(
+    pub(crate) async fn start(
         engine: &Arc<Engine>,
         replicator: &Arc<Replicator>,
         options: &ClusterOptions<'_>,
@@ -59,28 +55,31 @@ impl ControllerThread {
             Controller::new(engine, replicator, options, policy_file, workers, stop_rx)?;
         let unreplicated = controller.unreplicated_slots();
         let (cluster, listener) = (controller.handle(), controller.listener());
-        let (started, started_rx) = bounded(1);
-        let runtime = Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(ClusterStartError::Thread)?;
-        let thread = std::thread::Builder::new()
-            .name("controller".to_owned())
-            .spawn(move || run(runtime, controller, seeds, started))
-            .map_err(ClusterStartError::Thread)?;
+        let (started, started_rx) = oneshot::channel();
+        let main = async move || {
+            Box::pin(controller.run(seeds, started)).await;
+            for _ in 0..SHUTDOWN_YIELDS {
+                tokio::task::yield_now().await;
+            }
+        };
+        let thread = Thread::spawn("controller", main).map_err(ClusterStartError::Thread)?;
         let this = Self {
             cluster,
             listener,
             stop: Some(stop),
-            thread: Some(thread),
+            thread,
         };
-        started_rx.recv().map_err(|_| ClusterStartError::NotReady)?;
-        this.wait_until_served(engine, &unreplicated)?;
+        started_rx.await.map_err(|_| ClusterStartError::NotReady)?;
+        this.wait_until_served(engine, &unreplicated).await?;
         Ok(this)
     }
 
     /// Waits until each of `slots` is served here or has moved away.
-    fn wait_until_served(&self, engine: &Engine, slots: &SlotSet) -> Result<(), ClusterStartError> {
+    async fn wait_until_served(
+        &self,
+        engine: &Engine,
+        slots: &SlotSet,
+    ) -> Result<(), ClusterStartError> {
         let map = self.cluster.forwarder.map();
         let deadline = clock::mono_now().plus(START_TIMEOUT);
         while slots
@@ -93,15 +92,15 @@ impl ControllerThread {
             if clock::mono_now() > deadline || engine.fail_stop().is_tripped() {
                 return Err(ClusterStartError::NotReady);
             }
-            std::thread::sleep(START_POLL_INTERVAL);
+            tokio::time::sleep(START_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Hands all slots to other nodes, blocking for at most `timeout`. Returns whether this node
+    /// Hands all slots to other nodes, waiting for at most `timeout`. Returns whether this node
     /// now owns none. It keeps those that have not moved.
-    pub(crate) fn drain(&self, timeout: Duration) -> bool {
-        let (reply, drained) = bounded(1);
+    pub(crate) async fn drain(&self, timeout: Duration) -> bool {
+        let (reply, drained) = oneshot::channel();
         if self
             .cluster
             .send_command(ControllerCommand::Drain(reply))
@@ -109,10 +108,10 @@ impl ControllerThread {
         {
             return false;
         }
-        let result = drained.recv_timeout(timeout);
-        if result == Err(RecvTimeoutError::Timeout) {
+        let Ok(result) = tokio::time::timeout(timeout, drained).await else {
             tracing::warn!("drain timed out; this node still owns some slots");
-        }
+            return false;
+        };
         result.unwrap_or(false)
     }
 
@@ -125,28 +124,9 @@ impl ControllerThread {
             .ok();
     }
 
-    /// Stops the controller, which closes the connections to peers. Blocks until it has exited.
-    pub(crate) fn stop(&mut self) {
-        drop(self.stop.take());
-        join_threads(self.thread.take());
+    /// Stops the controller, which closes the connections to peers, and waits until it has exited.
+    pub(crate) async fn stop(&mut self) {
+        self.stop = None;
+        self.thread.join().await;
     }
-}
-
-impl Drop for ControllerThread {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
-fn run(runtime: Runtime, controller: Controller, seeds: Vec<Address>, started: Sender<()>) {
-    let local_set = LocalSet::new();
-    local_set.block_on(&runtime, controller.run(seeds, started));
-    local_set.block_on(&runtime, async {
-        for _ in 0..SHUTDOWN_YIELDS {
-            tokio::task::yield_now().await;
-        }
-    });
-    drop(local_set);
-    // Unlike a plain drop, this does not wait for DNS lookups in progress.
-    runtime.shutdown_background();
 }

@@ -13,6 +13,7 @@ use crate::engine::{
 };
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
+use crate::runtime::spawn_blocking;
 use crate::types::Slot;
 
 /// Blocking threads that read evicted keys at once: about what a disk serves well in parallel. The
@@ -116,7 +117,7 @@ impl LocalExecutor {
         task.spawn(async move {
             let permit = read_permits.acquire_owned().await;
             set_started.store(true, Ordering::Release);
-            tokio::task::spawn_blocking(move || {
+            spawn_blocking(move || {
                 let output = work(&*limiter);
                 drop(permit);
                 output

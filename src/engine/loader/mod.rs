@@ -41,7 +41,7 @@ pub(super) struct TableLoader<'a> {
 
 impl<'a> TableLoader<'a> {
     pub(super) fn new(table: &'a Table, store: &'a dyn Store, now: SlotTime) -> Self {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let cores = crate::runtime::parallelism();
         Self {
             table,
             store,

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 
 use image::{Image, Write};
 use parking_lot::Mutex;
-#[cfg(test)]
+#[cfg(any(test, feature = "simulator"))]
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::meta;
@@ -20,6 +20,7 @@ use super::store::{
     install_batches,
 };
 use super::watermark::{BootId, Watermark};
+use crate::runtime::simulation;
 use crate::types::{Slot, SlotSet, StateId};
 
 /// A store whose contents last only as long as the process.
@@ -27,6 +28,21 @@ pub(crate) struct MemoryStore {
     open_state: OpenState,
     tracks_history: bool,
     disk: Mutex<Disk>,
+}
+
+/// The points at which the simulator can crash a node that is using its disk.
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(
+    not(feature = "simulator"),
+    expect(dead_code, reason = "read by the simulator")
+)]
+pub(crate) enum DiskAccess {
+    /// Before a write.
+    Write(StoreOp),
+    /// Before a sync.
+    Sync(StoreOp),
+    /// After a sync.
+    Synced(StoreOp),
 }
 
 /// The simulated disk.
@@ -54,7 +70,7 @@ struct InjectedFault {
 
 impl InjectedFault {
     /// Fails `count` operations starting with the `nth`, where 1 is the next and 0 means never.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulator"))]
     fn at(nth: u64, count: u64) -> Self {
         nth.checked_sub(1)
             .map(|skip| Self { skip, count })
@@ -89,7 +105,7 @@ impl MemoryStore {
     }
 
     /// Closes this store, and returns what a new process would find after `kill -9`: all writes.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulator"))]
     #[must_use]
     pub(crate) fn kill(&self) -> Self {
         let mut disk = self.disk.lock();
@@ -104,7 +120,7 @@ impl MemoryStore {
 
     /// Closes this store, and returns what would be found after a power loss: the synced writes,
     /// and a prefix of the others that depends on `seed`.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulator"))]
     #[must_use]
     pub(crate) fn power_loss(&self, seed: u64) -> Self {
         let mut disk = self.disk.lock();
@@ -131,15 +147,22 @@ impl MemoryStore {
     }
 
     /// Makes the `nth` write from now fail; 1 is the next.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulator"))]
     pub(crate) fn fail_write(&self, nth: u64) {
         self.disk.lock().write_fault = InjectedFault::at(nth, 1);
     }
 
     /// Makes the `nth` sync from now fail; 1 is the next.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulator"))]
     pub(crate) fn fail_sync(&self, nth: u64) {
         self.disk.lock().sync_fault = InjectedFault::at(nth, 1);
+    }
+
+    /// The acceptor state of `slot` that would survive a power loss.
+    #[cfg(feature = "simulator")]
+    pub(crate) fn synced_acceptor_state(&self, slot: Slot) -> Option<Vec<u8>> {
+        let name = meta::slot_name(meta::ACCEPTOR_PREFIX, slot);
+        self.disk.lock().synced.meta.get(&name).cloned()
     }
 
     #[cfg(test)]
@@ -172,6 +195,7 @@ impl MemoryStore {
     }
 
     fn write(&self, operation: StoreOp, write: Write) -> Result<(), StoreError> {
+        simulation::observe(&DiskAccess::Write(operation));
         let mut disk = self.disk.lock();
         disk.check_open()?;
         disk.write_fault.check(operation)?;
@@ -205,12 +229,15 @@ impl MemoryStore {
     }
 
     fn sync_as(&self, operation: StoreOp) -> Result<(), StoreError> {
+        simulation::observe(&DiskAccess::Sync(operation));
         let mut disk = self.disk.lock();
         disk.check_open()?;
         disk.sync_fault.check(operation)?;
         for write in std::mem::take(&mut disk.unsynced) {
             disk.synced.apply(write);
         }
+        drop(disk);
+        simulation::observe(&DiskAccess::Synced(operation));
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use crossbeam::channel::{Receiver, Sender, after, bounded};
 use crossbeam::select;
 use parking_lot::Mutex;
 
-use crate::telemetry::join_threads;
+use crate::runtime::join_thread;
 
 /// The delay between a request and its flush. Requests within it share one flush.
 const FLUSH_DELAY: Duration = Duration::from_millis(500);
@@ -57,7 +57,7 @@ impl MetaFlusher {
         let thread = self.thread.lock().take();
         if let Some(FlushThread { wake, handle }) = thread {
             drop(wake);
-            join_threads([handle]);
+            join_thread(Some(handle));
         }
         self.requested.load(Ordering::Acquire)
     }

@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{ClientConfig, Endpoint, EndpointConfig, TokioRuntime, TransportConfig};
+use quinn::{ClientConfig, Endpoint, EndpointConfig, TransportConfig};
 
 use super::config::client_transport;
-use super::socket::udp_socket;
+use super::socket::bind;
 use crate::transport::tls::{Credentials, client_tls};
 use crate::transport::{CertError, TransportError};
 
@@ -55,11 +55,9 @@ pub(crate) fn client_endpoint_from(
     };
     let local_ip = local_ip.filter(|ip| ip.is_ipv6() == remote.is_ipv6());
     let address = SocketAddr::new(local_ip.unwrap_or(unspecified), 0);
-    udp_socket(address, false)
-        .and_then(|socket| {
-            let runtime = Arc::new(TokioRuntime);
-            Endpoint::new(EndpointConfig::default(), None, socket.into(), runtime)
-        })
+    let socket = bind(address, 1)?.remove(0);
+    socket
+        .into_endpoint(EndpointConfig::default(), None)
         .map_err(|error| TransportError::from_io(address, error))
 }
 

@@ -16,4 +16,4 @@ pub(crate) use config::use_peer_send_window;
 #[cfg(feature = "server")]
 pub(crate) use server::{ServerEndpointConfig, wait_for_silence};
 #[cfg(feature = "server")]
-pub(crate) use socket::{bind, bind_tcp, configure_tcp};
+pub(crate) use socket::{QuicSocket, bind, bind_tcp, configure_tcp};

@@ -1,18 +1,18 @@
 //! A node's QUIC endpoints: one per worker, all on the same port.
 
 use std::fmt;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     Connection, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, ServerConfig,
-    TokioRuntime,
 };
 use ring::hmac::{HMAC_SHA256, Key};
 
 use super::config::{CONNECTION_WINDOW_BYTES, MAX_PEER_MTU, base_transport};
+use super::socket::QuicSocket;
 use crate::transport::tls::{ClientAuth, Credentials, server_tls};
 use crate::transport::{CertError, TransportError};
 
@@ -72,17 +72,13 @@ impl ServerEndpointConfig {
 
     /// Creates an endpoint on a socket from [`bind`](super::bind). Must be called within the tokio
     /// runtime that will drive the endpoint and its connections.
-    pub(crate) fn endpoint(&self, socket: UdpSocket) -> Result<Endpoint, TransportError> {
+    pub(crate) fn endpoint(&self, socket: QuicSocket) -> Result<Endpoint, TransportError> {
         let address = socket
             .local_addr()
             .unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
-        Endpoint::new(
-            self.endpoint.clone(),
-            Some(self.server.clone()),
-            socket,
-            Arc::new(TokioRuntime),
-        )
-        .map_err(|source| TransportError::Socket { address, source })
+        socket
+            .into_endpoint(self.endpoint.clone(), Some(self.server.clone()))
+            .map_err(|source| TransportError::Socket { address, source })
     }
 }
 

@@ -4,16 +4,19 @@
 //! distributes connections among them.
 #![cfg_attr(
     not(feature = "server"),
-    expect(dead_code, reason = "a client needs only `udp_socket`")
+    expect(dead_code, reason = "a client needs only `bind`")
 )]
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
+use crate::runtime::simulation;
 use crate::transport::TransportError;
 
 /// Absorbs a pause of a few milliseconds in one worker under full load. The kernel may grant less
@@ -32,8 +35,51 @@ const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const TCP_KEEPALIVE_PROBES: u32 = 6;
 
+/// A bound UDP socket that is not yet registered with a runtime.
+#[derive(Debug)]
+pub(crate) enum QuicSocket {
+    Os(UdpSocket),
+    Simulated(Arc<dyn AsyncUdpSocket>),
+}
+
+impl QuicSocket {
+    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Os(socket) => socket.local_addr(),
+            Self::Simulated(socket) => socket.local_addr(),
+        }
+    }
+
+    /// Must be called within the tokio runtime that will drive the endpoint and its connections.
+    pub(super) fn into_endpoint(
+        self,
+        config: EndpointConfig,
+        server: Option<ServerConfig>,
+    ) -> io::Result<Endpoint> {
+        let runtime = Arc::new(TokioRuntime);
+        match self {
+            Self::Os(socket) => Endpoint::new(config, server, socket, runtime),
+            Self::Simulated(socket) => {
+                Endpoint::new_with_abstract_socket(config, server, socket, runtime)
+            }
+        }
+    }
+}
+
+impl From<Socket> for QuicSocket {
+    fn from(socket: Socket) -> Self {
+        Self::Os(socket.into())
+    }
+}
+
 /// Binds `count` UDP sockets to `address`. If its port is 0, they all get the same free port.
-pub(crate) fn bind(address: SocketAddr, count: usize) -> Result<Vec<UdpSocket>, TransportError> {
+pub(crate) fn bind(address: SocketAddr, count: usize) -> Result<Vec<QuicSocket>, TransportError> {
+    if let Some(host) = simulation::host() {
+        let socket = host
+            .bind(address)
+            .map_err(|error| TransportError::from_io(address, error))?;
+        return Ok(vec![QuicSocket::Simulated(socket)]);
+    }
     bind_shared(address, count, udp_socket)
 }
 
@@ -76,7 +122,7 @@ fn bind_shared<T: From<Socket>>(
     sockets.collect::<io::Result<_>>().map_err(error)
 }
 
-pub(super) fn udp_socket(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
+fn udp_socket(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     let socket = new_socket(address, Type::DGRAM, Protocol::UDP, reuse_port)?;
     for result in [
         socket.set_recv_buffer_size(UDP_BUFFER_BYTES),

@@ -6,7 +6,6 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam::channel::Sender;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -97,7 +96,7 @@ pub(super) struct Controller {
     /// Whether the previous input was [`Input::Timer`].
     timer_just_ran: bool,
     /// Callers that are waiting until this node owns no slots.
-    drain_waiters: Vec<Sender<bool>>,
+    drain_waiters: Vec<oneshot::Sender<bool>>,
     /// Whether to leave the cluster once drained.
     is_leaving: bool,
     /// Set once the cluster has evicted this node.
@@ -221,7 +220,7 @@ impl Controller {
     // The main loop.
 
     /// Runs until the node stops or steps down. Signals `started` once consensus has started.
-    pub(super) async fn run(mut self, seeds: Vec<Address>, started: Sender<()>) {
+    pub(super) async fn run(mut self, seeds: Vec<Address>, started: oneshot::Sender<()>) {
         self.network.set_seeds(seeds);
         self.publish_local_entry().await;
         self.step_consensus(ConsensusEvent::Start).await;

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam::channel::{TryRecvError, bounded};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::LocalSet;
 
 use super::{Controller, Input};
@@ -148,7 +148,7 @@ async fn a_drain_fails_at_once_if_storage_has_failed() {
     let dir = tempfile::tempdir().unwrap();
     let mut controller = new_controller(&authority, dir.path(), NodeRole::Bootstrap);
     connect_other(&mut controller);
-    let (reply, result) = bounded(1);
+    let (reply, mut result) = oneshot::channel();
     controller.on_command(ControllerCommand::Drain(reply)).await;
     assert_eq!(result.try_recv(), Err(TryRecvError::Empty));
     controller.engine.fail_stop().trip(StoreError::Failed {
@@ -171,7 +171,7 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
         let mut controller = new_controller(&authority, dir.path(), join_as(2));
         connect_other(&mut controller);
         begin_move(&mut controller).await;
-        let (reply, result) = bounded(1);
+        let (reply, mut result) = oneshot::channel();
         controller.is_leaving = true;
         controller.on_command(ControllerCommand::Drain(reply)).await;
         controller.leave_if_drained().await;

@@ -27,8 +27,10 @@ async fn the_controller_stops_even_if_its_command_queue_is_always_full() {
     let workers = vec![Handle::current()];
     let policies = PolicySet::default();
     let replicator = replicator(&engine);
-    let mut controller =
-        ControllerThread::start(&engine, &replicator, &options, Ok(&policies), workers).unwrap();
+    let controller =
+        ControllerThread::start(&engine, &replicator, &options, Ok(&policies), workers)
+            .await
+            .unwrap();
     let cluster = Arc::clone(&controller.cluster);
     let query = move || cluster.send_command(ControllerCommand::Replicas(oneshot::channel().0));
     while query().is_ok() {}
@@ -42,7 +44,7 @@ async fn the_controller_stops_even_if_its_command_queue_is_always_full() {
     });
     let (exited, exit) = oneshot::channel();
     std::thread::spawn(move || {
-        controller.stop();
+        drop(controller);
         exited.send(()).unwrap();
     });
     let exit = tokio::time::timeout(Duration::from_secs(60), exit).await;

@@ -24,10 +24,8 @@ pub(crate) mod tests;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
-use tokio::runtime::Builder;
 use tokio::sync::watch;
 
 use self::events::StreamEvents;
@@ -40,7 +38,7 @@ use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::gossip::identity::MemberId;
 use crate::cluster::peer::LinkHandler;
 use crate::engine::Engine;
-use crate::telemetry::join_threads;
+use crate::runtime::Thread;
 use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
 /// The controller's handle on all replication streams. Dropping it closes the outbound ones.
@@ -52,7 +50,7 @@ pub(crate) struct ReplicationStreams {
     acceptor: Arc<StreamAcceptor>,
     events: Arc<StreamEvents>,
     desired: watch::Sender<DesiredStreams>,
-    pool_thread: Mutex<Option<JoinHandle<()>>>,
+    pool_thread: Mutex<Option<Thread>>,
     #[cfg(test)]
     pool: std::sync::Weak<SenderPool>,
 }
@@ -87,10 +85,7 @@ impl ReplicationStreams {
         #[cfg(test)]
         let weak_pool = Arc::downgrade(&pool);
         let (desired, desired_rx) = watch::channel(DesiredStreams::default());
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let pool_thread = std::thread::Builder::new()
-            .name("replication".to_owned())
-            .spawn(move || runtime.block_on(pool.run(desired_rx)))?;
+        let pool_thread = Thread::spawn("replication", async move || pool.run(desired_rx).await)?;
         Ok(Arc::new(Self {
             engine: Arc::clone(engine),
             replicator: Arc::clone(replicator),
@@ -217,7 +212,7 @@ impl ReplicationStreams {
     /// end when their runtimes next poll them.
     pub(crate) fn stop(&self) {
         self.desired.send_modify(DesiredStreams::stop);
-        join_threads(self.pool_thread.lock().take());
+        drop(self.pool_thread.lock().take());
     }
 
     #[cfg(test)]

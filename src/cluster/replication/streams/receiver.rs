@@ -21,6 +21,7 @@ use crate::engine::{CommitQuorum, Engine};
 use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode, encode_within};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
+use crate::runtime::spawn_blocking;
 use crate::storage::fail_stop::StorageFailed;
 use crate::transport::{CloseCode, with_ping_replies};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime};
@@ -104,7 +105,7 @@ impl LinkHandler for StreamAcceptor {
                 }
                 // The old stream may be reading from disk under its lock. Wait for that off this
                 // worker, or `register` would block it.
-                drop(tokio::task::spawn_blocking(move || old.end()).await);
+                drop(spawn_blocking(move || old.end()).await);
             }
             // The owner may have opened yet another stream in the meantime.
             let (connection, table) = (link.connection.clone(), self.engine.table());
@@ -213,7 +214,7 @@ impl ReplicationReceiver<'_> {
         let events = Arc::clone(&self.acceptor.events);
         let inbound = Arc::clone(self.inbound);
         let mut input = std::mem::take(&mut self.input);
-        let task = tokio::task::spawn_blocking(move || {
+        let task = spawn_blocking(move || {
             // The appends stay queued although their futures are dropped.
             let result = input
                 .apply_frames(&inbound, &engine, &events)

@@ -53,7 +53,8 @@ async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() 
         options(None, NodeRole::Standalone),
         policies(Durability::Process),
     );
-    let (engine, quorum) = Engine::open_in_cluster(&options, &policies, &hooks).unwrap();
+    let store = crate::engine::open_store(&options).unwrap();
+    let (engine, quorum) = Engine::open_in_cluster(store, &options, &policies, &hooks).unwrap();
     let (owner, slot) = (engine.info().node, engine.slot_of("key"));
     let chosen = SlotConfig {
         version: 1,

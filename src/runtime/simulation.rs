@@ -1,0 +1,82 @@
+//! What the simulator replaces and observes. Without the `simulator` feature, [`host`] is always
+//! `None`, and the compiler removes everything that depends on it.
+#![cfg_attr(
+    not(feature = "server"),
+    expect(dead_code, reason = "a client needs only sockets")
+)]
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::AsyncUdpSocket;
+
+use crate::types::MonoTime;
+
+thread_local! {
+    static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
+}
+
+/// A simulated machine.
+pub(crate) trait Host {
+    fn mono_now(&self) -> MonoTime;
+
+    /// Unix time in milliseconds.
+    fn wall_now_ms(&self) -> u64;
+
+    /// Changes whenever the machine has lost power.
+    fn boot_id(&self) -> String;
+
+    fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
+
+    /// How long the next disk operation takes.
+    fn disk_latency(&self) -> Duration;
+
+    /// See [`observe`].
+    fn observe(&self, event: &dyn Any);
+}
+
+/// The simulated machine on which the caller runs, if any.
+#[inline]
+pub(crate) fn host() -> Option<Rc<dyn Host>> {
+    if cfg!(feature = "simulator") {
+        HOST.try_with(|host| host.borrow().clone()).ok().flatten()
+    } else {
+        None
+    }
+}
+
+#[inline]
+pub(crate) fn is_active() -> bool {
+    host().is_some()
+}
+
+/// Runs `work` on a simulated machine.
+#[cfg(feature = "simulator")]
+pub(crate) fn enter<T>(host: Rc<dyn Host>, work: impl FnOnce() -> T) -> T {
+    let previous = HOST.replace(Some(host));
+    let output = work();
+    HOST.set(previous);
+    output
+}
+
+/// Shows the simulator what the node is about to do. The simulator checks its invariants, and may
+/// crash the node at exactly this point. A `&'static str` names a point that has no further data.
+#[inline]
+pub(crate) fn observe(event: &dyn Any) {
+    if let Some(host) = host() {
+        host.observe(event);
+    }
+}
+
+/// In the simulator, lets the node's other tasks run for as long as a disk operation takes.
+pub(crate) async fn disk_latency() {
+    let latency = host().map_or(Duration::ZERO, |host| host.disk_latency());
+    if !latency.is_zero() {
+        tokio::time::sleep(latency).await;
+    }
+}
