@@ -1,0 +1,229 @@
+//! Scripted faults in a cluster with three replicas, and bounds on what callers notice. The bounds
+//! are in simulated time, so they do not depend on the machine that runs the test.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::machine::Crash;
+use super::network::{LinkQuality, MachineId};
+use super::recorder::{measurement, violation};
+use super::time::{Millis, SECOND, now, sleep};
+use super::world::{CLIENT_MACHINE, World};
+use crate::client::Routing;
+use crate::types::SlotConfig;
+
+const POLICIES: &str = "[policy.probe]\nlimit = \"1000000/min\"\n";
+
+const KEYS: usize = 48;
+
+/// The bound on the median pause of the keys whose owner has failed.
+const MAX_FAILOVER_PAUSE: Millis = 500;
+
+/// The bound on the latency of keys that a fault must not affect.
+const MAX_UNDISTURBED_LATENCY: Millis = 50;
+
+/// The machine that fails.
+const VICTIM: MachineId = 2;
+
+/// How a node fails.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum NodeFailure {
+    Killed,
+    Paused,
+    /// It can send but not receive.
+    Deaf,
+}
+
+/// One of three nodes fails. Its keys pause briefly, no other key does, and no check fails.
+pub(super) fn node_failure(failure: NodeFailure) {
+    let mut world = start(3, LinkQuality::default());
+    let probes = Probes::start(&mut world, 20, &[VICTIM]);
+    let victim = world.node_id(VICTIM);
+    match failure {
+        NodeFailure::Killed => world.crash(VICTIM, Crash::Kill),
+        NodeFailure::Paused => world.set_paused(VICTIM, true),
+        NodeFailure::Deaf => {
+            for from in world.machines().into_iter().chain([CLIENT_MACHINE]) {
+                world.network().set_cut(from, VICTIM, true);
+            }
+        }
+    }
+    // Long enough for connections to time out and for gossip to react.
+    world.run_for(12 * SECOND);
+    probes.expect_failover("the failed node's keys", |slot| Some(slot.owner) == victim);
+    probes.expect_undisturbed("other keys", |slot| Some(slot.owner) != victim);
+}
+
+/// Two of five nodes are killed. Slots that still have a quorum do not notice those that do not.
+pub(super) fn two_of_five() {
+    let mut world = start(5, LinkQuality::default());
+    let victims = [VICTIM, VICTIM + 1];
+    let probes = Probes::start(&mut world, 20, &victims);
+    let dead = victims.map(|id| world.node_id(id).expect("the node has started"));
+    for id in victims {
+        world.crash(id, Crash::Kill);
+    }
+    world.run_for(8 * SECOND);
+    let has_quorum = |slot: &SlotConfig| !dead.iter().all(|&node| slot.replicas.contains(node));
+    probes.expect_undisturbed("keys with a live owner and a quorum", |slot| {
+        has_quorum(slot) && !dead.contains(&slot.owner)
+    });
+    probes.expect_failover("keys with a dead owner and a quorum", |slot| {
+        has_quorum(slot) && dead.contains(&slot.owner)
+    });
+}
+
+/// With 40 ms each way, a node restarts gracefully, or a new one joins. No check fails.
+pub(super) fn distant_change(is_join: bool) {
+    let mut world = start(3, distant());
+    let probes = Probes::start(&mut world, 100, if is_join { &[] } else { &[VICTIM] });
+    if is_join {
+        world.add_node();
+    } else {
+        world.terminate(VICTIM);
+        world.run_until(60 * SECOND, |world| !world.machine(VICTIM).is_up());
+        world.run_for(SECOND);
+        world.start_node(VICTIM);
+    }
+    world.settle();
+    probes.summarize("all keys", |_| true);
+}
+
+/// Ten minutes on a poor network pass without a failover.
+pub(super) fn stability(quality: LinkQuality) {
+    let mut world = start(3, quality);
+    let probes = Probes::start(&mut world, 5 * SECOND, &[]);
+    let reconfigurations =
+        |world: &World| world.environment().consensus.borrow().reconfigurations();
+    let before = reconfigurations(&world);
+    if world.run_until(600 * SECOND, |world| reconfigurations(world) > before) {
+        violation(
+            "stability",
+            "a slot was reconfigured although no node failed",
+        );
+    }
+    probes.summarize("all keys", |_| true);
+}
+
+pub(super) fn distant() -> LinkQuality {
+    LinkQuality {
+        latency: 40,
+        ..LinkQuality::default()
+    }
+}
+
+fn start(nodes: u8, quality: LinkQuality) -> World {
+    let mut world = World::start(nodes, POLICIES, |options| options.cluster.replicas = 3);
+    world.environment().max_disk_latency.set(2);
+    world.network().set_quality(quality);
+    // Round trip estimates adapt, and the fault hits at a random phase of the timers.
+    world.run_for(3 * SECOND + rand::random_range(0..SECOND));
+    world
+}
+
+/// What the checks of one key through one client experienced.
+#[derive(Debug, Default)]
+struct KeyStats {
+    max_latency: Millis,
+    errors: Vec<String>,
+}
+
+/// Clients with default options that check every key at a fixed interval.
+struct Probes {
+    /// Each key's slot configuration before the fault.
+    slots: Vec<SlotConfig>,
+    /// By client and key.
+    stats: Rc<RefCell<BTreeMap<(&'static str, usize), KeyStats>>>,
+}
+
+impl Probes {
+    const CLIENTS: [&str; 2] = ["routed", "proxied"];
+
+    /// Starts one client that routes to owners, and one that sends everything to a node which is
+    /// not among `victims`. Returns once they are warmed up.
+    fn start(world: &mut World, interval: Millis, victims: &[MachineId]) -> Self {
+        let stats = Rc::<RefCell<BTreeMap<_, KeyStats>>>::default();
+        let proxy = world
+            .machines()
+            .into_iter()
+            .find(|id| !victims.contains(id));
+        let proxied = world.client_of(&[proxy.expect("a node survives")]);
+        let builders = [world.client(), proxied.routing(Routing::Seeds)];
+        for (name, builder) in Self::CLIENTS.into_iter().zip(builders) {
+            let stats = Rc::clone(&stats);
+            world.spawn(async move {
+                let client = builder.connect_lazy().expect("the options are valid");
+                loop {
+                    for key in 0..KEYS {
+                        let (client, stats) = (client.clone(), Rc::clone(&stats));
+                        tokio::task::spawn_local(async move {
+                            let started = now();
+                            let result = client.check("probe", &key.to_string()).await;
+                            let mut stats = stats.borrow_mut();
+                            let stats = stats.entry((name, key)).or_default();
+                            stats.max_latency = stats.max_latency.max(now() - started);
+                            if !result.as_ref().is_ok_and(|decision| decision.allowed) {
+                                stats
+                                    .errors
+                                    .push(format!("key {key} at {started} ms: {result:?}"));
+                            }
+                        });
+                    }
+                    sleep(interval).await;
+                }
+            });
+        }
+        world.run_for(2 * SECOND);
+        stats.borrow_mut().clear();
+        let slot = |key: usize| world.chosen(world.slot_of(&key.to_string()));
+        let slots = (0..KEYS).filter_map(slot).collect();
+        tracing::info!("the probes are warmed up");
+        Self { slots, stats }
+    }
+
+    fn expect_failover(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
+        for (median, _) in self.summarize(group, is_member) {
+            if median >= MAX_FAILOVER_PAUSE {
+                violation("availability", format!("{group} paused for {median} ms"));
+            }
+        }
+    }
+
+    fn expect_undisturbed(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
+        for (_, max) in self.summarize(group, is_member) {
+            if max > MAX_UNDISTURBED_LATENCY {
+                violation("availability", format!("{group} paused for up to {max} ms"));
+            }
+        }
+    }
+
+    /// Checks that no check of a group of keys failed. Returns for each client the median and the
+    /// maximum of the keys' longest latencies.
+    fn summarize(
+        &self,
+        group: &str,
+        is_member: impl Fn(&SlotConfig) -> bool,
+    ) -> [(Millis, Millis); 2] {
+        let stats = self.stats.borrow();
+        Self::CLIENTS.map(|client| {
+            let keys = (0..self.slots.len()).filter(|&key| is_member(&self.slots[key]));
+            let mut keys: Vec<_> = keys.filter_map(|key| stats.get(&(client, key))).collect();
+            keys.sort_by_key(|key| key.max_latency);
+            let (Some(median), Some(max)) = (keys.get(keys.len() / 2), keys.last()) else {
+                violation("availability", format!("none of {group} got a response"));
+                return (0, 0);
+            };
+            let (median, max) = (median.max_latency, max.max_latency);
+            let errors: Vec<_> = keys.iter().flat_map(|key| &key.errors).collect();
+            measurement(format!(
+                "{group}, {client}: longest wait {median} ms (median key), {max} ms (worst key), {} errors",
+                errors.len()
+            ));
+            if let Some(error) = errors.first() {
+                violation("availability", format!("a {client} check of {group} failed: {error}"));
+            }
+            (median, max)
+        })
+    }
+}

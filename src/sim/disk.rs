@@ -1,0 +1,73 @@
+//! A machine's disk, which outlives its processes.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::time::{Millis, now};
+use crate::cluster::consensus::AcceptorState;
+use crate::engine::{EngineOptions, OpenedStore};
+use crate::storage::NodeIdentity;
+use crate::storage::memory::{DiskAccess, MemoryStore};
+use crate::types::{NodeId, Slot};
+
+#[derive(Debug)]
+pub(super) struct Disk {
+    store: Arc<MemoryStore>,
+    /// `None` until a node has initialized the disk.
+    identity: Option<NodeIdentity>,
+    boot_counter: u64,
+    /// The time of the oldest write that is not synced.
+    unsynced_since: Option<Millis>,
+}
+
+impl Disk {
+    pub(super) fn new() -> Self {
+        Self {
+            store: Arc::new(MemoryStore::new()),
+            identity: None,
+            boot_counter: 0,
+            unsynced_since: None,
+        }
+    }
+
+    pub(super) fn open(&mut self, options: &EngineOptions) -> OpenedStore {
+        self.boot_counter += 1;
+        let store = Arc::clone(&self.store);
+        OpenedStore::simulated(store, &mut self.identity, self.boot_counter, options)
+    }
+
+    pub(super) fn node(&self) -> Option<NodeId> {
+        self.identity.map(|identity| identity.node)
+    }
+
+    pub(super) fn store(&self) -> &MemoryStore {
+        &self.store
+    }
+
+    /// The acceptor state of `slot` that would survive a power loss.
+    pub(super) fn synced_acceptor_state(&self, slot: Slot) -> AcceptorState {
+        let bytes = self.store.synced_acceptor_state(slot);
+        let state = bytes.map(|bytes| AcceptorState::decode(&bytes).expect("nothing corrupts it"));
+        state.unwrap_or_default()
+    }
+
+    pub(super) fn on_access(&mut self, access: DiskAccess) {
+        match access {
+            DiskAccess::Write(_) => drop(self.unsynced_since.get_or_insert_with(now)),
+            DiskAccess::Sync(_) => {}
+            DiskAccess::Synced(_) => self.unsynced_since = None,
+        }
+    }
+
+    /// Detaches the disk from a process that has died. All of its writes survive.
+    pub(super) fn detach(&mut self) {
+        self.store = Arc::new(self.store.kill());
+        self.unsynced_since = None;
+    }
+
+    /// Loses some of the unsynced writes. Returns the period in which those were made.
+    pub(super) fn lose_power(&mut self) -> RangeInclusive<Millis> {
+        self.store = Arc::new(self.store.power_loss(rand::random()));
+        self.unsynced_since.take().unwrap_or_else(now)..=now()
+    }
+}

@@ -1,0 +1,174 @@
+//! Checks the grants that clients have received (I1, I2, I6).
+//!
+//! A client knows only that a grant was made between its request and the response. Each check
+//! therefore counts only grants that are in the window wherever in that interval they were made.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use crate::policy::Durability;
+use crate::sim::recorder::violation;
+use crate::sim::time::{Millis, now};
+use crate::types::SlotTime;
+
+/// What a policy guarantees throughout a run, whichever of its versions is active.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::sim) struct PolicySpec {
+    pub(in crate::sim) name: &'static str,
+    /// The highest limit of any version.
+    pub(in crate::sim) limit: u64,
+    /// The shortest window of any version.
+    pub(in crate::sim) window: Millis,
+    pub(in crate::sim) durability: Durability,
+}
+
+/// An acknowledged grant.
+#[derive(Debug, Clone)]
+pub(in crate::sim) struct GrantRecord {
+    pub(in crate::sim) policy: PolicySpec,
+    pub(in crate::sim) key: String,
+    pub(in crate::sim) requested: Millis,
+    pub(in crate::sim) acknowledged: Millis,
+    pub(in crate::sim) cost: u64,
+    /// The key's usage according to the response, including this grant.
+    pub(in crate::sim) used: u64,
+    pub(in crate::sim) slot_time: Option<SlotTime>,
+    /// When the client asked for permits back, and for how many.
+    pub(in crate::sim) refund: Option<(Millis, u64)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(in crate::sim) struct GrantId(usize);
+
+#[derive(Debug, Default)]
+pub(in crate::sim) struct History {
+    grants: Vec<GrantRecord>,
+    /// For each power loss, the period whose writes it may have lost.
+    lost_writes: Vec<RangeInclusive<Millis>>,
+    /// When a node's process last ended.
+    last_exit: Option<Millis>,
+    was_replicated: bool,
+    /// Whether some slot had one replica, on a node that accepts lost writes without a quarantine.
+    was_unprotected: bool,
+}
+
+impl History {
+    pub(in crate::sim) fn record_grant(&mut self, grant: GrantRecord) -> GrantId {
+        tracing::debug!("{}", describe(&grant));
+        self.grants.push(grant);
+        GrantId(self.grants.len() - 1)
+    }
+
+    /// Call this before the refund is sent: it may take effect even if it fails.
+    pub(in crate::sim) fn record_refund(&mut self, grant: GrantId, permits: u64) {
+        self.grants[grant.0].refund = Some((now(), permits));
+    }
+
+    pub(in crate::sim) fn record_lost_writes(&mut self, period: RangeInclusive<Millis>) {
+        self.lost_writes.push(period);
+    }
+
+    pub(in crate::sim) fn record_exit(&mut self) {
+        self.last_exit = Some(now());
+    }
+
+    /// Call this before the cluster's replica count becomes `replicas`.
+    pub(in crate::sim) const fn record_replicas(&mut self, replicas: u8, quarantines: bool) {
+        self.was_replicated |= replicas > 1;
+        self.was_unprotected |= replicas == 1 && !quarantines;
+    }
+
+    pub(in crate::sim) fn check(&self) {
+        let mut by_key: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for grant in &self.grants {
+            let key = (grant.policy.name, &grant.key);
+            by_key
+                .entry(key)
+                .or_default()
+                .push((grant, self.may_be_lost(grant)));
+        }
+        for grants in by_key.values() {
+            for (index, &(grant, _)) in grants.iter().enumerate() {
+                check_counts(grant, &grants[..index]);
+                check_slot_clock(grant, &grants[..index]);
+            }
+        }
+    }
+
+    /// Whether the faults exceeded what the grant's durability promises to survive.
+    fn may_be_lost(&self, grant: &GrantRecord) -> bool {
+        match grant.policy.durability {
+            Durability::None => self.was_replicated || self.last_exit >= Some(grant.requested),
+            Durability::Process => {
+                let overlaps = |period: &&RangeInclusive<Millis>| {
+                    *period.start() <= grant.acknowledged && grant.requested <= *period.end()
+                };
+                let lost_copies = self.lost_writes.iter().filter(overlaps).count();
+                self.was_unprotected && lost_copies >= 1 || self.was_replicated && lost_copies >= 2
+            }
+            Durability::Fsync => false,
+        }
+    }
+}
+
+/// I1 and I2. `earlier` are the key's grants that were acknowledged first, each with whether it may
+/// have been lost.
+fn check_counts(grant: &GrantRecord, earlier: &[(&GrantRecord, bool)]) {
+    let policy = grant.policy;
+    // Times are rounded down to the millisecond.
+    let is_in_window =
+        |other: &GrantRecord| other.requested + policy.window > grant.acknowledged + 1;
+    let refunded = |other: &GrantRecord| match other.refund {
+        Some((at, permits)) if at <= grant.acknowledged => permits,
+        _ => 0,
+    };
+    let (mut in_window, mut preceding, mut stray_refunds) = (grant.cost, grant.cost, 0);
+    for &(other, may_be_lost) in earlier {
+        if may_be_lost {
+            // A refund of a grant that was lost takes the permits from other grants.
+            stray_refunds += refunded(other);
+        } else if is_in_window(other) {
+            in_window += other.cost - refunded(other);
+            if other.acknowledged < grant.requested {
+                preceding += other.cost - refunded(other);
+            }
+        }
+    }
+    if is_in_window(grant) && in_window > policy.limit + stray_refunds {
+        let details = format!("{in_window} permits in one window with {}", describe(grant));
+        violation("I1: the limit holds", details);
+    }
+    if grant.used + stray_refunds < preceding {
+        let details = format!("expected {preceding} used or more in {}", describe(grant));
+        violation("I2: no grant is lost", details);
+    }
+}
+
+/// I6, against the key's previous grant.
+fn check_slot_clock(grant: &GrantRecord, earlier: &[(&GrantRecord, bool)]) {
+    let previous = earlier.iter().rev().find_map(|&(other, may_be_lost)| {
+        let slot_time = other
+            .slot_time
+            .filter(|_| other.acknowledged < grant.requested)?;
+        Some((other, slot_time, may_be_lost))
+    });
+    if let (Some((previous, then, false)), Some(slot_time)) = (previous, grant.slot_time)
+        && slot_time.ms_since(then) > grant.acknowledged - previous.requested + 1
+    {
+        let details = format!("{}, then {}", describe(previous), describe(grant));
+        violation("I6: the slot clock never runs fast", details);
+    }
+}
+
+fn describe(grant: &GrantRecord) -> String {
+    format!(
+        "grant of {} to {}/{} between {} and {} ms (used {}, slot time {:?})",
+        grant.cost,
+        grant.policy.name,
+        grant.key,
+        grant.requested,
+        grant.acknowledged,
+        grant.used,
+        grant.slot_time.map(SlotTime::as_ms),
+    )
+}

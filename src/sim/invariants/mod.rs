@@ -1,0 +1,23 @@
+//! What must hold in every run.
+//!
+//! [`history`] judges the responses that clients received, and [`consensus`] the messages and disks
+//! of the nodes:
+//!
+//! - **I1** Acknowledged, unrefunded grants are at most the limit in every window of real time.
+//! - **I2** A grant counts every earlier acknowledged, unrefunded grant in its window, whichever
+//!   node made that one and in whichever epoch. This covers **I3** and **I5** as far as a client
+//!   could ever notice.
+//! - **I4** One configuration is chosen per version, by a quorum of the previous replicas. Promises
+//!   are synced before they are sent, and never decrease.
+//! - **I6** Between two acknowledged grants, the slot clock advances by at most the real time.
+//! - **O5** An epoch is served only once.
+//! - **Liveness** Once the faults have stopped, all slots reach their targets and all keys are
+//!   granted again.
+//!
+//! A failed assertion in the node is a violation too.
+
+mod consensus;
+mod history;
+
+pub(super) use self::consensus::ConsensusChecker;
+pub(super) use self::history::{GrantId, GrantRecord, History, PolicySpec};

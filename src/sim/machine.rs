@@ -1,0 +1,295 @@
+//! A simulated machine, and a process that runs on it.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::fmt::{self, Write as _};
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::AsyncUdpSocket;
+use rand::{random_bool, random_range};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::LocalSet;
+
+use super::disk::Disk;
+use super::invariants::{ConsensusChecker, History};
+use super::network::{MachineId, Network};
+use super::recorder;
+use super::time::{Millis, now};
+use crate::cluster::consensus::ConsensusEffect;
+use crate::runtime::simulation::{self, Host};
+use crate::storage::memory::DiskAccess;
+use crate::types::MonoTime;
+
+/// The bound on the error of every wall clock.
+pub(super) const MAX_CLOCK_ERROR: Millis = 100;
+
+/// Unix time at the start of the run: 2030-01-01.
+const START_OF_RUN: Millis = 1_893_456_000_000;
+
+/// How much a monotonic clock may run fast or slow, in parts per million. The slot clock tolerates
+/// 500.
+const MAX_DRIFT_PPM: u64 = 400;
+
+/// What all machines of a run share.
+#[derive(Debug, Default)]
+pub(super) struct Environment {
+    pub(super) network: Network,
+    pub(super) consensus: RefCell<ConsensusChecker>,
+    pub(super) history: RefCell<History>,
+    pub(super) breakpoint: RefCell<Breakpoint>,
+    /// The points that any node has reached so far.
+    pub(super) points: RefCell<BTreeSet<String>>,
+    /// The maximum duration of a sync or a blocking read.
+    pub(super) max_disk_latency: Cell<Millis>,
+}
+
+/// Waits for any node to reach a point in its code, such as "effect Install" or "disk Sync(Sync)".
+#[derive(Debug, Default)]
+pub(super) enum Breakpoint {
+    #[default]
+    Disabled,
+    Armed {
+        point: String,
+        /// What happens to the node before it gets any further.
+        crash: Option<Crash>,
+    },
+    Hit(MachineId),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Crash {
+    Kill,
+    PowerLoss,
+}
+
+#[derive(Debug)]
+pub(super) struct Machine {
+    id: MachineId,
+    environment: Rc<Environment>,
+    disk: Rc<RefCell<Disk>>,
+    /// Whether a process is running. After a crash, the process runs on until the end of its turn,
+    /// but can no longer reach the disk or the network.
+    is_up: Cell<bool>,
+    boots: Cell<u64>,
+    booted_at: Cell<Millis>,
+    /// The rate of the monotonic clock.
+    nanos_per_milli: u64,
+    /// What the wall clock would have shown at the start of the run, without its error.
+    wall_base: Cell<Millis>,
+    /// Between 0 and twice [`MAX_CLOCK_ERROR`].
+    wall_error: Cell<Millis>,
+}
+
+impl Machine {
+    pub(super) fn new(id: MachineId, environment: &Rc<Environment>) -> Rc<Self> {
+        Rc::new(Self {
+            id,
+            environment: Rc::clone(environment),
+            disk: Rc::new(RefCell::new(Disk::new())),
+            is_up: Cell::new(false),
+            boots: Cell::new(0),
+            booted_at: Cell::new(now()),
+            nanos_per_milli: 1_000_000 - MAX_DRIFT_PPM + random_range(0..=2 * MAX_DRIFT_PPM),
+            wall_base: Cell::new(START_OF_RUN),
+            wall_error: Cell::new(MAX_CLOCK_ERROR),
+        })
+    }
+
+    pub(super) const fn disk(&self) -> &Rc<RefCell<Disk>> {
+        &self.disk
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        self.is_up.get()
+    }
+
+    /// Kills the running process, if there is one, and possibly cuts the power too.
+    pub(super) fn crash(&self, crash: Crash) {
+        self.is_up.set(false);
+        self.environment.network.close_sockets(self.id);
+        let mut history = self.environment.history.borrow_mut();
+        history.record_exit();
+        match crash {
+            Crash::Kill => self.disk.borrow_mut().detach(),
+            Crash::PowerLoss => {
+                history.record_lost_writes(self.disk.borrow_mut().lose_power());
+                self.boots.set(self.boots.get() + 1);
+                self.booted_at.set(now());
+            }
+        }
+    }
+
+    /// Steps the wall clock within its error bound, and sometimes far backwards.
+    pub(super) fn step_wall_clock(&self) {
+        self.wall_error.set(random_range(0..=2 * MAX_CLOCK_ERROR));
+        if random_bool(0.3) {
+            self.wall_base
+                .set(self.wall_base.get() - random_range(0..100_000));
+        }
+    }
+
+    fn reach(&self, point: String) {
+        recorder::count(&point);
+        let mut breakpoint = self.environment.breakpoint.borrow_mut();
+        if let Breakpoint::Armed {
+            point: armed,
+            crash,
+        } = &*breakpoint
+            && *armed == point
+        {
+            tracing::info!("breakpoint hit: {point}, crash {crash:?}");
+            if let Some(crash) = *crash {
+                recorder::count(&format!("crash at {point}"));
+                self.crash(crash);
+            }
+            *breakpoint = Breakpoint::Hit(self.id);
+        }
+        self.environment.points.borrow_mut().insert(point);
+    }
+}
+
+impl Host for Machine {
+    fn mono_now(&self) -> MonoTime {
+        const UPTIME_AT_START: Millis = 60_000;
+        let uptime = UPTIME_AT_START + now() - self.booted_at.get();
+        MonoTime::from_ns(uptime * self.nanos_per_milli)
+    }
+
+    fn wall_now_ms(&self) -> u64 {
+        self.wall_base.get() + self.wall_error.get() + now()
+    }
+
+    fn boot_id(&self) -> String {
+        format!("{:032x}", self.boots.get())
+    }
+
+    fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        if !self.is_up() {
+            return Err(io::ErrorKind::NetworkDown.into());
+        }
+        self.environment.network.bind(self.id, address.port())
+    }
+
+    fn disk_latency(&self) -> Duration {
+        Duration::from_millis(random_range(0..=self.environment.max_disk_latency.get()))
+    }
+
+    fn observe(&self, event: &dyn Any) {
+        if !self.is_up() {
+            return;
+        }
+        if let Some(effect) = event.downcast_ref::<ConsensusEffect>() {
+            let node = self.disk.borrow().node().expect("the node has started");
+            self.environment.consensus.borrow_mut().check(node, effect);
+            match effect {
+                ConsensusEffect::WakeAt(_) => {}
+                ConsensusEffect::Send { message, .. } => {
+                    self.reach(format!("send {}", variant_name(message)));
+                }
+                _ => self.reach(format!("effect {}", variant_name(effect))),
+            }
+        } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
+            self.disk.borrow_mut().on_access(*access);
+            self.reach(format!("disk {access:?}"));
+        } else if let Some(point) = event.downcast_ref::<&str>() {
+            self.reach(format!("point {point}"));
+        }
+    }
+}
+
+/// The name of an enum's variant. The fields can be large, and are not formatted.
+pub(super) fn variant_name(value: &impl fmt::Debug) -> String {
+    struct FirstWord(String);
+
+    impl fmt::Write for FirstWord {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            text.clone_into(&mut self.0);
+            Err(fmt::Error)
+        }
+    }
+
+    let mut word = FirstWord(String::new());
+    write!(word, "{value:?}").ok();
+    word.0
+}
+
+/// A process: a runtime whose clock advances only when it takes a turn. Dropping it kills it.
+pub(super) struct Process {
+    machine: Rc<Machine>,
+    /// `None` only while the process is being dropped.
+    executor: Option<(LocalSet, Runtime)>,
+    /// The true time that the runtime's clock shows.
+    clock: Millis,
+}
+
+impl Process {
+    pub(super) fn start(machine: &Rc<Machine>) -> Self {
+        machine.is_up.set(true);
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .expect("a runtime without I/O needs no resources");
+        Self {
+            machine: Rc::clone(machine),
+            executor: Some((LocalSet::new(), runtime)),
+            clock: now(),
+        }
+    }
+
+    /// The task starts in the process's next turn.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let (tasks, _) = self.executor.as_ref().expect("the process is alive");
+        tasks.spawn_local(task);
+    }
+
+    /// Runs all tasks until they wait for the next millisecond. Timers that expired during turns
+    /// which the process has missed fire at once, as they do after `SIGCONT`.
+    pub(super) fn take_turn(&mut self) {
+        let (tasks, runtime) = self.executor.as_ref().expect("the process is alive");
+        let missed = now() - self.clock;
+        self.clock = now() + 1;
+        let turn = async {
+            if missed > 0 {
+                tokio::time::advance(Duration::from_millis(missed)).await;
+            }
+            tasks.run_until(super::time::sleep(1)).await;
+        };
+        self.machine.environment.network.deliver(self.machine.id);
+        enter(&self.machine, || runtime.block_on(turn));
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let (tasks, runtime) = self.executor.take().expect("the process is alive");
+        enter(&self.machine, || {
+            let guard = runtime.enter();
+            drop(tasks);
+            drop(guard);
+            drop(runtime);
+        });
+    }
+}
+
+thread_local! {
+    static RUNNING: Cell<Option<MachineId>> = const { Cell::new(None) };
+}
+
+/// Runs `work` on `machine`.
+pub(super) fn enter<T>(machine: &Rc<Machine>, work: impl FnOnce() -> T) -> T {
+    RUNNING.set(Some(machine.id));
+    let output = simulation::enter(Rc::<Machine>::clone(machine), work);
+    RUNNING.set(None);
+    output
+}
+
+/// The machine whose turn it is.
+pub(super) fn running() -> Option<MachineId> {
+    RUNNING.get()
+}

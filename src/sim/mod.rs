@@ -1,0 +1,35 @@
+//! Deterministic simulation of whole clusters.
+//!
+//! The simulator runs real [`Node`](crate::node::Node)s and real [`Client`](crate::Client)s, with
+//! QUIC and TLS, on a simulated network, clock and disk. Each process is a single-threaded tokio
+//! runtime with a paused clock, and [`world`] advances them in turn, one millisecond at a time.
+//! All randomness in the process comes from the seed, so a seed replays exactly. That makes the
+//! process the unit of simulation: the `simulator` binary starts one for each run.
+//!
+//! | module | role |
+//! |---|---|
+//! | [`network`], [`disk`], [`machine`] | the simulated hardware, and the process that runs on it |
+//! | [`world`] | the cluster: starts, stops and steps the machines |
+//! | [`workload`] | clients that check, refund and reserve, and record a history |
+//! | [`nemesis`] | random faults and operator commands |
+//! | [`availability`] | scripted faults, with bounds on what callers notice |
+//! | [`invariants`] | what must hold in every run |
+//! | [`recorder`] | the violations and the coverage of one run |
+//!
+//! The approach follows Zhou et al., "FoundationDB: A Distributed Unbundled Transactional Key Value
+//! Store", SIGMOD 2021, section 4.
+
+mod availability;
+mod disk;
+mod invariants;
+mod machine;
+mod nemesis;
+mod network;
+mod recorder;
+mod run;
+mod time;
+mod workload;
+mod world;
+
+pub use self::recorder::{Coverage, Outcome, Violation};
+pub use self::run::{Plan, Scenario};

@@ -1,0 +1,418 @@
+//! A run with random faults and operator commands, followed by a period without any.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::{random_bool, random_range};
+
+use super::machine::{Breakpoint, Crash};
+use super::network::{LinkQuality, MachineId};
+use super::recorder::{self, Coverage};
+use super::time::{Millis, SECOND, now};
+use super::workload;
+use super::world::{CLIENT_MACHINE, World};
+use crate::config::AfterPowerLoss;
+use crate::protocol::admin::NodeCommand;
+use crate::types::NodeId;
+
+/// How long faults are injected.
+const FAULT_PERIOD: Millis = 30 * SECOND;
+
+const MAX_NODES: usize = 7;
+
+/// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
+/// proves nothing.
+const REQUIRED_COVERAGE: [&str; 20] = [
+    "packet: lost",
+    "packet: duplicated",
+    "node: stepped down",
+    "check: allowed by owner",
+    "check: allowed by proxied",
+    "check: denied by cached",
+    "check: Timeout",
+    "refund: done",
+    "settle: done",
+    "cancel: done",
+    "atomic check: rolled back",
+    "disk Write(PutStates)",
+    "disk Write(DropJournal)",
+    "crash at disk Write(Append)",
+    "crash at disk Sync(Sync)",
+    "crash at disk Synced(Sync)",
+    "crash at effect Install",
+    "crash at effect Serve",
+    "crash at send Promise",
+    "crash at send Accept",
+];
+
+/// Something that happens to a node or to the network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Fault {
+    Kill,
+    PowerLoss,
+    /// Several nodes lose power at once.
+    Blackout,
+    FailedWrite,
+    FailedSync,
+    Pause,
+    /// The node is cut off from the other nodes, but not from the clients.
+    Isolation,
+    /// The node can send but not receive.
+    Deafness,
+    /// One direction of one link is cut.
+    OneWayCut,
+    Partition,
+    LossyNetwork,
+    WallClockStep,
+    /// A machine is destroyed with its disk, and the operator removes its node.
+    PermanentLoss,
+    Restart,
+    Join,
+    Drain,
+    WeightChange,
+    ReplicaCountChange,
+    PolicyChange,
+    /// The operator looks at the node, which must change nothing.
+    Inspection,
+}
+
+/// Ends a fault.
+#[derive(Debug)]
+enum Repair {
+    Start(MachineId),
+    /// A failed write or sync may have lost everything that was not synced.
+    Reboot(MachineId),
+    Continue(MachineId),
+    Reconnect(Vec<(MachineId, MachineId)>),
+    RestoreNetwork,
+    Resume(MachineId),
+}
+
+/// The entries of [`REQUIRED_COVERAGE`] and the faults that `coverage` lacks.
+pub(super) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
+    let faults = Fault::value_variants().iter();
+    let faults = faults.map(|fault| format!("fault: {fault:?}"));
+    let required = faults.chain(REQUIRED_COVERAGE.map(str::to_owned));
+    required.filter(|name| !coverage.contains(name)).collect()
+}
+
+/// Runs a cluster under `faults`. If there are none, the seed selects some.
+pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault]) {
+    let quarantines = random_bool(0.3);
+    let max_keys = if random_bool(0.3) { 64 } else { 100_000 };
+    let checkpoint_interval = Duration::from_secs(random_range(1..=8));
+    let mut world = World::start(nodes, &workload::policy_file(), move |options| {
+        options.cluster.replicas = replicas;
+        options.cluster.repair_after = Duration::from_secs(10);
+        options.drain_timeout = Duration::from_secs(5);
+        options.max_keys = max_keys;
+        options.storage.checkpoint_interval = checkpoint_interval;
+        if quarantines {
+            options.after_power_loss = AfterPowerLoss::Quarantine;
+        }
+    });
+    let environment = world.environment();
+    environment
+        .history
+        .borrow_mut()
+        .record_replicas(replicas, quarantines);
+    environment.max_disk_latency.set(choose(&[0, 2, 10, 40]));
+    let latency = choose(&[0, 0, 1, 5, 20]);
+    let quality = LinkQuality {
+        latency,
+        jitter: choose(&[0, 0, latency]),
+        ..LinkQuality::default()
+    };
+    world.network().set_quality(quality);
+
+    // Leaving out many faults in each run lets the others combine more often (Groce et al., "Swarm
+    // Testing", ISSTA 2012).
+    let mut faults = faults.to_vec();
+    if faults.is_empty() {
+        let all = Fault::value_variants().iter().copied();
+        faults = all.choose_multiple(&mut rand::rng(), random_range(3..=10));
+    }
+    tracing::info!(
+        nodes,
+        replicas,
+        quarantines,
+        max_keys,
+        ?quality,
+        ?faults,
+        "starting the workload"
+    );
+    let is_running = workload::start(&world);
+    let mut nemesis = Nemesis {
+        world: &mut world,
+        faults,
+        quality,
+        replicas,
+        quarantines,
+        repairs: BTreeMap::new(),
+        lost_node: None,
+    };
+    nemesis.inject_faults();
+    nemesis.repair_all();
+    // Traffic continues while the cluster recovers, and reveals what it has lost.
+    world.run_for(3 * SECOND);
+    is_running.set(false);
+    world.environment().history.borrow().check();
+    world.settle();
+    world.run_for(workload::MAX_WINDOW + 2 * SECOND);
+    workload::check_liveness(&mut world);
+    world.environment().history.borrow().check();
+}
+
+struct Nemesis<'a> {
+    world: &'a mut World,
+    faults: Vec<Fault>,
+    /// The network's quality between faults.
+    quality: LinkQuality,
+    replicas: u8,
+    quarantines: bool,
+    /// By due time.
+    repairs: BTreeMap<Millis, Vec<Repair>>,
+    /// At most one node is lost per run: losing a quorum for good loses counts by design.
+    lost_node: Option<NodeId>,
+}
+
+impl Nemesis<'_> {
+    fn inject_faults(&mut self) {
+        let end = now() + FAULT_PERIOD;
+        let max_gap = choose(&[500, 1500, 3000]);
+        while now() < end && !recorder::has_violation() {
+            // A breakpoint aims the next fault at a node that is dealing with the previous one.
+            if random_bool(0.5) {
+                self.arm_breakpoint();
+            }
+            let hit = self.run_until_breakpoint(random_range(1..=max_gap));
+            let victim = hit.unwrap_or_else(|| choose(&self.world.machines()));
+            if hit.is_some() && !self.world.machine(victim).is_up() {
+                self.schedule(Repair::Start(victim));
+                continue;
+            }
+            self.world.run_for(random_range(0..=2));
+            self.inject(choose(&self.faults), victim);
+        }
+    }
+
+    fn arm_breakpoint(&self) {
+        let environment = self.world.environment();
+        let points = environment.points.borrow();
+        let point = points.iter().choose(&mut rand::rng()).cloned();
+        let crash = match choose(&self.faults) {
+            Fault::Kill => Some(Crash::Kill),
+            Fault::PowerLoss | Fault::Blackout => Some(Crash::PowerLoss),
+            _ => None,
+        };
+        let point = point.expect("forming the cluster has reached some points");
+        environment
+            .breakpoint
+            .replace(Breakpoint::Armed { point, crash });
+    }
+
+    /// Runs for at most `span`, and makes the repairs that fall due. Returns the machine that hit
+    /// the breakpoint.
+    fn run_until_breakpoint(&mut self, span: Millis) -> Option<MachineId> {
+        let is_hit =
+            |world: &World| matches!(*world.environment().breakpoint.borrow(), Breakpoint::Hit(_));
+        for _ in 0..span {
+            if self.world.run_until(1, is_hit) {
+                break;
+            }
+            while let Some(due) = self.repairs.first_entry().filter(|due| *due.key() <= now()) {
+                for repair in due.remove() {
+                    self.repair(repair);
+                }
+            }
+        }
+        self.remove_lost_node();
+        match self.world.environment().breakpoint.take() {
+            Breakpoint::Hit(machine) => Some(machine),
+            Breakpoint::Disabled | Breakpoint::Armed { .. } => None,
+        }
+    }
+
+    fn inject(&mut self, fault: Fault, victim: MachineId) {
+        tracing::info!("fault: {fault:?} of node {victim}");
+        let machines = self.world.machines();
+        let others: Vec<_> = machines
+            .iter()
+            .copied()
+            .filter(|&id| id != victim)
+            .collect();
+        match fault {
+            Fault::Kill => self.crash(victim, Crash::Kill),
+            Fault::PowerLoss => self.crash(victim, Crash::PowerLoss),
+            Fault::Blackout => {
+                self.crash(victim, Crash::PowerLoss);
+                for id in others.into_iter().filter(|_| random_bool(0.6)) {
+                    self.crash(id, Crash::PowerLoss);
+                }
+            }
+            Fault::FailedWrite | Fault::FailedSync => {
+                let disk = self.world.machine(victim).disk().borrow();
+                match fault {
+                    Fault::FailedWrite => disk.store().fail_write(random_range(1..20)),
+                    _ => disk.store().fail_sync(random_range(1..5)),
+                }
+                drop(disk);
+                self.schedule(Repair::Reboot(victim));
+            }
+            Fault::Pause => {
+                self.world.set_paused(victim, true);
+                self.schedule(Repair::Continue(victim));
+            }
+            Fault::Isolation => self.partition(&[victim], &others),
+            Fault::Deafness => {
+                let senders = others.into_iter().chain([CLIENT_MACHINE]);
+                self.cut(senders.map(|from| (from, victim)).collect());
+            }
+            Fault::OneWayCut => self.cut(vec![(victim, choose(&others))]),
+            Fault::Partition => {
+                let (left, right): (Vec<_>, Vec<_>) =
+                    machines.iter().partition(|_| random_bool(0.5));
+                self.partition(&left, &right);
+            }
+            Fault::LossyNetwork => {
+                self.world.network().set_quality(LinkQuality {
+                    jitter: random_range(0..=30),
+                    loss: random_range(0.01..0.3),
+                    duplication: 0.05,
+                    ..self.quality
+                });
+                self.schedule(Repair::RestoreNetwork);
+            }
+            Fault::WallClockStep => self.world.machine(victim).step_wall_clock(),
+            Fault::PermanentLoss => {
+                // Identifiers are never reused, so the newest machine stays.
+                let is_newest = machines.last() == Some(&victim);
+                if self.lost_node.is_some() || is_newest || !self.has_three_others(victim) {
+                    return;
+                }
+                self.lost_node = self.world.node_id(victim);
+                self.world.destroy(victim);
+            }
+            Fault::Restart => {
+                self.world.terminate(victim);
+                self.schedule(Repair::Start(victim));
+            }
+            Fault::Join if machines.len() >= MAX_NODES => return,
+            Fault::Join => drop(self.world.add_node()),
+            Fault::Drain => {
+                self.world.command(victim, NodeCommand::Drain);
+                self.schedule(Repair::Resume(victim));
+            }
+            Fault::WeightChange => {
+                let weight = NodeCommand::Weight(random_range(1..=4));
+                self.world.command(victim, weight);
+            }
+            Fault::ReplicaCountChange => {
+                self.replicas = if self.replicas == 1 { 3 } else { 1 };
+                let mut history = self.world.environment().history.borrow_mut();
+                history.record_replicas(self.replicas, self.quarantines);
+                self.world
+                    .command(victim, NodeCommand::Replicas(self.replicas));
+            }
+            Fault::PolicyChange => self.world.admin(victim, async |admin| {
+                admin
+                    .apply_policies(&workload::policy_file())
+                    .await
+                    .map(drop)
+            }),
+            Fault::Inspection => self.world.admin(victim, async |admin| {
+                admin.status().await?;
+                admin.ring().await?;
+                admin.hot_keys().await?;
+                admin.policies().await?;
+                admin.slot(admin.owner("key-0").await?.slot).await?;
+                admin.inspect("counter", "key-0").await.map(drop)
+            }),
+        }
+        recorder::count(&format!("fault: {fault:?}"));
+    }
+
+    /// Whether three replicas could be placed without `victim`.
+    fn has_three_others(&self, victim: MachineId) -> bool {
+        let members = self.world.machines().into_iter();
+        let others = members.filter(|&id| id != victim && self.world.node_id(id).is_some());
+        others.count() >= 3
+    }
+
+    fn crash(&mut self, victim: MachineId, crash: Crash) {
+        self.world.crash(victim, crash);
+        self.schedule(Repair::Start(victim));
+    }
+
+    fn partition(&mut self, left: &[MachineId], right: &[MachineId]) {
+        let pairs = left
+            .iter()
+            .flat_map(|&a| right.iter().map(move |&b| (a, b)));
+        self.cut(pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect());
+    }
+
+    fn cut(&mut self, links: Vec<(MachineId, MachineId)>) {
+        for &(from, to) in &links {
+            self.world.network().set_cut(from, to, true);
+        }
+        self.schedule(Repair::Reconnect(links));
+    }
+
+    /// Faults last from far less than a failover to longer than a connection's idle timeout.
+    fn schedule(&mut self, repair: Repair) {
+        let due = now() + random_range(1..=choose(&[100, 600, 2000, 2000, 7000]));
+        self.repairs.entry(due).or_default().push(repair);
+    }
+
+    fn repair(&mut self, repair: Repair) {
+        tracing::info!("repair: {repair:?}");
+        let machines = self.world.machines();
+        match repair {
+            Repair::Start(id) | Repair::Reboot(id) | Repair::Resume(id)
+                if !machines.contains(&id) => {}
+            // The node may still be shutting down.
+            Repair::Start(id) if self.world.is_stopping(id) => self.schedule(repair),
+            Repair::Start(id) => self.world.start_node(id),
+            Repair::Reboot(id) => {
+                self.world.crash(id, Crash::PowerLoss);
+                self.world.start_node(id);
+            }
+            Repair::Continue(id) => self.world.set_paused(id, false),
+            Repair::Reconnect(links) => {
+                for (from, to) in links {
+                    self.world.network().set_cut(from, to, false);
+                }
+            }
+            Repair::RestoreNetwork => self.world.network().set_quality(self.quality),
+            Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
+        }
+    }
+
+    /// The command must always go to the same node, and fails until that reaches all others.
+    fn remove_lost_node(&self) {
+        if let Some(NodeId(node)) = self.lost_node {
+            let first = self.world.machines()[0];
+            self.world.command(first, NodeCommand::Remove { node });
+        }
+    }
+
+    /// Ends all faults, and does what an operator would do afterwards.
+    fn repair_all(&mut self) {
+        while !self.repairs.is_empty() && !recorder::has_violation() {
+            self.run_until_breakpoint(500);
+        }
+        for _ in 0..if self.lost_node.is_some() { 15 } else { 2 } {
+            for id in self.world.machines() {
+                self.world.start_node(id);
+                self.world.command(id, NodeCommand::Resume);
+            }
+            self.run_until_breakpoint(SECOND);
+        }
+    }
+}
+
+fn choose<T: Copy>(items: &[T]) -> T {
+    *items.choose(&mut rand::rng()).expect("not empty")
+}

@@ -1,0 +1,229 @@
+//! A UDP network that delays, loses, duplicates and reorders packets.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use parking_lot::Mutex;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use rand::{random_bool, random_range};
+
+use super::recorder;
+use super::time::{Millis, now};
+
+/// Packets beyond this many are dropped, as by a full socket buffer.
+const MAX_QUEUED_PACKETS: usize = 2048;
+
+const FIRST_EPHEMERAL_PORT: u16 = 32768;
+
+/// Identifies a machine. The clients run on machine 0.
+pub(super) type MachineId = u8;
+
+pub(super) const fn ip(machine: MachineId) -> IpAddr {
+    IpAddr::V4(Ipv4Addr::new(10, 0, 0, machine))
+}
+
+const fn machine_at(address: SocketAddr) -> MachineId {
+    match address.ip() {
+        IpAddr::V4(ip) => ip.octets()[3],
+        IpAddr::V6(_) => MachineId::MAX,
+    }
+}
+
+/// The behaviour of every link. The default is a perfect network.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct LinkQuality {
+    /// The one-way delay. A round trip takes 1 ms more than twice this, because machines take
+    /// turns.
+    pub(super) latency: Millis,
+    /// The maximum of a further random delay, which reorders packets.
+    pub(super) jitter: Millis,
+    pub(super) loss: f64,
+    pub(super) duplication: f64,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Network(Arc<Mutex<NetworkState>>);
+
+#[derive(Debug, Default)]
+struct NetworkState {
+    quality: LinkQuality,
+    /// The directed links that drop all packets.
+    cut: BTreeSet<(MachineId, MachineId)>,
+    /// By destination, arrival time and order of sending.
+    in_flight: BTreeMap<(MachineId, Millis, u64), Packet>,
+    packets_sent: u64,
+    sockets_bound: u16,
+    inboxes: BTreeMap<SocketAddr, Inbox>,
+}
+
+#[derive(Debug)]
+struct Packet {
+    from: SocketAddr,
+    to: SocketAddr,
+    payload: Vec<u8>,
+}
+
+#[derive(Debug, Default)]
+struct Inbox {
+    packets: VecDeque<Packet>,
+    reader: Option<Waker>,
+}
+
+impl Network {
+    pub(super) fn set_quality(&self, quality: LinkQuality) {
+        self.0.lock().quality = quality;
+    }
+
+    /// Drops all further packets from one machine to another, or with `false` stops doing so.
+    pub(super) fn set_cut(&self, from: MachineId, to: MachineId, is_cut: bool) {
+        let cut = &mut self.0.lock().cut;
+        if is_cut {
+            cut.insert((from, to));
+        } else {
+            cut.remove(&(from, to));
+        }
+    }
+
+    /// Binds a socket. Port 0 picks a free port.
+    pub(super) fn bind(
+        &self,
+        machine: MachineId,
+        port: u16,
+    ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        let mut state = self.0.lock();
+        let mut address = SocketAddr::new(ip(machine), port);
+        if port == 0 {
+            state.sockets_bound = state.sockets_bound.wrapping_add(1);
+            address.set_port(FIRST_EPHEMERAL_PORT | state.sockets_bound);
+        }
+        if state.inboxes.contains_key(&address) {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        state.inboxes.insert(address, Inbox::default());
+        let network = self.clone();
+        Ok(Arc::new(Socket { network, address }))
+    }
+
+    /// Closes the sockets of a process that has died. They send nothing from now on.
+    pub(super) fn close_sockets(&self, machine: MachineId) {
+        let inboxes = &mut self.0.lock().inboxes;
+        inboxes.retain(|address, _| machine_at(*address) != machine);
+    }
+
+    /// Moves the packets that have arrived at `machine` into its sockets.
+    pub(super) fn deliver(&self, machine: MachineId) {
+        let mut readers = Vec::new();
+        let mut guard = self.0.lock();
+        let state = &mut *guard;
+        let arrived = (machine, 0, 0)..(machine, now() + 1, 0);
+        while let Some((&key, _)) = state.in_flight.range(arrived.clone()).next() {
+            let packet = state.in_flight.remove(&key).expect("it was just found");
+            if let Some(inbox) = state.inboxes.get_mut(&packet.to)
+                && inbox.packets.len() < MAX_QUEUED_PACKETS
+            {
+                inbox.packets.push_back(packet);
+                readers.extend(inbox.reader.take());
+            }
+        }
+        drop(guard);
+        readers.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl NetworkState {
+    fn send(&mut self, from: SocketAddr, to: SocketAddr, payload: &[u8]) {
+        let link = (machine_at(from), machine_at(to));
+        if !self.inboxes.contains_key(&from) || self.cut.contains(&link) {
+            return;
+        }
+        recorder::add_to_fingerprint((from, to, payload.len()));
+        let quality = self.quality;
+        if random_bool(quality.loss) {
+            return recorder::count("packet: lost");
+        }
+        let is_duplicated = random_bool(quality.duplication);
+        if is_duplicated {
+            recorder::count("packet: duplicated");
+        }
+        for _ in 0..=u8::from(is_duplicated) {
+            let arrival = now() + quality.latency + random_range(0..=quality.jitter);
+            let payload = payload.to_vec();
+            self.packets_sent += 1;
+            let key = (link.1, arrival, self.packets_sent);
+            self.in_flight.insert(key, Packet { from, to, payload });
+        }
+    }
+}
+
+struct Socket {
+    network: Network,
+    address: SocketAddr,
+}
+
+impl AsyncUdpSocket for Socket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AlwaysWritable)
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let mut network = self.network.0.lock();
+        network.send(self.address, transmit.destination, transmit.contents);
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let mut network = self.network.0.lock();
+        let Some(inbox) = network.inboxes.get_mut(&self.address) else {
+            return Poll::Pending;
+        };
+        let Some(packet) = inbox.packets.pop_front() else {
+            inbox.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        };
+        let len = packet.payload.len().min(buffers[0].len());
+        buffers[0][..len].copy_from_slice(&packet.payload[..len]);
+        meta[0].addr = packet.from;
+        meta[0].len = len;
+        meta[0].stride = len;
+        Poll::Ready(Ok(1))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+
+    fn may_fragment(&self) -> bool {
+        false
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        self.network.0.lock().inboxes.remove(&self.address);
+    }
+}
+
+impl std::fmt::Debug for Socket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.address.fmt(f)
+    }
+}
+
+#[derive(Debug)]
+struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}

@@ -1,0 +1,126 @@
+//! The description of a run, and its entry point.
+
+use std::fmt;
+
+use clap::{Args, ValueEnum};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::prelude::*;
+
+use super::availability::{self, NodeFailure};
+use super::nemesis::{self, Fault};
+use super::network::LinkQuality;
+use super::recorder::{self, Coverage, Outcome};
+use super::time::now;
+use super::{machine, world};
+use crate::runtime::Mutation;
+
+/// What happens in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Scenario {
+    /// Random faults and operator commands
+    Random,
+    /// One of three nodes is killed
+    Kill,
+    /// One of three nodes is paused, as by SIGSTOP
+    Pause,
+    /// One of three nodes can send but not receive
+    Deaf,
+    /// Two of five nodes are killed
+    TwoOfFive,
+    /// A planned restart with 40 ms each way
+    DistantRestart,
+    /// A node joins with 40 ms each way
+    DistantJoin,
+    /// Ten minutes of 1 % packet loss
+    StableWithLoss,
+    /// Ten minutes with a round trip of 80 ms
+    StableWithLatency,
+}
+
+/// Everything that determines a run, apart from its seed.
+#[derive(Debug, Clone, Args)]
+pub struct Plan {
+    /// What to simulate
+    #[arg(long, value_enum, default_value = "random")]
+    pub scenario: Scenario,
+    /// Initial number of nodes [default: 3 to 7, by seed]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=7))]
+    nodes: Option<u8>,
+    /// Initial replicas per slot, 1 or 3 [default: by seed]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
+    replicas: Option<u8>,
+    /// Inject only these faults [default: some of them, by seed]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    faults: Vec<Fault>,
+    /// Disable this safeguard; some seeds should then fail
+    #[arg(long, value_enum)]
+    mutation: Option<Mutation>,
+}
+
+impl Plan {
+    /// Simulates one run. The caller must have made all of the process's randomness depend on
+    /// `seed`, and must call this only once per process, on a new thread.
+    pub fn run(&self, seed: u64) -> Outcome {
+        if let Some(mutation) = self.mutation {
+            mutation.activate();
+        }
+        // Tokio would catch the panic of a task, and the run would go on without it.
+        std::panic::set_hook(Box::new(|panic| recorder::violation("assertion", panic)));
+        std::panic::catch_unwind(|| self.run_scenario(seed)).ok();
+        recorder::finish()
+    }
+
+    fn run_scenario(&self, seed: u64) {
+        match self.scenario {
+            Scenario::Random => {
+                let nodes = self.nodes.unwrap_or(3 + (seed % 5) as u8);
+                let default_replicas = if seed % 3 == 2 { 1 } else { 3 };
+                nemesis::run(
+                    nodes,
+                    self.replicas.unwrap_or(default_replicas),
+                    &self.faults,
+                );
+            }
+            Scenario::Kill => availability::node_failure(NodeFailure::Killed),
+            Scenario::Pause => availability::node_failure(NodeFailure::Paused),
+            Scenario::Deaf => availability::node_failure(NodeFailure::Deaf),
+            Scenario::TwoOfFive => availability::two_of_five(),
+            Scenario::DistantRestart => availability::distant_change(false),
+            Scenario::DistantJoin => availability::distant_change(true),
+            Scenario::StableWithLoss => availability::stability(LinkQuality {
+                loss: 0.01,
+                ..LinkQuality::default()
+            }),
+            Scenario::StableWithLatency => availability::stability(availability::distant()),
+        }
+    }
+
+    /// What many runs of this plan should have exercised, but `coverage` lacks.
+    pub fn missing_coverage(&self, coverage: &Coverage) -> Vec<String> {
+        let is_unrestricted = self.faults.is_empty() && self.mutation.is_none();
+        if self.scenario == Scenario::Random && is_unrestricted {
+            nemesis::missing_coverage(coverage)
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Prints the logs of all machines that pass `filter`, with simulated timestamps.
+    pub fn enable_trace(filter: Targets) {
+        let timer: fn(&mut Writer<'_>) -> fmt::Result = |writer| {
+            write!(writer, "{:>7} ms ", now())?;
+            match machine::running() {
+                None => write!(writer, "world "),
+                Some(world::CLIENT_MACHINE) => write!(writer, "client"),
+                Some(id) => write!(writer, "node {id}"),
+            }
+        };
+        let format = tracing_subscriber::fmt::layer().with_timer(timer);
+        let format = format.with_ansi(false).with_target(false);
+        tracing_subscriber::registry()
+            .with(format)
+            .with(filter)
+            .init();
+    }
+}

@@ -1,0 +1,274 @@
+//! Clients that use every kind of request at random, and record the grants that they receive.
+
+use std::cell::Cell;
+use std::fmt::Write as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use rand::seq::IndexedRandom;
+use rand::{random_bool, random_range};
+
+use super::invariants::{GrantId, GrantRecord, PolicySpec};
+use super::machine::{Environment, variant_name};
+use super::recorder;
+use super::time::{Millis, SECOND, now, sleep};
+use super::world::World;
+use crate::client::Routing;
+use crate::policy::Durability;
+use crate::{Check, Client, Decision, Error, Source};
+
+/// Rarely denies, so every grant reveals whether an earlier one was lost.
+const COUNTER: PolicySpec = policy("counter", 5000, 20 * SECOND, Durability::Process);
+const SYNCED: PolicySpec = policy("synced", 5000, 20 * SECOND, Durability::Fsync);
+const VOLATILE: PolicySpec = policy("volatile", 60, 5 * SECOND, Durability::None);
+/// Mostly denies. Its limit and window change during a run.
+const TIGHT: PolicySpec = policy("tight", 6, 2 * SECOND, Durability::Process);
+
+const POLICIES: [PolicySpec; 4] = [COUNTER, SYNCED, VOLATILE, TIGHT];
+
+/// The longest window of any policy.
+pub(super) const MAX_WINDOW: Millis = COUNTER.window;
+
+/// The number of keys per policy.
+const KEYS: u32 = 64;
+
+const fn policy(
+    name: &'static str,
+    limit: u64,
+    window: Millis,
+    durability: Durability,
+) -> PolicySpec {
+    PolicySpec {
+        name,
+        limit,
+        window,
+        durability,
+    }
+}
+
+/// A random version of the policy file.
+pub(super) fn policy_file() -> String {
+    let tight = PolicySpec {
+        limit: random_range(3..=TIGHT.limit),
+        window: TIGHT.window * random_range(1..=2),
+        ..TIGHT
+    };
+    // Nothing is asserted about `scratch`, whose keys are reset and settled above their limits.
+    let mut text = "[policy.scratch]\nlimits = [\"20/s\", \"300/min\"]\n".to_owned();
+    for policy in [COUNTER, SYNCED, VOLATILE, tight] {
+        let PolicySpec {
+            name,
+            limit,
+            window,
+            durability,
+        } = policy;
+        let (seconds, durability) = (window / SECOND, variant_name(&durability).to_lowercase());
+        let fields = format!("limit = \"{limit}/{seconds}s\"\ndurability = \"{durability}\"");
+        writeln!(text, "[policy.{name}]\n{fields}").expect("writing to a string cannot fail");
+    }
+    text
+}
+
+/// Starts a client that routes to owners and one whose requests are proxied. They run until the
+/// returned flag is cleared.
+pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
+    let is_running = Rc::new(Cell::new(true));
+    for routing in [Routing::Owners, Routing::NonOwners] {
+        let builder = world.client().routing(routing);
+        let (environment, is_running) = (Rc::clone(world.environment()), Rc::clone(&is_running));
+        world.spawn(async move {
+            let client = builder.connect_lazy().expect("the options are valid");
+            let caller = Rc::new(Caller {
+                client,
+                environment,
+            });
+            while is_running.get() {
+                sleep(random_range(1..=20)).await;
+                for _ in 0..random_range(1..=4) {
+                    let caller = Rc::clone(&caller);
+                    tokio::task::spawn_local(async move { caller.random_request().await });
+                }
+            }
+        });
+    }
+    is_running
+}
+
+/// Checks that every key is granted, which must hold once the cluster has been healthy and idle for
+/// a window.
+pub(super) fn check_liveness(world: &mut World) {
+    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    let is_done = Rc::new(Cell::new(false));
+    let set_done = Rc::clone(&is_done);
+    world.spawn(async move {
+        let client = builder.timeout(Duration::from_secs(5)).connect_lazy();
+        let client = client.expect("the options are valid");
+        let caller = Caller {
+            client,
+            environment,
+        };
+        for policy in POLICIES {
+            let keys: Vec<_> = (0..KEYS).map(key).collect();
+            let checks = keys.iter().map(|key| Check::new(policy.name, key));
+            let requested = now();
+            for (key, result) in keys.iter().zip(caller.client.check_batch(checks).await) {
+                if caller
+                    .record(policy, key, 1, requested, result.as_ref())
+                    .is_none()
+                {
+                    recorder::violation("liveness", format!("{}/{key}: {result:?}", policy.name));
+                }
+            }
+        }
+        set_done.set(true);
+    });
+    world.run_until(60 * SECOND, |_| is_done.get());
+}
+
+fn key(number: u32) -> String {
+    format!("key-{number}")
+}
+
+/// Half of the requests go to a few hot keys. The others are cold, so that a later commit does not
+/// make up for a lost one.
+fn random_key() -> String {
+    key(random_range(0..if random_bool(0.5) { 4 } else { KEYS }))
+}
+
+struct Caller {
+    client: Client,
+    environment: Rc<Environment>,
+}
+
+impl Caller {
+    async fn random_request(&self) {
+        let policies = [
+            COUNTER, COUNTER, COUNTER, SYNCED, SYNCED, TIGHT, TIGHT, VOLATILE,
+        ];
+        let policy = *policies.choose(&mut rand::rng()).expect("not empty");
+        let (key, cost) = (random_key(), random_range(1..=2));
+        match random_range(0..100) {
+            0..70 => self.check(policy, &key, cost).await,
+            70..80 => self.reserve(policy, &key, cost).await,
+            80..90 => self.check_all(&key, cost).await,
+            _ => self.scratch_request(&key).await,
+        }
+    }
+
+    async fn check(&self, policy: PolicySpec, key: &str, cost: u64) {
+        let requested = now();
+        let result = self.client.check(policy.name, key).cost(cost).await;
+        if let Some(id) = self.record(policy, key, cost, requested, result.as_ref())
+            && let Ok(Decision {
+                grant: Some(grant), ..
+            }) = result
+            && random_bool(0.1)
+        {
+            sleep(random_range(0..500)).await;
+            self.environment
+                .history
+                .borrow_mut()
+                .record_refund(id, cost);
+            count_result("refund", &self.client.refund(policy.name, key, grant).await);
+        }
+    }
+
+    async fn reserve(&self, policy: PolicySpec, key: &str, estimate: u64) {
+        let requested = now();
+        let call = self.client.reserve(policy.name, key, estimate);
+        let result = call.ttl(Duration::from_secs(2)).await;
+        let decision = result.as_ref().map(|reserved| &reserved.decision);
+        let Some(id) = self.record(policy, key, estimate, requested, decision) else {
+            return;
+        };
+        let reservation = result.ok().and_then(|reserved| reserved.reservation);
+        // Some reservations are abandoned, and some last long enough to be renewed.
+        let Some(reservation) = reservation.filter(|_| random_bool(0.8)) else {
+            return;
+        };
+        sleep(random_range(0..1000)).await;
+        let actual = random_range(0..=estimate);
+        self.environment
+            .history
+            .borrow_mut()
+            .record_refund(id, estimate - actual);
+        if actual == 0 {
+            count_result("cancel", &reservation.cancel().await);
+        } else {
+            count_result("settle", &reservation.settle(actual).await);
+        }
+    }
+
+    /// An atomic check of two keys. If the tight one is denied, the other is rolled back.
+    async fn check_all(&self, key: &str, cost: u64) {
+        let (tight_key, requested) = (random_key(), now());
+        let parts = [(COUNTER, key), (TIGHT, &tight_key)];
+        let checks = parts.map(|(policy, key)| Check::new(policy.name, key).cost(cost));
+        let result = self.client.check_all(checks).await;
+        count_result("atomic check", &result);
+        match result {
+            Ok(result) if result.allowed => {
+                for ((policy, key), decision) in parts.into_iter().zip(&result.decisions) {
+                    self.record(policy, key, cost, requested, Ok(decision));
+                }
+            }
+            Ok(_) => recorder::count("atomic check: rolled back"),
+            Err(_) => {}
+        }
+    }
+
+    /// Requests whose results are not judged, but which must not disturb other keys.
+    async fn scratch_request(&self, key: &str) {
+        let client = &self.client;
+        match random_range(0..7) {
+            0 => count_result("reset", &client.reset("scratch", key).await),
+            1 => count_result("usage", &client.usage(COUNTER.name, key).await),
+            2 => count_result("peek", &client.peek(COUNTER.name, key).await),
+            3 => {
+                let reserved = client.reserve("scratch", key, 1).await.ok();
+                if let Some(reservation) = reserved.and_then(|reserved| reserved.reservation) {
+                    count_result("settle", &reservation.settle(random_range(2..30)).await);
+                }
+            }
+            _ => count_result("scratch check", &client.check("scratch", key).await),
+        }
+    }
+
+    /// Adds the result to the history if it is a grant.
+    fn record(
+        &self,
+        policy: PolicySpec,
+        key: &str,
+        cost: u64,
+        requested: Millis,
+        result: Result<&Decision, &Error>,
+    ) -> Option<GrantId> {
+        recorder::count(&match result {
+            Ok(decision) if decision.allowed => {
+                format!("check: allowed by {}", decision.source.as_str())
+            }
+            Ok(decision) => format!("check: denied by {}", decision.source.as_str()),
+            Err(Error::Refused(error)) => format!("check: {}", variant_name(error)),
+            Err(error) => format!("check: {}", variant_name(error)),
+        });
+        let decision = result
+            .ok()
+            .filter(|it| it.allowed && it.source != Source::Degraded)?;
+        let grant = GrantRecord {
+            policy,
+            key: key.to_owned(),
+            requested,
+            acknowledged: now(),
+            cost,
+            used: decision.limit - decision.remaining,
+            slot_time: decision.grant.map(|grant| grant.at),
+            refund: None,
+        };
+        Some(self.environment.history.borrow_mut().record_grant(grant))
+    }
+}
+
+fn count_result<T, E>(request: &str, result: &Result<T, E>) {
+    let outcome = if result.is_ok() { "done" } else { "failed" };
+    recorder::count(&format!("{request}: {outcome}"));
+}

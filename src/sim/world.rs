@@ -1,0 +1,398 @@
+//! A cluster and its clients.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::disk::Disk;
+use super::machine::{self, Crash, Environment, MAX_CLOCK_ERROR, Machine, Process};
+use super::network::{MachineId, Network, ip};
+use super::recorder;
+use super::time::{self, Millis, SECOND, now};
+use crate::client::{Admin, Client, ClientBuilder};
+use crate::cluster::controller::ClusterHandle;
+use crate::config::PolicyFile;
+use crate::engine::Engine;
+use crate::node::{Node, NodeOptions};
+use crate::policy::PolicySet;
+use crate::protocol::admin::NodeCommand;
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::tls::Credentials;
+use crate::transport::{Role, error_chain};
+use crate::types::{NodeId, Slot, SlotConfig};
+
+const PORT: u16 = 7400;
+
+pub(super) const CLIENT_MACHINE: MachineId = 0;
+
+/// How long a cluster without faults may take to move all slots to their targets.
+const SETTLE_TIMEOUT: Millis = 120 * SECOND;
+
+pub(super) struct World {
+    environment: Rc<Environment>,
+    authority: CertificateAuthority,
+    policies: Rc<PolicySet>,
+    configure: Box<dyn Fn(&mut NodeOptions)>,
+    servers: BTreeMap<MachineId, Server>,
+    client_machine: Rc<Machine>,
+    client_process: Process,
+    admin_credentials: Credentials,
+}
+
+/// A machine that runs a node.
+struct Server {
+    machine: Rc<Machine>,
+    credentials: Credentials,
+    process: Option<NodeProcess>,
+}
+
+struct NodeProcess {
+    process: Process,
+    state: Rc<RefCell<NodeState>>,
+    /// Like `SIGTERM`.
+    terminate: Option<oneshot::Sender<()>>,
+    is_paused: bool,
+}
+
+enum NodeState {
+    Starting,
+    Running(Arc<Engine>, Arc<ClusterHandle>),
+    Exited,
+}
+
+impl World {
+    /// Starts a cluster of `nodes` nodes on machines 1 and up, and waits until it has settled.
+    pub(super) fn start(
+        nodes: u8,
+        policies: &str,
+        configure: impl Fn(&mut NodeOptions) + 'static,
+    ) -> Self {
+        let environment = Rc::default();
+        let client_machine = Machine::new(CLIENT_MACHINE, &environment);
+        let authority = machine::enter(&client_machine, || CertificateAuthority::create("sim"))
+            .expect("the name is valid");
+        let policies = PolicyFile::parse("limits.toml", policies).expect("the policies are valid");
+        let mut world = Self {
+            admin_credentials: issue(&client_machine, &authority, Role::Admin, CLIENT_MACHINE),
+            environment,
+            authority,
+            policies: Rc::new(policies.value),
+            configure: Box::new(configure),
+            servers: BTreeMap::new(),
+            client_process: Process::start(&client_machine),
+            client_machine,
+        };
+        for _ in 0..nodes {
+            world.add_node();
+            world.run_for(10);
+        }
+        world.settle();
+        world
+    }
+
+    // Time.
+
+    pub(super) fn run_for(&mut self, span: Millis) {
+        self.run_until(span, |_| false);
+    }
+
+    /// Runs until `is_done`, and returns false if `timeout` passes or an invariant breaks first.
+    pub(super) fn run_until(&mut self, timeout: Millis, is_done: impl Fn(&Self) -> bool) -> bool {
+        let deadline = now() + timeout;
+        while !is_done(self) {
+            if now() >= deadline || recorder::has_violation() {
+                return false;
+            }
+            self.step();
+        }
+        true
+    }
+
+    /// Runs until every slot is served by its target owner and has its target replicas.
+    pub(super) fn settle(&mut self) {
+        let deadline = now() + SETTLE_TIMEOUT;
+        let mut settled_since = now();
+        // Targets change as news spreads, so one look is not enough.
+        while now() < settled_since + SECOND && !recorder::has_violation() {
+            self.run_for(100);
+            match self.unsettled() {
+                Some(reason) if now() > deadline => recorder::violation("liveness", reason),
+                Some(_) => settled_since = now(),
+                None => {}
+            }
+        }
+        tracing::info!("the cluster has settled");
+    }
+
+    fn unsettled(&self) -> Option<String> {
+        let mut nodes = BTreeMap::new();
+        for id in self.machines() {
+            let Some((engine, cluster)) = self.node(id) else {
+                return Some(format!("node {id} is not running"));
+            };
+            let view = cluster.view();
+            if view.targets.is_empty() || !view.hand_offs.is_empty() {
+                return Some(format!("node {id} is busy: {:?}", view.hand_offs));
+            }
+            nodes.insert(engine.info().node, (id, engine, view));
+        }
+        Slot::all().find_map(|slot| {
+            let chosen = self.chosen(slot);
+            let is_settled = chosen.is_some_and(|chosen| {
+                let replicas = chosen.replicas.as_slice();
+                let is_served = |(_, engine, _): &(_, Arc<Engine>, _)| engine.serves(slot);
+                nodes.get(&chosen.owner).is_some_and(is_served)
+                    && nodes.iter().all(|(node, (_, engine, view))| {
+                        let target = view.targets[slot.index()];
+                        let is_follower = *node != chosen.owner && target.contains(*node);
+                        target.as_slice().first() == Some(&chosen.owner)
+                            && target.as_slice().len() == replicas.len()
+                            && replicas.iter().all(|&replica| target.contains(replica))
+                            && (!is_follower || engine.table().is_followed(slot))
+                    })
+            });
+            (!is_settled).then(|| format!("slot {slot} has not settled; it is at {chosen:?}"))
+        })
+    }
+
+    fn step(&mut self) {
+        self.client_process.take_turn();
+        for server in self.servers.values_mut() {
+            let Some(node) = &mut server.process else {
+                continue;
+            };
+            if !node.is_paused && server.machine.is_up() {
+                node.process.take_turn();
+            }
+            if server.machine.is_up() && matches!(*node.state.borrow(), NodeState::Exited) {
+                server.machine.crash(Crash::Kill);
+            }
+            if !server.machine.is_up() {
+                server.process = None;
+            }
+        }
+        time::tick();
+    }
+
+    // Nodes.
+
+    /// Starts a node on a new machine.
+    pub(super) fn add_node(&mut self) -> MachineId {
+        let id = self.servers.last_key_value().map_or(1, |(id, _)| id + 1);
+        let server = Server {
+            machine: Machine::new(id, &self.environment),
+            credentials: issue(&self.client_machine, &self.authority, Role::Node, id),
+            process: None,
+        };
+        self.servers.insert(id, server);
+        self.start_node(id);
+        id
+    }
+
+    /// Starts the machine's node, unless it is running.
+    pub(super) fn start_node(&mut self, id: MachineId) {
+        let others = self.machines().into_iter().filter(|&other| other != id);
+        let join = others.map(|other| address(other).to_string()).collect();
+        let server = self.servers.get_mut(&id).expect("the machine exists");
+        if server.process.is_some() {
+            return;
+        }
+        let mut options = NodeOptions::new(server.credentials.clone());
+        options.listen = address(id);
+        options.workers = 1;
+        options.data_dir = Some("simulated".into());
+        options.max_clock_error = Some(Duration::from_millis(MAX_CLOCK_ERROR));
+        options.cluster.join = join;
+        (self.configure)(&mut options);
+
+        let (terminate, terminated) = oneshot::channel();
+        let state = Rc::new(RefCell::new(NodeState::Starting));
+        let process = Process::start(&server.machine);
+        let (environment, policies) = (Rc::clone(&self.environment), Rc::clone(&self.policies));
+        let (disk, task_state) = (Rc::clone(server.machine.disk()), Rc::clone(&state));
+        process.spawn(async move {
+            match Box::pin(launch(&options, &policies, &disk, &environment)).await {
+                Ok(node) => {
+                    let (engine, cluster) = (Arc::clone(node.engine()), Arc::clone(node.cluster()));
+                    task_state.replace(NodeState::Running(engine, cluster));
+                    tokio::select! {
+                        _ = terminated => {}
+                        () = node.stepped_down() => recorder::count("node: stepped down"),
+                    }
+                    node.shut_down(Duration::from_secs(1)).await.ok();
+                }
+                Err(error) => tracing::warn!("the node failed to start: {error}"),
+            }
+            task_state.replace(NodeState::Exited);
+        });
+        server.process = Some(NodeProcess {
+            process,
+            state,
+            terminate: Some(terminate),
+            is_paused: false,
+        });
+    }
+
+    pub(super) fn crash(&mut self, id: MachineId, crash: Crash) {
+        let server = self.servers.get_mut(&id).expect("the machine exists");
+        server.machine.crash(crash);
+        server.process = None;
+    }
+
+    /// Destroys a machine together with its disk.
+    pub(super) fn destroy(&mut self, id: MachineId) {
+        self.crash(id, Crash::PowerLoss);
+        let mut history = self.environment.history.borrow_mut();
+        history.record_lost_writes(0..=now());
+        self.servers.remove(&id);
+    }
+
+    /// Begins a graceful shutdown.
+    pub(super) fn terminate(&mut self, id: MachineId) {
+        if let Some(terminate) = self.process(id).and_then(|node| node.terminate.take()) {
+            terminate.send(()).ok();
+        }
+    }
+
+    pub(super) fn is_stopping(&self, id: MachineId) -> bool {
+        let process = self.servers[&id].process.as_ref();
+        process.is_some_and(|node| node.terminate.is_none())
+    }
+
+    /// Like `SIGSTOP` and `SIGCONT`.
+    pub(super) fn set_paused(&mut self, id: MachineId, is_paused: bool) {
+        if let Some(node) = self.process(id) {
+            node.is_paused = is_paused;
+        }
+    }
+
+    fn process(&mut self, id: MachineId) -> Option<&mut NodeProcess> {
+        self.servers.get_mut(&id)?.process.as_mut()
+    }
+
+    // Clients.
+
+    /// Runs a task on the clients' machine.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.client_process.spawn(task);
+    }
+
+    /// A client that has all current nodes as seeds.
+    pub(super) fn client(&self) -> ClientBuilder {
+        self.client_of(&self.machines())
+    }
+
+    pub(super) fn client_of(&self, seeds: &[MachineId]) -> ClientBuilder {
+        let seeds = seeds.iter().map(|&id| address(id).to_string());
+        let credentials = self.admin_credentials.clone();
+        Client::builder()
+            .seeds(seeds)
+            .tls(credentials)
+            .connections(1)
+    }
+
+    /// Connects to one node as `ratelimitctl` does, and runs `work` in the background. Failures are
+    /// only logged.
+    pub(super) fn admin(
+        &self,
+        id: MachineId,
+        work: impl AsyncFnOnce(&Admin) -> Result<(), crate::Error> + 'static,
+    ) {
+        let builder = self.client_of(&[id]);
+        self.spawn(async move {
+            match Box::pin(builder.connect_admin()).await {
+                Ok(admin) => {
+                    let result = work(&admin).await;
+                    tracing::info!("admin request to node {id}: {result:?}");
+                    admin.close().await;
+                }
+                Err(error) => tracing::info!("admin request to node {id}: {error}"),
+            }
+        });
+    }
+
+    pub(super) fn command(&self, id: MachineId, command: NodeCommand) {
+        self.admin(id, async move |admin| admin.node_command(command).await);
+    }
+
+    // Inspection.
+
+    pub(super) const fn environment(&self) -> &Rc<Environment> {
+        &self.environment
+    }
+
+    pub(super) fn network(&self) -> &Network {
+        &self.environment.network
+    }
+
+    /// The machines that run nodes.
+    pub(super) fn machines(&self) -> Vec<MachineId> {
+        self.servers.keys().copied().collect()
+    }
+
+    pub(super) fn machine(&self, id: MachineId) -> &Machine {
+        &self.servers[&id].machine
+    }
+
+    pub(super) fn node_id(&self, id: MachineId) -> Option<NodeId> {
+        self.machine(id).disk().borrow().node()
+    }
+
+    /// The machine's node, if it has finished starting.
+    pub(super) fn node(&self, id: MachineId) -> Option<(Arc<Engine>, Arc<ClusterHandle>)> {
+        match &*self.servers.get(&id)?.process.as_ref()?.state.borrow() {
+            NodeState::Running(engine, cluster) => Some((Arc::clone(engine), Arc::clone(cluster))),
+            NodeState::Starting | NodeState::Exited => None,
+        }
+    }
+
+    /// The newest configuration of `slot` that any node knows to be chosen.
+    pub(super) fn chosen(&self, slot: Slot) -> Option<SlotConfig> {
+        self.environment.consensus.borrow().chosen(slot)
+    }
+
+    /// The slot of `key`. Some node must be running.
+    pub(super) fn slot_of(&self, key: &str) -> Slot {
+        let node = self.machines().into_iter().find_map(|id| self.node(id));
+        node.expect("a node is running").0.slot_of(key)
+    }
+}
+
+async fn launch(
+    options: &NodeOptions,
+    policies: &PolicySet,
+    disk: &Rc<RefCell<Disk>>,
+    environment: &Environment,
+) -> Result<Node, String> {
+    let is_new = disk.borrow().node().is_none();
+    let open_store = |options: &_| {
+        let store = disk.borrow_mut().open(options);
+        environment.consensus.borrow_mut().on_start(disk);
+        Ok(store)
+    };
+    let node = Node::launch(options, Ok(policies), is_new, open_store).await;
+    node.map_err(|error| error_chain(&error))
+}
+
+const fn address(id: MachineId) -> SocketAddr {
+    SocketAddr::new(ip(id), PORT)
+}
+
+fn issue(
+    issuer: &Rc<Machine>,
+    authority: &CertificateAuthority,
+    role: Role,
+    id: MachineId,
+) -> Credentials {
+    let hosts = [ip(id).to_string()];
+    machine::enter(issuer, || {
+        let issued = authority.issue(role, &format!("machine-{id}"), &hosts)?;
+        Credentials::issued(authority, &issued)
+    })
+    .expect("the names are valid")
+}
