@@ -50,7 +50,7 @@ impl Default for RouteTable {
             tag: 0,
             ipv6_prefix: Ipv6Prefix::default(),
             nodes: Vec::new(),
-            slots: vec![SlotReplicas::default(); usize::from(SLOT_COUNT)],
+            slots: vec![SlotReplicas::default(); Slot::count()],
             redirect_epochs: BTreeMap::new(),
         }
     }
@@ -126,7 +126,7 @@ impl RouteTable {
 /// Decodes the run-length encoded slot map.
 fn expand_runs(routes: &ReplicaRoutes) -> Result<Vec<SlotReplicas>, InvalidRoutes> {
     let slots = routes.runs.iter().map(|run| usize::from(run.0)).sum();
-    if slots != usize::from(SLOT_COUNT) {
+    if slots != Slot::count() {
         return Err(InvalidRoutes::SlotCount { slots });
     }
     let mut expanded = Vec::with_capacity(slots);

@@ -19,7 +19,7 @@ use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::{ScanOutcome, StateRow, Store};
 use crate::table::Table;
 use crate::table::codec::quarantine_row;
-use crate::types::{SLOT_COUNT, Slot, SlotSet, SlotTime, StateId};
+use crate::types::{Slot, SlotSet, SlotTime, StateId};
 
 /// Repairs a store that nothing else is using yet.
 pub(super) struct Repair<'a> {
@@ -68,7 +68,7 @@ impl<'a> Repair<'a> {
     fn quarantine_all(&self, reason: &str, window_ms: u64) -> Result<(), EngineError> {
         let slots = self.held.unreplicated();
         // A node that shares the slots with others may have counts under windows it never used.
-        let window_ms = if slots.len() == usize::from(SLOT_COUNT) {
+        let window_ms = if slots.len() == Slot::count() {
             window_ms.max(quarantine::stored_window_ms(self.store)?)
         } else {
             MAX_WINDOW_MS

@@ -8,7 +8,7 @@ use std::hash::Hasher;
 
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use crate::types::KeyHash;
+use crate::types::{KeyHash, Slot};
 
 #[derive(Clone)]
 pub(crate) struct KeyHasher {
@@ -28,7 +28,7 @@ impl KeyHasher {
 
     #[inline]
     pub(crate) fn key(&self, key: &str) -> KeyHash {
-        KeyHash(self.keys.hash(key.as_bytes()).as_u128())
+        KeyHash(self.keys.hash(key.as_bytes()).as_u128() >> Slot::unused_bits())
     }
 
     pub(crate) fn policy(&self, name: &str) -> u64 {

@@ -201,10 +201,6 @@ impl AsyncUdpSocket for Socket {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.address)
     }
-
-    fn may_fragment(&self) -> bool {
-        false
-    }
 }
 
 impl Drop for Socket {

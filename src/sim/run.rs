@@ -14,6 +14,7 @@ use super::recorder::{self, Coverage, Outcome};
 use super::time::now;
 use super::{machine, world};
 use crate::runtime::Mutation;
+use crate::types::{SLOT_COUNT, Slot};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -50,6 +51,9 @@ pub struct Plan {
     /// Initial replicas per slot, 1 or 3 [default: by seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
     replicas: Option<u8>,
+    /// Number of slots, a power of two [default: 16 with random faults, otherwise 4096]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(SLOT_COUNT)))]
+    slots: Option<u16>,
     /// Inject only these faults [default: some of them, by seed]
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
@@ -65,6 +69,11 @@ impl Plan {
         if let Some(mutation) = self.mutation {
             mutation.activate();
         }
+        let is_random = self.scenario == Scenario::Random;
+        Slot::set_count(
+            self.slots
+                .unwrap_or(if is_random { 16 } else { SLOT_COUNT }),
+        );
         // Tokio would catch the panic of a task, and the run would go on without it.
         std::panic::set_hook(Box::new(|panic| recorder::violation("assertion", panic)));
         std::panic::catch_unwind(|| self.run_scenario(seed)).ok();

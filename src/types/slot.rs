@@ -10,6 +10,10 @@ use super::{NodeId, SlotTime};
 /// The number of slots. It never changes.
 pub(crate) const SLOT_COUNT: u16 = 4096;
 
+/// The simulator runs most clusters with fewer slots, which is many times faster.
+#[cfg(feature = "simulator")]
+static UNUSED_SLOT_BITS: std::sync::OnceLock<u32> = std::sync::OnceLock::new();
+
 /// Maximum number of replicas of a slot, including its owner.
 pub(crate) const MAX_REPLICAS: usize = 5;
 
@@ -46,7 +50,29 @@ impl Slot {
 
     /// All slots, in order.
     pub(crate) fn all() -> impl DoubleEndedIterator<Item = Self> + ExactSizeIterator + Clone {
-        (0..SLOT_COUNT).map(Self)
+        (0..SLOT_COUNT >> Self::unused_bits()).map(Self)
+    }
+
+    /// The number of slots: [`SLOT_COUNT`], except in the simulator.
+    pub(crate) fn count() -> usize {
+        Self::all().len()
+    }
+
+    /// How many of the top bits of every key hash are zero: none, except in the simulator.
+    #[inline]
+    pub(crate) fn unused_bits() -> u32 {
+        #[cfg(feature = "simulator")]
+        if let Some(&bits) = UNUSED_SLOT_BITS.get() {
+            return bits;
+        }
+        0
+    }
+
+    /// Sets the number of slots for the whole process, rounded down to a power of two.
+    #[cfg(feature = "simulator")]
+    pub(crate) fn set_count(count: u16) {
+        let bits = SLOT_COUNT.ilog2() - count.ilog2();
+        UNUSED_SLOT_BITS.set(bits).expect("it is set only once");
     }
 }
 

@@ -18,7 +18,7 @@ impl<T> SlotArray<T> {
     where
         T: Clone,
     {
-        Self(vec![value; Slot::all().len()].into())
+        Self(vec![value; Slot::count()].into())
     }
 
     /// Iterates over the elements, in slot order.

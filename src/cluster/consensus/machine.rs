@@ -19,7 +19,7 @@ use super::rebalancer::Rebalancer;
 use super::replica_set::ReplicaSetPlanner;
 use super::slot_table::SlotTable;
 use super::state::{AcceptorState, Completeness};
-use crate::types::{Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
+use crate::types::{Epoch, MonoTime, NodeId, Replicas, Slot, SlotConfig, SlotSet};
 
 /// No re-election starts while this many rounds are running on this node's own slots.
 const MAX_OWN_ROUNDS: usize = 4;
@@ -111,7 +111,7 @@ impl Consensus {
 
     /// The acceptor states of a node that creates a cluster and therefore owns all slots.
     pub(crate) fn bootstrap_states(me: NodeId) -> Vec<Option<AcceptorState>> {
-        vec![Some(AcceptorState::bootstrap(me)); usize::from(SLOT_COUNT)]
+        vec![Some(AcceptorState::bootstrap(me)); Slot::count()]
     }
 
     /// Handles one event and returns the effects to execute, in order.
@@ -361,7 +361,7 @@ impl Consensus {
 
     fn on_targets_changed(&mut self, targets: Vec<Replicas>, reachable: Vec<NodeId>) {
         let cx = &mut self.cx;
-        if targets.len() != usize::from(SLOT_COUNT) {
+        if targets.len() != Slot::count() {
             cx.ignore(IgnoreReason::WrongSize);
             return;
         }
@@ -717,7 +717,7 @@ const fn preserves_quiescence(event: &ConsensusEvent) -> bool {
 
 /// Checks that a list in a message has at most one item per slot.
 fn validate_length<T>(cx: &mut Context, items: &[T]) -> bool {
-    let is_valid = items.len() <= usize::from(SLOT_COUNT);
+    let is_valid = items.len() <= Slot::count();
     if !is_valid {
         cx.ignore(IgnoreReason::WrongSize);
     }

@@ -19,7 +19,7 @@ use crate::protocol::peer::PeerRejection;
 use crate::storage::store::StoreError;
 use crate::transport::tls::Credentials;
 use crate::transport::{CertError, certs};
-use crate::types::{BootCounter, NodeId, SLOT_COUNT, Slot};
+use crate::types::{BootCounter, NodeId, Slot};
 
 // Every certificate name must fit into a roster entry.
 const _: () = assert!(certs::MAX_NAME_BYTES <= MAX_NAME_BYTES);
@@ -146,7 +146,7 @@ pub(super) fn load_acceptor_states(
         engine.store().put_acceptor_states(&encoded)?;
         return Ok(states);
     }
-    let mut states = vec![None; usize::from(SLOT_COUNT)];
+    let mut states = vec![None; Slot::count()];
     for (slot, bytes) in stored {
         let state = AcceptorState::decode(bytes).map_err(|_| ClusterStartError::Damaged {
             what: format!("the acceptor state of slot {slot}"),

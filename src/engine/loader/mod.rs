@@ -8,7 +8,7 @@ use std::{iter, thread};
 use crate::storage::recovery::{BadRecord, RecoverySink, RowScan};
 use crate::storage::store::{Store, StoreError};
 use crate::table::{Table, TableLoadError, commit_record};
-use crate::types::{SLOT_COUNT, Slot, SlotTime, StateId};
+use crate::types::{Slot, SlotTime, StateId};
 
 /// Commit records are buffered up to this size, which amortizes the cost of spawning threads.
 const REPLAY_BATCH_BYTES: usize = 4 << 20;
@@ -160,7 +160,7 @@ fn for_each_partition<T: Send>(
 /// contend for stripe locks.
 fn partition_ids(index: usize, count: usize) -> RangeInclusive<StateId> {
     let first_id = |index: usize| {
-        let slot = Slot::all().nth(usize::from(SLOT_COUNT) * index / count);
+        let slot = Slot::all().nth(Slot::count() * index / count);
         slot.map_or(0, |slot| StateId::first_in_slot(slot).0)
     };
     // For the last partition, 0 wraps around to the highest ID.

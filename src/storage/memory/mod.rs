@@ -32,9 +32,9 @@ pub(crate) struct MemoryStore {
 
 /// The points at which the simulator can crash a node that is using its disk.
 #[derive(Debug, Clone, Copy)]
-#[cfg_attr(
-    not(feature = "simulator"),
-    expect(dead_code, reason = "read by the simulator")
+#[expect(
+    dead_code,
+    reason = "the simulator names points by their `Debug` output"
 )]
 pub(crate) enum DiskAccess {
     /// Before a write.
