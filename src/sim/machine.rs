@@ -46,6 +46,19 @@ pub(super) struct Environment {
     pub(super) points: RefCell<BTreeSet<String>>,
     /// The maximum duration of a sync or a blocking read.
     pub(super) max_disk_latency: Cell<Millis>,
+    burst_ends_at: Cell<Millis>,
+}
+
+impl Environment {
+    /// Makes the clients send at a high rate for a moment. Requests are costly to simulate, and are
+    /// most revealing while a fault strikes or a slot moves.
+    pub(super) fn start_burst(&self) {
+        self.burst_ends_at.set(now() + 20);
+    }
+
+    pub(super) fn is_in_burst(&self) -> bool {
+        now() < self.burst_ends_at.get()
+    }
 }
 
 /// Waits for any node to reach a point in its code, such as "effect Install" or "disk Sync(Sync)".
@@ -135,6 +148,9 @@ impl Machine {
 
     fn reach(&self, point: String) {
         recorder::count(&point);
+        if point == "send Prepare" {
+            self.environment.start_burst();
+        }
         let mut breakpoint = self.environment.breakpoint.borrow_mut();
         if let Breakpoint::Armed {
             point: armed,

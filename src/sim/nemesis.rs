@@ -18,7 +18,7 @@ use crate::protocol::admin::NodeCommand;
 use crate::types::NodeId;
 
 /// How long faults are injected.
-const FAULT_PERIOD: Millis = 30 * SECOND;
+const FAULT_PERIOD: Millis = 15 * SECOND;
 
 const MAX_NODES: usize = 7;
 
@@ -88,6 +88,7 @@ enum Repair {
     Reconnect(Vec<(MachineId, MachineId)>),
     RestoreNetwork,
     Resume(MachineId),
+    RemoveLostNode,
 }
 
 /// The entries of [`REQUIRED_COVERAGE`] and the faults that `coverage` lacks.
@@ -101,7 +102,7 @@ pub(super) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
 /// Runs a cluster under `faults`. If there are none, the seed selects some.
 pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault]) {
     let quarantines = random_bool(0.3);
-    let max_keys = if random_bool(0.3) { 64 } else { 100_000 };
+    let max_keys = if random_bool(0.3) { 16 } else { 100_000 };
     let checkpoint_interval = Duration::from_secs(random_range(1..=8));
     let mut world = World::start(nodes, &workload::policy_file(), move |options| {
         options.cluster.replicas = replicas;
@@ -156,13 +157,10 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault]) {
     nemesis.inject_faults();
     nemesis.repair_all();
     // Traffic continues while the cluster recovers, and reveals what it has lost.
-    world.run_for(3 * SECOND);
+    world.run_for(2 * SECOND);
     is_running.set(false);
-    world.environment().history.borrow().check();
     world.settle();
-    world.run_for(workload::MAX_WINDOW + 2 * SECOND);
     workload::check_liveness(&mut world);
-    world.environment().history.borrow().check();
 }
 
 struct Nemesis<'a> {
@@ -181,7 +179,7 @@ struct Nemesis<'a> {
 impl Nemesis<'_> {
     fn inject_faults(&mut self) {
         let end = now() + FAULT_PERIOD;
-        let max_gap = choose(&[500, 1500, 3000]);
+        let max_gap = choose(&[300, 1000, 2000]);
         while now() < end && !recorder::has_violation() {
             // A breakpoint aims the next fault at a node that is dealing with the previous one.
             if random_bool(0.5) {
@@ -193,7 +191,9 @@ impl Nemesis<'_> {
                 self.schedule(Repair::Start(victim));
                 continue;
             }
-            self.world.run_for(random_range(0..=2));
+            self.world.environment().start_burst();
+            self.world
+                .run_for(random_range(0..=if hit.is_some() { 2 } else { 10 }));
             self.inject(choose(&self.faults), victim);
         }
     }
@@ -228,7 +228,6 @@ impl Nemesis<'_> {
                 }
             }
         }
-        self.remove_lost_node();
         match self.world.environment().breakpoint.take() {
             Breakpoint::Hit(machine) => Some(machine),
             Breakpoint::Disabled | Breakpoint::Armed { .. } => None,
@@ -294,6 +293,7 @@ impl Nemesis<'_> {
                 }
                 self.lost_node = self.world.node_id(victim);
                 self.world.destroy(victim);
+                self.schedule(Repair::RemoveLostNode);
             }
             Fault::Restart => {
                 self.world.terminate(victim);
@@ -387,6 +387,7 @@ impl Nemesis<'_> {
             }
             Repair::RestoreNetwork => self.world.network().set_quality(self.quality),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
+            Repair::RemoveLostNode => self.remove_lost_node(),
         }
     }
 
@@ -403,12 +404,19 @@ impl Nemesis<'_> {
         while !self.repairs.is_empty() && !recorder::has_violation() {
             self.run_until_breakpoint(500);
         }
-        for _ in 0..if self.lost_node.is_some() { 15 } else { 2 } {
+        for id in self.world.machines() {
+            self.world.start_node(id);
+        }
+        self.world.run_for(SECOND);
+        if self.faults.contains(&Fault::Drain) {
             for id in self.world.machines() {
-                self.world.start_node(id);
                 self.world.command(id, NodeCommand::Resume);
             }
-            self.run_until_breakpoint(SECOND);
+        }
+        // A node refuses to remove another until it has been connected for a while.
+        for _ in 0..if self.lost_node.is_some() { 4 } else { 0 } {
+            self.world.run_for(3 * SECOND);
+            self.remove_lost_node();
         }
     }
 }

@@ -18,8 +18,8 @@ use crate::policy::Durability;
 use crate::{Check, Client, Decision, Error, Source};
 
 /// Rarely denies, so every grant reveals whether an earlier one was lost.
-const COUNTER: PolicySpec = policy("counter", 5000, 20 * SECOND, Durability::Process);
-const SYNCED: PolicySpec = policy("synced", 5000, 20 * SECOND, Durability::Fsync);
+const COUNTER: PolicySpec = policy("counter", 5000, 12 * SECOND, Durability::Process);
+const SYNCED: PolicySpec = policy("synced", 5000, 12 * SECOND, Durability::Fsync);
 const VOLATILE: PolicySpec = policy("volatile", 60, 5 * SECOND, Durability::None);
 /// Mostly denies. Its limit and window change during a run.
 const TIGHT: PolicySpec = policy("tight", 6, 2 * SECOND, Durability::Process);
@@ -27,10 +27,10 @@ const TIGHT: PolicySpec = policy("tight", 6, 2 * SECOND, Durability::Process);
 const POLICIES: [PolicySpec; 4] = [COUNTER, SYNCED, VOLATILE, TIGHT];
 
 /// The longest window of any policy.
-pub(super) const MAX_WINDOW: Millis = COUNTER.window;
+const MAX_WINDOW: Millis = COUNTER.window;
 
 /// The number of keys per policy.
-const KEYS: u32 = 64;
+const KEYS: u32 = 24;
 
 const fn policy(
     name: &'static str,
@@ -83,8 +83,17 @@ pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
                 environment,
             });
             while is_running.get() {
-                sleep(random_range(1..=20)).await;
-                for _ in 0..random_range(1..=4) {
+                sleep(2).await;
+                let chance = if caller.environment.is_in_burst() {
+                    0.6
+                } else {
+                    0.02
+                };
+                for _ in 0..if random_bool(chance) {
+                    random_range(1..=4)
+                } else {
+                    0
+                } {
                     let caller = Rc::clone(&caller);
                     tokio::task::spawn_local(async move { caller.random_request().await });
                 }
@@ -94,8 +103,8 @@ pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
     is_running
 }
 
-/// Checks that every key is granted, which must hold once the cluster has been healthy and idle for
-/// a window.
+/// Checks that a healthy, idle cluster grants every key within one window, after which all earlier
+/// grants and quarantines have expired.
 pub(super) fn check_liveness(world: &mut World) {
     let (builder, environment) = (world.client(), Rc::clone(world.environment()));
     let is_done = Rc::new(Cell::new(false));
@@ -107,18 +116,24 @@ pub(super) fn check_liveness(world: &mut World) {
             client,
             environment,
         };
-        for policy in POLICIES {
-            let keys: Vec<_> = (0..KEYS).map(key).collect();
-            let checks = keys.iter().map(|key| Check::new(policy.name, key));
+        let keys = |policy| (0..KEYS).map(move |number| (policy, key(number)));
+        let mut waiting: Vec<_> = POLICIES.into_iter().flat_map(keys).collect();
+        let deadline = now() + MAX_WINDOW + 2 * SECOND;
+        while !waiting.is_empty() {
+            let checks = waiting
+                .iter()
+                .map(|(policy, key)| Check::new(policy.name, key));
             let requested = now();
-            for (key, result) in keys.iter().zip(caller.client.check_batch(checks).await) {
-                if caller
-                    .record(policy, key, 1, requested, result.as_ref())
-                    .is_none()
-                {
+            let mut results = caller.client.check_batch(checks).await.into_iter();
+            waiting.retain(|(policy, key)| {
+                let result = results.next().expect("there is one result per check");
+                let grant = caller.record(*policy, key, 1, requested, result.as_ref());
+                if grant.is_none() && requested > deadline {
                     recorder::violation("liveness", format!("{}/{key}: {result:?}", policy.name));
                 }
-            }
+                grant.is_none()
+            });
+            sleep(if waiting.is_empty() { 0 } else { SECOND }).await;
         }
         set_done.set(true);
     });
@@ -132,7 +147,7 @@ fn key(number: u32) -> String {
 /// Half of the requests go to a few hot keys. The others are cold, so that a later commit does not
 /// make up for a lost one.
 fn random_key() -> String {
-    key(random_range(0..if random_bool(0.5) { 4 } else { KEYS }))
+    key(random_range(0..if random_bool(0.5) { 2 } else { KEYS }))
 }
 
 struct Caller {

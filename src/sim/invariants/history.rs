@@ -42,7 +42,10 @@ pub(in crate::sim) struct GrantId(usize);
 
 #[derive(Debug, Default)]
 pub(in crate::sim) struct History {
+    /// In order of acknowledgement.
     grants: Vec<GrantRecord>,
+    /// The grants of each policy and key.
+    by_key: BTreeMap<(&'static str, String), Vec<GrantId>>,
     /// For each power loss, the period whose writes it may have lost.
     lost_writes: Vec<RangeInclusive<Millis>>,
     /// When a node's process last ended.
@@ -53,10 +56,23 @@ pub(in crate::sim) struct History {
 }
 
 impl History {
+    /// Checks a grant against all earlier ones, and adds it.
     pub(in crate::sim) fn record_grant(&mut self, grant: GrantRecord) -> GrantId {
         tracing::debug!("{}", describe(&grant));
+        let (id, key) = (
+            GrantId(self.grants.len()),
+            (grant.policy.name, grant.key.clone()),
+        );
+        let earlier = self.by_key.get(&key).into_iter().flatten();
+        let earlier = earlier.map(|id| &self.grants[id.0]);
+        let earlier: Vec<_> = earlier
+            .map(|other| (other, self.may_be_lost(other)))
+            .collect();
+        check_counts(&grant, &earlier);
+        check_slot_clock(&grant, &earlier);
+        self.by_key.entry(key).or_default().push(id);
         self.grants.push(grant);
-        GrantId(self.grants.len() - 1)
+        id
     }
 
     /// Call this before the refund is sent: it may take effect even if it fails.
@@ -76,23 +92,6 @@ impl History {
     pub(in crate::sim) const fn record_replicas(&mut self, replicas: u8, quarantines: bool) {
         self.was_replicated |= replicas > 1;
         self.was_unprotected |= replicas == 1 && !quarantines;
-    }
-
-    pub(in crate::sim) fn check(&self) {
-        let mut by_key: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for grant in &self.grants {
-            let key = (grant.policy.name, &grant.key);
-            by_key
-                .entry(key)
-                .or_default()
-                .push((grant, self.may_be_lost(grant)));
-        }
-        for grants in by_key.values() {
-            for (index, &(grant, _)) in grants.iter().enumerate() {
-                check_counts(grant, &grants[..index]);
-                check_slot_clock(grant, &grants[..index]);
-            }
-        }
     }
 
     /// Whether the faults exceeded what the grant's durability promises to survive.
