@@ -255,6 +255,16 @@ impl LayoutRegistry {
         });
     }
 
+    /// The longest window of any layout that is or recently was in use.
+    pub(crate) fn longest_window_ms(&self) -> u64 {
+        let inner = self.inner.read();
+        let windows = inner
+            .entries
+            .iter()
+            .map(|entry| entry.layout.longest_window_ms());
+        windows.max().unwrap_or(0)
+    }
+
     pub(crate) fn get(&self, id: LayoutId) -> WindowLayout {
         self.inner.read().entries[id.index()].layout
     }

@@ -8,7 +8,7 @@
 //! | [`proxy`] | forwards a check to the owner of its slot | yes |
 //! | [`admin`] | admin requests and node status | yes |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
-//! | [`transfer`] | slot snapshots, for hand-off and catch-up | yes |
+//! | [`transfer`] | slot snapshots, for nodes that catch up | yes |
 //! | [`replication`] | ships commits to replicas and tracks quorums | streams only |
 //! | [`peer`] | authenticated connections between nodes | yes |
 //! | [`consensus`] | per-slot Paxos: chooses each slot's owner and replicas | no |
@@ -18,10 +18,13 @@
 //!
 //! 1. [`gossip`] maintains the roster, from which the controller computes each slot's *target*
 //!    replicas on the consistent-hash ring. Both are advisory: only consensus changes an owner.
-//! 2. [`consensus`] on the target owner starts a reconfiguration. The controller copies the slot
-//!    while the old owner still serves it ([`transfer`]).
-//! 3. The proposer sends `Prepare`. Each acceptor freezes the slot, syncs its promise, and replies.
-//! 4. The proposer installs the newest state that a quorum reported, and sends `Accept`.
+//! 2. The target owner becomes a *learner*: it installs a snapshot ([`transfer`]) and follows the
+//!    commits of the old owner, which keeps serving. With three replicas, the owner then adds it to
+//!    the replica set.
+//! 3. [`consensus`] on the target owner sends `Prepare`. Each acceptor freezes the slot, syncs its
+//!    promise, and replies.
+//! 4. The proposer applies the last commits, or failing that fetches the newest state that a quorum
+//!    reported. It installs that state and sends `Accept`.
 //! 5. Once a quorum has accepted, the configuration is chosen and consensus emits `Serve`. That
 //!    effect is the only way for a cluster node to start granting in a slot.
 //!

@@ -3,8 +3,6 @@
 //! Every step is made durable before it takes effect in the table, so a crash in between leaves
 //! nothing that could be served by mistake.
 
-use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::sync::Arc;
 
 use super::quarantine::QuarantineManager;
@@ -16,7 +14,7 @@ use crate::storage::store::{SlotInstall, StoreError, StoreOp};
 use crate::table::codec::{Row, quarantine_row};
 use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
-use crate::table::{GroupOutcome, NotInstalled, PreparedSlot, Table};
+use crate::table::{GroupOutcome, NotInstalled, PreparedSlot, Table, TableLoadError};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
 
 /// A slot state to install.
@@ -33,15 +31,12 @@ pub(crate) struct Installation {
 }
 
 /// Where the state of an [`Installation`] comes from.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SlotSource {
     /// The state that this node already has.
     Local,
-    /// A complete snapshot.
+    /// A complete, verified snapshot.
     Rows(Vec<Row>),
-    /// A complete snapshot that [`SlotManager::store_ahead`] has written, except for the listed
-    /// states, which changed afterwards.
-    Prestored(Vec<Row>, BTreeSet<StateId>),
     /// No node has the state. The slot starts empty and its keys are quarantined for one window.
     Lost,
 }
@@ -115,14 +110,16 @@ impl SlotManager {
         let (table, now) = (self.table(), self.states.now());
         let mut writes = Vec::with_capacity(installations.len());
         let mut pending = Vec::with_capacity(installations.len());
-        let mut changed_rows = Vec::new();
         for installation in installations {
             // The new rows must not be expired by the clock of the old state.
             table.unfollow(installation.slot);
-            let (write, install) = self.prepare(epoch, now, installation, &mut changed_rows)?;
+            let (write, install) = self.prepare(epoch, now, installation)?;
             writes.push(write);
             pending.push(install);
         }
+        // Snapshots and replicated commits may have counts under windows that were never used here.
+        self.quarantine
+            .record_window(table.layouts.longest_window_ms())?;
         let update_table = || {
             for install in pending {
                 match install.prepared {
@@ -131,19 +128,15 @@ impl SlotManager {
                 }
             }
         };
-        self.states
-            .row_writer()
-            .install(&changed_rows, &writes, update_table)
+        self.states.row_writer().install(&writes, update_table)
     }
 
-    /// Decodes an installation and builds its write. Rows of a [`SlotSource::Prestored`] snapshot
-    /// that still need writing are appended to `changed_rows`.
+    /// Decodes an installation and builds its write.
     fn prepare(
         &self,
         epoch: Epoch,
         now: SlotTime,
         installation: Installation,
-        changed_rows: &mut Vec<Row>,
     ) -> Result<(SlotInstall, PendingInstall), StorageFailed> {
         let Installation {
             slot,
@@ -153,15 +146,10 @@ impl SlotManager {
             state,
         } = installation;
         let table = self.table();
-        let is_prestored = matches!(state, SlotSource::Prestored(..));
         let rows = match state {
             SlotSource::Local if table.has_slot(slot) => None,
             SlotSource::Local => Some(Vec::new()),
             SlotSource::Rows(rows) => Some(rows),
-            SlotSource::Prestored(rows, changed) => {
-                changed_rows.extend(rows.iter().filter(|(id, _)| changed.contains(id)).cloned());
-                Some(rows)
-            }
             SlotSource::Lost => {
                 let id = StateId::first_in_slot(slot);
                 Some(vec![(id, quarantine_row(id, Quarantine::new(clock)))])
@@ -171,9 +159,7 @@ impl SlotManager {
         let (prepared, manifest) = if let Some(rows) = &rows {
             let prepared = table
                 .prepare_install(slot, rows)
-                .map_err(|error| self.cannot_install(slot, &error))?;
-            self.quarantine
-                .record_window(prepared.longest_window_ms())?;
+                .map_err(|error| self.cannot_install(slot, error))?;
             let manifest = table.manifest(position, position, clock, now);
             (Some(prepared), manifest)
         } else {
@@ -182,7 +168,6 @@ impl SlotManager {
             (None, manifest)
         };
         let rows_to_write = match rows {
-            Some(_) if is_prestored => None,
             // Nothing is ever evicted, so the table alone holds the rows.
             Some(_) if !self.states.is_persistent() => Some(Vec::new()),
             rows => rows,
@@ -205,25 +190,11 @@ impl SlotManager {
     ///
     /// The in-memory acceptor state already claims the new state. If the node kept running, its
     /// next promise would persist that claim, and the old state would pass for the new one.
-    pub(crate) fn cannot_install(&self, slot: Slot, reason: &dyn Display) -> StorageFailed {
+    fn cannot_install(&self, slot: Slot, reason: TableLoadError) -> StorageFailed {
         tracing::error!(%slot, %reason, "cannot install slot state");
         let operation = StoreOp::ReplaceSlots;
         let error = StoreError::Abandoned { operation };
         self.states.fail_stop().trip(error)
-    }
-
-    /// Replaces the stored rows of `slots` with a snapshot while the old owner is still serving, so
-    /// that little remains to be written once it freezes. The rows are ignored, also after a crash,
-    /// until they are installed as [`SlotSource::Prestored`]. Blocks.
-    pub(crate) fn store_ahead(
-        &self,
-        slots: &SlotSet,
-        rows: impl Iterator<Item = Row>,
-    ) -> Result<(), StorageFailed> {
-        self.drop_slots(slots)?;
-        self.states.row_writer().put_rows(rows)?;
-        // Otherwise the next promise would pay for this sync, and the hand-off could time out.
-        self.states.sync()
     }
 
     /// Starts serving slots that were installed at the given epochs.

@@ -253,10 +253,6 @@ impl RowStore for StateStore {
         self.store.state(id)
     }
 
-    fn is_corruption(error: &StoreError) -> bool {
-        matches!(error, StoreError::Unreadable { .. })
-    }
-
     fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
         self.store.slot_rows(slot, after, MAX_CHUNK_BYTES)
     }

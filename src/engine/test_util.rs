@@ -1,6 +1,7 @@
 //! Engine fixtures, shared with the cluster's tests.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +17,10 @@ use crate::protocol::error::WireError;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::memory::MemoryStore;
 use crate::storage::watermark::{BootId, Watermark, WatermarkFile};
+use crate::table::FuzzySnapshot;
+use crate::table::codec::Row;
 use crate::table::commit_record::{parse, split_groups};
+use crate::table::staging::StagedSnapshot;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotTime};
 
 /// Opens an engine that has a [`Replicator`].
@@ -269,4 +273,27 @@ impl ReplicaPair {
             .map(|slot| self.owner.table().position(slot))
             .collect()
     }
+}
+
+/// All rows that an engine holds, by slot.
+pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
+    let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
+    let mut rows = Vec::new();
+    let stored = engine.slots().stored_rows();
+    while engine
+        .table()
+        .export_fuzzy(&mut snapshot, stored, &mut rows)
+        .unwrap()
+    {}
+    let mut staged = BTreeMap::new();
+    for (id, row) in rows {
+        let staging = staged.entry(id.slot());
+        let staging = staging.or_insert_with(|| StagedSnapshot::new(id.slot(), 1 << 30));
+        staging.insert(id, row).unwrap();
+    }
+    let finish = |(slot, staging): (Slot, StagedSnapshot)| {
+        let clock = engine.table().slot_now(slot, engine.now());
+        (slot, staging.finish(clock, snapshot.digest(slot)).unwrap())
+    };
+    staged.into_iter().map(finish).collect()
 }

@@ -212,7 +212,7 @@ pub struct HandOff {
     pub to: u128,
     /// The number of slots being moved.
     pub slots: u32,
-    /// `catch-up`, `pre-copy`, `prepare`, `fetch`, `install`, `adopt-epoch`, `accept` or `finish`.
+    /// `catch-up`, `prepare`, `fetch`, `install`, `adopt-epoch`, `accept` or `finish`.
     pub step: String,
     /// The bytes transferred so far.
     pub bytes: u64,

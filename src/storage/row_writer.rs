@@ -80,35 +80,13 @@ impl RowWriter<'_> {
         Ok(rows.len() as u64)
     }
 
-    /// Writes `rows` in small chunks, so that commits are barely delayed.
-    pub(crate) fn put_rows(
-        &self,
-        mut rows: impl Iterator<Item = StateRow>,
-    ) -> Result<(), StorageFailed> {
-        loop {
-            let chunk: Vec<StateRow> = rows.by_ref().take(CHUNK_ROWS).collect();
-            if chunk.is_empty() {
-                return Ok(());
-            }
-            let _guard = self.lock.0.lock();
-            self.write(|store| store.put_states(&chunk))?;
-        }
-    }
-
-    /// Writes `missing_rows`, installs `slots` (see [`Store::install`]), and calls `update_table`.
+    /// Installs `slots` (see [`Store::install`]) and calls `update_table`.
     pub(crate) fn install(
         &self,
-        missing_rows: &[StateRow],
         slots: &[SlotInstall],
         update_table: impl FnOnce(),
     ) -> Result<(), StorageFailed> {
-        let write = |store: &dyn Store| {
-            if !missing_rows.is_empty() {
-                store.put_states(missing_rows)?;
-            }
-            store.install(slots)
-        };
-        self.write_then(write, update_table)
+        self.write_then(|store| store.install(slots), update_table)
     }
 
     /// Writes slot manifests and calls `update_table`. It writes no rows, but takes the lock so

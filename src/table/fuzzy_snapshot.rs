@@ -1,10 +1,11 @@
-//! A fuzzy snapshot of served slots, for a replica that is catching up. It works like a database's
-//! base backup: the replica restores the snapshot, then applies the log on top of it.
+//! A fuzzy snapshot of slots that may still be changing. It works like a database's base backup:
+//! the receiver restores the snapshot, then applies the log on top of it. Of a frozen slot, the
+//! snapshot is exact.
 //!
 //! The owner notes each slot's log position before it starts the snapshot, so every row includes at
 //! least the commits up to that position. Anything newer in a row is harmless, because commits
 //! contain absolute counts. The table tracks nothing for a fuzzy snapshot, so any number can run at
-//! once, alongside a hand-off's [`super::SlotExport`].
+//! once.
 //!
 //! **Invariant**: an older row of a state is never sent after a newer one. A state that was in
 //! memory when its stripe was scanned is therefore skipped when the store is scanned.
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::codec::{Row, is_live_at};
 use super::row_store::RowStore;
-use super::staging::MAX_CHUNK_BYTES;
+use super::staging::{MAX_CHUNK_BYTES, SlotDigest};
 use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
 use super::stripes::{Stripes, next_stripe, slots_in_stripe};
 use crate::types::{Slot, SlotSet, StateId};
@@ -29,7 +30,7 @@ pub(crate) struct FuzzySnapshot {
     with_evicted: SlotSet,
     /// The states of those slots that were found in memory.
     in_memory: BTreeSet<StateId>,
-    row_counts: BTreeMap<Slot, u64>,
+    digests: BTreeMap<Slot, SlotDigest>,
 }
 
 /// The stages, in order.
@@ -49,13 +50,13 @@ impl FuzzySnapshot {
             pending: Vec::new(),
             with_evicted: SlotSet::EMPTY,
             in_memory: BTreeSet::new(),
-            row_counts: BTreeMap::new(),
+            digests: BTreeMap::new(),
         }
     }
 
-    /// The number of rows of `slot` sent so far.
-    pub(crate) fn row_count(&self, slot: Slot) -> u64 {
-        self.row_counts.get(&slot).copied().unwrap_or(0)
+    /// The digest of the rows of `slot` sent so far.
+    pub(crate) fn digest(&self, slot: Slot) -> SlotDigest {
+        self.digests.get(&slot).copied().unwrap_or_default()
     }
 
     /// Appends the next chunk. Returns `false`, appending nothing, at the end.
@@ -194,7 +195,7 @@ impl FuzzySnapshot {
     }
 
     fn send(&mut self, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
-        *self.row_counts.entry(id.slot()).or_default() += 1;
+        self.digests.entry(id.slot()).or_default().add(id, &row);
         rows.push((id, row));
     }
 }

@@ -1,7 +1,6 @@
 //! [`Table`]: the interface through which the rest of the node uses the key states.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::apply::{GroupOutcome, ReplicaApplier, replay_group};
 use super::checkpoint::{self, CheckpointCursor};
@@ -10,7 +9,6 @@ use super::commit::{CommitSequencer, TakenCommit};
 use super::commit_record::{SlotGroup, SlotGroups};
 use super::decide::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, LockedKey, UpdateError};
 use super::evictor::{Evictor, TableCapacity};
-use super::export::{ExportError, SlotExport};
 use super::fuzzy_snapshot::FuzzySnapshot;
 use super::load::{self, PreparedSlot, ReloadOutcome, TableLoadError};
 use super::manifest::InstalledSlot;
@@ -51,7 +49,6 @@ pub(crate) struct Table {
     evictor: Evictor,
     memory: Arc<TableMemory>,
     clocks: Arc<SlotClocks>,
-    next_export_id: AtomicU64,
     pub(crate) layouts: Arc<LayoutRegistry>,
     /// The slots whose commits are sent to other nodes. Every change in them is journaled,
     /// regardless of its policy's durability. The set is read under the stripe's lock, so a change
@@ -77,7 +74,6 @@ impl Table {
             evictor: Evictor::new(capacity, memory.clone()),
             memory,
             clocks,
-            next_export_id: AtomicU64::new(0),
             layouts,
             replicated_slots,
         }
@@ -542,41 +538,7 @@ impl Table {
         Some(self.manifest(Position { epoch, index: 0 }, replay_after, clock, now))
     }
 
-    // Snapshots. Each `export_` method appends one chunk, or returns `false` at the end.
-
-    /// Starts exporting `slots` for a hand-off, superseding any other export of them.
-    pub(crate) fn begin_export(&self, slots: SlotSet) -> SlotExport {
-        let id = self.next_export_id.fetch_add(1, Ordering::Relaxed);
-        SlotExport::begin(&self.stripes, id, slots)
-    }
-
-    /// Exports the snapshot, while the slots may still be served.
-    pub(crate) fn export_snapshot<S: RowStore>(
-        &self,
-        export: &mut SlotExport,
-        store: &S,
-        rows: &mut Vec<Row>,
-    ) -> Result<bool, ExportError<S::Error>> {
-        export.next_snapshot_chunk(&self.stripes, store, rows)
-    }
-
-    /// Exports everything that remains, once the slots are frozen. At its end,
-    /// [`SlotExport::digests`] is available.
-    pub(crate) fn export_delta<S: RowStore>(
-        &self,
-        export: &mut SlotExport,
-        store: &S,
-        rows: &mut Vec<Row>,
-    ) -> Result<bool, ExportError<S::Error>> {
-        export.next_delta_chunk(&self.stripes, store, rows)
-    }
-
-    /// Ends an export, whether or not it is complete.
-    pub(crate) fn end_export(&self, export: &SlotExport) {
-        export.end(&self.stripes);
-    }
-
-    /// Exports a fuzzy snapshot, for a replica that is catching up.
+    /// Appends the next chunk of a snapshot. Returns `false`, appending nothing, at its end.
     pub(crate) fn export_fuzzy<S: RowStore>(
         &self,
         snapshot: &mut FuzzySnapshot,

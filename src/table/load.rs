@@ -175,7 +175,6 @@ pub(crate) struct PreparedSlot {
     slot: Slot,
     states: Vec<LoadedState>,
     quarantined: Vec<(StateId, Quarantine)>,
-    longest_window_ms: u64,
     pins: LayoutPins,
 }
 
@@ -190,18 +189,13 @@ impl PreparedSlot {
             slot,
             states: Vec::with_capacity(rows.len()),
             quarantined: Vec::new(),
-            longest_window_ms: 0,
             pins: LayoutPins::default(),
         };
         for (id, row) in rows.iter().filter(|(id, _)| id.slot() == slot) {
             match LoadedRow::decode(*id, row, SlotTime::ZERO, layouts, &mut prepared.pins)? {
                 LoadedRow::Expired => {}
                 LoadedRow::Quarantined(quarantine) => prepared.quarantined.push((*id, quarantine)),
-                LoadedRow::Live(state) => {
-                    let window_ms = layouts.get(state.record.layout).longest_window_ms();
-                    prepared.longest_window_ms = prepared.longest_window_ms.max(window_ms);
-                    prepared.states.push(state);
-                }
+                LoadedRow::Live(state) => prepared.states.push(state),
             }
         }
         Ok(prepared)
@@ -209,11 +203,6 @@ impl PreparedSlot {
 
     pub(super) const fn slot(&self) -> Slot {
         self.slot
-    }
-
-    /// The longest window under which any of the states was counted.
-    pub(crate) const fn longest_window_ms(&self) -> u64 {
-        self.longest_window_ms
     }
 
     /// Inserts the states into a table that has none of this slot. The store already has the rows,

@@ -13,7 +13,7 @@
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
 //! | [`checkpoint`], [`load`] | rows written to and read from the store |
 //! | [`apply`] | commit records replayed from the WAL or received from a slot's owner |
-//! | [`export`], [`fuzzy_snapshot`], [`staging`] | slot snapshots for hand-off and replica catch-up |
+//! | [`fuzzy_snapshot`], [`staging`] | slot snapshots: taking one, and verifying it on receipt |
 //! | [`codec`], [`commit_record`], [`manifest`], [`positions`] | binary formats |
 //!
 //! # Invariants
@@ -37,7 +37,6 @@ mod commit;
 pub(crate) mod commit_record;
 mod decide;
 mod evictor;
-mod export;
 mod fuzzy_snapshot;
 mod key_table;
 mod load;
@@ -63,7 +62,6 @@ pub(crate) use checkpoint::CheckpointCursor;
 pub(crate) use commit::TakenCommit;
 pub(crate) use decide::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, UpdateError};
 pub(crate) use evictor::TableCapacity;
-pub(crate) use export::{ExportError, SlotExport};
 pub(crate) use fuzzy_snapshot::FuzzySnapshot;
 pub(crate) use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};

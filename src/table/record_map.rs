@@ -19,7 +19,7 @@ const INITIAL_CAPACITY: usize = 16;
 /// Shrinking never goes below this capacity.
 const MIN_SHRUNK_CAPACITY: usize = 32;
 
-/// What has happened to a state since it was last committed, saved or exported.
+/// What has happened to a state since it was last committed or saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StateFlags(u8);
 
@@ -37,8 +37,6 @@ impl StateFlags {
     pub(super) const SHRUNK: Self = Self(1 << 4);
     /// Used since the evictor last looked at it (the second-chance bit).
     pub(super) const RECENT: Self = Self(1 << 5);
-    /// Sent by the slot's running export, and unchanged since.
-    pub(super) const EXPORTED: Self = Self(1 << 6);
 
     /// Returns `true` if any of `flags` is set.
     pub(super) const fn intersects(self, flags: Self) -> bool {

@@ -3,16 +3,12 @@
 use super::codec::Row;
 use crate::types::{Slot, StateId};
 
-/// Access to stored rows, for exporting slots and applying replicated commits.
+/// Access to stored rows, for taking snapshots and applying replicated commits.
 pub(crate) trait RowStore {
     type Error;
 
     /// Reads one row. Returns `Ok(None)` only if it definitely does not exist.
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, Self::Error>;
-
-    /// Returns `true` if an error from [`Self::row`] means that the row is corrupt, and `false` if
-    /// a retry may succeed.
-    fn is_corruption(error: &Self::Error) -> bool;
 
     /// Reads the next page of a slot's rows with ids greater than `after`, in id order. A page fits
     /// in one snapshot chunk. An empty page marks the end.

@@ -11,17 +11,13 @@
 //! Only a new installation leads back to `Installed`, so a node that has frozen a slot (to promise
 //! a higher ballot) never serves that epoch again.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::manifest::{CLOCK_STOPPED, InstalledSlot};
 use super::slot_clocks::SlotClocks;
-use crate::types::{Epoch, Position, Slot, SlotTime, StateId};
+use crate::types::{Epoch, Position, Slot, SlotTime};
 
 pub(super) const SLOTS_PER_STRIPE: usize = 16;
-
-/// Maximum number of removed states tracked per export. Small in tests, to exercise the overflow.
-const MAX_TRACKED_REMOVALS: usize = if cfg!(test) { 3 } else { 1 << 16 };
 
 /// The slot is not in the state that serving or following `epoch` requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -124,21 +120,6 @@ struct ColdState {
     replay_after: Position,
     /// When the last evicted state expires. Until then, a miss must consult the store.
     evicted_until: SlotTime,
-    export: Option<RunningExport>,
-}
-
-#[derive(Debug)]
-struct RunningExport {
-    id: u64,
-    removed: RemovedStates,
-}
-
-/// States that left memory during an export without their latest version having been sent.
-#[derive(Debug, Default)]
-pub(super) struct RemovedStates {
-    pub(super) ids: BTreeSet<StateId>,
-    /// `ids` is incomplete.
-    pub(super) overflowed: bool,
 }
 
 impl SlotStates {
@@ -212,7 +193,7 @@ impl SlotStates {
 
     // Life cycle
 
-    /// Resets the slot to `installed`, not yet served. Supersedes any running export.
+    /// Resets the slot to `installed`, not yet served.
     pub(super) fn install(&mut self, slot: Slot, installed: &InstalledSlot) {
         self.observe_epoch(installed.position.epoch);
         self.published.close(slot);
@@ -222,9 +203,7 @@ impl SlotStates {
             floor: installed.clock,
         };
         self.logs[index(slot)].0 = Some(SlotLog::installed_at(installed.position));
-        let cold = &mut self.cold[index(slot)];
-        cold.replay_after = installed.replay_after;
-        cold.export = None;
+        self.cold[index(slot)].replay_after = installed.replay_after;
     }
 
     /// Like [`Self::install`], for the data already in the table. Within the same epoch, the table
@@ -376,44 +355,6 @@ impl SlotStates {
     pub(super) fn record_evicted(&mut self, slot: Slot, expires_at: SlotTime) {
         let until = &mut self.cold[index(slot)].evicted_until;
         *until = expires_at.max(*until);
-    }
-
-    // Export tracking
-
-    /// Starts tracking removals for export `id`, superseding any other export of the slot.
-    pub(super) fn begin_export(&mut self, slot: Slot, id: u64) {
-        let removed = RemovedStates::default();
-        self.cold[index(slot)].export = Some(RunningExport { id, removed });
-    }
-
-    pub(super) fn is_current_export(&self, slot: Slot, id: u64) -> bool {
-        let export = self.cold[index(slot)].export.as_ref();
-        export.is_some_and(|export| export.id == id)
-    }
-
-    pub(super) fn end_export(&mut self, slot: Slot, id: u64) {
-        if self.is_current_export(slot, id) {
-            self.cold[index(slot)].export = None;
-        }
-    }
-
-    /// Records that a state left memory before the running export, if any, sent its latest version.
-    pub(super) fn record_removed(&mut self, id: StateId) {
-        let Some(export) = &mut self.cold[index(id.slot())].export else {
-            return;
-        };
-        if export.removed.ids.len() < MAX_TRACKED_REMOVALS {
-            export.removed.ids.insert(id);
-        } else {
-            export.removed.overflowed = true;
-        }
-    }
-
-    pub(super) fn take_removed(&mut self, slot: Slot) -> RemovedStates {
-        let export = self.cold[index(slot)].export.as_mut();
-        export
-            .map(|export| std::mem::take(&mut export.removed))
-            .unwrap_or_default()
     }
 
     fn open_gate(&mut self, slot: Slot) {

@@ -178,9 +178,6 @@ impl Stripe {
         if record.flags.intersects(StateFlags::UNSAVED) {
             self.unsaved -= 1;
         }
-        if !record.flags.intersects(StateFlags::EXPORTED) {
-            self.slots.record_removed(id);
-        }
     }
 
     /// Runs `change` on a state and accounts for its memory. The caller marks the state as changed.
@@ -226,7 +223,7 @@ impl Stripe {
         Some(to)
     }
 
-    /// Marks a state as changed for checkpoints and exports, and sets `extra_flags`.
+    /// Marks a state as changed for checkpoints, and sets `extra_flags`.
     #[inline]
     pub(super) fn mark_unsaved(&mut self, index: RecordIndex, extra_flags: StateFlags) {
         let flags = &mut self.records[index].flags;
@@ -234,7 +231,6 @@ impl Stripe {
             self.unsaved += 1;
         }
         flags.insert(StateFlags::UNSAVED | extra_flags);
-        flags.remove(StateFlags::EXPORTED);
     }
 
     /// Adds a state that changed at slot time `now` to the next commit.
@@ -354,7 +350,7 @@ impl Stripe {
         self.mark_unsaved(index, StateFlags::SHRUNK | StateFlags::RECENT);
     }
 
-    // Checkpoints and exports
+    // Checkpoints and snapshots
 
     pub(super) fn encode_row(&self, record: &StateRecord) -> Vec<u8> {
         let layout = self.layouts.get(record.layout);
@@ -385,17 +381,6 @@ impl Stripe {
             if !flags.intersects(StateFlags::UNSAVED) {
                 flags.remove(StateFlags::SHRUNK);
             }
-        }
-    }
-
-    pub(super) fn mark_exported(&mut self, index: RecordIndex) {
-        self.records[index].flags.insert(StateFlags::EXPORTED);
-    }
-
-    /// Clears [`StateFlags::EXPORTED`] in the slots that `in_export` selects.
-    pub(super) fn clear_exported(&mut self, in_export: impl Fn(Slot) -> bool) {
-        for record in self.records.iter_mut().filter(|r| in_export(r.id.slot())) {
-            record.flags.remove(StateFlags::EXPORTED);
         }
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use super::message::ConsensusMessage;
 use super::state::AcceptorState;
+use crate::engine::slots::SlotSource;
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotRecord,
     SlotSet, SlotTime,
@@ -50,23 +51,17 @@ pub(crate) enum ConsensusEvent {
         /// The final position of each frozen slot.
         slots: Vec<SlotPosition>,
     },
-    /// [`ConsensusEffect::PreCopy`] or [`ConsensusEffect::Fetch`] has ended.
+    /// [`ConsensusEffect::CatchUp`] or [`ConsensusEffect::Fetch`] has ended.
     Fetched {
         task: TaskId,
         /// The slots that were received and verified. All others failed.
-        slots: SlotSet,
+        slots: Vec<FetchedSlot>,
     },
     /// [`ConsensusEffect::Install`] is synced.
     Installed { task: TaskId },
     /// This replica missed or failed to apply a commit from `owner`, or the replication stream from
     /// `owner` was re-established. The slots may have a different owner by now.
     FellBehind { owner: NodeId, slots: SlotSet },
-    /// [`ConsensusEffect::CatchUp`] has ended.
-    CaughtUp {
-        task: TaskId,
-        /// The slots with a complete snapshot. All others failed.
-        slots: Vec<CaughtUpSlot>,
-    },
     /// [`ConsensusEffect::AdoptEpoch`] is synced.
     EpochAdopted {
         task: TaskId,
@@ -112,18 +107,9 @@ pub(crate) enum ConsensusEffect {
     /// [`ConsensusEvent::Frozen`]. Checks for these slots wait briefly for a new owner. A slot that
     /// is not being served is only reported.
     Freeze { task: TaskId, slots: SlotSet },
-    /// Copy these slots while `from` keeps serving them, then report [`ConsensusEvent::Fetched`]. A
-    /// later `Fetch` transfers the remaining changes.
-    ///
-    /// The copy is staged and must not replace local data, which may be the only data of a
-    /// configuration that is possibly chosen.
-    PreCopy {
-        task: TaskId,
-        from: NodeId,
-        slots: SlotSet,
-    },
-    /// Fetch frozen slots, or what a pre-copy lacks of them, verify them against the sender's
-    /// digest, then report [`ConsensusEvent::Fetched`].
+    /// Get the data that `from` has frozen (T5), then report [`ConsensusEvent::Fetched`]. If the
+    /// local data only lacks commits that the owner has already sent, apply those. Otherwise fetch
+    /// a snapshot.
     Fetch {
         task: TaskId,
         from: NodeId,
@@ -141,8 +127,8 @@ pub(crate) enum ConsensusEffect {
         slots: Vec<SlotInstall>,
     },
     /// Fetch a snapshot from the owner `from`, which keeps serving, then report
-    /// [`ConsensusEvent::CaughtUp`]. The snapshot is staged until [`ConsensusEffect::Install`], and
-    /// the owner's commits are buffered until [`ConsensusEffect::Follow`].
+    /// [`ConsensusEvent::Fetched`]. The owner's commits are buffered until
+    /// [`ConsensusEffect::Follow`].
     CatchUp {
         task: TaskId,
         from: NodeId,
@@ -170,22 +156,11 @@ pub(crate) enum ConsensusEffect {
     WakeAt(MonoTime),
 }
 
-/// Where the data to install comes from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DataSource {
-    /// The data that this node already has.
-    Local,
-    /// The staged snapshot.
-    Fetched,
-    /// No replica has the data. The slot starts empty and is quarantined for one window.
-    Lost,
-}
-
 /// One slot of a [`ConsensusEffect::Install`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SlotInstall {
     pub(crate) slot: Slot,
-    pub(crate) source: DataSource,
+    pub(crate) source: SlotSource,
     /// The data's commit index within the epoch. It is 0 when a proposer installs.
     pub(crate) index: u64,
     /// Where the slot clock resumes: the highest slot time that the data has seen (T5).
@@ -194,12 +169,15 @@ pub(crate) struct SlotInstall {
     pub(crate) acceptor_state: AcceptorState,
 }
 
-/// One slot of a [`ConsensusEvent::CaughtUp`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CaughtUpSlot {
+/// One slot of a [`ConsensusEvent::Fetched`].
+///
+/// The rows travel with it to the [`ConsensusEffect::Install`], and are stored nowhere before. An
+/// abandoned transfer therefore cannot overwrite a later one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FetchedSlot {
     pub(crate) slot: Slot,
-    /// [`DataSource::Local`] if the node was already up to date, otherwise [`DataSource::Fetched`].
-    pub(crate) source: DataSource,
+    /// [`SlotSource::Local`] if the local data is up to date.
+    pub(crate) source: SlotSource,
     pub(crate) position: Position,
     /// The highest slot time that the data has seen.
     pub(crate) clock: SlotTime,
@@ -221,10 +199,8 @@ pub(crate) struct MoveProgress {
 /// The stages of a move, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum MoveStage {
-    /// A replica fetches a snapshot. The owner does not change.
+    /// A replica or learner fetches a snapshot while the owner keeps serving.
     CatchUp,
-    /// The future owner copies the data while the current owner keeps serving.
-    PreCopy,
     /// Waiting for promises (T1, T2).
     Prepare,
     /// Completing an earlier proposal (T4).

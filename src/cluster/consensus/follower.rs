@@ -12,28 +12,48 @@
 //! Following ends with a higher promise, a newer configuration, a missed commit or a disconnect
 //! from the owner. None of this state is durable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::acceptor::MAX_PENDING_REPLIES;
 use super::context::Context;
-use super::event::{CaughtUpSlot, MoveProgress, MoveStage, TaskId};
+use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, SlotRejection};
 use super::state::AcceptorState;
 use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotSet};
 
-/// The epoch that each slot follows, and the catch-ups and adoptions in progress.
+/// The state of each slot, and the catch-ups and adoptions in progress.
 #[derive(Debug, Default)]
 pub(super) struct FollowerRole {
-    following: SlotArray<Option<Epoch>>,
-    adoptions: Vec<PendingAdoption>,
-    /// Catch-ups that are fetching their snapshot.
-    fetches: BTreeMap<TaskId, CatchUpFetch>,
-    /// Catch-ups that are installing their snapshot, with the epoch of each slot.
-    installs: BTreeMap<TaskId, Vec<(Slot, Epoch)>>,
-    /// The slots of `fetches` and `installs`.
-    catching_up: SlotSet,
+    states: SlotArray<FollowerState>,
     timers: SlotArray<CatchUpTimers>,
+    /// At most one per owner.
+    catch_ups: Vec<CatchUp>,
+    adoptions: Vec<PendingAdoption>,
+}
+
+/// ```text
+/// Idle -> Fetching -> Installing -> Following
+///   \________ epoch adoption ________/
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum FollowerState {
+    #[default]
+    Idle,
+    /// Waiting for the snapshot of this catch-up, and no other. Leaving the state voids it.
+    Fetching(TaskId, Epoch),
+    /// Waiting for this install.
+    Installing(TaskId, Epoch),
+    Following(Epoch),
+}
+
+#[derive(Debug)]
+struct CatchUp {
+    task: TaskId,
+    owner: NodeId,
+    slot_count: usize,
+    /// Present once the transfer has ended.
+    snapshots: Option<Vec<FetchedSlot>>,
 }
 
 /// An `AdoptEpoch` request whose reply waits until the promise and the new epoch are synced.
@@ -50,15 +70,6 @@ struct PendingAdoption {
     adopt_task: Option<TaskId>,
 }
 
-#[derive(Debug)]
-struct CatchUpFetch {
-    owner: NodeId,
-    /// Each slot with the epoch that was requested.
-    slots: BTreeMap<Slot, Epoch>,
-    /// Slots that have missed a commit since the fetch started. They must start over.
-    missed_commit: SlotSet,
-}
-
 #[derive(Debug, Clone, Copy, Default)]
 struct CatchUpTimers {
     consecutive_failures: u8,
@@ -70,20 +81,23 @@ struct CatchUpTimers {
 impl FollowerRole {
     /// The epoch whose commits are applied to the slot.
     pub(super) fn epoch(&self, slot: Slot) -> Option<Epoch> {
-        self.following[slot]
+        if let FollowerState::Following(epoch) = self.states[slot] {
+            Some(epoch)
+        } else {
+            None
+        }
     }
 
     /// Whether the slot follows the epoch of its chosen configuration.
     pub(super) fn follows_owner(&self, cx: &Context, slot: Slot) -> bool {
         cx.slots()
             .chosen(slot)
-            .is_some_and(|chosen| self.following[slot] == Some(chosen.epoch))
+            .is_some_and(|chosen| self.epoch(slot) == Some(chosen.epoch))
     }
 
     /// Whether a snapshot of the slot is being installed.
     pub(super) fn is_installing(&self, slot: Slot) -> bool {
-        let mut installing = self.installs.values().flatten();
-        self.catching_up.contains(slot) && installing.any(|&(other, _)| other == slot)
+        matches!(self.states[slot], FollowerState::Installing(..))
     }
 
     fn is_adopting(&self, slot: Slot) -> bool {
@@ -93,71 +107,63 @@ impl FollowerRole {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.fetches.is_empty() && self.installs.is_empty() && self.adoptions.is_empty()
+        self.catch_ups.is_empty() && self.adoptions.is_empty()
+    }
+
+    pub(super) fn is_catch_up(&self, task: TaskId) -> bool {
+        self.catch_ups.iter().any(|catch_up| catch_up.task == task)
+    }
+
+    /// Whether snapshots are waiting for [`FollowerRole::install_snapshots`].
+    pub(super) fn has_snapshots(&self) -> bool {
+        let mut catch_ups = self.catch_ups.iter();
+        catch_ups.any(|catch_up| catch_up.snapshots.is_some())
     }
 
     pub(super) fn progress(&self, me: NodeId) -> impl Iterator<Item = MoveProgress> {
-        self.fetches.values().map(move |fetch| MoveProgress {
-            from: fetch.owner,
+        self.catch_ups.iter().map(move |catch_up| MoveProgress {
+            from: catch_up.owner,
             to: me,
-            slots: fetch.slots.len(),
+            slots: catch_up.slot_count,
             stage: MoveStage::CatchUp,
         })
     }
 
     fn start_following(&mut self, cx: &mut Context, slot: Slot, epoch: Epoch) {
-        self.following[slot] = Some(epoch);
+        self.states[slot] = FollowerState::Following(epoch);
         cx.outbox().follow(slot, epoch);
     }
 
-    pub(super) fn stop_following(&mut self, slot: Slot) {
-        self.following[slot] = None;
+    /// Stops following or fetching the slot if `should_stop` holds for the epoch. An install cannot
+    /// be stopped.
+    fn stop_if(&mut self, slot: Slot, should_stop: impl Fn(Epoch) -> bool) {
+        if let FollowerState::Following(epoch) | FollowerState::Fetching(_, epoch) =
+            self.states[slot]
+            && should_stop(epoch)
+        {
+            self.states[slot] = FollowerState::Idle;
+        }
     }
 
-    fn stop_following_owner(&mut self, slot: Slot, owner: NodeId) {
-        self.following[slot].take_if(|epoch| epoch.node == owner);
+    /// Forgets a slot that this node starts to serve, or whose data it drops. That voids a fetch
+    /// too, whose result may be just "the local data is up to date".
+    pub(super) fn stop(&mut self, slot: Slot) {
+        self.stop_if(slot, |_| true);
     }
 
-    /// Stops following, and cancels fetches of, epochs that the slot's acceptor state has
-    /// superseded.
+    /// Stops following or fetching an epoch that the slot's acceptor state has superseded.
     pub(super) fn reconcile(&mut self, cx: &Context, slot: Slot) {
         let state = cx.slots().state(slot);
-        let chosen_epoch = state.chosen.map(|chosen| chosen.epoch);
-        let newest = state.promised.max(chosen_epoch.unwrap_or(Epoch::ZERO));
-        self.following[slot].take_if(|epoch| *epoch < newest);
-        self.cancel_fetch_if(slot, |epoch| Some(epoch) != chosen_epoch);
-    }
-
-    /// Forgets a slot whose data is being dropped. A fetch must be cancelled too, because its
-    /// result may be just "the local data is up to date".
-    pub(super) fn on_data_dropped(&mut self, slot: Slot) {
-        self.stop_following(slot);
-        self.cancel_fetch_if(slot, |_| true);
-    }
-
-    fn cancel_fetch_if(&mut self, slot: Slot, should_cancel: impl Fn(Epoch) -> bool) {
-        if !self.catching_up.contains(slot) {
-            return;
-        }
-        for fetch in self.fetches.values_mut() {
-            if fetch.slots.get(&slot).copied().is_some_and(&should_cancel) {
-                fetch.slots.remove(&slot);
-                self.catching_up.remove(slot);
-            }
-        }
+        let chosen_epoch = state.chosen.map_or(Epoch::ZERO, |chosen| chosen.epoch);
+        self.stop_if(slot, |epoch| epoch < state.promised.max(chosen_epoch));
     }
 
     /// Ends everything that depends on the connection to `peer` (R6).
     pub(super) fn on_disconnected(&mut self, peer: NodeId) {
         for slot in Slot::all() {
-            self.stop_following_owner(slot, peer);
+            self.stop_if(slot, |epoch| epoch.node == peer);
         }
-        for fetch in self.fetches.values().filter(|fetch| fetch.owner == peer) {
-            for &slot in fetch.slots.keys() {
-                self.catching_up.remove(slot);
-            }
-        }
-        self.fetches.retain(|_, fetch| fetch.owner != peer);
+        self.catch_ups.retain(|catch_up| catch_up.owner != peer);
         for adoption in &mut self.adoptions {
             adoption.reply_to.take_if(|proposer| *proposer == peer);
         }
@@ -169,12 +175,11 @@ impl FollowerRole {
     /// are fetched from, its successor.
     pub(super) fn on_fell_behind(&mut self, cx: &mut Context, owner: NodeId, slots: &SlotSet) {
         for slot in slots.iter() {
-            self.stop_following_owner(slot, owner);
-            for fetch in self.fetches.values_mut() {
-                if fetch.owner == owner && fetch.slots.contains_key(&slot) {
-                    fetch.missed_commit.insert(slot);
-                }
+            if matches!(self.states[slot], FollowerState::Fetching(_, epoch) if epoch.node == owner)
+            {
+                self.back_off(cx, slot);
             }
+            self.stop_if(slot, |epoch| epoch.node == owner);
         }
         cx.request_replica_scan();
     }
@@ -196,7 +201,7 @@ impl FollowerRole {
                 continue;
             };
             let (owner, epoch) = (chosen.owner, chosen.epoch);
-            let needs_catch_up = self.following[slot] != Some(epoch)
+            let needs_catch_up = self.epoch(slot) != Some(epoch)
                 && cx.is_connected(owner)
                 && !is_proposing(slot)
                 && !self.is_installing(slot)
@@ -210,7 +215,7 @@ impl FollowerRole {
                     let rejections = stale.entry((owner, epoch)).or_default();
                     rejections.push(cx.slots().rejection(slot));
                 }
-            } else if !self.catching_up.contains(slot)
+            } else if self.states[slot] == FollowerState::Idle
                 && self.timers[slot].backoff_until <= cx.now()
             {
                 due.entry(owner).or_default().push((slot, epoch));
@@ -244,66 +249,74 @@ impl FollowerRole {
     /// Fetches one batch of `slots`, unless a fetch from `owner` is running or the limit is
     /// reached.
     fn start_fetch(&mut self, cx: &mut Context, owner: NodeId, mut slots: Vec<(Slot, Epoch)>) {
-        let sources: BTreeSet<NodeId> = self.fetches.values().map(|fetch| fetch.owner).collect();
-        if sources.contains(&owner) || sources.len() >= cx.config().max_concurrent_catch_ups {
+        if self.catch_ups.len() >= cx.config().max_concurrent_catch_ups
+            || self.catch_ups.iter().any(|other| other.owner == owner)
+        {
             return;
         }
         // Slots where this node counts towards the quorum go before those where it is a learner.
         slots.sort_by_key(|&(slot, _)| !cx.slots().is_replica(slot));
         slots.truncate(cx.config().max_catch_up_slots);
-        if slots.is_empty() {
-            return;
-        }
-        self.catching_up.extend(slots.iter().map(|&(slot, _)| slot));
-        let fetch = CatchUpFetch {
+        let task = cx.outbox().catch_up(owner, slots.clone());
+        self.catch_ups.push(CatchUp {
+            task,
             owner,
-            slots: slots.iter().copied().collect(),
-            missed_commit: SlotSet::EMPTY,
-        };
-        let task = cx.outbox().catch_up(owner, slots);
-        self.fetches.insert(task, fetch);
+            slot_count: slots.len(),
+            snapshots: None,
+        });
+        for (slot, epoch) in slots {
+            self.states[slot] = FollowerState::Fetching(task, epoch);
+        }
     }
 
-    /// Installs the fetched snapshots that are still valid.
-    pub(super) fn on_caught_up(
+    /// Keeps the result of a catch-up for [`FollowerRole::install_snapshots`].
+    pub(super) fn on_fetched(&mut self, task: TaskId, snapshots: Vec<FetchedSlot>) {
+        if let Some(catch_up) = self.catch_ups.iter_mut().find(|other| other.task == task) {
+            catch_up.snapshots = Some(snapshots);
+        }
+    }
+
+    /// Installs the fetched snapshots that their slots are still waiting for.
+    pub(super) fn install_snapshots(
         &mut self,
         cx: &mut Context,
-        task: TaskId,
-        snapshots: &[CaughtUpSlot],
         is_proposing: impl Fn(Slot) -> bool,
     ) {
-        let Some(fetch) = self.fetches.remove(&task) else {
-            return;
-        };
-        for (slot, epoch) in fetch.slots {
-            self.catching_up.remove(slot);
-            let snapshot = snapshots
-                .iter()
-                .find(|snapshot| snapshot.slot == slot)
-                .filter(|snapshot| snapshot.position.epoch == epoch)
-                .filter(|_| !fetch.missed_commit.contains(slot));
-            let Some(snapshot) = snapshot else {
-                self.back_off(cx, slot);
-                continue;
-            };
-            if self.may_install(cx, slot, epoch) && !is_proposing(slot) {
-                cx.slots_mut().install_snapshot(slot, epoch);
-                let task = cx.outbox().install_snapshot(snapshot);
-                self.catching_up.insert(slot);
-                self.installs.entry(task).or_default().push((slot, epoch));
+        let ended = |catch_up: &mut CatchUp| catch_up.snapshots.is_some();
+        let ended: Vec<_> = self.catch_ups.extract_if(.., ended).collect();
+        for CatchUp {
+            task, snapshots, ..
+        } in ended
+        {
+            for snapshot in snapshots.into_iter().flatten() {
+                let (slot, epoch) = (snapshot.slot, snapshot.position.epoch);
+                if self.states[slot] != FollowerState::Fetching(task, epoch) {
+                    continue;
+                }
+                self.states[slot] = if self.may_install(cx, slot, epoch) && !is_proposing(slot) {
+                    cx.slots_mut().install_snapshot(slot, epoch);
+                    FollowerState::Installing(cx.outbox().install_snapshot(snapshot), epoch)
+                } else {
+                    FollowerState::Idle
+                };
             }
+            for slot in Slot::all() {
+                if matches!(self.states[slot], FollowerState::Fetching(own, _) if own == task) {
+                    self.states[slot] = FollowerState::Idle;
+                    self.back_off(cx, slot);
+                }
+            }
+            cx.request_replica_scan();
         }
-        cx.request_replica_scan();
     }
 
     /// Whether a snapshot of `epoch` may replace the local data (R2).
     ///
-    /// It may not if the slot has adopted the epoch during the fetch, or is about to. The slot may
-    /// then have acknowledged commits that the older snapshot would undo.
+    /// It may not if the slot is about to adopt the epoch. The slot may then acknowledge commits
+    /// that the older snapshot would undo.
     fn may_install(&self, cx: &Context, slot: Slot, epoch: Epoch) -> bool {
         is_current_epoch(cx.slots().state(slot), epoch)
             && cx.slots().should_hold(slot)
-            && self.following[slot] != Some(epoch)
             && !self.is_adopting(slot)
     }
 
@@ -317,11 +330,14 @@ impl FollowerRole {
 
     /// Starts following the slots of an installed snapshot, if their epoch is still current.
     pub(super) fn on_installed(&mut self, cx: &mut Context, task: TaskId) {
-        let Some(installed) = self.installs.remove(&task) else {
-            return;
-        };
-        for (slot, epoch) in installed {
-            self.catching_up.remove(slot);
+        for slot in Slot::all() {
+            let FollowerState::Installing(own, epoch) = self.states[slot] else {
+                continue;
+            };
+            if own != task {
+                continue;
+            }
+            self.states[slot] = FollowerState::Idle;
             // Reconciliation skipped some work while the slot was busy.
             cx.slots_mut().mark_changed(slot);
             let state = cx.slots().state(slot);
@@ -329,12 +345,14 @@ impl FollowerRole {
             {
                 self.timers[slot] = CatchUpTimers::default();
                 self.start_following(cx, slot, epoch);
+                // The next tick may start a hand-off.
+                let now = cx.now();
+                cx.outbox().wake_at(now);
             }
             if !cx.slots().should_hold(slot) {
                 cx.slots_mut().set_obsolete(slot, true);
             }
         }
-        cx.request_replica_scan();
     }
 
     // Epoch adoption.
@@ -424,7 +442,7 @@ impl FollowerRole {
                 adoption.rejected.insert(slot);
                 // The promise stands, so commits of lower epochs must no longer be applied (R3). If
                 // a higher ballot was promised since, the slot is frozen already.
-                if is_current && self.following[slot] != Some(ballot) {
+                if is_current && self.epoch(slot) != Some(ballot) {
                     cx.outbox().freeze(slot);
                 }
             }

@@ -261,10 +261,10 @@ impl Consensus {
                 self.drop_tombstoned_data(task);
             }
             ConsensusEvent::Frozen { task, slots } => self.acceptor.on_frozen(task, &slots),
-            ConsensusEvent::Fetched { task, slots } => {
-                self.proposer
-                    .on_fetched(cx, &mut self.acceptor, task, &slots);
+            ConsensusEvent::Fetched { task, slots } if self.follower.is_catch_up(task) => {
+                self.follower.on_fetched(task, slots);
             }
+            ConsensusEvent::Fetched { task, slots } => self.proposer.on_fetched(cx, task, slots),
             ConsensusEvent::Installed { task } => {
                 self.proposer.on_installed(cx, task);
                 self.force_recovery.on_installed(cx, &mut self.owner, task);
@@ -272,11 +272,6 @@ impl Consensus {
             }
             ConsensusEvent::FellBehind { owner, slots } => {
                 self.follower.on_fell_behind(cx, owner, &slots);
-            }
-            ConsensusEvent::CaughtUp { task, slots } => {
-                self.follower.on_caught_up(cx, task, &slots, |slot| {
-                    self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
-                });
             }
             ConsensusEvent::EpochAdopted { task, slots } => {
                 self.follower.on_epoch_adopted(cx, task, &slots);
@@ -365,15 +360,9 @@ impl Consensus {
             cx.ignore(IgnoreReason::WrongSize);
             return;
         }
-        let table = cx.slots();
-        let previously_targeted: SlotSet = table
-            .replicated()
-            .iter()
-            .filter(|&slot| table.replication_targets(slot).contains(cx.me()))
-            .collect();
         self.rebalancer.on_targets_changed(cx, targets, reachable);
         cx.request_replica_scan();
-        self.release_learner_data(&previously_targeted);
+        self.release_learner_data();
     }
 
     fn on_message(&mut self, from: NodeId, message: &ConsensusMessage) {
@@ -529,7 +518,7 @@ impl Consensus {
             match outcome {
                 ProposalOutcome::Chosen(epoch) => {
                     self.replica_sets.clear_in_sync(slot);
-                    self.follower.stop_following(slot);
+                    self.follower.stop(slot);
                     self.owner.start_serving(&mut self.cx, slot, epoch);
                 }
                 ProposalOutcome::Failed => self.owner.back_off(&self.cx, slot, jitter),
@@ -567,19 +556,12 @@ impl Consensus {
     ///
     /// Data is kept while a ballot above the chosen epoch is promised, because it may belong to a
     /// configuration that is chosen without this node knowing.
-    fn release_learner_data(&mut self, previously_targeted: &SlotSet) {
+    fn release_learner_data(&mut self) {
         let table = self.cx.slots_mut();
-        let replicated = table.replicated().clone();
-        for slot in previously_targeted.iter().chain(replicated.iter()) {
+        for slot in Slot::all() {
             let state = table.state(slot);
-            let Some(chosen) = state.chosen else {
-                continue;
-            };
-            let may_be_learner = previously_targeted.contains(slot) || chosen.replicas.quorum() > 1;
-            if may_be_learner
-                && state.promised <= chosen.epoch
-                && state.has_data()
-                && !table.should_hold(slot)
+            let is_settled = |chosen: SlotConfig| state.promised <= chosen.epoch;
+            if state.has_data() && state.chosen.is_some_and(is_settled) && !table.should_hold(slot)
             {
                 table.set_obsolete(slot, true);
                 table.mark_changed(slot);
@@ -599,7 +581,7 @@ impl Consensus {
         let table = self.cx.slots_mut();
         table.set_obsolete(slot, false);
         table.set_completeness(slot, Completeness::Invalid);
-        self.follower.on_data_dropped(slot);
+        self.follower.stop(slot);
         let task = self.cx.outbox().persist(slot);
         self.pending_drops.entry(task).or_default().insert(slot);
     }
@@ -628,8 +610,15 @@ impl Consensus {
             let due = self.owner.take_due_reelections(&self.cx);
             self.start_reelection(&due);
         }
-        if std::mem::take(&mut self.rebalance_requested) {
+        // Installing a snapshot blocks the driver for a time that grows with the slots' size, so
+        // it takes turns with hand-offs, during which the owner is frozen.
+        if std::mem::take(&mut self.rebalance_requested) && !self.follower.has_snapshots() {
             self.start_hand_offs();
+        }
+        if self.proposer.round_count(ProposalReason::HandOff) == 0 {
+            self.follower.install_snapshots(&mut self.cx, |slot| {
+                self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
+            });
         }
         if self.cx.take_replica_scan_request() {
             self.follower.start_catch_ups(&mut self.cx, |slot| {

@@ -11,11 +11,14 @@
 //! proposer                                       acceptors (the old replicas)
 //!    | ---- Prepare(ballot) ---------------------> | stop granting, sync the promise
 //!    | <--- Promise(accepted, data position) ----- |
-//!    | fetch the newest data, install it at (ballot, 0)
+//!    | get the newest data, install it at (ballot, 0)
 //!    | ---- Accept(ballot, new configuration) ---> | sync
 //!    | <--- Accepted ----------------------------- |
 //!    | a quorum has accepted: the configuration is chosen, and the proposer serves
 //! ```
+//!
+//! Before a planned move, the proposer follows the owner as a replica or *learner*. Getting the
+//! newest data then only means replaying the owner's last commits, which it does not acknowledge.
 //!
 //! The module is sans-IO. [`Consensus::step`] takes the time and a [`ConsensusEvent`] and returns
 //! [`ConsensusEffect`]s, which the controller (or the simulator) executes.
@@ -122,7 +125,7 @@ mod tests;
 
 pub(crate) use config::ConsensusConfig;
 pub(crate) use event::{
-    CaughtUpSlot, ConsensusEffect, ConsensusEvent, DataSource, MoveStage, SlotInstall, TaskId,
+    ConsensusEffect, ConsensusEvent, FetchedSlot, MoveStage, SlotInstall, TaskId,
 };
 #[cfg(test)]
 pub(crate) use ignored::IgnoreReason;

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::event::{CaughtUpSlot, ConsensusEffect, DataSource, SlotInstall, TaskId};
+use super::event::{ConsensusEffect, FetchedSlot, SlotInstall, TaskId};
 use super::message::{ConsensusMessage, Proposal};
 use super::slot_table::SlotTable;
 use super::state::Completeness;
+use crate::engine::slots::SlotSource;
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
     SlotTime,
@@ -25,7 +26,6 @@ pub(super) struct Outbox {
     adoptions: BTreeMap<Epoch, Task<Vec<SlotPosition>>>,
     catch_ups: Vec<ConsensusEffect>,
     follow: Vec<(Slot, Epoch)>,
-    pre_copies: Vec<ConsensusEffect>,
     fetches: BTreeMap<Recipient, Task<Vec<(Slot, Position)>>>,
     serve: Vec<(Slot, Epoch)>,
     drop: Option<SlotSet>,
@@ -71,10 +71,10 @@ impl TaskIds {
 }
 
 /// A [`SlotInstall`] whose acceptor state has not been read yet.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct PendingInstall {
     slot: Slot,
-    source: DataSource,
+    source: SlotSource,
     index: u64,
     clock: SlotTime,
     /// In forced recovery, the configuration to store as chosen.
@@ -82,7 +82,7 @@ struct PendingInstall {
 }
 
 impl PendingInstall {
-    fn resolve(&self, table: &SlotTable) -> SlotInstall {
+    fn resolve(self, table: &SlotTable) -> SlotInstall {
         let mut acceptor_state = *table.state(self.slot);
         if let Some(forced) = self.forced {
             acceptor_state.chosen = Some(forced);
@@ -117,7 +117,7 @@ impl Outbox {
         &mut self,
         slot: Slot,
         ballot: Epoch,
-        source: DataSource,
+        source: SlotSource,
         clock: SlotTime,
     ) -> TaskId {
         let install = PendingInstall {
@@ -127,11 +127,11 @@ impl Outbox {
             clock,
             forced: None,
         };
-        self.push_install(ballot, &install)
+        self.push_install(ballot, install)
     }
 
     /// Installs the snapshot of a catch-up.
-    pub(super) fn install_snapshot(&mut self, snapshot: &CaughtUpSlot) -> TaskId {
+    pub(super) fn install_snapshot(&mut self, snapshot: FetchedSlot) -> TaskId {
         let install = PendingInstall {
             slot: snapshot.slot,
             source: snapshot.source,
@@ -139,25 +139,25 @@ impl Outbox {
             clock: snapshot.clock,
             forced: None,
         };
-        self.push_install(snapshot.position.epoch, &install)
+        self.push_install(snapshot.position.epoch, install)
     }
 
     /// Installs an empty slot and stores `config` as chosen, without a quorum.
     pub(super) fn install_forced(&mut self, slot: Slot, config: SlotConfig) -> TaskId {
         let install = PendingInstall {
             slot,
-            source: DataSource::Lost,
+            source: SlotSource::Lost,
             index: 0,
             clock: SlotTime::ZERO,
             forced: Some(config),
         };
-        self.push_install(config.epoch, &install)
+        self.push_install(config.epoch, install)
     }
 
-    fn push_install(&mut self, epoch: Epoch, install: &PendingInstall) -> TaskId {
+    fn push_install(&mut self, epoch: Epoch, install: PendingInstall) -> TaskId {
         let entry = self.installs.entry(epoch);
         let task = entry.or_insert_with(|| self.task_ids.new_task());
-        task.slots.push(*install);
+        task.slots.push(install);
         task.id
     }
 
@@ -177,13 +177,6 @@ impl Outbox {
 
     pub(super) fn follow(&mut self, slot: Slot, epoch: Epoch) {
         self.follow.push((slot, epoch));
-    }
-
-    pub(super) fn pre_copy(&mut self, from: NodeId, slots: SlotSet) -> TaskId {
-        let task = self.task_ids.next();
-        self.pre_copies
-            .push(ConsensusEffect::PreCopy { task, from, slots });
-        task
     }
 
     pub(super) fn fetch(
@@ -274,7 +267,7 @@ impl Outbox {
             effects.push(ConsensusEffect::Freeze { task, slots });
         }
         step.drain_writes(table, &mut effects);
-        step.drain_transfers(&mut effects);
+        step.drain_transfers(table, &mut effects);
         effects.extend(step.serve_effect(table));
         if let Some(slots) = step.drop.take() {
             effects.push(ConsensusEffect::Drop { slots });
@@ -294,7 +287,11 @@ impl Outbox {
             .into_iter()
             .partition(|(_, task)| task.slots.iter().any(|slot| slot.forced.is_some()));
         let install_effect = |(epoch, task): (Epoch, Task<Vec<PendingInstall>>)| {
-            let slots = task.slots.iter().map(|slot| slot.resolve(table)).collect();
+            let slots = task
+                .slots
+                .into_iter()
+                .map(|slot| slot.resolve(table))
+                .collect();
             let task = task.id;
             ConsensusEffect::Install { task, epoch, slots }
         };
@@ -313,13 +310,15 @@ impl Outbox {
         }
     }
 
-    fn drain_transfers(&mut self, effects: &mut Vec<ConsensusEffect>) {
+    fn drain_transfers(&mut self, table: &SlotTable, effects: &mut Vec<ConsensusEffect>) {
         effects.append(&mut self.catch_ups);
+        // R1: a higher ballot may have been promised later in the step, and its freeze comes first.
+        self.follow
+            .retain(|&(slot, epoch)| table.state(slot).promised <= epoch);
         if !self.follow.is_empty() {
             let slots = std::mem::take(&mut self.follow);
             effects.push(ConsensusEffect::Follow { slots });
         }
-        effects.append(&mut self.pre_copies);
         for ((from, ballot), Task { id: task, slots }) in std::mem::take(&mut self.fetches) {
             effects.push(ConsensusEffect::Fetch {
                 task,

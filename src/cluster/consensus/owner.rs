@@ -124,7 +124,7 @@ impl OwnerRole {
         let delay = cx.config().preempted_timeout + cx.retry_jitter();
         for &(slot, promised) in promises {
             let table = cx.slots();
-            let should_replicate = table.replication_targets(slot).contains(peer)
+            let should_replicate = table.targets(slot).contains(peer)
                 || table
                     .chosen(slot)
                     .is_some_and(|chosen| chosen.replicas.contains(peer));

@@ -11,14 +11,15 @@
 //! [`SlotProposal::advance`] later, so that the slots of a batch move in step. Methods that return
 //! `Option<ProposalOutcome>` return `Some` when the proposal has ended.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::context::Context;
-use super::event::{DataSource, MoveStage, TaskId};
+use super::event::{FetchedSlot, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{Proposal, SlotPromise};
 use super::state::{Completeness, is_well_formed, same_nodes};
+use crate::engine::slots::SlotSource;
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotTime,
 };
@@ -60,7 +61,6 @@ pub(super) enum ProposalOutcome {
 pub(super) struct SlotProposal {
     slot: Slot,
     reason: ProposalReason,
-    /// [`Epoch::ZERO`] until [`SlotProposal::start`].
     ballot: Epoch,
     /// The newest configuration known to be chosen. Its replicas are the acceptors (T1).
     base: SlotConfig,
@@ -215,20 +215,23 @@ fn evaluate_promises(
 }
 
 impl SlotProposal {
-    pub(super) fn new(
+    /// Creates a proposal that waits for the local acceptor's promise.
+    pub(super) const fn new(
         slot: Slot,
         reason: ProposalReason,
         base: SlotConfig,
         new_replicas: NewReplicas,
+        ballot: Epoch,
+        now: MonoTime,
     ) -> Self {
         Self {
             slot,
             reason,
-            ballot: Epoch::ZERO,
+            ballot,
             base,
             new_replicas,
             phase: ProposalPhase::Preparing,
-            waiting_since: MonoTime::default(),
+            waiting_since: now,
             prepared: Vec::new(),
             interrupted: Vec::new(),
             promises: Vec::new(),
@@ -238,12 +241,6 @@ impl SlotProposal {
             adopt_requested: Vec::new(),
             accepts_in_flight: Vec::new(),
         }
-    }
-
-    /// Assigns the ballot. The proposal then waits for the local acceptor's promise.
-    pub(super) const fn start(&mut self, ballot: Epoch, now: MonoTime) {
-        self.ballot = ballot;
-        self.waiting_since = now;
     }
 
     pub(super) const fn stage(&self) -> MoveStage {
@@ -399,7 +396,7 @@ impl SlotProposal {
             PrepareResult::UseLocal { position, clock } => {
                 self.data_position = Some(position);
                 self.clock = clock;
-                self.install(cx, DataSource::Local)
+                self.install(cx, SlotSource::Local)
             }
             PrepareResult::Fetch {
                 from,
@@ -422,7 +419,7 @@ impl SlotProposal {
                 }
                 self.data_position = None;
                 self.clock = clock;
-                self.install(cx, DataSource::Lost)
+                self.install(cx, SlotSource::Lost)
             }
         }
     }
@@ -452,20 +449,21 @@ impl SlotProposal {
         })
     }
 
-    /// Installs the data if `task` is this proposal's fetch and it succeeded.
+    /// If `task` is this proposal's fetch, takes the slot's data out of `fetched` and installs it.
     pub(super) fn on_fetched(
         &mut self,
         cx: &mut Context,
         task: TaskId,
-        succeeded: bool,
+        fetched: &mut BTreeMap<Slot, FetchedSlot>,
     ) -> Option<ProposalOutcome> {
         if !matches!(self.phase, ProposalPhase::Fetching { task: own, .. } if own == task) {
             return None;
         }
-        if succeeded {
-            self.install(cx, DataSource::Fetched)
-        } else {
-            Some(ProposalOutcome::Failed)
+        match fetched.remove(&self.slot) {
+            Some(data) if Some(data.position) == self.data_position => {
+                self.install(cx, data.source)
+            }
+            Some(_) | None => Some(ProposalOutcome::Failed),
         }
     }
 
@@ -473,7 +471,7 @@ impl SlotProposal {
     ///
     /// If this node is an acceptor and no other replica needs the data first, its acceptance (T7)
     /// goes into the same atomic write.
-    fn install(&mut self, cx: &mut Context, source: DataSource) -> Option<ProposalOutcome> {
+    fn install(&mut self, cx: &mut Context, source: SlotSource) -> Option<ProposalOutcome> {
         let (slot, ballot) = (self.slot, self.ballot);
         let proposed = self.own_config(cx.me())?;
         // R2: never install below a promise or a chosen epoch.
@@ -909,7 +907,9 @@ mod tests {
     fn a_late_reply_to_one_accept_does_not_count_for_the_next() {
         let base = config(5, epoch(9, 1));
         let reason = ProposalReason::Reelection;
-        let mut proposal = SlotProposal::new(slot(0), reason, base, NewReplicas::Unchanged);
+        let (ballot, now) = (epoch(10, 1), MonoTime::default());
+        let mut proposal =
+            SlotProposal::new(slot(0), reason, base, NewReplicas::Unchanged, ballot, now);
         proposal.accepts_in_flight = vec![(node(3), 6), (node(3), 7)];
         assert_eq!(proposal.take_accept_in_flight(node(3)), Some(6));
         assert_eq!(proposal.take_accept_in_flight(node(3)), Some(7));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::acceptor::Acceptor;
 use super::context::Context;
-use super::event::{MoveProgress, MoveStage, TaskId};
+use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{SlotPromise, SlotRejection};
 use super::proposal::{NewReplicas, ProposalOutcome, ProposalReason, SlotProposal};
@@ -19,7 +19,6 @@ use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotSet};
 pub(super) struct RoundPlan {
     reason: ProposalReason,
     owner: NodeId,
-    pre_copy: bool,
     slots: Vec<(Slot, NewReplicas)>,
 }
 
@@ -33,7 +32,6 @@ impl RoundPlan {
         Self {
             reason,
             owner,
-            pre_copy: false,
             slots,
         }
     }
@@ -42,12 +40,6 @@ impl RoundPlan {
     pub(super) fn same_replicas(reason: ProposalReason, owner: NodeId, slots: &[Slot]) -> Self {
         let slots = slots.iter().map(|&slot| (slot, NewReplicas::Unchanged));
         Self::new(reason, owner, slots.collect())
-    }
-
-    /// Sets whether to copy the data before the owner is frozen.
-    pub(super) const fn with_pre_copy(mut self, pre_copy: bool) -> Self {
-        self.pre_copy = pre_copy;
-        self
     }
 }
 
@@ -91,22 +83,25 @@ impl Proposer {
 
     /// Starts a round for the planned slots that have a chosen configuration and are not busy.
     pub(super) fn start(&mut self, cx: &mut Context, acceptor: &mut Acceptor, plan: RoundPlan) {
-        let mut proposals = BTreeMap::new();
-        for (slot, new_replicas) in plan.slots {
-            if let Some(&base) = cx.slots().chosen(slot)
-                && !self.busy.contains(slot)
-            {
-                let proposal = SlotProposal::new(slot, plan.reason, base, new_replicas);
-                proposals.insert(slot, proposal);
-                self.busy.insert(slot);
-            }
-        }
-        if proposals.is_empty() {
+        let ready: Vec<_> = (plan.slots.into_iter())
+            .filter(|&(slot, _)| !self.busy.contains(slot))
+            .filter_map(|(slot, replicas)| Some((slot, *cx.slots().chosen(slot)?, replicas)))
+            .collect();
+        if ready.is_empty() {
             return;
         }
+        let (ballot, now) = (cx.next_ballot(), cx.now());
+        let mut proposals = BTreeMap::new();
+        for (slot, base, new_replicas) in ready {
+            let proposal = SlotProposal::new(slot, plan.reason, base, new_replicas, ballot, now);
+            proposals.insert(slot, proposal);
+            self.busy.insert(slot);
+        }
+        // T1: the local acceptor promises first.
+        acceptor.on_prepare(cx, cx.me(), ballot, &proposals.keys().copied().collect());
         let config = cx.config();
-        let mut round = ProposerRound {
-            ballot: Epoch::ZERO,
+        self.rounds.push(ProposerRound {
+            ballot,
             reason: plan.reason,
             owner: plan.owner,
             phase: RoundPhase::LocalPromise,
@@ -114,14 +109,7 @@ impl Proposer {
             proposals,
             lingering_since: None,
             outcomes: Vec::new(),
-        };
-        if plan.pre_copy {
-            let task = cx.outbox().pre_copy(plan.owner, round.slots());
-            round.phase = RoundPhase::PreCopy { task };
-        } else {
-            round.prepare_locally(cx, acceptor);
-        }
-        self.rounds.push(round);
+        });
     }
 
     /// Fails the slot's proposal, if there is one.
@@ -225,25 +213,10 @@ impl Proposer {
         unmatched
     }
 
-    /// Handles the end of a pre-copy or fetch. `fetched` holds the slots that succeeded.
-    pub(super) fn on_fetched(
-        &mut self,
-        cx: &mut Context,
-        acceptor: &mut Acceptor,
-        task: TaskId,
-        fetched: &SlotSet,
-    ) {
+    pub(super) fn on_fetched(&mut self, cx: &mut Context, task: TaskId, slots: Vec<FetchedSlot>) {
+        let mut fetched = slots.into_iter().map(|data| (data.slot, data)).collect();
         for round in &mut self.rounds {
-            if round.phase == (RoundPhase::PreCopy { task }) {
-                round.fail_where(|slot, _| !fetched.contains(slot));
-                if !round.proposals.is_empty() {
-                    round.prepare_locally(cx, acceptor);
-                }
-            } else {
-                round.update_all(|slot, proposal| {
-                    proposal.on_fetched(cx, task, fetched.contains(slot))
-                });
-            }
+            round.update_all(|_, proposal| proposal.on_fetched(cx, task, &mut fetched));
         }
     }
 
@@ -291,7 +264,6 @@ impl Proposer {
 /// A batch of proposals with one ballot.
 #[derive(Debug)]
 struct ProposerRound {
-    /// [`Epoch::ZERO`] during the pre-copy.
     ballot: Epoch,
     reason: ProposalReason,
     /// The owner of the slots when the round started. May be this node.
@@ -308,8 +280,6 @@ struct ProposerRound {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RoundPhase {
-    /// Copying the data while the owner keeps serving. There is no ballot yet.
-    PreCopy { task: TaskId },
     /// Syncing the local promise, which must be durable before any peer sees the ballot (T1).
     LocalPromise,
     /// Each proposal is in its own phase.
@@ -317,10 +287,6 @@ enum RoundPhase {
 }
 
 impl ProposerRound {
-    fn slots(&self) -> SlotSet {
-        self.proposals.keys().copied().collect()
-    }
-
     fn progress(&self, me: NodeId) -> Option<MoveProgress> {
         let slowest = self.proposals.values().map(SlotProposal::stage).min()?;
         Some(MoveProgress {
@@ -328,7 +294,6 @@ impl ProposerRound {
             to: me,
             slots: self.proposals.len(),
             stage: match self.phase {
-                RoundPhase::PreCopy { .. } => MoveStage::PreCopy,
                 RoundPhase::LocalPromise => MoveStage::Prepare,
                 RoundPhase::Running => slowest,
             },
@@ -363,16 +328,6 @@ impl ProposerRound {
         self.update_all(|slot, proposal| {
             should_fail(slot, proposal).then_some(ProposalOutcome::Failed)
         });
-    }
-
-    /// Issues the ballot and asks the local acceptor to promise it (T1).
-    fn prepare_locally(&mut self, cx: &mut Context, acceptor: &mut Acceptor) {
-        self.ballot = cx.next_ballot();
-        self.phase = RoundPhase::LocalPromise;
-        for proposal in self.proposals.values_mut() {
-            proposal.start(self.ballot, cx.now());
-        }
-        acceptor.on_prepare(cx, cx.me(), self.ballot, &self.slots());
     }
 
     /// Advances the proposals that have a quorum.
@@ -474,8 +429,7 @@ impl ProposerRound {
     fn reconcile(&mut self, cx: &mut Context, slot: Slot) {
         let state = *cx.slots().state(slot);
         let (phase, reason, owner) = (self.phase, self.reason, self.owner);
-        let has_ballot = !matches!(phase, RoundPhase::PreCopy { .. });
-        let preempted = has_ballot && state.promised > self.ballot;
+        let preempted = state.promised > self.ballot;
         self.update(slot, |proposal| {
             if preempted {
                 return Some(ProposalOutcome::Failed);
@@ -499,10 +453,6 @@ impl ProposerRound {
     }
 
     fn on_disconnected(&mut self, cx: &mut Context, peer: NodeId) {
-        if self.owner == peer && matches!(self.phase, RoundPhase::PreCopy { .. }) {
-            self.fail_where(|_, _| true);
-            return;
-        }
         self.update_all(|_, proposal| proposal.on_disconnected(cx, peer));
         if self.owner == peer && self.phase == RoundPhase::Running {
             self.prepare_others_if_owner_is_late(cx);

@@ -26,8 +26,6 @@ pub(super) struct Rebalancer {
 #[derive(Debug, Clone, Copy)]
 struct PlannedHandOff {
     owner: NodeId,
-    /// False if this node already has the data, as a replica.
-    needs_pre_copy: bool,
     new_replicas: NewReplicas,
 }
 
@@ -56,8 +54,8 @@ impl Rebalancer {
         self.hand_off(cx, follower, slot).is_some()
     }
 
-    /// A slot with a single target can move at any time. With several targets, this node must first
-    /// be an up-to-date replica: it is a learner until the owner adds it to the replica set.
+    /// This node must first follow the owner, so that it has the data. With several targets it must
+    /// also be a replica: it is a learner until the owner adds it to the replica set.
     fn hand_off(
         &self,
         cx: &Context,
@@ -71,11 +69,11 @@ impl Rebalancer {
         let owner = table.chosen(slot)?.owner;
         let targets = table.targets(slot);
         let is_reachable = self.reachable.contains(&owner) && cx.is_connected(owner);
-        let has_data = table.is_replica(slot) && follower.follows_owner(cx, slot);
         let is_only_target = targets.as_slice().len() == 1;
-        (is_reachable && (has_data || is_only_target)).then_some(PlannedHandOff {
+        let is_ready =
+            follower.follows_owner(cx, slot) && (is_only_target || table.is_replica(slot));
+        (is_reachable && is_ready).then_some(PlannedHandOff {
             owner,
-            needs_pre_copy: !has_data,
             new_replicas: if is_only_target {
                 NewReplicas::Exactly(targets)
             } else {
@@ -92,11 +90,6 @@ impl Rebalancer {
         follower: &FollowerRole,
         proposer: &Proposer,
     ) -> Vec<RoundPlan> {
-        struct Batch {
-            needs_pre_copy: bool,
-            slots: Vec<(Slot, NewReplicas)>,
-        }
-
         let config = cx.config();
         let active_sources: Vec<NodeId> = proposer
             .previous_owners()
@@ -108,7 +101,7 @@ impl Rebalancer {
         if !self.are_targets_stable(cx.now()) || capacity == 0 {
             return Vec::new();
         }
-        let mut batches: BTreeMap<NodeId, Batch> = BTreeMap::new();
+        let mut batches: BTreeMap<NodeId, Vec<(Slot, NewReplicas)>> = BTreeMap::new();
         for &slot in &self.assigned {
             let Some(hand_off) = self.hand_off(cx, follower, slot) else {
                 continue;
@@ -119,23 +112,15 @@ impl Rebalancer {
             {
                 continue;
             }
-            let batch = batches.entry(hand_off.owner).or_insert_with(|| Batch {
-                needs_pre_copy: hand_off.needs_pre_copy,
-                slots: Vec::new(),
-            });
-            if batch.slots.len() < config.max_batch_slots
-                && batch.needs_pre_copy == hand_off.needs_pre_copy
-            {
-                batch.slots.push((slot, hand_off.new_replicas));
+            let batch = batches.entry(hand_off.owner).or_default();
+            if batch.len() < config.max_batch_slots {
+                batch.push((slot, hand_off.new_replicas));
             }
         }
         batches
             .into_iter()
             .take(capacity)
-            .map(|(owner, batch)| {
-                RoundPlan::new(ProposalReason::HandOff, owner, batch.slots)
-                    .with_pre_copy(batch.needs_pre_copy)
-            })
+            .map(|(owner, batch)| RoundPlan::new(ProposalReason::HandOff, owner, batch))
             .collect()
     }
 }

@@ -106,23 +106,12 @@ impl SlotTable {
     /// Whether this node should hold the slot's data, as a replica or as a learner.
     pub(super) fn should_hold(&self, slot: Slot) -> bool {
         self.is_replica(slot)
-            || (self.chosen(slot).is_some() && self.replication_targets(slot).contains(self.me))
+            || (self.chosen(slot).is_some() && self.targets(slot).contains(self.me))
     }
 
     /// The desired replicas, owner first. Empty until the first targets arrive.
     pub(super) fn targets(&self, slot: Slot) -> Replicas {
         self.targets.get(slot.index()).copied().unwrap_or_default()
-    }
-
-    /// The nodes that should receive the slot's commits. Empty if the target is a single node,
-    /// which gets the slot by pre-copy and hand-off instead.
-    pub(super) fn replication_targets(&self, slot: Slot) -> Replicas {
-        let targets = self.targets(slot);
-        if targets.as_slice().len() > 1 {
-            targets
-        } else {
-            Replicas::default()
-        }
     }
 
     /// Replaces the targets of all slots, and returns whether any changed.
@@ -210,7 +199,7 @@ impl SlotTable {
     }
 
     fn reindex(&mut self, slot: Slot) {
-        let wants_replicas = !self.replication_targets(slot).as_slice().is_empty();
+        let wants_replicas = self.targets(slot).as_slice().len() > 1;
         let chosen = self.chosen(slot);
         let replicated =
             chosen.is_some_and(|config| wants_replicas || config.replicas.quorum() > 1);

@@ -9,8 +9,8 @@ use crate::engine::Engine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotPosition, SlotSet};
 
-/// How long a replica waits for commits that are still in flight before it declines to adopt.
-const COMMIT_WAIT: Duration = Duration::from_millis(300);
+/// How long a node waits for commits that are still in flight before it falls back to a snapshot.
+pub(super) const COMMIT_WAIT: Duration = Duration::from_millis(300);
 
 /// The replica's side: an `AdoptEpoch` effect in progress.
 #[derive(Debug)]

@@ -8,30 +8,40 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::adoption::{Adopters, PendingAdoption};
+use super::adoption::{Adopters, COMMIT_WAIT, PendingAdoption};
 use super::downtime::Downtime;
 use super::unsynced::UnsyncedWrites;
 use crate::cluster::consensus::{
-    AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoredCounts,
-    SlotInstall, TaskId,
+    AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
+    IgnoredCounts, SlotInstall, TaskId,
 };
 use crate::cluster::peer::PeerNetwork;
 use crate::cluster::peer::frame::consensus_frames;
 use crate::cluster::proxy::Forwarder;
 use crate::cluster::replication::Replicator;
 use crate::cluster::replication::streams::ReplicationStreams;
-use crate::cluster::transfer::{CatchUpRequest, FinishedTransfer, IncomingTransfers};
-use crate::engine::slots::Installation;
+use crate::cluster::transfer::{FinishedTransfer, IncomingTransfers, TransferRequest};
+use crate::engine::slots::{Installation, SlotSource};
 use crate::engine::{Engine, clock};
+use crate::protocol::snapshot::SlotRequest;
 use crate::runtime::{Mutation, simulation};
-use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet};
+use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet, SlotTime};
 
 /// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one
 /// round trip if a quorum is reachable.
 const FREEZE_REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How often a pending adoption checks whether its commits have arrived.
-const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a pending adoption or fetch checks whether its commits have arrived.
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A [`ConsensusEffect::Fetch`] that has not requested a snapshot yet.
+struct PendingFetch {
+    task: TaskId,
+    from: NodeId,
+    ballot: Epoch,
+    slots: Vec<(Slot, Position)>,
+    deadline: MonoTime,
+}
 
 /// Owns the [`Consensus`] state machine and the state of its effects that are in progress.
 pub(super) struct ConsensusDriver {
@@ -43,6 +53,7 @@ pub(super) struct ConsensusDriver {
     transfers: IncomingTransfers,
     unsynced: UnsyncedWrites,
     adoptions: Vec<PendingAdoption>,
+    fetches: Vec<PendingFetch>,
     adopters: Adopters,
     downtime: Downtime,
     /// The earliest tick requested since the last one.
@@ -62,13 +73,14 @@ impl ConsensusDriver {
     ) -> Self {
         Self {
             consensus,
-            transfers: IncomingTransfers::new(Arc::clone(&engine)),
+            transfers: IncomingTransfers::new(&engine),
             engine,
             replicator,
             streams,
             forwarder,
             unsynced: UnsyncedWrites::default(),
             adoptions: Vec::new(),
+            fetches: Vec::new(),
             adopters: Adopters::default(),
             downtime: Downtime::default(),
             wake_at: None,
@@ -135,7 +147,6 @@ impl ConsensusDriver {
 
     pub(super) async fn on_disconnected(&mut self, peer: NodeId, network: &mut PeerNetwork) {
         self.adopters.forget(peer);
-        self.transfers.on_disconnected(peer);
         self.step(ConsensusEvent::Disconnected { peer }, network)
             .await;
     }
@@ -150,25 +161,22 @@ impl ConsensusDriver {
         finished: FinishedTransfer,
         network: &mut PeerNetwork,
     ) {
-        let event = self
-            .transfers
-            .on_finished(finished, &self.consensus, network);
-        let caught_up: SlotSet = match &event {
-            ConsensusEvent::CaughtUp { slots, .. } => slots.iter().map(|s| s.slot).collect(),
-            _ => SlotSet::EMPTY,
-        };
+        let event = self.transfers.on_finished(finished, network);
         self.step(event, network).await;
-        // Consensus installs a catch-up snapshot at once or never.
-        self.transfers.discard_snapshots(&caught_up);
     }
 
-    /// Runs the consensus timers, and polls pending adoptions.
+    /// Runs the consensus timers, and polls the adoptions and fetches that wait for commits.
     pub(super) async fn tick(&mut self, network: &mut PeerNetwork) {
         self.wake_at = None;
         self.step(ConsensusEvent::Tick, network).await;
         let now = clock::mono_now();
         for adoption in std::mem::take(&mut self.adoptions) {
             if let Some(event) = self.poll_adoption(adoption, now) {
+                self.step(event, network).await;
+            }
+        }
+        for fetch in std::mem::take(&mut self.fetches) {
+            if let Some(event) = self.poll_fetch(fetch, network).await {
                 self.step(event, network).await;
             }
         }
@@ -228,19 +236,21 @@ impl ConsensusDriver {
                     network.send(to, &frame);
                 }
             }
-            ConsensusEffect::PreCopy { task, from, slots } => {
-                self.transfers
-                    .start_pre_copy(task, from, slots, network.snapshot_client());
-            }
             ConsensusEffect::Fetch {
                 task,
                 from,
                 ballot,
                 slots,
             } => {
-                let client = network.snapshot_client();
-                self.transfers
-                    .start_final_delta(task, from, ballot, &slots, client);
+                let deadline = clock::mono_now().plus(COMMIT_WAIT);
+                let fetch = PendingFetch {
+                    task,
+                    from,
+                    ballot,
+                    slots,
+                    deadline,
+                };
+                return self.poll_fetch(fetch, network).await;
             }
             ConsensusEffect::CatchUp { task, from, slots } => {
                 self.catch_up(task, from, &slots, network);
@@ -248,7 +258,6 @@ impl ConsensusDriver {
             ConsensusEffect::Serve { slots } => self.serve(&slots),
             ConsensusEffect::Follow { slots } => self.streams.follow(&slots),
             ConsensusEffect::Drop { slots } => {
-                self.transfers.discard_pre_copies(&slots);
                 self.streams.unfollow(&slots);
                 self.engine.slots().drop_slots(&slots).ok();
             }
@@ -304,12 +313,16 @@ impl ConsensusDriver {
             .map(|slots| ConsensusEvent::Frozen { task, slots })
     }
 
-    /// Notifies the owners of `slots` if this node has promised a ballot above their epoch.
+    /// Notifies the owners of `slots` if this node has promised a ballot above their epoch and
+    /// counts towards their quorum. A learner's notice would only make the owner re-elect itself
+    /// sooner, and so shorten the time for a hand-off.
     fn notify_superseded_owners(&self, slots: &SlotSet) {
+        let local = self.engine.info().node;
         for slot in slots.iter() {
             let state = self.consensus.acceptor_state(slot);
             if let Some(chosen) = state.chosen
-                && chosen.owner != self.engine.info().node
+                && chosen.owner != local
+                && chosen.replicas.contains(local)
                 && state.promised > chosen.epoch
             {
                 self.streams
@@ -320,31 +333,22 @@ impl ConsensusDriver {
 
     /// Replaces the slots' data and acceptor states, atomically per slot, and syncs.
     fn install(
-        &mut self,
+        &self,
         task: TaskId,
         epoch: Epoch,
         slots: Vec<SlotInstall>,
     ) -> Option<ConsensusEvent> {
-        let mut installations = Vec::with_capacity(slots.len());
-        for install in slots {
-            let Some(state) = self
-                .transfers
-                .take_for_install(install.slot, install.source)
-            else {
-                self.engine
-                    .slots()
-                    .cannot_install(install.slot, &"its snapshot is missing");
-                return None;
-            };
-            installations.push(Installation {
-                slot: install.slot,
-                index: install.index,
-                acceptor_state: install.acceptor_state.encode(),
-                clock: install.clock,
-                state,
-            });
-        }
-        self.engine.slots().install(epoch, installations).ok()?;
+        let installations = slots.into_iter().map(|install| Installation {
+            slot: install.slot,
+            index: install.index,
+            acceptor_state: install.acceptor_state.encode(),
+            clock: install.clock,
+            state: install.source,
+        });
+        self.engine
+            .slots()
+            .install(epoch, installations.collect())
+            .ok()?;
         Some(ConsensusEvent::Installed { task })
     }
 
@@ -357,10 +361,83 @@ impl ConsensusDriver {
         let promised = |slot| self.consensus.acceptor_state(slot).promised;
         match adoption.poll(&self.engine, promised, now) {
             Ok(Some(event)) => return Some(event),
-            Ok(None) => self.request_tick(now.plus(ADOPTION_POLL_INTERVAL)),
+            Ok(None) => self.request_tick(now.plus(COMMIT_POLL_INTERVAL)),
             Err(_storage_failed) => {}
         }
         self.adoptions.push(adoption);
+        None
+    }
+
+    /// Gets the frozen data that a proposal has selected (T5). Returns the result if that needed no
+    /// snapshot and no wait.
+    ///
+    /// In a hand-off, this node followed the owner until it promised its own ballot, and has
+    /// buffered the owner's commits since. Replaying those yields the owner's final state, in a
+    /// time that does not depend on the size of the slots.
+    async fn poll_fetch(
+        &mut self,
+        mut fetch: PendingFetch,
+        network: &PeerNetwork,
+    ) -> Option<ConsensusEvent> {
+        // R3: data that was promised to a higher ballot must not change.
+        let promised = |slot| self.consensus.acceptor_state(slot).promised;
+        fetch
+            .slots
+            .retain(|&(slot, _)| promised(slot) == fetch.ballot);
+        let mut is_waiting = false;
+        for &(slot, position) in &fetch.slots {
+            let is_behind = || self.complete_position(slot).is_some_and(|at| at < position);
+            // Only the owner's own promise shows that the missing commits are on their way.
+            is_waiting |= position.epoch.node == fetch.from
+                && is_behind()
+                && self.streams.replay(slot, position)
+                && is_behind();
+        }
+        let now = clock::mono_now();
+        if is_waiting && now < fetch.deadline {
+            self.request_tick(now.plus(COMMIT_POLL_INTERVAL));
+            self.fetches.push(fetch);
+            return None;
+        }
+        let (mut fetched, mut missing) = (Vec::new(), Vec::new());
+        for (slot, position) in fetch.slots {
+            if self.complete_position(slot) == Some(position) {
+                // The proposal has taken the clock from the promises.
+                let (source, clock) = (SlotSource::Local, SlotTime::ZERO);
+                fetched.push(FetchedSlot {
+                    slot,
+                    source,
+                    position,
+                    clock,
+                });
+            } else {
+                let epoch = position.epoch;
+                missing.push(SlotRequest {
+                    slot,
+                    epoch,
+                    held: None,
+                });
+            }
+        }
+        if !fetched.is_empty() {
+            // The install's sync must cover the replayed commits.
+            self.engine.committer().commit_all().await.ok()?;
+        }
+        let task = fetch.task;
+        if missing.is_empty() {
+            return Some(ConsensusEvent::Fetched {
+                task,
+                slots: fetched,
+            });
+        }
+        let request = TransferRequest {
+            task,
+            peer: fetch.from,
+            frozen_for: Some(fetch.ballot),
+            slots: missing,
+            fetched,
+        };
+        self.transfers.start(request, network);
         None
     }
 
@@ -374,12 +451,19 @@ impl ConsensusDriver {
         // Start buffering first: each commit is then either in the snapshot or in the buffer.
         self.streams
             .begin_catch_up(owner, &slots.iter().map(|(slot, _)| *slot).collect());
-        let request: CatchUpRequest = slots
-            .iter()
-            .map(|&(slot, epoch)| (slot, (epoch, self.complete_position(slot))))
-            .collect();
-        self.transfers
-            .start_catch_up(task, owner, request, network.snapshot_client());
+        let slots = slots.iter().map(|&(slot, epoch)| SlotRequest {
+            slot,
+            epoch,
+            held: self.complete_position(slot),
+        });
+        let request = TransferRequest {
+            task,
+            peer: owner,
+            frozen_for: None,
+            slots: slots.collect(),
+            fetched: Vec::new(),
+        };
+        self.transfers.start(request, network);
     }
 
     /// The position of the local state, unless that state is missing or may have lost data (R5).
@@ -431,13 +515,6 @@ impl ConsensusDriver {
         has_ownerless
     }
 
-    /// Closes the cached snapshot connections unless slots are moving.
-    pub(super) fn close_idle_connections(&mut self) {
-        if self.consensus.progress().is_empty() {
-            self.transfers.close_idle_connections();
-        }
-    }
-
     pub(super) const fn consensus(&self) -> &Consensus {
         &self.consensus
     }
@@ -467,10 +544,5 @@ impl ConsensusDriver {
     #[cfg(test)]
     pub(super) fn replace_consensus(&mut self, consensus: Consensus) {
         self.consensus = consensus;
-    }
-
-    #[cfg(test)]
-    pub(super) const fn transfers_mut(&mut self) -> &mut IncomingTransfers {
-        &mut self.transfers
     }
 }

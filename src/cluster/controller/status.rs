@@ -112,7 +112,6 @@ pub(super) fn hand_offs(consensus: &Consensus, bytes: u64) -> Vec<HandOff> {
 const fn stage_name(stage: MoveStage) -> &'static str {
     match stage {
         MoveStage::CatchUp => "catch-up",
-        MoveStage::PreCopy => "pre-copy",
         MoveStage::Prepare => "prepare",
         MoveStage::Fetch => "fetch",
         MoveStage::Install => "install",

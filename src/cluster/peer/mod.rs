@@ -52,6 +52,4 @@ pub(crate) use network::PeerNetwork;
 #[cfg(test)]
 pub(crate) use peer_acceptor::{ForwardingPeer, PeerSession};
 pub(crate) use peer_acceptor::{PeerAcceptor, PeerSessionOutcome, RejectReason};
-pub(crate) use snapshot::{
-    ChunkReader, ChunkWriter, SnapshotClient, SnapshotConnection, SnapshotStreamError,
-};
+pub(crate) use snapshot::{ChunkReader, ChunkWriter, SnapshotClient, SnapshotStreamError};

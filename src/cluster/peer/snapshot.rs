@@ -112,9 +112,9 @@ impl Drop for ChunkWriter {
     }
 }
 
-/// A connection for consecutive snapshot requests. Dropping it closes it.
+/// The connection of one snapshot request. Dropping it closes it.
 #[derive(Debug)]
-pub(crate) struct SnapshotConnection(Connection);
+struct SnapshotConnection(Connection);
 
 impl SnapshotConnection {
     async fn request(self, request: &SnapshotRequest) -> Result<ChunkReader, SnapshotStreamError> {
@@ -128,7 +128,7 @@ impl SnapshotConnection {
         send.finish()
             .map_err(|_| SnapshotStreamError::Interrupted)?;
         Ok(ChunkReader {
-            connection: self,
+            _connection: self,
             stream,
             buffer: FrameBuffer::with_max(MAX_SNAPSHOT_FRAME_BYTES),
             received_bytes: 0,
@@ -145,7 +145,7 @@ impl Drop for SnapshotConnection {
 /// Reads the response to a snapshot request. Dropping it closes the connection.
 #[derive(Debug)]
 pub(crate) struct ChunkReader {
-    connection: SnapshotConnection,
+    _connection: SnapshotConnection,
     stream: RecvStream,
     buffer: FrameBuffer,
     received_bytes: u64,
@@ -180,11 +180,6 @@ impl ChunkReader {
 
     pub(crate) const fn received_bytes(&self) -> u64 {
         self.received_bytes
-    }
-
-    /// Returns the connection for reuse, once the response is complete.
-    pub(crate) fn into_connection(self) -> SnapshotConnection {
-        self.connection
     }
 }
 
@@ -221,25 +216,6 @@ impl SnapshotClient {
         SnapshotConnection(verified.handshake.connection)
             .request(request)
             .await
-    }
-
-    /// Like [`SnapshotClient::fetch`], but reuses `existing` if it still works. While slots are
-    /// frozen, a handshake could take longer than the rest of the transfer.
-    ///
-    /// # Errors
-    /// As for [`SnapshotClient::fetch`].
-    pub(crate) async fn fetch_on(
-        &self,
-        existing: Option<SnapshotConnection>,
-        from: NodeId,
-        request: &SnapshotRequest,
-    ) -> Result<ChunkReader, SnapshotStreamError> {
-        if let Some(existing) = existing
-            && let Ok(reader) = existing.request(request).await
-        {
-            return Ok(reader);
-        }
-        self.fetch(from, request).await
     }
 
     /// Sends `bytes` in place of a request, and waits for the peer to close the connection.

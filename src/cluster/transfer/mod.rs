@@ -1,20 +1,18 @@
 //! Slot snapshots: copying the state of slots between nodes.
 //!
-//! There are two protocols.
+//! A node that should hold a slot *catches up* without pausing the owner. The owner subscribes it
+//! to the slot's commits, records the slot's position, and then sends a *fuzzy snapshot*, which
+//! holds every commit up to that position and possibly later ones. Commits carry absolute counts,
+//! so the receiver installs the snapshot, replays the buffered commits on top, and follows from
+//! there. A new replica and a new owner both get their data this way.
 //!
-//! **Hand-off** moves slots to a new owner in two steps. The *pre-copy* is taken while the old
-//! owner still serves the slots, and the receiver writes it to disk ahead of time. After the old
-//! owner has promised the new ballot and frozen the slots, the *final delta* brings the changes
-//! since the pre-copy, with a digest of each slot. Grants pause for the second step only.
+//! A proposer that lacks the newest data (T5) requests the same kind of snapshot from an acceptor.
+//! The slot is frozen then, so the snapshot is exact, and is sent without a rate limit.
 //!
-//! **Catch-up** brings a replica up to date without pausing the owner. The owner subscribes the
-//! replica to the slots' commits, records their positions, and then sends a *fuzzy snapshot*, which
-//! holds every commit up to those positions and possibly later ones. Commits carry absolute counts,
-//! so the replica can replay the buffered ones on top.
+//! Each slot's rows are verified against the sender's digest before consensus sees them.
 //!
 //! [`sender`] and [`receiver`] handle the chunks of a single transfer. [`OutgoingTransfers`] and
-//! [`IncomingTransfers`] run them as tasks on the controller's thread, and hold the state that
-//! outlives one transfer.
+//! [`IncomingTransfers`] run them as tasks on the controller's thread.
 
 mod incoming;
 mod outgoing;
@@ -23,6 +21,6 @@ mod sender;
 #[cfg(test)]
 mod tests;
 
-pub(super) use incoming::{FinishedTransfer, IncomingTransfers};
-pub(super) use outgoing::{OutgoingTransfers, SentPreCopy};
-pub(super) use receiver::{CatchUpRequest, fetch_policies};
+pub(super) use incoming::{FinishedTransfer, IncomingTransfers, TransferRequest};
+pub(super) use outgoing::OutgoingTransfers;
+pub(super) use receiver::fetch_policies;

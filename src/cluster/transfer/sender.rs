@@ -3,17 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::receiver::CatchUpRequest;
 use crate::cluster::peer::{ChunkWriter, SnapshotStreamError};
 use crate::engine::{Engine, clock};
 use crate::protocol::snapshot::{
-    MAX_CHUNK_ROWS, MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRejection,
-    WireRow,
+    MAX_CHUNK_ROWS, MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SlotRequest, SnapshotChunk,
+    SnapshotRejection, WireRow,
 };
-use crate::storage::store::StoreError;
+use crate::table::FuzzySnapshot;
 use crate::table::codec::{MAX_ROW_BYTES, Row};
-use crate::table::{ExportError, FuzzySnapshot, SlotExport};
-use crate::types::{MonoTime, Position, Slot, SlotSet};
+use crate::types::{Epoch, MonoTime, Position, Slot, SlotSet};
 
 /// Target size of a chunk of rows. Leaves enough margin that a chunk never exceeds the frame limit.
 const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
@@ -21,94 +19,85 @@ const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
 // A row above the target size is a chunk of its own.
 const _: () = assert!(MAX_ROW_BYTES + 2 * ROW_OVERHEAD_BYTES <= MAX_SNAPSHOT_FRAME_BYTES);
 
-/// A catch-up sends this many slots at a time, so that an interrupted transfer still makes
-/// progress.
-const CATCH_UP_BATCH_SLOTS: usize = 64;
+/// Slots are sent this many at a time, so that an interrupted transfer still makes progress.
+const BATCH_SLOTS: usize = 64;
 
 /// Shorter pacing delays accumulate until they are worth a timer.
 const MIN_PACING_DELAY: Duration = Duration::from_millis(2);
 
-/// What to send for each slot of a catch-up request.
-///
-/// The positions are read after the replica was subscribed to the slots' commits. Every commit is
-/// therefore either in the snapshot or on the replication stream.
-#[derive(Debug, Default)]
-pub(super) struct CatchUpPlan {
-    /// Slots that need a snapshot.
-    outdated: Vec<(Slot, Position)>,
-    up_to_date: Vec<(Slot, Position)>,
-    /// Slots that this node does not serve in the requested epoch.
-    not_served: Vec<Slot>,
+/// What to send in response to a request for slots.
+#[derive(Debug)]
+pub(super) struct SnapshotPlan {
+    is_frozen: bool,
+    slots: Vec<PlannedSlot>,
 }
 
-impl CatchUpPlan {
-    /// Subscribes the replica through `add_learner` and plans the response. Returns `None` if
-    /// `add_learner` fails.
-    pub(super) fn new(
+#[derive(Debug, Clone, Copy)]
+struct PlannedSlot {
+    slot: Slot,
+    /// The position before the first row is read.
+    position: Position,
+    /// `false` if the requester's own data is current.
+    needs_rows: bool,
+}
+
+impl SnapshotPlan {
+    /// Plans to send those of the requested slots that are served in the requested epoch. Returns
+    /// `None` if `add_learner` fails to subscribe the requester to their commits.
+    ///
+    /// The positions are read after subscribing. Every commit is therefore either in the snapshot
+    /// or on the replication stream.
+    pub(super) fn served(
         engine: &Engine,
-        request: &CatchUpRequest,
+        requests: &[SlotRequest],
         add_learner: impl FnOnce(&SlotSet) -> bool,
     ) -> Option<Self> {
         let table = engine.table();
-        let served: SlotSet = request
-            .iter()
-            .filter(|&(&slot, &(epoch, _))| {
-                table.is_served(slot) && table.position(slot).epoch == epoch
-            })
-            .map(|(&slot, _)| slot)
-            .collect();
-        if !add_learner(&served) {
+        let mut requests = requests.to_vec();
+        requests.retain(|request| is_served_in(engine, request.slot, request.epoch));
+        if !add_learner(&requests.iter().map(|request| request.slot).collect()) {
             return None;
         }
-        let mut plan = Self::default();
-        for (&slot, &(epoch, replica_position)) in request {
+        let plan = |&SlotRequest { slot, held, .. }: &SlotRequest| {
             let position = table.position(slot);
-            if !served.contains(slot) || position.epoch != epoch {
-                plan.not_served.push(slot);
-            } else if replica_position == Some(position) && !engine.quarantine().covers(slot) {
-                // A quarantine does not advance the position, so only a snapshot carries it.
-                plan.up_to_date.push((slot, position));
-            } else {
-                plan.outdated.push((slot, position));
+            // A quarantine does not advance the position.
+            let needs_rows = held != Some(position) || engine.quarantine().covers(slot);
+            PlannedSlot {
+                slot,
+                position,
+                needs_rows,
             }
+        };
+        Some(Self {
+            is_frozen: false,
+            slots: requests.iter().map(plan).collect(),
+        })
+    }
+
+    /// Plans to send slots that are frozen for the requester's ballot.
+    pub(super) fn frozen(engine: &Engine, requests: &[SlotRequest]) -> Self {
+        let plan = |&SlotRequest { slot, epoch, .. }: &SlotRequest| {
+            let position = engine.table().position(slot);
+            (position.epoch == epoch).then_some(PlannedSlot {
+                slot,
+                position,
+                needs_rows: true,
+            })
+        };
+        Self {
+            is_frozen: true,
+            slots: requests.iter().filter_map(plan).collect(),
         }
-        Some(plan)
     }
 
     #[cfg(test)]
-    pub(super) const fn outdated_count(&self) -> usize {
-        self.outdated.len()
+    pub(super) fn outdated_count(&self) -> usize {
+        self.slots.iter().filter(|slot| slot.needs_rows).count()
     }
 }
 
-/// Why a transfer stops early.
-enum SendError {
-    /// The receiver is sent this reason.
-    Rejected(SnapshotRejection),
-    Connection(SnapshotStreamError),
-}
-
-impl From<SnapshotStreamError> for SendError {
-    fn from(error: SnapshotStreamError) -> Self {
-        Self::Connection(error)
-    }
-}
-
-impl SendError {
-    fn from_export(error: ExportError<StoreError>) -> Self {
-        match error {
-            ExportError::StillServed(slot) | ExportError::Superseded(slot) => {
-                let slot = slot.number();
-                Self::Rejected(SnapshotRejection::NotHeld { slot })
-            }
-            ExportError::Store(error) => Self::from_store(&error),
-        }
-    }
-
-    fn from_store(error: &StoreError) -> Self {
-        tracing::error!(%error, "failed to read rows for a snapshot");
-        Self::Rejected(SnapshotRejection::StorageFailed)
-    }
+fn is_served_in(engine: &Engine, slot: Slot, epoch: Epoch) -> bool {
+    engine.table().is_served(slot) && engine.table().position(slot).epoch == epoch
 }
 
 /// Writes the response to one snapshot request.
@@ -120,8 +109,7 @@ pub(super) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// `bytes_per_second` limits pre-copies and catch-ups. A final delta is not paced, because its
-    /// slots are frozen meanwhile.
+    /// `bytes_per_second` does not apply to frozen slots, whose grants are waiting.
     pub(super) fn new(engine: Arc<Engine>, writer: ChunkWriter, bytes_per_second: u64) -> Self {
         Self {
             engine,
@@ -130,159 +118,81 @@ impl SnapshotSender {
         }
     }
 
-    /// Sends a pre-copy of slots that are still served. On success, returns the export, which keeps
-    /// tracking changes for the final delta.
-    pub(super) async fn send_pre_copy(mut self, mut export: SlotExport) -> Option<SlotExport> {
-        let result = self.write_pre_copy(&mut export).await;
-        let engine = Arc::clone(&self.engine);
-        if self.finish(result).await {
-            return Some(export);
+    pub(super) async fn send_slots(mut self, plan: SnapshotPlan) {
+        match self.write_slots(&plan).await {
+            Ok(last) => self.finish(&last).await,
+            Err(error) => tracing::debug!(%error, "snapshot transfer was interrupted"),
         }
-        engine.table().end_export(&export);
-        None
-    }
-
-    /// Sends everything that `export` has not sent yet of its frozen slots, then their digests.
-    pub(super) async fn send_final_delta(mut self, mut export: SlotExport) {
-        let result = self.write_final_delta(&mut export).await;
-        self.engine.table().end_export(&export);
-        self.finish(result).await;
-    }
-
-    pub(super) async fn send_catch_up(mut self, plan: CatchUpPlan) {
-        let result = self.write_catch_up(plan).await;
-        self.finish(result).await;
     }
 
     pub(super) async fn send_policies(self, encoded: Vec<u8>) {
-        if let Err(error) = self.writer.finish(&SnapshotChunk::Policies(&encoded)).await {
-            tracing::debug!(%error, "failed to send policies");
-        }
+        self.finish(&SnapshotChunk::Policies(&encoded)).await;
     }
 
     pub(super) async fn reject(self, rejection: SnapshotRejection) {
-        self.finish(Err(SendError::Rejected(rejection))).await;
+        tracing::debug!(%rejection, "rejected snapshot request");
+        self.finish(&SnapshotChunk::Rejected(rejection)).await;
     }
 
-    /// Sends the last chunk. Returns whether the whole transfer succeeded.
-    async fn finish(self, result: Result<(), SendError>) -> bool {
-        let result = match result {
-            Ok(()) => self.writer.finish(&SnapshotChunk::End).await,
-            Err(SendError::Connection(error)) => Err(error),
-            Err(SendError::Rejected(rejection)) => {
-                tracing::debug!(%rejection, "rejected snapshot request");
-                // Fails only if the receiver is gone.
-                self.writer
-                    .finish(&SnapshotChunk::Rejected(rejection))
-                    .await
-                    .ok();
-                return false;
-            }
-        };
-        if let Err(error) = &result {
+    async fn finish(self, last: &SnapshotChunk<'_>) {
+        if let Err(error) = self.writer.finish(last).await {
             tracing::debug!(%error, "snapshot transfer was interrupted");
         }
-        result.is_ok()
     }
 
-    async fn write_pre_copy(&mut self, export: &mut SlotExport) -> Result<(), SendError> {
-        let engine = Arc::clone(&self.engine);
-        let (table, stored) = (engine.table(), engine.slots().stored_rows());
-        let mut rows = Vec::new();
-        while table
-            .export_snapshot(export, stored, &mut rows)
-            .map_err(SendError::from_export)?
-        {
-            self.write_rows_paced(&mut rows).await?;
-        }
-        Ok(())
-    }
-
-    async fn write_final_delta(&mut self, export: &mut SlotExport) -> Result<(), SendError> {
-        let engine = Arc::clone(&self.engine);
-        let (table, stored) = (engine.table(), engine.slots().stored_rows());
-        let mut rows = Vec::new();
-        while table
-            .export_delta(export, stored, &mut rows)
-            .map_err(SendError::from_export)?
-        {
-            self.write_rows(&mut rows).await?;
-        }
-        for (slot, digest, clock) in export.digests().unwrap_or_default() {
-            let end = SnapshotChunk::SlotEnd {
-                slot: slot.number(),
-                count: digest.count,
-                digest: digest.xor,
-                at: table.position(slot),
-                clock_ms: clock.as_ms(),
-            };
-            self.writer.send(&end).await?;
-        }
-        Ok(())
-    }
-
-    async fn write_catch_up(&mut self, plan: CatchUpPlan) -> Result<(), SendError> {
-        for slot in plan.not_served {
-            let slot = slot.number();
-            self.writer.send(&SnapshotChunk::NotServed { slot }).await?;
-        }
-        for (slot, position) in plan.up_to_date {
-            self.end_catch_up_slot(slot, position, None).await?;
-        }
-        let engine = Arc::clone(&self.engine);
-        let (table, stored) = (engine.table(), engine.slots().stored_rows());
-        for batch in plan.outdated.chunks(CATCH_UP_BATCH_SLOTS) {
-            let mut snapshot = FuzzySnapshot::new(batch.iter().map(|(slot, _)| *slot).collect());
-            let mut rows = Vec::new();
-            while table
-                .export_fuzzy(&mut snapshot, stored, &mut rows)
-                .map_err(|error| SendError::from_store(&error))?
-            {
-                self.write_rows_paced(&mut rows).await?;
-            }
-            for &(slot, position) in batch {
-                let row_count = snapshot.row_count(slot);
-                self.end_catch_up_slot(slot, position, Some(row_count))
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends a slot's end marker. `row_count` is `None` if the replica was up to date.
-    async fn end_catch_up_slot(
+    /// Returns the chunk that ends the response.
+    async fn write_slots(
         &mut self,
-        slot: Slot,
-        position: Position,
-        row_count: Option<u64>,
-    ) -> Result<(), SnapshotStreamError> {
-        let table = self.engine.table();
-        // Read the clock first, so that it is known to belong to the epoch that is checked next.
-        let clock_ms = table.slot_now(slot, self.engine.now()).as_ms();
-        let is_still_served = table.is_served(slot) && table.position(slot).epoch == position.epoch;
-        let slot = slot.number();
-        let chunk = match row_count {
-            _ if !is_still_served => SnapshotChunk::NotServed { slot },
-            None => SnapshotChunk::UpToDate {
+        plan: &SnapshotPlan,
+    ) -> Result<SnapshotChunk<'static>, SnapshotStreamError> {
+        let engine = Arc::clone(&self.engine);
+        let (table, stored) = (engine.table(), engine.slots().stored_rows());
+        let mut rows = Vec::new();
+        for batch in plan.slots.chunks(BATCH_SLOTS) {
+            let outdated = batch.iter().filter(|planned| planned.needs_rows);
+            let mut snapshot = FuzzySnapshot::new(outdated.map(|planned| planned.slot).collect());
+            loop {
+                match table.export_fuzzy(&mut snapshot, stored, &mut rows) {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => {
+                        tracing::error!(%error, "failed to read rows for a snapshot");
+                        return Ok(SnapshotChunk::Rejected(SnapshotRejection::StorageFailed));
+                    }
+                }
+                let before = self.writer.sent_bytes();
+                self.write_rows(&mut rows).await?;
+                if !plan.is_frozen {
+                    self.pacer.wait(self.writer.sent_bytes() - before).await;
+                }
+            }
+            for &PlannedSlot {
                 slot,
-                at: position,
-                clock_ms,
-            },
-            Some(count) => SnapshotChunk::CatchUpEnd {
-                slot,
-                at: position,
-                clock_ms,
-                count,
-            },
-        };
-        self.writer.send(&chunk).await
-    }
-
-    async fn write_rows_paced(&mut self, rows: &mut Vec<Row>) -> Result<(), SnapshotStreamError> {
-        let before = self.writer.sent_bytes();
-        self.write_rows(rows).await?;
-        self.pacer.wait(self.writer.sent_bytes() - before).await;
-        Ok(())
+                position,
+                needs_rows,
+            } in batch
+            {
+                // Read the clock first, so that it is known to belong to the epoch checked next.
+                let clock_ms = table.slot_now(slot, engine.now()).as_ms();
+                // The slot may have been replaced or dropped while its rows were read.
+                let is_intact = if plan.is_frozen {
+                    table.position(slot) == position
+                } else {
+                    is_served_in(&engine, slot, position.epoch)
+                };
+                if is_intact {
+                    let digest = needs_rows.then(|| snapshot.digest(slot).0);
+                    let end = SnapshotChunk::SlotEnd {
+                        slot,
+                        at: position,
+                        clock_ms,
+                        digest,
+                    };
+                    self.writer.send(&end).await?;
+                }
+            }
+        }
+        Ok(SnapshotChunk::End)
     }
 
     /// Sends `rows` in chunks of one slot each, and clears them.
@@ -290,7 +200,7 @@ impl SnapshotSender {
         // The sort must be stable: of two rows for the same key, the later one wins.
         rows.sort_by_key(|(id, _)| id.slot());
         for slot_rows in rows.chunk_by(|(a, _), (b, _)| a.slot() == b.slot()) {
-            let slot = slot_rows[0].0.slot().number();
+            let slot = slot_rows[0].0.slot();
             let (mut bytes, mut count) = (0, 0);
             let chunks = slot_rows.chunk_by(|(_, row), (_, next)| {
                 bytes += row.len() + ROW_OVERHEAD_BYTES;

@@ -10,7 +10,7 @@ use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody
 use crate::protocol::error::WireError;
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::Store as _;
-use crate::table::ExportError;
+use crate::table::FuzzySnapshot;
 use crate::types::SlotSet;
 
 fn request(key: &str) -> CheckRequest<'_> {
@@ -118,12 +118,6 @@ async fn a_failed_read_during_a_hand_off_quarantines_no_key() {
     let engine = open_on(&store, &policies(Durability::Process));
     let (table, stored) = (engine.table(), engine.slots().stored_rows());
     let slots: SlotSet = iter::once(engine.slot_of("key")).collect();
-    let (mut export, mut rows) = (table.begin_export(slots.clone()), Vec::new());
-    assert!(
-        !table
-            .export_snapshot(&mut export, stored, &mut rows)
-            .unwrap()
-    );
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
@@ -131,14 +125,16 @@ async fn a_failed_read_during_a_hand_off_quarantines_no_key() {
     engine.slots().freeze(&slots).await.unwrap();
 
     store.fail_read(1);
-    let rejected = table.export_delta(&mut export, stored, &mut rows);
-    assert!(
-        matches!(rejected, Err(ExportError::Store(_))),
-        "{rejected:?}"
-    );
-    // The hand-off starts over.
-    let mut export = table.begin_export(slots);
-    while table.export_delta(&mut export, stored, &mut rows).unwrap() {}
+    let (mut snapshot, mut rows) = (FuzzySnapshot::new(slots.clone()), Vec::new());
+    table
+        .export_fuzzy(&mut snapshot, stored, &mut rows)
+        .unwrap_err();
+    // The transfer starts over.
+    let mut snapshot = FuzzySnapshot::new(slots);
+    while table
+        .export_fuzzy(&mut snapshot, stored, &mut rows)
+        .unwrap()
+    {}
     assert_eq!(rows.len(), 1);
     assert_eq!(table.quarantined_count(engine.now(), 3_600_000), 0);
 }

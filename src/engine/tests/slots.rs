@@ -1,6 +1,6 @@
 //! Moves slots between two engines with real data directories, and restarts them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,13 +8,10 @@ use crate::cluster::consensus::AcceptorState;
 use crate::config::AfterPowerLoss;
 use crate::engine::Engine;
 use crate::engine::slots::{Installation, SlotSource};
-use crate::engine::test_util::{
-    KEYS, check, check_all, lose_power, open_after, open_with, policies,
-};
+use crate::engine::test_util::{check_all, lose_power, open_after, open_with, policies, rows_of};
 use crate::policy::Durability;
 use crate::protocol::error::WireError;
 use crate::table::codec::Row;
-use crate::table::staging::StagedSnapshot;
 use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
 
 fn open(dir: &Path, durability: Durability) -> Arc<Engine> {
@@ -28,67 +25,17 @@ fn all() -> SlotSet {
 /// A slot as the new owner receives it.
 struct ReceivedSlot {
     rows: Vec<Row>,
-    /// The states that changed after the snapshot was stored ahead.
-    changed: Option<BTreeSet<StateId>>,
     clock: SlotTime,
 }
 
-/// Hands all slots off. Every key gets one more grant: half of them before the snapshot, and half
-/// between the snapshot and the freeze. `after_snapshot` runs in between.
-async fn hand_off(
-    engine: &Engine,
-    after_snapshot: impl FnOnce(&mut BTreeMap<Slot, StagedSnapshot>),
-) -> BTreeMap<Slot, ReceivedSlot> {
-    let stored = engine.slots().stored_rows();
-    let staging = Slot::all().map(|slot| (slot, StagedSnapshot::new(slot, 1 << 20)));
-    let mut staging: BTreeMap<_, _> = staging.collect();
-    let stage = |staging: &mut BTreeMap<Slot, StagedSnapshot>, rows: &mut Vec<Row>| {
-        for (id, row) in rows.drain(..) {
-            staging
-                .get_mut(&id.slot())
-                .unwrap()
-                .insert(id, row)
-                .unwrap();
-        }
-    };
-    let mut export = engine.table().begin_export(all());
-    let mut rows = Vec::new();
-    let half = KEYS / 2;
-    assert!(
-        check(engine, 0..half)
-            .iter()
-            .all(|result| *result == Ok(true))
-    );
-    while engine
-        .table()
-        .export_snapshot(&mut export, stored, &mut rows)
-        .unwrap()
-    {}
-    stage(&mut staging, &mut rows);
-    after_snapshot(&mut staging);
-    assert!(
-        check(engine, half..KEYS)
-            .iter()
-            .all(|result| *result == Ok(true))
-    );
+/// Gives every key one more grant, then freezes all slots and takes their snapshots.
+async fn hand_off(engine: &Engine) -> BTreeMap<Slot, ReceivedSlot> {
+    assert!(check_all(engine).iter().all(|result| *result == Ok(true)));
     let frozen = engine.slots().freeze(&all()).await.unwrap();
-    assert_eq!(frozen.len(), Slot::all().len());
-    while engine
-        .table()
-        .export_delta(&mut export, stored, &mut rows)
-        .unwrap()
-    {}
-    stage(&mut staging, &mut rows);
-    let digests = export.digests().unwrap().into_iter();
-    let received = digests.zip(frozen).map(|((slot, digest, clock), frozen)| {
-        assert_eq!((frozen.slot, frozen.clock), (slot, clock));
-        let staging = staging.remove(&slot).unwrap();
-        let received = ReceivedSlot {
-            changed: staging.changed_since_stored(),
-            rows: staging.finish(clock, digest).unwrap(),
-            clock,
-        };
-        (slot, received)
+    let mut rows = rows_of(engine);
+    let received = frozen.into_iter().map(|frozen| {
+        let (rows, clock) = (rows.remove(&frozen.slot).unwrap_or_default(), frozen.clock);
+        (frozen.slot, ReceivedSlot { rows, clock })
     });
     received.collect()
 }
@@ -148,7 +95,7 @@ async fn counts_move_with_their_slots_and_survive_restarts() {
         let [old_dir, new_dir] = twin_dirs().await;
         let old = open(old_dir.path(), durability);
         assert!(check_all(&old).iter().all(|result| *result == Ok(true)));
-        let received = hand_off(&old, |_| {}).await;
+        let received = hand_off(&old).await;
         assert!(
             check_all(&old)
                 .iter()
@@ -208,47 +155,6 @@ async fn counts_move_with_their_slots_and_survive_restarts() {
 }
 
 #[tokio::test]
-async fn rows_that_are_stored_ahead_take_effect_only_when_installed() {
-    let [old_dir, new_dir] = twin_dirs().await;
-    let old = open(old_dir.path(), Durability::Process);
-    assert!(check_all(&old).iter().all(|result| *result == Ok(true)));
-    let store = |staging: &mut BTreeMap<Slot, StagedSnapshot>| {
-        // The first attempt ends in a crash.
-        for _ in 0..2 {
-            let new = open(new_dir.path(), Durability::Process);
-            let rows = staging.values_mut().flat_map(StagedSnapshot::rows_to_store);
-            new.slots().store_ahead(&all(), rows).unwrap();
-            drop(new);
-            let new = open(new_dir.path(), Durability::Process);
-            assert!(new.table().local_slots().is_empty());
-            assert_eq!(new.table().counters().keys, 0);
-        }
-    };
-    let received = hand_off(&old, store).await;
-    let changed = received.values().map(|slot| slot.changed.as_ref().unwrap());
-    assert_eq!(changed.map(BTreeSet::len).sum::<usize>(), KEYS / 2);
-
-    let new = open(new_dir.path(), Durability::Process);
-    install_and_serve(&new, 10, |slot| {
-        let received = &received[&slot];
-        let changed = received.changed.clone().unwrap();
-        (
-            SlotSource::Prestored(received.rows.clone(), changed),
-            received.clock,
-        )
-    });
-    // Restart, so that the state comes from the store.
-    drop(new);
-    let new = open(new_dir.path(), Durability::Process);
-    install_and_serve(&new, 11, |slot| {
-        (SlotSource::Local, new.table().slot_now(slot, new.now()))
-    });
-    for expected in [true, false] {
-        assert!(check_all(&new).iter().all(|result| *result == Ok(expected)));
-    }
-}
-
-#[tokio::test]
 async fn a_lost_slot_denies_its_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
@@ -273,14 +179,7 @@ async fn a_quarantine_of_all_slots_moves_with_each_slot() {
     let engine = open(dir.path(), Durability::Process);
     engine.quarantine().begin(engine.now());
     let slot = Slot::new(9).unwrap();
-    let mut export = engine.table().begin_export([slot].into_iter().collect());
-    engine.slots().freeze(export.slots()).await.unwrap();
-    let (mut rows, stored) = (Vec::new(), engine.slots().stored_rows());
-    while engine
-        .table()
-        .export_delta(&mut export, stored, &mut rows)
-        .unwrap()
-    {}
+    let rows = rows_of(&engine).remove(&slot).unwrap();
     let ids: Vec<StateId> = rows.iter().map(|(id, _)| *id).collect();
     assert_eq!(ids, [StateId::first_in_slot(slot)]);
 }
@@ -289,7 +188,7 @@ async fn a_quarantine_of_all_slots_moves_with_each_slot() {
 async fn complete_slots_are_served_by_a_node_that_lost_its_own_counts() {
     let [old_dir, new_dir] = twin_dirs().await;
     let old = open(old_dir.path(), Durability::Process);
-    let received = hand_off(&old, |_| {}).await;
+    let received = hand_off(&old).await;
     let new = open(new_dir.path(), Durability::Process);
     let is_moved = |slot: Slot| slot.number().is_multiple_of(2);
     let states = Slot::all().map(|slot| {

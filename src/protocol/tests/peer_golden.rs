@@ -7,17 +7,18 @@ use crate::protocol::frame::{decode, encode};
 use crate::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
-use crate::protocol::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
-use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
+use crate::protocol::snapshot::{
+    SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow,
+};
+use crate::types::{Epoch, NodeId, Position, Slot};
 
 const EPOCH: Epoch = Epoch {
     counter: 300,
     node: NodeId(1),
 };
 
-fn slots() -> SlotSet {
-    let numbers = [0, 9, 64].map(|n| Slot::new(n).unwrap());
-    numbers.into_iter().collect()
+fn slot() -> Slot {
+    Slot::new(9).unwrap()
 }
 
 fn position() -> Position {
@@ -114,26 +115,21 @@ fn rejection_encodings_are_stable() {
 
 #[test]
 fn snapshot_request_encodings_are_stable() {
+    let request = |frozen_for, held| SnapshotRequest::Slots {
+        frozen_for,
+        slots: vec![SlotRequest {
+            slot: slot(),
+            epoch: EPOCH,
+            held,
+        }],
+    };
     let cases = [
+        (request(Some(EPOCH), None), "0b0000000001ac02010109ac020100"),
         (
-            SnapshotRequest::PreCopy { slots: slots() },
-            "050000000002810401",
+            request(None, Some(position())),
+            "0c00000000000109ac020101ac020105",
         ),
-        (
-            SnapshotRequest::FinalDelta {
-                ballot: EPOCH,
-                slots: vec![(9, position())],
-                copied: true,
-            },
-            "0b00000001ac02010109ac02010501",
-        ),
-        (SnapshotRequest::Policies, "0100000002"),
-        (
-            SnapshotRequest::CatchUp {
-                slots: vec![(9, EPOCH, None), (10, EPOCH, Some(position()))],
-            },
-            "10000000030209ac0201000aac020101ac020105",
-        ),
+        (SnapshotRequest::Policies, "0100000001"),
     ];
     for (request, golden) in cases {
         assert_golden(&request, golden);
@@ -154,56 +150,33 @@ fn snapshot_chunk_encodings_are_stable() {
         bytes: b"row",
     };
     let rejections = [
-        SnapshotRejection::NotHeld { slot: 9 },
+        SnapshotRejection::NotHeld { slot: slot() },
         SnapshotRejection::Busy,
         SnapshotRejection::StorageFailed,
-        SnapshotRejection::Malformed {
-            reason: "x".to_owned(),
-        },
     ];
-    let [not_held, busy, storage, malformed] = rejections.map(SnapshotChunk::Rejected);
+    let [not_held, busy, storage] = rejections.map(SnapshotChunk::Rejected);
     let cases = [
         (
             SnapshotChunk::Rows {
-                slot: 9,
+                slot: slot(),
                 rows: vec![row],
             },
             "09000000000901ac0203726f77",
         ),
         (
             SnapshotChunk::SlotEnd {
-                slot: 9,
-                count: 1,
-                digest: 300,
+                slot: slot(),
                 at: position(),
                 clock_ms: 1000,
+                digest: Some(300),
             },
-            "0b000000010901ac02ac020105e807",
+            "0b0000000109ac020105e80701ac02",
         ),
         (SnapshotChunk::End, "0100000002"),
         (not_held, "03000000030009"),
         (busy, "020000000301"),
         (storage, "020000000302"),
-        (malformed, "0400000003030178"),
         (SnapshotChunk::Policies(b"set"), "050000000403736574"),
-        (
-            SnapshotChunk::CatchUpEnd {
-                slot: 9,
-                at: position(),
-                clock_ms: 1000,
-                count: 3,
-            },
-            "090000000509ac020105e80703",
-        ),
-        (
-            SnapshotChunk::UpToDate {
-                slot: 9,
-                at: position(),
-                clock_ms: 1000,
-            },
-            "080000000609ac020105e807",
-        ),
-        (SnapshotChunk::NotServed { slot: 9 }, "020000000709"),
     ];
     for (chunk, golden) in cases {
         assert_golden_chunk(&chunk, golden);

@@ -7,9 +7,10 @@ use crate::protocol::frame::{decode, encode_within};
 use crate::protocol::hello::{VERSIONS, negotiate_version};
 use crate::protocol::peer::{PeerHello, PeerHelloResponse};
 use crate::protocol::snapshot::{
-    MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRequest, WireRow,
+    MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SlotRequest, SnapshotChunk, SnapshotRequest,
+    WireRow,
 };
-use crate::types::{Epoch, NodeId, Position};
+use crate::types::{Epoch, NodeId, Position, Slot};
 
 #[test]
 fn negotiation_picks_the_newest_common_version() {
@@ -28,7 +29,7 @@ fn a_full_chunk_of_rows_fits_its_frame() {
         bytes: &row,
     };
     let chunk = SnapshotChunk::Rows {
-        slot: 4095,
+        slot: Slot::new(4095).unwrap(),
         rows: vec![row; count],
     };
     let mut frame = Vec::new();
@@ -45,16 +46,18 @@ fn a_full_chunk_of_rows_fits_its_frame() {
         },
         index: u64::MAX,
     };
-    let final_delta = SnapshotRequest::FinalDelta {
-        ballot: at.epoch,
-        slots: (0..4096).map(|slot| (slot, at)).collect(),
-        copied: false,
+    let (epoch, held) = (at.epoch, Some(at));
+    let request = SnapshotRequest::Slots {
+        frozen_for: Some(epoch),
+        slots: Slot::all()
+            .map(|slot| SlotRequest { slot, epoch, held })
+            .collect(),
     };
     frame.clear();
-    encode_within(MAX_SNAPSHOT_FRAME_BYTES, &final_delta, &mut frame).unwrap();
+    encode_within(MAX_SNAPSHOT_FRAME_BYTES, &request, &mut frame).unwrap();
     assert_eq!(
         decode::<SnapshotRequest>(&frame[4..]).as_ref(),
-        Ok(&final_delta)
+        Ok(&request)
     );
 }
 

@@ -88,7 +88,7 @@ fn no_checkpoint_brings_a_replaced_or_dropped_row_back() {
             } else {
                 let rows = vec![row(index, 1, replaced.number)];
                 let install = install_of(index, 1, Some(rows));
-                writer.install(&[], &[install], update_table).unwrap();
+                writer.install(&[install], update_table).unwrap();
             }
             while checkpoints.load(Ordering::Relaxed) < round / 8 {
                 std::thread::yield_now();

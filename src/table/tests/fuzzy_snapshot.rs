@@ -41,11 +41,7 @@ impl SnapshotReceiver {
         }
         let slots = SLOTS.into_iter().zip(staged);
         slots
-            .flat_map(|(slot, staged)| {
-                staged
-                    .finish_fuzzy(clock, self.snapshot.row_count(slot))
-                    .unwrap()
-            })
+            .flat_map(|(slot, staged)| staged.finish(clock, self.snapshot.digest(slot)).unwrap())
             .collect()
     }
 }

@@ -1,8 +1,6 @@
 //! Slots move between two nodes, interleaved with all other operations. No decision may change, and
 //! no slot clock may outrun real time.
 
-use std::collections::BTreeMap;
-
 use proptest::prelude::*;
 
 use super::harness::{
@@ -11,22 +9,17 @@ use super::harness::{
 };
 use super::model::Model;
 use crate::policy::Limits;
-use crate::table::codec::{Row, is_live_at};
 use crate::table::manifest::SlotManifest;
-use crate::table::staging::{SlotDigest, StagedSnapshot, row_hash};
-use crate::table::{ExportError, SlotExport};
-use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime};
+use crate::types::{Epoch, NodeId, Slot, SlotTime};
 
 #[derive(Debug, Clone, Copy)]
 enum Action {
     Step(Step),
-    BeginExport {
-        node: usize,
+    HandOff {
+        slot: usize,
+        /// The owner re-elects itself after the freeze.
+        abort: bool,
     },
-    ExportChunk,
-    HandOff,
-    /// Freezes the slots as for a hand-off, after which their owner re-elects itself.
-    AbortHandOff,
     Restart {
         node: usize,
     },
@@ -35,31 +28,13 @@ enum Action {
 fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
         20 => any_step().prop_map(Action::Step),
-        3 => (0..2usize).prop_map(|node| Action::BeginExport { node }),
-        4 => Just(Action::ExportChunk),
-        2 => Just(Action::HandOff),
-        1 => Just(Action::AbortHandOff),
+        3 => (0..2usize, prop::bool::weighted(0.3)).prop_map(|(slot, abort)| Action::HandOff { slot, abort }),
         1 => (0..2usize).prop_map(|node| Action::Restart { node }),
     ]
 }
 
 /// What the nodes' clocks show at real time zero.
 const CLOCK_OFFSETS_US: [u64; 2] = [5_000_700, 300];
-
-struct Transfer {
-    source: usize,
-    export: SlotExport,
-    staged: BTreeMap<Slot, StagedSnapshot>,
-}
-
-impl Transfer {
-    fn receive(&mut self, rows: Vec<Row>) {
-        for (id, row) in rows {
-            let staged = self.staged.get_mut(&id.slot()).unwrap();
-            staged.insert(id, row).unwrap();
-        }
-    }
-}
 
 struct TwoNodes {
     nodes: [TestNode; 2],
@@ -69,7 +44,6 @@ struct TwoNodes {
     /// The owner of each of [`SLOTS`].
     owners: [usize; 2],
     epoch_counter: u64,
-    transfer: Option<Transfer>,
     /// The real time and the slot time at which each slot's clock was first read.
     first_readings: [Option<(u64, SlotTime)>; 2],
     model: Model,
@@ -83,7 +57,6 @@ impl TwoNodes {
             real_us: 0,
             owners: [0, 0],
             epoch_counter: 0,
-            transfer: None,
             first_readings: [None; 2],
             model: Model::default(),
         };
@@ -131,10 +104,7 @@ impl TwoNodes {
 
     fn apply(&mut self, action: Action) {
         match action {
-            Action::BeginExport { node } => self.begin_export(node),
-            Action::ExportChunk => self.export_chunk(),
-            Action::HandOff => self.hand_off(false),
-            Action::AbortHandOff => self.hand_off(true),
+            Action::HandOff { slot, abort } => self.hand_off(SLOTS[slot], abort),
             Action::Restart { node } => self.restart(node),
             Action::Step(Step::Wait(ms)) => self.advance(ms * 997),
             Action::Step(Step::Commit) => self.nodes.iter_mut().for_each(TestNode::commit),
@@ -155,84 +125,20 @@ impl TwoNodes {
         }
     }
 
-    fn begin_export(&mut self, source: usize) {
-        if let Some(transfer) = self.transfer.take() {
-            self.nodes[transfer.source]
-                .table
-                .end_export(&transfer.export);
-        }
-        let owned = SLOTS
-            .into_iter()
-            .filter(|slot| self.owners[slot.index()] == source);
-        let owned: SlotSet = owned.collect();
-        self.transfer = (!owned.is_empty()).then(|| Transfer {
-            source,
-            staged: (owned.iter())
-                .map(|slot| (slot, StagedSnapshot::new(slot, 1 << 20)))
-                .collect(),
-            export: self.nodes[source].table.begin_export(owned),
-        });
-    }
-
-    fn export_chunk(&mut self) {
-        let Some(transfer) = &mut self.transfer else {
-            return;
-        };
-        let source = &self.nodes[transfer.source];
-        let mut rows = Vec::new();
-        match source
-            .table
-            .export_snapshot(&mut transfer.export, &source.disk, &mut rows)
-        {
-            Ok(has_more) => {
-                assert_eq!(has_more, !rows.is_empty());
-                transfer.receive(rows);
-            }
-            Err(ExportError::Superseded(_)) => self.transfer = None,
-            Err(error) => panic!("{error:?}"),
-        }
-    }
-
-    fn hand_off(&mut self, abort: bool) {
-        let Some(mut transfer) = self.transfer.take() else {
-            return;
-        };
-        let from = transfer.source;
-        let to = if abort { from } else { 1 - from };
+    fn hand_off(&mut self, slot: Slot, abort: bool) {
+        let from = self.owners[slot.index()];
         let source = &mut self.nodes[from];
-        let mut rows = Vec::new();
-        match source
-            .table
-            .export_delta(&mut transfer.export, &source.disk, &mut rows)
-        {
-            Err(ExportError::StillServed(_)) => {}
-            Err(ExportError::Superseded(_)) => return,
-            result => panic!("{result:?}"),
-        }
-        source.table.freeze(transfer.export.slots(), source.now);
+        source.table.freeze(&slot_set(&[slot]), source.now);
         source.commit();
-        while source
-            .table
-            .export_delta(&mut transfer.export, &source.disk, &mut rows)
-            .unwrap()
-        {
-            transfer.receive(std::mem::take(&mut rows));
-            source.table.sweep(source.now);
-        }
+        let (rows, clock) = source.snapshot(slot);
         self.advance(333);
-        for (slot, digest, clock) in transfer.export.digests().unwrap() {
-            assert_eq!(clock, self.nodes[from].table.slot_now(slot, SlotTime::ZERO));
-            assert_eq!(digest, digest_of(&self.nodes[from], slot, clock));
-            let staged = transfer.staged.remove(&slot).unwrap();
-            let rows = staged.finish(clock, digest).unwrap();
-            if abort {
-                self.reelect(from, slot, clock);
-            } else {
-                let epoch = self.next_epoch(to);
-                self.nodes[to].take_over(slot, epoch, &rows, clock);
-                self.nodes[from].drop_slot(slot);
-            }
-            self.owners[slot.index()] = to;
+        if abort {
+            self.reelect(from, slot, clock);
+        } else {
+            let epoch = self.next_epoch(1 - from);
+            self.nodes[1 - from].take_over(slot, epoch, &rows, clock);
+            self.nodes[from].drop_slot(slot);
+            self.owners[slot.index()] = 1 - from;
         }
     }
 
@@ -272,16 +178,6 @@ impl TwoNodes {
         node.table.install_local_state(slot, &installed);
         node.table.serve(slot, epoch).unwrap();
     }
-}
-
-fn digest_of(node: &TestNode, slot: Slot, clock: SlotTime) -> SlotDigest {
-    let mut digest = SlotDigest::default();
-    for (id, row) in node.current_rows(slot) {
-        if is_live_at(&row, clock) {
-            digest.add(row_hash(id, &row));
-        }
-    }
-    digest
 }
 
 proptest! {

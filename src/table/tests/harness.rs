@@ -9,9 +9,10 @@ use crate::algorithm::layout::WindowLayout;
 use crate::policy::{Limit, Limits};
 use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
+use crate::table::staging::StagedSnapshot;
 use crate::table::{
-    CheckOutcome, CheckpointCursor, KeyQuery, KeyUpdate, ReloadOutcome, ReservationRequest,
-    RowStore, Table, TableCapacity, UpdateError, commit_record,
+    CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUpdate, ReloadOutcome,
+    ReservationRequest, RowStore, Table, TableCapacity, UpdateError, commit_record,
 };
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
 
@@ -131,10 +132,6 @@ impl RowStore for Disk {
 
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, ()> {
         Ok(self.rows.get(&id).cloned())
-    }
-
-    fn is_corruption((): &()) -> bool {
-        false
     }
 
     /// Returns pages of two rows.
@@ -275,6 +272,22 @@ impl TestNode {
 
     pub(super) fn is_in_memory(&self, id: StateId) -> bool {
         self.table.stripes().lock(id.slot()).records().contains(id)
+    }
+
+    /// Takes a snapshot of a slot and verifies it. Returns its rows and the slot's time.
+    pub(super) fn snapshot(&self, slot: Slot) -> (Vec<Row>, SlotTime) {
+        let (mut snapshot, mut rows) = (FuzzySnapshot::new(slot_set(&[slot])), Vec::new());
+        while self
+            .table
+            .export_fuzzy(&mut snapshot, &self.disk, &mut rows)
+            .unwrap()
+        {}
+        let mut staged = StagedSnapshot::new(slot, 1 << 20);
+        for (id, row) in rows {
+            staged.insert(id, row).unwrap();
+        }
+        let clock = self.table.slot_now(slot, self.now);
+        (staged.finish(clock, snapshot.digest(slot)).unwrap(), clock)
     }
 
     /// The current rows of a slot, from memory or else from disk.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::harness::{
-    Disk, KEY_COUNT, OWNER, SLOTS, Step, TestNode, any_step, capacity, epoch, limits, ms, slot_set,
+    KEY_COUNT, OWNER, SLOTS, Step, TestNode, any_step, capacity, epoch, limits, ms, slot_set,
     start_of, state_id,
 };
 use crate::algorithm::reservation::{ReservationEntry, ResetMarker};
@@ -13,8 +13,8 @@ use crate::algorithm::window::Bucket;
 use crate::table::codec::{Row, decode_row, quarantine_row};
 use crate::table::commit_record::{self, SlotGroup, split_groups};
 use crate::table::{
-    CheckOutcome, ExportError, FuzzySnapshot, GroupOutcome, KeyUpdate, ReservationRequest,
-    RowStore, Table, TableLoadError,
+    CheckOutcome, FuzzySnapshot, GroupOutcome, KeyUpdate, ReservationRequest, RowStore, Table,
+    TableLoadError,
 };
 use crate::types::{Grant, NodeId, Position, ReservationId, Slot, SlotPosition, SlotTime, StateId};
 
@@ -487,10 +487,6 @@ impl RowStore for FailingStore {
         Err(())
     }
 
-    fn is_corruption((): &()) -> bool {
-        false
-    }
-
     fn rows(&self, _: Slot, _: Option<StateId>) -> Result<Vec<Row>, ()> {
         Err(())
     }
@@ -513,14 +509,6 @@ fn an_unreadable_row_is_not_treated_as_an_empty_state() {
     assert_eq!(result, Err(TableLoadError::Unreadable(state_id(2))));
     assert_eq!(replica.table.position(SLOT), before);
     assert_eq!(replica.table.counters().keys, 0);
-}
-
-#[test]
-fn a_followed_slot_cannot_export_a_final_delta() {
-    let table = TestOwner::new(100).new_replica(100).table;
-    let mut export = table.begin_export(slot_set(&[SLOT]));
-    let result = table.export_delta(&mut export, &Disk::default(), &mut Vec::new());
-    assert_eq!(result, Err(ExportError::StillServed(SLOT)));
 }
 
 #[test]

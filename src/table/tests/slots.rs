@@ -1,4 +1,4 @@
-//! Freezing, dropping, quarantining and exporting a single slot.
+//! Freezing, dropping, quarantining and moving a single slot.
 
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, slot_set, state_id,
@@ -7,12 +7,9 @@ use crate::algorithm::layout::WindowLayout;
 use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{KeyState, Quarantine};
 use crate::policy::MAX_WINDOW_MS;
-use crate::table::codec::{Row, encode_row, quarantine_row};
-use crate::table::record_map::StateFlags;
-use crate::table::staging::{StagedSnapshot, StagingError};
+use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{
-    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, SlotExport, UpdateError,
-    commit_record,
+    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, UpdateError, commit_record,
 };
 use crate::types::{Position, ReservationId, Slot, SlotTime, StateId};
 
@@ -24,30 +21,6 @@ fn new_node() -> TestNode {
     let mut node = TestNode::standalone(limits("5/s"), capacity(100));
     node.now = START;
     node
-}
-
-/// Starts an export of [`SLOT`] and takes its snapshot.
-fn export_snapshot(node: &TestNode) -> (SlotExport, Vec<Row>) {
-    let (mut export, mut rows) = (node.table.begin_export(slot_set(&[SLOT])), Vec::new());
-    while node
-        .table
-        .export_snapshot(&mut export, &node.disk, &mut rows)
-        .unwrap()
-    {}
-    (export, rows)
-}
-
-fn freeze_and_export_delta(node: &TestNode, export: &mut SlotExport, rows: &mut Vec<Row>) {
-    node.table.freeze(export.slots(), node.now);
-    while node.table.export_delta(export, &node.disk, rows).unwrap() {}
-}
-
-fn stage(rows: impl IntoIterator<Item = Row>) -> StagedSnapshot {
-    let mut staged = StagedSnapshot::new(SLOT, 1 << 20);
-    for (id, row) in rows {
-        staged.insert(id, row).unwrap();
-    }
-    staged
 }
 
 fn has_quarantines(node: &TestNode) -> bool {
@@ -173,11 +146,9 @@ fn a_quarantine_moves_with_its_slot_and_ends_by_the_slot_clock() {
     source.check(2, 1);
     source.check(4, 1);
     source.table.quarantine(state_id(4), START);
-    let (mut export, mut rows) = export_snapshot(&source);
-    freeze_and_export_delta(&source, &mut export, &mut rows);
-    let (_, digest, clock) = export.digests().unwrap()[0];
-    assert_eq!((digest.count, clock), (2, START));
-    let rows = stage(rows).finish(clock, digest).unwrap();
+    source.table.freeze(&slot_set(&[SLOT]), START);
+    let (rows, clock) = source.snapshot(SLOT);
+    assert_eq!((rows.len(), clock), (2, START));
 
     let mut target = new_node();
     target.now = ms(90_000);
@@ -210,56 +181,6 @@ fn a_quarantined_slot_denies_all_its_keys_for_one_window() {
     assert!(is_granted(node.check(1, 1)));
     node.now = ms(1402);
     assert!(is_granted(node.check(2, 1)));
-}
-
-#[test]
-fn the_receiver_detects_a_missing_row() {
-    let mut node = new_node();
-    for key in [2, 4, 6] {
-        node.check(key, 1);
-    }
-    let (mut export, mut rows) = (node.table.begin_export(slot_set(&[SLOT])), Vec::new());
-    freeze_and_export_delta(&node, &mut export, &mut rows);
-    let (_, digest, clock) = export.digests().unwrap()[0];
-    for missing in 0..rows.len() {
-        let mut received = rows.clone();
-        received.remove(missing);
-        let result = stage(received).finish(clock, digest);
-        assert!(matches!(result, Err(StagingError::DigestMismatch { .. })));
-    }
-    assert_eq!(stage(rows).finish(clock, digest).unwrap().len(), 3);
-}
-
-#[test]
-fn an_export_includes_states_evicted_after_its_snapshot() {
-    let mut node = new_node();
-    let (mut export, mut rows) = export_snapshot(&node);
-    for key in 0..20 {
-        node.check(key * 2, 1);
-    }
-    node.commit();
-    node.checkpoint();
-    assert_eq!(node.table.evict_all(node.now), 20);
-    freeze_and_export_delta(&node, &mut export, &mut rows);
-    let (_, digest, _) = export.digests().unwrap()[0];
-    assert_eq!((digest.count, rows.len()), (20, 20));
-}
-
-#[test]
-fn a_change_clears_the_exported_flag() {
-    let is_exported = |node: &TestNode| {
-        let stripe = node.table.stripes().lock(SLOT);
-        let record = stripe.records().get(state_id(2)).unwrap();
-        record.flags.intersects(StateFlags::EXPORTED)
-    };
-    let mut node = new_node();
-    node.check(2, 1);
-    export_snapshot(&node);
-    assert!(is_exported(&node));
-    node.peek(2);
-    assert!(is_exported(&node));
-    node.check(2, 1);
-    assert!(!is_exported(&node));
 }
 
 #[test]

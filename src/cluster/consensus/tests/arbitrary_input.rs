@@ -10,9 +10,10 @@ use super::harness::{node, slot};
 use super::strategies::{SLOTS, any_epoch, any_slot, any_slots, message};
 use crate::cluster::consensus::machine::SlotRole;
 use crate::cluster::consensus::{
-    AcceptorState, CaughtUpSlot, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
-    ConsensusMessage, DataSource, TaskId,
+    AcceptorState, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage,
+    FetchedSlot, TaskId,
 };
+use crate::engine::slots::SlotSource;
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotPosition, SlotSet, SlotTime,
 };
@@ -25,8 +26,7 @@ enum PendingTask {
     Persist(TaskId, Vec<(Slot, AcceptorState)>),
     Install(TaskId, Vec<(Slot, AcceptorState)>),
     Freeze(TaskId, SlotSet),
-    Fetch(TaskId, SlotSet),
-    CatchUp(TaskId, Vec<(Slot, Epoch)>),
+    Fetch(TaskId, Vec<(Slot, Position)>),
     AdoptEpoch(TaskId, Epoch, SlotSet),
 }
 
@@ -121,8 +121,7 @@ impl CheckedNode {
             ConsensusEffect::Freeze { .. } => 0,
             ConsensusEffect::Persist { .. } | ConsensusEffect::Install { .. } => 1,
             ConsensusEffect::Send { .. } => 3,
-            ConsensusEffect::PreCopy { .. }
-            | ConsensusEffect::Fetch { .. }
+            ConsensusEffect::Fetch { .. }
             | ConsensusEffect::CatchUp { .. }
             | ConsensusEffect::AdoptEpoch { .. }
             | ConsensusEffect::Follow { .. }
@@ -191,11 +190,7 @@ impl CheckedNode {
                 self.serving.retain(|slot, _| !slots.contains(*slot));
                 self.pending.push(PendingTask::Freeze(task, slots));
             }
-            ConsensusEffect::PreCopy { task, slots, .. } => {
-                self.pending.push(PendingTask::Fetch(task, slots));
-            }
             ConsensusEffect::Fetch { task, slots, .. } => {
-                let slots = slots.into_iter().map(|(slot, _)| slot).collect();
                 self.pending.push(PendingTask::Fetch(task, slots));
             }
             ConsensusEffect::Serve { slots } => {
@@ -203,7 +198,9 @@ impl CheckedNode {
                 self.serving.extend(slots);
             }
             ConsensusEffect::CatchUp { task, slots, .. } => {
-                self.pending.push(PendingTask::CatchUp(task, slots));
+                let at_start = |(slot, epoch)| (slot, Position { epoch, index: 0 });
+                let slots = slots.into_iter().map(at_start).collect();
+                self.pending.push(PendingTask::Fetch(task, slots));
             }
             ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
                 let slots = slots.into_iter().map(|adopted| adopted.slot).collect();
@@ -321,21 +318,18 @@ impl CheckedNode {
                 let slots = slots.collect();
                 ConsensusEvent::EpochAdopted { task, slots }
             }
-            PendingTask::CatchUp(task, slots) => {
+            PendingTask::Fetch(task, slots) => {
                 let succeeded = slots
                     .iter()
                     .filter(|(slot, _)| seed >> slot.number() & 1 == 0);
-                let caught_up = succeeded.map(|&(slot, epoch)| CaughtUpSlot {
+                let fetched = succeeded.map(|&(slot, position)| FetchedSlot {
                     slot,
-                    source: DataSource::Fetched,
-                    position: Position {
-                        epoch,
-                        index: seed % 5,
-                    },
+                    source: SlotSource::Rows(Vec::new()),
+                    position,
                     clock: SlotTime::ZERO,
                 });
-                let slots = caught_up.collect();
-                ConsensusEvent::CaughtUp { task, slots }
+                let slots = fetched.collect();
+                ConsensusEvent::Fetched { task, slots }
             }
             PendingTask::Freeze(task, slots) => {
                 let frozen = |slot: Slot| {
@@ -352,11 +346,6 @@ impl CheckedNode {
                 };
                 let slots = slots.iter().map(frozen).collect();
                 ConsensusEvent::Frozen { task, slots }
-            }
-            PendingTask::Fetch(task, slots) => {
-                let succeeded = slots.iter().filter(|slot| seed >> slot.number() & 1 == 0);
-                let slots = succeeded.collect();
-                ConsensusEvent::Fetched { task, slots }
             }
         };
         self.step(event);

@@ -9,7 +9,7 @@ use crate::cluster::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessag
 use crate::types::SlotRecord;
 
 /// Node 2 has just won slot 0, and its messages to node 3 are delayed. Node 3 learns of it from
-/// node 1 and fetches a snapshot with the first of two grants. Returns the undelivered `CaughtUp`
+/// node 1 and fetches a snapshot with the first of two grants. Returns the undelivered `Fetched`
 /// event.
 fn with_delayed_catch_up() -> (World, ConsensusEvent) {
     let mut world = settled_cluster(3);
@@ -27,7 +27,7 @@ fn with_delayed_catch_up() -> (World, ConsensusEvent) {
     let slots = world.catch_up(node(3), owner, &requested);
     assert_eq!(slots[0].position.index, 1);
     world.grant();
-    (world, ConsensusEvent::CaughtUp { task, slots })
+    (world, ConsensusEvent::Fetched { task, slots })
 }
 
 /// Finishes the catch-up while node 3's `AdoptEpoch` write is pending, and delays that write until

@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::harness::{ALL, World, epoch, node, settled_cluster, slot};
 use crate::cluster::consensus::machine::SlotRole;
 use crate::cluster::consensus::{
-    Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, DataSource,
-    IgnoreReason,
+    Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason,
 };
+use crate::engine::slots::SlotSource;
 use crate::types::{MonoTime, Replicas, SlotConfig, SlotRecord};
 
 fn with_crashed_owner() -> World {
@@ -45,10 +45,10 @@ fn the_slots_of_a_lost_node_start_empty_and_move_to_their_targets() {
         ConsensusEffect::Install { slots, .. } => Some(slots),
         _ => None,
     });
-    let sources: Vec<DataSource> = installs.flatten().map(|install| install.source).collect();
+    let sources: Vec<&SlotSource> = installs.flatten().map(|install| &install.source).collect();
     assert_eq!(
         sources,
-        [DataSource::Lost; 6],
+        [&SlotSource::Lost; 6],
         "the slots must start empty and quarantined"
     );
 }

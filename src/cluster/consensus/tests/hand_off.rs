@@ -2,17 +2,19 @@
 
 use std::time::Duration;
 
-use super::harness::{ALL, SLOTS, World, node, settled_cluster, slot, slots};
+use super::harness::{ALL, SLOTS, World, node, run_until, settled_cluster, slot, slots};
+use super::test_node::Write;
 use crate::cluster::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason};
 use crate::types::SlotSet;
 
-/// A cluster of `count` nodes in which node 1 serves every slot and slots 0 to 3 target node 2.
+/// A cluster of `count` nodes in which node 1 serves every slot and node 2 is about to take slots 0 to 3.
 fn before_hand_off(count: u128) -> World {
     assert_eq!(usize::from(SLOTS), ALL.len());
     let mut world = World::new(count);
     world.run_for(Duration::from_millis(400));
     assert_eq!(world.node(1).serves(), ALL);
     world.target(&[0, 1, 2, 3], 2);
+    world.run();
     world.now = world.now.plus(Duration::from_millis(300));
     world.event(2, ConsensusEvent::Tick);
     world
@@ -115,7 +117,7 @@ fn a_proposer_with_a_slow_disk_does_not_freeze_the_owner() {
     world.now = world.now.plus(Duration::from_secs(3));
     world.run();
     assert_eq!(world.node(1).serves(), ALL);
-    world.run_for(Duration::from_secs(2));
+    world.run_for(Duration::from_secs(3));
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
 }
 
@@ -132,32 +134,27 @@ fn count(world: &World, matches: fn(&ConsensusEffect) -> bool) -> usize {
 #[test]
 fn a_proposer_that_installs_too_slowly_backs_off() {
     let mut world = before_hand_off(2);
-    let installs = |world: &World| {
+    let attempts = |world: &World| {
         count(world, |effect| {
-            matches!(effect, ConsensusEffect::Install { .. })
+            matches!(effect, ConsensusEffect::Freeze { .. })
         })
     };
-    let pre_copies = |world: &World| {
-        count(world, |effect| {
-            matches!(effect, ConsensusEffect::PreCopy { .. })
-        })
+    let is_installing = |world: &World| {
+        let mut writes = world.node(2).writes.iter();
+        writes.any(|write| matches!(write, Write::Install(..)))
     };
     let mut waits = Vec::new();
     for n in 1..=4 {
-        while installs(&world) < n {
-            assert!(world.micro_step());
-        }
+        run_until(&mut world, is_installing);
         // The install takes so long that the owner reclaims its slots.
         world.paused.insert(node(2));
         world.run_for(Duration::from_millis(1500));
         assert_eq!(world.node(1).serves(), ALL);
         world.paused.clear();
         world.run();
-        assert_eq!(pre_copies(&world), n, "retried without a backoff");
+        assert_eq!(attempts(&world), n, "retried without a backoff");
         let since = world.now;
-        while pre_copies(&world) == n {
-            world.tick(1);
-        }
+        run_until(&mut world, |world| attempts(world) > n);
         waits.push(world.now.since(since));
     }
     assert!(waits.is_sorted_by(|a, b| a < b), "{waits:?}");

@@ -11,9 +11,10 @@ use super::test_node::{Commit, FetchRequest, Node, ServedSlot, SlotData, Write};
 use crate::cluster::consensus::machine::SlotRole;
 use crate::cluster::consensus::state::same_nodes;
 use crate::cluster::consensus::{
-    AcceptorState, CaughtUpSlot, Completeness, Consensus, ConsensusConfig, ConsensusEffect,
-    ConsensusEvent, ConsensusMessage, DataSource,
+    AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
+    ConsensusMessage, FetchedSlot,
 };
+use crate::engine::slots::SlotSource;
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotPosition,
     SlotRecord, SlotSet, SlotTime,
@@ -247,27 +248,19 @@ impl World {
                 node.following.retain(|slot, _| !slots.contains(*slot));
                 node.writes.push_back(Write::Freeze(task, Box::new(slots)));
             }
-            ConsensusEffect::PreCopy { task, from, slots } => {
-                let slots = slots.iter().map(|slot| (slot, None)).collect();
-                node.fetches.push_back((task, from, slots));
-            }
             ConsensusEffect::Fetch {
                 task, from, slots, ..
             } => {
-                let slots = slots
-                    .into_iter()
-                    .map(|(slot, position)| (slot, Some(position)))
-                    .collect();
                 node.fetches.push_back((task, from, slots));
             }
             ConsensusEffect::Install { task, epoch, slots } => {
                 let mut installs = Vec::new();
                 let mut lost = Vec::new();
                 for install in slots {
-                    let fetched = (install.source == DataSource::Fetched)
+                    let fetched = matches!(install.source, SlotSource::Rows(_))
                         .then(|| self.node_mut(id).staged.remove(&install.slot).unwrap());
                     lost.extend(
-                        (install.source == DataSource::Lost).then_some((install.slot, epoch)),
+                        (install.source == SlotSource::Lost).then_some((install.slot, epoch)),
                     );
                     installs.push((install, fetched));
                 }
@@ -350,7 +343,7 @@ impl World {
             Next::CatchUp(id) => {
                 let (task, from, requested) = self.node_mut(id).catch_ups.pop_front().unwrap();
                 let slots = self.catch_up(id, from, &requested);
-                self.event(id.0, ConsensusEvent::CaughtUp { task, slots });
+                self.event(id.0, ConsensusEvent::Fetched { task, slots });
             }
             Next::Message(index) => {
                 let (from, to, packet) = self.messages.remove(index).unwrap();
@@ -366,8 +359,8 @@ impl World {
         true
     }
 
-    fn fetch(&mut self, id: NodeId, from: NodeId, requested: FetchRequest) -> SlotSet {
-        let mut fetched = SlotSet::EMPTY;
+    fn fetch(&mut self, id: NodeId, from: NodeId, requested: FetchRequest) -> Vec<FetchedSlot> {
+        let mut fetched = Vec::new();
         if !self.links.contains(&(id, from)) {
             return fetched;
         }
@@ -375,8 +368,14 @@ impl World {
             let Some(data) = self.nodes[&from].data.get(&slot).cloned() else {
                 continue;
             };
-            if position.is_none_or(|position| position == data.position) {
-                fetched.insert(slot);
+            if position == data.position {
+                let (source, clock) = (SlotSource::Rows(Vec::new()), SlotTime::ZERO);
+                fetched.push(FetchedSlot {
+                    slot,
+                    source,
+                    position,
+                    clock,
+                });
                 self.node_mut(id).staged.insert(slot, data);
             }
         }
@@ -751,7 +750,7 @@ impl World {
         id: NodeId,
         from: NodeId,
         requested: &[(Slot, Epoch)],
-    ) -> Vec<CaughtUpSlot> {
+    ) -> Vec<FetchedSlot> {
         let mut caught_up = Vec::new();
         for &(slot, epoch) in requested {
             if !self.is_connected(id, from) || self.nodes[&from].serving.get(&slot) != Some(&epoch)
@@ -768,14 +767,14 @@ impl World {
                 .is_some_and(|local| local.position == data.position);
             let complete = node.consensus.acceptor_state(slot).is_complete();
             let source = if same && complete {
-                DataSource::Local
+                SlotSource::Local
             } else {
-                DataSource::Fetched
+                SlotSource::Rows(Vec::new())
             };
             let position = data.position;
             node.staged.insert(slot, data);
             let clock = SlotTime::ZERO;
-            caught_up.push(CaughtUpSlot {
+            caught_up.push(FetchedSlot {
                 slot,
                 source,
                 position,
@@ -827,7 +826,7 @@ impl World {
             .partition(|(_, owner, _)| *owner == peer);
         for (task, ..) in failed {
             let slots = Vec::new();
-            self.event(id.0, ConsensusEvent::CaughtUp { task, slots });
+            self.event(id.0, ConsensusEvent::Fetched { task, slots });
         }
     }
 }

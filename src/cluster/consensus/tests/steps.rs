@@ -9,11 +9,12 @@ use std::time::Duration;
 use super::harness::{World, epoch, node, slot, slots};
 use crate::cluster::consensus::machine::SlotRole;
 use crate::cluster::consensus::{
-    AcceptorState, CaughtUpSlot, Completeness, Consensus, ConsensusConfig, ConsensusEffect,
-    ConsensusEvent, ConsensusMessage, DataSource, IgnoreReason, MoveStage,
+    AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
+    ConsensusMessage, FetchedSlot, IgnoreReason, MoveStage,
 };
+use crate::engine::slots::SlotSource;
 use crate::types::{
-    MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotTime,
+    Epoch, MonoTime, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotTime,
 };
 
 /// The names of node `n`'s effects from log index `from` on, without digests and timers.
@@ -47,7 +48,7 @@ fn a_hand_off_produces_the_expected_effects_on_each_node() {
     world.run_for(Duration::from_millis(500));
     #[rustfmt::skip]
     assert_eq!(kinds(&world, 2, from[1]), [
-        "PreCopy",
+        "CatchUp", "Install", "Follow",
         "Freeze", "Persist", "Prepare to 1",
         "Fetch",
         "Install",
@@ -198,7 +199,7 @@ fn a_node_that_lost_data_starts_its_slots_empty_and_quarantined() {
     };
     let lost = slots
         .iter()
-        .filter(|install| install.source == DataSource::Lost);
+        .filter(|install| install.source == SlotSource::Lost);
     assert_eq!(
         lost.map(|install| install.slot).collect::<Vec<_>>(),
         [slot(3)]
@@ -209,6 +210,7 @@ fn a_node_that_lost_data_starts_its_slots_empty_and_quarantined() {
 fn a_rejected_slot_does_not_abort_the_rest_of_its_round() {
     let (mut world, from) = settled(3);
     world.target(&[0, 1, 2], 2);
+    world.run();
     world.now = world.now.plus(Duration::from_millis(300));
     world.event(2, ConsensusEvent::Tick);
     // Node 3 prepares slot 1 first and then goes silent.
@@ -238,6 +240,7 @@ fn a_rejected_slot_does_not_abort_the_rest_of_its_round() {
 fn an_accepted_configuration_is_completed_unchanged_for_its_owner() {
     let (mut world, from) = settled(2);
     world.target(&[0], 2);
+    world.run();
     world.now = world.now.plus(Duration::from_millis(300));
     world.event(2, ConsensusEvent::Tick);
     let accepted = |world: &World| world.node(1).acceptor_states[0].unwrap().accepted;
@@ -303,6 +306,7 @@ fn an_owner_serves_again_after_an_abandoned_prepare() {
 fn a_node_that_learns_that_it_is_the_owner_reconfigures() {
     let (mut world, _) = settled(2);
     world.target(&[0], 2);
+    world.run();
     world.now = world.now.plus(Duration::from_millis(300));
     world.event(2, ConsensusEvent::Tick);
     // Disconnect just after node 1 has accepted. Node 1 completes the proposal, and node 2 learns
@@ -319,46 +323,69 @@ fn a_node_that_learns_that_it_is_the_owner_reconfigures() {
 }
 
 #[test]
-fn concurrent_hand_offs_and_their_size_are_limited() {
-    let me = node(1);
-    let mut consensus = Consensus::new(
-        node(2),
-        Consensus::bootstrap_states(me),
-        ConsensusConfig::default(),
-        1,
-    );
-    let targets = vec![Replicas::single(node(2)); usize::from(SLOT_COUNT)];
-    let reachable = vec![node(1), node(2)];
-    let millis = |ms: u64| MonoTime::from_ns(ms * 1_000_000);
-    consensus.step(millis(1), ConsensusEvent::Connected { peer: me });
-    let effects = consensus.step(
-        millis(2),
-        ConsensusEvent::TargetsChanged { targets, reachable },
-    );
-    assert_eq!(effects, [ConsensusEffect::WakeAt(millis(302))]);
+fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
+    let (owner, me) = (node(1), node(2));
+    let states = Consensus::bootstrap_states(owner);
+    let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
+    let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
+    let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
+    let reachable = vec![owner, me];
+    step(1, ConsensusEvent::Connected { peer: owner });
+    let effects = step(2, ConsensusEvent::TargetsChanged { targets, reachable });
+    let effects = step(3, caught_up(&effects));
+    let Some(ConsensusEffect::Install { task, slots, .. }) = effects.first() else {
+        panic!("{effects:?}");
+    };
+    assert_eq!(slots.len(), 128);
+    step(4, ConsensusEvent::Installed { task: *task });
+
+    let frozen = |effects: Vec<ConsensusEffect>| match effects.first() {
+        Some(ConsensusEffect::Freeze { slots, .. }) => slots.len(),
+        _ => 0,
+    };
+    let ticks = [301, 302, 303].map(|ms| frozen(step(ms, ConsensusEvent::Tick)));
     assert_eq!(
-        pre_copies(&consensus.step(millis(301), ConsensusEvent::Tick)),
+        ticks,
+        [0, 64, 0],
+        "one batch, once the targets have settled"
+    );
+    assert_eq!(
+        step(304, caught_up(&effects)),
         [],
-        "the targets have not settled yet"
+        "the install must wait for the hand-off"
     );
-    assert_eq!(
-        pre_copies(&consensus.step(millis(302), ConsensusEvent::Tick)),
-        [(me, 64)]
-    );
-    assert_eq!(
-        pre_copies(&consensus.step(millis(303), ConsensusEvent::Tick)),
-        []
-    );
-    assert_eq!(consensus.progress().len(), 1);
+    assert_eq!(consensus.progress().len(), 2);
     assert!(!consensus.is_settled());
 }
 
-fn pre_copies(effects: &[ConsensusEffect]) -> Vec<(NodeId, usize)> {
-    let pre_copy = |effect: &ConsensusEffect| match effect {
-        ConsensusEffect::PreCopy { from, slots, .. } => Some((*from, slots.len())),
-        _ => None,
+/// The event that completes the catch-up among `effects`.
+fn caught_up(effects: &[ConsensusEffect]) -> ConsensusEvent {
+    let fetched = |&(slot, epoch): &(Slot, Epoch)| FetchedSlot {
+        slot,
+        source: SlotSource::Local,
+        position: Position { epoch, index: 0 },
+        clock: SlotTime::ZERO,
     };
-    effects.iter().filter_map(pre_copy).collect()
+    let event = effects.iter().find_map(|effect| match effect {
+        ConsensusEffect::CatchUp { task, slots, .. } => Some(ConsensusEvent::Fetched {
+            task: *task,
+            slots: slots.iter().map(fetched).collect(),
+        }),
+        _ => None,
+    });
+    event.unwrap()
+}
+
+#[test]
+fn an_abandoned_catch_up_does_not_replace_a_newer_one() {
+    let (mut world, _) = settled(2);
+    world.target(&[0], 2);
+    let abandoned = caught_up(&world.node(2).log);
+    world.connect(node(1), node(2));
+    world.run();
+    let from = world.node(2).log.len();
+    world.event(2, abandoned);
+    assert_eq!(kinds(&world, 2, from), [""; 0]);
 }
 
 #[test]
@@ -433,10 +460,7 @@ fn a_catch_up_from_local_data_is_void_after_the_learner_dropped_it() {
     step(ConsensusEvent::Start);
     step(ConsensusEvent::Connected { peer: node(1) });
     let effects = step(targets_changed(&[1, 2, 3, 4]));
-    let catch_up = effects.iter().find_map(|effect| match effect {
-        ConsensusEffect::CatchUp { task, .. } => Some(*task),
-        _ => None,
-    });
+    let caught_up = caught_up(&effects);
     let effects = step(targets_changed(&[1, 2, 3]));
     let tombstone = effects.iter().find_map(|effect| match effect {
         ConsensusEffect::Persist { task, .. } => Some(*task),
@@ -450,15 +474,7 @@ fn a_catch_up_from_local_data_is_void_after_the_learner_dropped_it() {
             .any(|effect| matches!(effect, ConsensusEffect::Drop { .. }))
     );
     step(targets_changed(&[1, 2, 3, 4]));
-    let epoch = chosen.epoch;
-    let caught_up = CaughtUpSlot {
-        slot: slot(0),
-        source: DataSource::Local,
-        position: Position { epoch, index: 0 },
-        clock: SlotTime::ZERO,
-    };
-    let (task, slots) = (catch_up.unwrap(), vec![caught_up]);
-    let effects = step(ConsensusEvent::CaughtUp { task, slots });
+    let effects = step(caught_up);
     let installs = |effect: &ConsensusEffect| matches!(effect, ConsensusEffect::Install { .. });
     assert!(!effects.iter().any(installs), "{effects:?}");
 }

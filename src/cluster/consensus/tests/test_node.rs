@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::cluster::consensus::{
-    AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, DataSource, SlotInstall, TaskId,
+    AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, SlotInstall, TaskId,
 };
+use crate::engine::slots::SlotSource;
 use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet, SlotTime};
 
 /// A slot's data: its position and the ids of the grants that it contains.
@@ -14,8 +15,8 @@ pub(super) struct SlotData {
     pub(super) grants: BTreeSet<u64>,
 }
 
-/// Slots to fetch, with the required position if they are frozen.
-pub(super) type FetchRequest = Vec<(Slot, Option<Position>)>;
+/// Frozen slots to fetch, with their required positions.
+pub(super) type FetchRequest = Vec<(Slot, Position)>;
 /// A requested catch-up: the owner, and the slots with the epochs at which it serves them.
 pub(super) type CatchUpRequest = (TaskId, NodeId, Vec<(Slot, Epoch)>);
 
@@ -102,13 +103,13 @@ impl Node {
             Write::Install(task, epoch, slots) => {
                 for (install, fetched) in slots {
                     let grants = match install.source {
-                        DataSource::Local => self.data[&install.slot].grants.clone(),
-                        DataSource::Fetched => {
+                        SlotSource::Local => self.data[&install.slot].grants.clone(),
+                        SlotSource::Rows(_) => {
                             fetched
                                 .expect("the data was fetched before the install")
                                 .grants
                         }
-                        DataSource::Lost => BTreeSet::new(),
+                        SlotSource::Lost => BTreeSet::new(),
                     };
                     let position = Position {
                         epoch,

@@ -32,7 +32,7 @@ use crate::cluster::peer::{
 use crate::cluster::proxy::{Forwarder, ProxyOptions, peer_setup, relay_setup};
 use crate::cluster::replication::Replicator;
 use crate::cluster::replication::streams::{ReplicationStreams, StreamRuntime};
-use crate::cluster::transfer::{FinishedTransfer, OutgoingTransfers, SentPreCopy, fetch_policies};
+use crate::cluster::transfer::{FinishedTransfer, OutgoingTransfers, fetch_policies};
 use crate::engine::{Engine, NodeInfo, clock};
 use crate::protocol::admin::NodeCommand;
 use crate::protocol::peer::PeerRejection;
@@ -65,7 +65,6 @@ enum Input {
     Peer(PeerEvent),
     Command(ControllerCommand),
     TransferFinished(FinishedTransfer),
-    PreCopySent(SentPreCopy),
     Replication(ConsensusEvent),
     Timer,
     /// Acceptor state is due to be synced.
@@ -238,7 +237,6 @@ impl Controller {
                         .on_transfer_finished(finished, &mut self.network)
                         .await;
                 }
-                Input::PreCopySent(sent) => self.on_pre_copy_sent(sent),
                 Input::Replication(event) => self.step_consensus(event).await,
                 Input::Timer => {
                     self.on_timer().await;
@@ -286,7 +284,6 @@ impl Controller {
             () = std::future::ready(()), if is_sync_overdue => Input::Sync,
             Some(command) = self.commands.recv() => Input::Command(command),
             finished = self.driver.next_finished_transfer() => Input::TransferFinished(finished),
-            sent = self.outgoing.next_sent_pre_copy() => Input::PreCopySent(sent),
             () = std::future::ready(()), if is_timer_overdue => Input::Timer,
             () = tokio::time::sleep(timer_at.since(now)) => Input::Timer,
             event = self.streams.next_heartbeat() => Input::Replication(event),
@@ -322,8 +319,6 @@ impl Controller {
         self.handle
             .forwarder
             .set_partitioned(self.replicator.is_partitioned() || is_isolated);
-        self.driver.close_idle_connections();
-        self.outgoing.expire_exports(now);
         self.notify_drain_waiters();
         self.members.record_down_nodes(clock::mono_now());
         self.update_placement().await;
@@ -408,7 +403,6 @@ impl Controller {
     async fn on_disconnected(&mut self, peer: NodeId) {
         self.streams.disconnect(peer);
         self.members.on_disconnected(peer);
-        self.outgoing.end_export(peer);
         self.view_changed = true;
         if !self.members.expects_disconnect(peer) {
             self.step_swim(SwimEvent::Suspect { node: peer });
@@ -460,37 +454,25 @@ impl Controller {
 
     fn on_snapshot_request(&mut self, peer: NodeId, request: SnapshotRequest, writer: ChunkWriter) {
         match request {
-            SnapshotRequest::PreCopy { slots } => self.outgoing.send_pre_copy(peer, slots, writer),
-            SnapshotRequest::FinalDelta {
-                ballot,
+            SnapshotRequest::Slots {
+                frozen_for: None,
                 slots,
-                copied,
             } => {
-                let slots = slots
-                    .iter()
-                    .filter_map(|(slot, _)| Slot::new(*slot))
-                    .collect();
+                let add_learner = |slots: &SlotSet| self.streams.add_learner(peer, slots);
+                self.outgoing.send_served(&slots, writer, add_learner);
+            }
+            SnapshotRequest::Slots {
+                frozen_for: Some(ballot),
+                slots,
+            } => {
                 let (consensus, network) = (self.driver.consensus(), &self.network);
                 self.outgoing
-                    .send_final_delta(peer, ballot, slots, copied, writer, consensus, network);
-            }
-            SnapshotRequest::CatchUp { slots } => {
-                let add_learner = |slots: &SlotSet| self.streams.add_learner(peer, slots);
-                self.outgoing.send_catch_up(slots, writer, add_learner);
+                    .send_frozen(peer, ballot, &slots, writer, consensus, network);
             }
             SnapshotRequest::Policies => {
                 self.outgoing
                     .send_policies(self.handle.active_policies().encode(), writer);
             }
-        }
-    }
-
-    fn on_pre_copy_sent(&mut self, sent: SentPreCopy) {
-        let peer = sent.peer;
-        self.outgoing.retain_export(sent, clock::mono_now());
-        // A peer that has disconnected in the meantime will never request the final delta.
-        if !self.members.is_connected(peer) {
-            self.outgoing.end_export(peer);
         }
     }
 

@@ -1,7 +1,6 @@
 //! Drives a controller by hand, without its main loop.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -11,21 +10,23 @@ use tokio::task::LocalSet;
 
 use super::{Controller, Input};
 use crate::cluster::consensus::{
-    Consensus, ConsensusConfig, ConsensusEvent, ConsensusMessage, TaskId,
+    Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
 };
 use crate::cluster::controller::handle::ControllerCommand;
 use crate::cluster::controller::tests::{cluster_options, roster_entry};
 use crate::cluster::gossip::roster::MemberStatus;
 use crate::cluster::peer::tests::{credentials, node_name};
-use crate::cluster::replication::streams::tests::{TestNode, epoch_of, join_as, keys};
-use crate::cluster::transfer::{FinishedTransfer, OutgoingTransfers};
-use crate::engine::NodeRole;
+use crate::cluster::replication::streams::tests::{epoch_of, join_as};
+use crate::engine::slots::SlotSource;
 use crate::engine::test_util::{open, replicator};
-use crate::policy::{Durability, PolicySet};
+use crate::engine::{NodeRole, clock};
+use crate::policy::PolicySet;
 use crate::storage::store::{StoreError, StoreOp};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
-use crate::types::{MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotSet};
+use crate::types::{
+    MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
+};
 
 /// An active peer.
 const OTHER: NodeId = NodeId(3);
@@ -60,9 +61,7 @@ async fn begin_move(controller: &mut Controller) {
         ..ConsensusConfig::default()
     };
     let slots = usize::from(SLOT_COUNT);
-    controller
-        .driver
-        .replace_consensus(Consensus::new(local, vec![None; slots], config, 1));
+    let mut consensus = Consensus::new(local, vec![None; slots], config, 1);
     let chosen = SlotConfig {
         version: 1,
         epoch: epoch_of(OTHER),
@@ -73,73 +72,33 @@ async fn begin_move(controller: &mut Controller) {
     let records = vec![SlotRecord { slot, chosen }];
     let targets = vec![Replicas::single(local); slots];
     let reachable = vec![local, OTHER];
-    for event in [
-        ConsensusEvent::Connected { peer: OTHER },
-        ConsensusEvent::Received {
-            from: OTHER,
-            message: ConsensusMessage::Chosen { records },
+    let mut step = |event| consensus.step(clock::mono_now(), event);
+    step(ConsensusEvent::Connected { peer: OTHER });
+    step(ConsensusEvent::Received {
+        from: OTHER,
+        message: ConsensusMessage::Chosen { records },
+    });
+    let effects = step(ConsensusEvent::TargetsChanged { targets, reachable });
+    let Some(&ConsensusEffect::CatchUp { task, .. }) = effects.first() else {
+        panic!("{effects:?}");
+    };
+    let slots = vec![FetchedSlot {
+        slot,
+        source: SlotSource::Rows(Vec::new()),
+        position: Position {
+            epoch: chosen.epoch,
+            index: 0,
         },
-        ConsensusEvent::TargetsChanged { targets, reachable },
+        clock: SlotTime::ZERO,
+    }];
+    controller.driver.replace_consensus(consensus);
+    for event in [
+        ConsensusEvent::Fetched { task, slots },
         ConsensusEvent::Tick,
     ] {
         controller.step_consensus(event).await;
     }
     assert_eq!(controller.consensus().progress().len(), 1);
-}
-
-/// Runs a pre-copy to its end, without delivering the result to the controller.
-async fn run_pre_copy(
-    controller: &mut Controller,
-    owner: &mut TestNode,
-    task: u64,
-    slots: &SlotSet,
-) -> FinishedTransfer {
-    let client = controller.network.snapshot_client();
-    controller.driver.transfers_mut().start_pre_copy(
-        TaskId(task),
-        owner.id(),
-        slots.clone(),
-        client,
-    );
-    let (from, _, writer) = owner.snapshot_requests.recv().await.unwrap();
-    let mut outgoing = OutgoingTransfers::new(Arc::clone(&owner.engine), 1 << 30);
-    outgoing.send_pre_copy(from, slots.clone(), writer);
-    outgoing.next_sent_pre_copy().await;
-    controller.driver.next_finished_transfer().await
-}
-
-#[tokio::test]
-async fn an_abandoned_pre_copy_does_not_replace_a_newer_one() {
-    let authority = CertificateAuthority::create("test").unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let test = async {
-        let mut owner = TestNode::start(&authority, 1);
-        owner.serve(epoch_of(owner.id()), &[owner.id()]);
-        let mut controller = new_controller(&authority, dir.path(), join_as(2));
-        let address = owner.identity.address.clone();
-        controller.network.set_targets(vec![(owner.id(), address)]);
-        let key = keys(0..1);
-        let slot = owner.engine.slot_of(&key[0]);
-        let slots: SlotSet = [slot].into_iter().collect();
-        owner.grant(&key, Durability::Process);
-        let abandoned = run_pre_copy(&mut controller, &mut owner, 1, &slots).await;
-        owner.grant(&key, Durability::Process);
-        let newer = run_pre_copy(&mut controller, &mut owner, 2, &slots).await;
-        let store = Arc::clone(controller.engine.store());
-        let stored = || store.slot_rows(slot, None, 1 << 20).unwrap();
-        controller
-            .driver
-            .on_transfer_finished(newer, &mut controller.network)
-            .await;
-        let rows = stored();
-        assert_eq!(rows.len(), 1);
-        controller
-            .driver
-            .on_transfer_finished(abandoned, &mut controller.network)
-            .await;
-        assert_eq!(stored(), rows);
-    };
-    LocalSet::new().run_until(Box::pin(test)).await;
 }
 
 #[tokio::test]

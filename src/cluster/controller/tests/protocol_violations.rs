@@ -5,7 +5,7 @@ use super::fixture::{Fixture, PEER, gossip_packet};
 use crate::cluster::consensus::{ConsensusMessage, Proposal, SlotPromise};
 use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};
 use crate::cluster::peer::frame::{PeerFrame, consensus_frames};
-use crate::protocol::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest};
+use crate::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest};
 use crate::types::{
     Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotRecord, SlotSet, SlotTime,
 };
@@ -204,27 +204,29 @@ async fn an_abandoned_prepare_is_undone_and_its_late_accept_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_final_delta_without_a_promise_is_rejected() {
+async fn a_request_for_a_frozen_slot_without_a_promise_is_rejected() {
     let mut fixture = Fixture::start().await;
     let (slot, owner) = (fixture.slot().await, fixture.owner);
     let client = fixture.peer.with_network(|net| net.snapshot_client()).await;
-    for (copied, node) in [(false, PEER), (true, PEER), (false, owner)] {
+    for node in [PEER, owner] {
         let before = fixture.rejected_count().await;
-        let request = SnapshotRequest::FinalDelta {
-            ballot: ballot(500, node),
-            slots: vec![(slot.number(), Position::default())],
-            copied,
+        let request = SnapshotRequest::Slots {
+            frozen_for: Some(ballot(500, node)),
+            slots: vec![SlotRequest {
+                slot,
+                epoch: Epoch::ZERO,
+                held: None,
+            }],
         };
         let mut reader = client.fetch(owner, &request).await.unwrap();
         let chunk = reader.next().await.unwrap().unwrap();
-        let number = slot.number();
-        let expected = SnapshotChunk::Rejected(SnapshotRejection::NotHeld { slot: number });
+        let expected = SnapshotChunk::Rejected(SnapshotRejection::NotHeld { slot });
         assert_eq!(chunk, expected);
         fixture
-            .wait_for_rejection("a final delta without a promise", before)
+            .wait_for_rejection("a fetch without a promise", before)
             .await;
     }
-    fixture.assert_unaffected("a final delta request").await;
+    fixture.assert_unaffected("a fetch without a promise").await;
     fixture.stop().await;
 }
 

@@ -5,7 +5,7 @@ use crate::cluster::peer::snapshot::SnapshotClient;
 use crate::cluster::peer::{ChunkWriter, SnapshotStreamError};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest, WireRow};
 use crate::transport::certs::CertificateAuthority;
-use crate::types::NodeId;
+use crate::types::{NodeId, Slot};
 
 async fn next_request(node: &mut TestNode) -> (SnapshotRequest, ChunkWriter) {
     match node.event().await {
@@ -36,8 +36,8 @@ async fn concurrent_large_transfers_arrive_complete_and_in_order() {
             let (request, mut chunks) = next_request(&mut one).await;
             assert_eq!(request, SnapshotRequest::Policies);
             tasks.push(tokio::spawn(async move {
-                for slot in 0..8 {
-                    let bytes = vec![u8::try_from(slot).unwrap(); 1000];
+                for slot in Slot::all().take(8) {
+                    let bytes = vec![u8::try_from(slot.number()).unwrap(); 1000];
                     let row = |id| WireRow { id, bytes: &bytes };
                     let rows = (0..1000).map(row).collect();
                     chunks
@@ -59,7 +59,7 @@ async fn concurrent_large_transfers_arrive_complete_and_in_order() {
         for expected in 0..8 {
             match reader.next().await.unwrap() {
                 Some(SnapshotChunk::Rows { slot, rows }) => {
-                    assert_eq!((slot, rows.len()), (expected, 1000));
+                    assert_eq!((slot.number(), rows.len()), (expected, 1000));
                     assert_eq!(rows[999].id, 999);
                     assert_eq!(usize::from(rows[7].bytes[999]), usize::from(expected));
                 }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
 
-use crate::cluster::replication::follower::{ApplyOutcome, Follower, GroupAction};
+use crate::cluster::replication::follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction};
 use crate::engine::Engine;
 use crate::engine::slots::ApplyRejection;
 use crate::storage::fail_stop::StorageFailed;
@@ -156,18 +156,44 @@ impl InboundStream {
             let Ok(backlog) = follower.follow(slot, engine.table().position(slot)) else {
                 continue;
             };
-            for buffered in &backlog {
-                let groups = collect_groups(split_groups(self.owner, &buffered.bytes))
-                    .expect("a buffered group was parsed when it arrived");
-                // The receiver waits for this append before its next acknowledgement.
-                drop(apply_groups(engine, follower, &groups));
-            }
+            // The receiver waits for the appends before its next acknowledgement.
+            self.apply_backlog(engine, follower, &backlog);
             let position = engine.table().position(slot);
             if follower.is_following(slot, position.epoch) {
                 state.updates.following.push((slot, position));
             }
         }
         self.wake_receiver.notify_one();
+    }
+
+    /// See [`super::ReplicationStreams::replay`].
+    pub(super) fn replay(&self, engine: &Engine, slot: Slot, through: Position) -> bool {
+        let table = engine.table();
+        let mut state = self.state.lock();
+        let Some(follower) = state.follower.as_mut() else {
+            return false;
+        };
+        if table.follow(slot, through.epoch).is_err() {
+            return false;
+        }
+        if let Ok(mut backlog) = follower.follow(slot, table.position(slot)) {
+            backlog.retain(|group| group.position <= through);
+            self.apply_backlog(engine, follower, &backlog);
+        }
+        let is_intact = follower.is_following(slot, through.epoch);
+        // The lock was held throughout, so no acknowledgement covers the slot.
+        follower.close(&SlotSet::from_iter([slot]));
+        table.unfollow(slot);
+        is_intact
+    }
+
+    /// Applies buffered groups, without waiting for their WAL appends.
+    fn apply_backlog(&self, engine: &Engine, follower: &mut Follower, backlog: &[BufferedGroup]) {
+        for buffered in backlog {
+            let groups = collect_groups(split_groups(self.owner, &buffered.bytes))
+                .expect("a buffered group was parsed when it arrived");
+            drop(apply_groups(engine, follower, &groups));
+        }
     }
 
     /// Starts buffering the groups of `slots`. Returns `false` if the stream has ended.

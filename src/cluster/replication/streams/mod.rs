@@ -39,7 +39,7 @@ use crate::cluster::gossip::identity::MemberId;
 use crate::cluster::peer::LinkHandler;
 use crate::engine::Engine;
 use crate::runtime::Thread;
-use crate::types::{Epoch, NodeId, Slot, SlotSet};
+use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
 /// The controller's handle on all replication streams. Dropping it closes the outbound ones.
 #[derive(Debug)]
@@ -146,6 +146,15 @@ impl ReplicationStreams {
                 stream.follow(&self.engine, &slots);
             }
         }
+    }
+
+    /// Applies the commits up to `through` that were buffered since `slot` was frozen, and queues
+    /// them for the WAL. The slot stays frozen, and they are not acknowledged.
+    ///
+    /// Returns `false` if a commit was missed, so that a later call cannot reach `through` either.
+    pub(crate) fn replay(&self, slot: Slot, through: Position) -> bool {
+        let stream = self.inbound.get(through.epoch.node);
+        stream.is_some_and(|stream| stream.replay(&self.engine, slot, through))
     }
 
     /// Starts buffering the owner's commits of `slots`. Call this before requesting their

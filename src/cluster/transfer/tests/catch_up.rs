@@ -1,66 +1,70 @@
 //! A replica catches up while the owner keeps granting.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
-use crate::cluster::consensus::ConsensusEvent;
-use crate::cluster::replication::streams::tests::{TestNode, assert_same, epoch_of, keys, rows_of};
-use crate::cluster::transfer::receiver::{CatchUpRequest, CatchUpSnapshot, SnapshotReceiver};
-use crate::cluster::transfer::sender::{CatchUpPlan, SnapshotSender};
+use crate::cluster::consensus::{ConsensusEvent, FetchedSlot};
+use crate::cluster::replication::streams::tests::{
+    TestNode, assert_same, epoch_of, keys, rows_of, start_pair,
+};
+use crate::cluster::transfer::receiver::receive_slots;
+use crate::cluster::transfer::sender::{SnapshotPlan, SnapshotSender};
 use crate::engine::slots::{Installation, SlotSource};
 use crate::engine::test_util::ReplicaPair;
 use crate::policy::Durability;
-use crate::protocol::snapshot::SnapshotRequest;
+use crate::protocol::snapshot::{SlotRequest, SnapshotRequest};
 use crate::transport::certs::CertificateAuthority;
-use crate::types::{Epoch, NodeId, Slot};
+use crate::types::{Epoch, NodeId, Position, Slot};
+
+fn request_all(epoch: Epoch, held: impl Fn(Slot) -> Option<Position>) -> Vec<SlotRequest> {
+    let request = |slot| SlotRequest {
+        slot,
+        epoch,
+        held: held(slot),
+    };
+    Slot::all().map(request).collect()
+}
 
 /// Serves the next catch-up request, and meanwhile grants checks for 200 keys from `first_key` on.
 async fn serve_catch_up(owner: &mut TestNode, first_key: usize) {
     let (from, request, writer) = owner.snapshot_requests.recv().await.unwrap();
-    let SnapshotRequest::CatchUp { slots } = request else {
+    let SnapshotRequest::Slots { slots, .. } = request else {
         panic!("{request:?}");
     };
-    let request: CatchUpRequest = slots
-        .into_iter()
-        .map(|(slot, epoch, position)| (Slot::new(slot).unwrap(), (epoch, position)))
-        .collect();
     let add_learner = |slots: &_| owner.streams.add_learner(from, slots);
-    let plan = CatchUpPlan::new(&owner.engine, &request, add_learner).unwrap();
+    let plan = SnapshotPlan::served(&owner.engine, &slots, add_learner).unwrap();
     let sender = SnapshotSender::new(Arc::clone(&owner.engine), writer, 1 << 30);
     let grant = async {
         for batch in keys(first_key..first_key + 200).chunks(20) {
             owner.grant_and_commit_locally(batch).await;
         }
     };
-    tokio::join!(sender.send_catch_up(plan), grant);
+    tokio::join!(sender.send_slots(plan), grant);
 }
 
-async fn fetch(replica: &TestNode, owner: NodeId, slots: CatchUpRequest) -> Vec<CatchUpSnapshot> {
+async fn fetch(replica: &TestNode, owner: NodeId, slots: Vec<SlotRequest>) -> Vec<FetchedSlot> {
     let client = replica
         .with_network(|network| network.snapshot_client())
         .await;
-    let request = SnapshotRequest::CatchUp {
-        slots: slots
-            .iter()
-            .map(|(slot, &(epoch, position))| (slot.number(), epoch, position))
-            .collect(),
+    let request = SnapshotRequest::Slots {
+        frozen_for: None,
+        slots: slots.clone(),
     };
     let reader = client.fetch(owner, &request).await.unwrap();
     let mut snapshots = Vec::new();
-    let receiver = SnapshotReceiver::new(reader, Arc::default(), 1 << 30);
-    receiver
-        .receive_catch_up(&slots, &mut snapshots)
+    receive_slots(reader, &slots, 1 << 30, &AtomicU64::new(0), &mut snapshots)
         .await
         .unwrap();
     snapshots
 }
 
-fn install_and_follow(replica: &TestNode, epoch: Epoch, snapshots: Vec<CatchUpSnapshot>) {
+fn install_and_follow(replica: &TestNode, epoch: Epoch, snapshots: Vec<FetchedSlot>) {
     let installations = snapshots.into_iter().map(|snapshot| Installation {
         slot: snapshot.slot,
         index: snapshot.position.index,
         acceptor_state: vec![1],
         clock: snapshot.clock,
-        state: snapshot.rows.map_or(SlotSource::Local, SlotSource::Rows),
+        state: snapshot.source,
     });
     let installations = installations.collect();
     replica
@@ -94,14 +98,18 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
     replica
         .streams
         .begin_catch_up(owner.id(), &Slot::all().collect());
-    let request: CatchUpRequest = Slot::all().map(|slot| (slot, (epoch, None))).collect();
+    let request = request_all(epoch, |_| None);
     let (snapshots, ()) = {
         let id = owner.id();
         let fetch = fetch(&replica, id, request);
         tokio::join!(fetch, serve_catch_up(&mut owner, 200))
     };
     assert_eq!(snapshots.len(), Slot::all().len());
-    assert!(snapshots.iter().all(|snapshot| snapshot.rows.is_some()));
+    assert!(
+        snapshots
+            .iter()
+            .all(|snapshot| snapshot.source != SlotSource::Local)
+    );
     install_and_follow(&replica, epoch, snapshots);
     replica.wait_until_in_sync(&owner).await;
     let more = keys(0..20);
@@ -117,8 +125,7 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
     }
     assert_same(&owner.engine, &replica.engine);
 
-    let at_current_position = |slot| (slot, (epoch, Some(replica.engine.table().position(slot))));
-    let request: CatchUpRequest = Slot::all().map(at_current_position).collect();
+    let request = request_all(epoch, |slot| Some(replica.engine.table().position(slot)));
     let wrong_epoch = Epoch {
         counter: 6,
         ..epoch
@@ -126,11 +133,13 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
     let id = owner.id();
     let (up_to_date, ()) =
         tokio::join!(fetch(&replica, id, request), serve_catch_up(&mut owner, 0));
-    assert!(up_to_date.iter().all(|snapshot| snapshot.rows.is_none()));
+    assert!(
+        up_to_date
+            .iter()
+            .all(|snapshot| snapshot.source == SlotSource::Local)
+    );
     assert_eq!(up_to_date.len(), Slot::all().len());
-    let request: CatchUpRequest = Slot::all()
-        .map(|slot| (slot, (wrong_epoch, None)))
-        .collect();
+    let request = request_all(wrong_epoch, |_| None);
     let (not_served, ()) =
         tokio::join!(fetch(&replica, id, request), serve_catch_up(&mut owner, 0));
     assert_eq!(not_served, []);
@@ -141,10 +150,32 @@ async fn an_up_to_date_replica_still_receives_the_owners_quarantine() {
     let pair = ReplicaPair::new();
     let owner = &*pair.owner;
     owner.quarantine().begin(owner.now());
-    let at_current_position = |slot| (slot, (pair.epoch, Some(owner.table().position(slot))));
-    let request: CatchUpRequest = Slot::all().map(at_current_position).collect();
-    let plan = CatchUpPlan::new(owner, &request, |_| true).unwrap();
+    let request = request_all(pair.epoch, |slot| Some(owner.table().position(slot)));
+    let plan = SnapshotPlan::served(owner, &request, |_| true).unwrap();
     assert_eq!(plan.outdated_count(), Slot::all().len());
     // Nothing was granted, so each slot's only row is its quarantine marker.
     assert_eq!(rows_of(owner).len(), Slot::all().len());
+}
+
+#[tokio::test]
+async fn a_frozen_replica_replays_the_owners_commits_up_to_a_position_and_no_further() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (owner, replica) = start_pair(&authority).await;
+    let key = keys(0..1);
+    let slot = owner.engine.slot_of(&key[0]);
+    let slots = [slot].into_iter().collect();
+    replica.streams.unfollow(&slots);
+    replica.engine.slots().freeze(&slots).await.unwrap();
+    owner.grant_and_commit_locally(&key).await;
+    let (through, rows) = (owner.engine.table().position(slot), rows_of(&owner.engine));
+    owner.grant_and_commit_locally(&key).await;
+
+    let table = replica.engine.table();
+    while table.position(slot) < through {
+        assert!(replica.streams.replay(slot, through));
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(table.position(slot), through);
+    assert_eq!(rows_of(&replica.engine), rows);
+    assert!(!table.is_followed(slot));
 }
