@@ -58,8 +58,6 @@ pub(super) struct ConsensusDriver {
     downtime: Downtime,
     /// The earliest tick requested since the last one.
     wake_at: Option<MonoTime>,
-    /// Set once the cluster has evicted this node. `Serve` effects are ignored from then on.
-    is_evicted: bool,
     owners_changed: bool,
 }
 
@@ -84,7 +82,6 @@ impl ConsensusDriver {
             adopters: Adopters::default(),
             downtime: Downtime::default(),
             wake_at: None,
-            is_evicted: false,
             owners_changed: false,
         }
     }
@@ -199,7 +196,7 @@ impl ConsensusDriver {
 
     /// Stops serving and following all slots for the rest of this incarnation.
     pub(super) async fn evict(&mut self) {
-        self.is_evicted = true;
+        self.forwarder.mark_evicted();
         let all: SlotSet = Slot::all().collect();
         // If this fails, the fail-stop latch has tripped, which also stops all grants.
         self.engine.slots().freeze(&all).await.ok();
@@ -478,7 +475,7 @@ impl ConsensusDriver {
     fn serve(&mut self, slots: &[(Slot, SlotConfig)]) {
         self.downtime
             .end_freeze(slots.iter().map(|(slot, _)| *slot), clock::mono_now());
-        if self.is_evicted {
+        if self.forwarder.is_evicted() {
             return;
         }
         // The replicator must know a slot before the table grants in it.

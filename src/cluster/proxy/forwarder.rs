@@ -217,7 +217,7 @@ impl Forwarder {
         self.ownerless.lock().contains(slot)
     }
 
-    pub(super) fn is_evicted(&self) -> bool {
+    pub(crate) fn is_evicted(&self) -> bool {
         self.evicted.load(Ordering::Acquire)
     }
 

@@ -74,6 +74,41 @@ enum Input {
     Stop,
 }
 
+/// How this node's membership is to end. The roster has the status that peers see.
+///
+/// ```text
+/// Member <-> Leaving     by the operator's `leave` and `resume`
+///    \_________\______> Evicted
+/// ```
+#[derive(Debug, PartialEq, Eq)]
+enum Lifecycle {
+    Member,
+    /// The node leaves the cluster once it is drained.
+    Leaving,
+    /// The cluster has rejected this node. Final for this incarnation.
+    Evicted {
+        reason: String,
+    },
+}
+
+impl Lifecycle {
+    /// Moves to `next` unless this state is final, and returns whether it did.
+    fn enter(&mut self, next: Self) -> bool {
+        let is_final = self.eviction_reason().is_some();
+        if !is_final {
+            *self = next;
+        }
+        !is_final
+    }
+
+    fn eviction_reason(&self) -> Option<&str> {
+        match self {
+            Self::Member | Self::Leaving => None,
+            Self::Evicted { reason } => Some(reason),
+        }
+    }
+}
+
 /// The state of the controller's thread.
 pub(super) struct Controller {
     engine: Arc<Engine>,
@@ -94,12 +129,9 @@ pub(super) struct Controller {
     next_digest: MonoTime,
     /// Whether the previous input was [`Input::Timer`].
     timer_just_ran: bool,
-    /// Callers that are waiting until this node owns no slots.
-    drain_waiters: Vec<oneshot::Sender<bool>>,
-    /// Whether to leave the cluster once drained.
-    is_leaving: bool,
-    /// Set once the cluster has evicted this node.
-    eviction_reason: Option<String>,
+    lifecycle: Lifecycle,
+    /// A shutdown that is waiting until this node owns no slots. It can begin in any `lifecycle`.
+    drain_reply: Option<oneshot::Sender<bool>>,
     /// Whether the published [`ClusterView`] is out of date.
     view_changed: bool,
 }
@@ -192,9 +224,8 @@ impl Controller {
             next_housekeeping: now,
             next_digest: now,
             timer_just_ran: false,
-            drain_waiters: Vec::new(),
-            is_leaving: false,
-            eviction_reason: None,
+            lifecycle: Lifecycle::Member,
+            drain_reply: None,
             view_changed: true,
         })
     }
@@ -319,10 +350,9 @@ impl Controller {
         self.handle
             .forwarder
             .set_partitioned(self.replicator.is_partitioned() || is_isolated);
-        self.notify_drain_waiters();
         self.members.record_down_nodes(clock::mono_now());
         self.update_placement().await;
-        self.leave_if_drained().await;
+        self.advance_drain().await;
     }
 
     const fn consensus(&self) -> &Consensus {
@@ -346,7 +376,7 @@ impl Controller {
             hand_offs: status::hand_offs(self.consensus(), self.driver.transfer_bytes_received()),
             rejected_messages: self.network.rejected_count(),
             freezes: self.driver.downtime().freeze_stats(),
-            eviction_reason: self.eviction_reason.clone(),
+            eviction_reason: self.lifecycle.eviction_reason().map(str::to_owned),
             targets: Arc::clone(self.placement.targets()),
         });
     }
@@ -641,11 +671,12 @@ impl Controller {
     /// Stops granting for the rest of this incarnation. Also disconnects: some peers may still
     /// consider this node a member, and would not fail over while they hear from it.
     async fn evict(&mut self, reason: &str) {
-        if self.eviction_reason.is_some() {
+        let evicted = Lifecycle::Evicted {
+            reason: reason.to_owned(),
+        };
+        if !self.lifecycle.enter(evicted) {
             return;
         }
-        self.eviction_reason = Some(reason.to_owned());
-        self.handle.forwarder.mark_evicted();
         self.network.mark_evicted();
         self.driver.evict().await;
         self.leave_network();
@@ -707,7 +738,7 @@ impl Controller {
                 reply.send(view).ok();
             }
             ControllerCommand::Drain(reply) => {
-                self.drain_waiters.push(reply);
+                self.drain_reply = Some(reply);
                 // With replication, the node hands over ownership only and remains a replica.
                 let status = if self.placement.replica_count() > 1 {
                     MemberStatus::Stopping
@@ -715,7 +746,7 @@ impl Controller {
                     MemberStatus::Draining
                 };
                 self.set_status(status).await;
-                self.notify_drain_waiters();
+                self.advance_drain().await;
             }
             ControllerCommand::AnnounceLeave => self.step_swim(SwimEvent::Leave),
         }
@@ -733,13 +764,13 @@ impl Controller {
             }
             NodeCommand::Resume => {
                 tracing::info!("resumed: this node takes slots again");
-                self.is_leaving = false;
+                self.lifecycle.enter(Lifecycle::Member);
                 self.set_status(MemberStatus::Active).await;
             }
             NodeCommand::Leave => {
                 self.ensure_enough_other_nodes()?;
                 tracing::info!("leaving the cluster: draining this node first");
-                self.is_leaving = true;
+                self.lifecycle.enter(Lifecycle::Leaving);
                 self.set_status(MemberStatus::Draining).await;
             }
             NodeCommand::Weight(weight) if !(1..=MAX_WEIGHT).contains(&weight) => {
@@ -837,34 +868,26 @@ impl Controller {
         Ok(())
     }
 
-    /// Replies to the drain waiters once this node owns no slots, or cannot hand over the rest.
-    fn notify_drain_waiters(&mut self) {
-        let is_draining = matches!(
-            self.members.status(),
-            MemberStatus::Draining | MemberStatus::Stopping
-        );
-        if !is_draining || self.drain_waiters.is_empty() {
+    /// Completes what is waiting for this node's slots to move away: a `leave` command once it
+    /// holds none, and a shutdown once it owns none or cannot hand over the rest.
+    async fn advance_drain(&mut self) {
+        let status = self.members.status();
+        if !matches!(status, MemberStatus::Draining | MemberStatus::Stopping) {
             return;
         }
-        // A hand-off needs a working disk here, and a peer that takes slots.
-        let is_stuck = self.engine.fail_stop().is_tripped() || !self.members.has_active_peer();
         let is_drained = self.consensus().owned_count() == 0 && !self.has_incoming_moves();
-        if is_drained || is_stuck {
-            for waiter in self.drain_waiters.drain(..) {
-                waiter.send(is_drained).ok();
-            }
-        }
-    }
-
-    /// Completes a `leave` command once no slot has a replica on this node.
-    async fn leave_if_drained(&mut self) {
-        if self.is_leaving
-            && self.members.status() == MemberStatus::Draining
+        if is_drained
+            && self.lifecycle == Lifecycle::Leaving
+            && status == MemberStatus::Draining
             && !holds_slots(self.consensus(), self.members.local_node())
-            && !self.has_incoming_moves()
         {
             tracing::info!("left the cluster: this node holds no slots and can be stopped");
             self.set_status(MemberStatus::Left).await;
+        }
+        // A hand-off needs a working disk here, and a peer that takes slots.
+        let is_stuck = self.engine.fail_stop().is_tripped() || !self.members.has_active_peer();
+        if let Some(reply) = self.drain_reply.take_if(|_| is_drained || is_stuck) {
+            reply.send(is_drained).ok();
         }
     }
 

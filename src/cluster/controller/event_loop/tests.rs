@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::LocalSet;
 
-use super::{Controller, Input};
+use super::{Controller, Input, Lifecycle};
 use crate::cluster::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
 };
@@ -114,7 +114,7 @@ async fn a_drain_fails_at_once_if_storage_has_failed() {
         operation: StoreOp::Sync,
         source: "injected".into(),
     });
-    controller.notify_drain_waiters();
+    controller.advance_drain().await;
     assert_eq!(
         result.try_recv(),
         Ok(false),
@@ -131,16 +131,15 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
         connect_other(&mut controller);
         begin_move(&mut controller).await;
         let (reply, mut result) = oneshot::channel();
-        controller.is_leaving = true;
+        controller.lifecycle = Lifecycle::Leaving;
         controller.on_command(ControllerCommand::Drain(reply)).await;
-        controller.leave_if_drained().await;
+        controller.advance_drain().await;
         assert_eq!(result.try_recv(), Err(TryRecvError::Empty));
         assert_eq!(controller.members.status(), MemberStatus::Draining);
         controller
             .step_consensus(ConsensusEvent::Disconnected { peer: OTHER })
             .await;
-        controller.notify_drain_waiters();
-        controller.leave_if_drained().await;
+        controller.advance_drain().await;
         assert_eq!(result.try_recv(), Ok(true));
         assert_eq!(controller.members.status(), MemberStatus::Left);
     };
