@@ -22,6 +22,8 @@ mod packaging;
 mod reload;
 mod resp;
 mod shutdown;
+#[cfg(feature = "simulator")]
+mod simulation;
 mod support;
 mod third_party;
 #[cfg(feature = "otlp")]

@@ -1,0 +1,100 @@
+//! Runs the deterministic simulator: random faults, the availability scenarios and the mutations.
+
+use std::process::Command;
+
+/// Every mutation, with the arguments under which the simulator catches it quickly, and the start
+/// of the names of the invariants that it may break.
+#[rustfmt::skip]
+const MUTATIONS: &[(&str, &str, &[&str])] = &[
+    // Consensus.
+    ("promise-not-synced", "--nodes 3", &["I4"]),
+
+    // Replication and transfer.
+
+    // Storage, clocks and clients.
+];
+
+/// Each mutation is caught by about one seed in three, or more often.
+const MAX_SEEDS_PER_MUTATION: u32 = 40;
+
+/// Returns whether the simulator succeeded, and what it printed.
+fn simulate(arguments: &str) -> (bool, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_simulator"))
+        .args(arguments.split_whitespace())
+        .output()
+        .unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8(text).unwrap())
+}
+
+fn assert_passes(arguments: &str) -> String {
+    let (passed, output) = simulate(arguments);
+    assert!(passed, "tools/simulate {arguments}\n{output}");
+    output
+}
+
+#[test]
+fn random_faults_break_no_invariant() {
+    assert_passes("--seeds 20 --jobs 1");
+}
+
+#[test]
+fn a_seed_replays_exactly_with_or_without_a_trace() {
+    let run = |arguments| assert_passes(&format!("--nodes 3 {arguments}"));
+    let (traced, untraced) = (run("--seed 1 --trace"), run("--seed 1"));
+    assert!(traced.lines().count() > 100, "{traced}");
+    assert!(traced == run("--seed 1 --trace"), "the traces differ");
+    assert!(traced.ends_with(&untraced), "tracing changed the run");
+    assert_ne!(untraced, run("--seed 2"));
+}
+
+#[test]
+fn every_mutation_is_caught() {
+    for (name, arguments, invariants) in MUTATIONS {
+        let search = format!("--seeds {MAX_SEEDS_PER_MUTATION} --jobs 1");
+        let (_, output) = simulate(&format!("--mutation {name} {arguments} {search}"));
+        let is_broken = |invariant| output.contains(&format!("violation of {invariant}"));
+        assert!(invariants.iter().any(is_broken), "{name}: {output}");
+    }
+}
+
+#[test]
+fn every_mutation_is_listed() {
+    let (_, error) = simulate("--mutation ?");
+    let (_, names) = error.split_once("possible values: ").unwrap();
+    for name in names.split_once(']').unwrap().0.split(", ") {
+        assert!(MUTATIONS.iter().any(|row| row.0 == name), "{name}");
+    }
+}
+
+#[test]
+fn a_killed_node_pauses_its_keys_for_less_than_half_a_second() {
+    assert_passes("--scenario kill --seed 0");
+}
+
+#[test]
+fn a_paused_node_is_no_worse_than_a_dead_one() {
+    assert_passes("--scenario pause --seed 0 --slots 256");
+}
+
+#[test]
+fn a_node_that_cannot_receive_is_no_worse_than_a_dead_one() {
+    assert_passes("--scenario deaf --seed 0 --slots 256");
+}
+
+#[test]
+fn slots_with_a_quorum_are_unaffected_when_two_of_five_nodes_die() {
+    assert_passes("--scenario two-of-five --seed 0 --slots 256");
+}
+
+#[test]
+fn no_check_fails_during_a_restart_or_join_with_40_ms_each_way() {
+    assert_passes("--scenario distant-restart --seed 0");
+    assert_passes("--scenario distant-join --seed 0");
+}
+
+#[test]
+fn packet_loss_and_distance_cause_no_failover() {
+    assert_passes("--scenario stable-with-loss --seed 0 --slots 16");
+    assert_passes("--scenario stable-with-latency --seed 0 --slots 16");
+}
