@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::quarantine::QuarantineManager;
 use super::state_store::StateStore;
 use crate::algorithm::Quarantine;
+use crate::runtime::Mutation;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotInstall, StoreError, StoreOp};
@@ -84,7 +85,9 @@ impl SlotManager {
     /// The slots stay frozen on error.
     pub(crate) async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
         let (table, now) = (self.table(), self.states.now());
-        table.freeze(slots, now);
+        if !Mutation::OwnerIgnoresItsPromise.is_active() {
+            table.freeze(slots, now);
+        }
         self.states.committer().flush().await?;
         let position = |slot| SlotPosition {
             slot,
@@ -125,6 +128,9 @@ impl SlotManager {
                 match install.prepared {
                     Some(prepared) => table.install(prepared, &install.manifest),
                     None => table.install_local_state(install.slot, &install.manifest),
+                }
+                if Mutation::ServeBeforeChosen.is_active() && epoch.node == table.node() {
+                    table.serve(install.slot, epoch).ok();
                 }
             }
         };

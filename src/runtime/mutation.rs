@@ -10,6 +10,42 @@ pub(crate) enum Mutation {
     // Consensus.
     /// R3: a promise is sent before it is synced.
     PromiseNotSynced,
+    /// O4: an owner keeps granting after it has promised a higher ballot.
+    OwnerIgnoresItsPromise,
+    /// O5: a restarted owner serves its previous epoch again. Disables the table's guard too.
+    EpochResumed,
+    /// R5: a replica's data stays complete after a power loss.
+    IncompleteTrusted,
+    /// R5: so does that of a follower which does not know yet that it is a replica.
+    FollowedTrusted,
+    /// R6: all incarnations of a node have the same boot counter, so a stale one is admitted.
+    BootCounterForgotten,
+    /// R7: a node's id derives from its address, and so survives the loss of its disk.
+    WipedDiskUnderOldId,
+    /// R8: a slot's acceptor state is deleted with its data.
+    TombstoneDeleted,
+    /// T4: the proposer ignores configurations that were already accepted.
+    AcceptedIgnored,
+    /// T4: the proposer takes an accepted configuration to be chosen.
+    AcceptedFollowed,
+    /// T5: one replica with complete data is enough.
+    OneCompleteOfTwo,
+    /// T5: truncated data counts before all replicas have replied.
+    CutShortTrusted,
+    /// T5: the data with the most commits is selected, whatever its epoch.
+    HighestNumberWins,
+    /// T5: the slot clock may be taken from data of a lower epoch.
+    ClockOfLowerEpoch,
+    /// T5: a new owner restarts the slot clock from its node's clock.
+    NoClockInHandOff,
+    /// T6: the proposer sends `Accept` while it is still fetching the data.
+    ConfigurationBeforeInstall,
+    /// T7: only replicas that remain in the new configuration need to accept it.
+    MajorityOfNewSet,
+    /// T7: the proposer's own acceptance is enough.
+    ServeOnOwnAcceptance,
+    /// T8: the proposer serves as soon as it has installed the data.
+    ServeBeforeChosen,
     // Replication and transfer.
     // Storage, clocks and clients.
 }
@@ -26,6 +62,12 @@ impl Mutation {
             let _: Self = self;
             false
         }
+    }
+
+    /// Returns `correct`, or `wrong` if this mutation is active.
+    #[inline]
+    pub(crate) fn replace<T>(self, correct: T, wrong: T) -> T {
+        if self.is_active() { wrong } else { correct }
     }
 
     /// Activates this mutation for the rest of the process.

@@ -8,6 +8,7 @@ use crate::cluster::consensus::AcceptorState;
 use crate::engine::{EngineOptions, OpenedStore};
 use crate::storage::NodeIdentity;
 use crate::storage::memory::{DiskAccess, MemoryStore};
+use crate::storage::store::Store as _;
 use crate::types::{NodeId, Slot};
 
 #[derive(Debug)]
@@ -49,6 +50,19 @@ impl Disk {
         let bytes = self.store.synced_acceptor_state(slot);
         let state = bytes.map(|bytes| AcceptorState::decode(&bytes).expect("nothing corrupts it"));
         state.unwrap_or_default()
+    }
+
+    /// Whether the machine lost power between the previous process's start and its clean exit.
+    pub(super) fn was_opened_after_power_loss(&self) -> bool {
+        let opened = self.store.open_state();
+        (opened.watermark).is_some_and(|last| !last.clean && last.boot != opened.boot)
+    }
+
+    /// Copies the disk, which no process may be using.
+    pub(super) fn backup(&mut self) -> Self {
+        let store = Arc::new(self.store.kill());
+        self.detach();
+        Self { store, ..*self }
     }
 
     pub(super) fn on_access(&mut self, access: DiskAccess) {

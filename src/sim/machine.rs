@@ -20,7 +20,8 @@ use super::invariants::{ConsensusChecker, History};
 use super::network::{MachineId, Network};
 use super::recorder;
 use super::time::{Millis, now};
-use crate::cluster::consensus::ConsensusEffect;
+use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
+use crate::engine::Engine;
 use crate::runtime::simulation::{self, Host};
 use crate::storage::memory::DiskAccess;
 use crate::types::MonoTime;
@@ -209,6 +210,12 @@ impl Host for Machine {
                 }
                 _ => self.reach(format!("effect {}", variant_name(effect))),
             }
+        } else if let Some(reply) = event.downcast_ref::<ConsensusMessage>() {
+            let node = self.disk.borrow().node().expect("the node has started");
+            let mut consensus = self.environment.consensus.borrow_mut();
+            consensus.check_message(node, reply);
+        } else if let Some(engine) = event.downcast_ref::<Arc<Engine>>() {
+            self.environment.consensus.borrow_mut().on_recovered(engine);
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
             self.disk.borrow_mut().on_access(*access);
             self.reach(format!("disk {access:?}"));

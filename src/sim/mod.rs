@@ -13,6 +13,7 @@
 //! | [`workload`] | clients that check, refund and reserve, and record a history |
 //! | [`nemesis`] | random faults and operator commands |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
+//! | [`scripts`] | sequences of faults that random runs rarely produce |
 //! | [`invariants`] | what must hold in every run |
 //! | [`recorder`] | the violations and the coverage of one run |
 //!
@@ -27,6 +28,7 @@ mod nemesis;
 mod network;
 mod recorder;
 mod run;
+mod scripts;
 mod time;
 mod workload;
 mod world;

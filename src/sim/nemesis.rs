@@ -68,6 +68,8 @@ pub(super) enum Fault {
     WallClockStep,
     /// A machine is destroyed with its disk, and the operator removes its node.
     PermanentLoss,
+    /// The same, but an empty machine takes its address.
+    DiskReplacement,
     Restart,
     Join,
     Drain,
@@ -285,7 +287,7 @@ impl Nemesis<'_> {
                 self.schedule(Repair::RestoreNetwork);
             }
             Fault::WallClockStep => self.world.machine(victim).step_wall_clock(),
-            Fault::PermanentLoss => {
+            Fault::PermanentLoss | Fault::DiskReplacement => {
                 // Identifiers are never reused, so the newest machine stays.
                 let is_newest = machines.last() == Some(&victim);
                 if self.lost_node.is_some() || is_newest || !self.has_three_others(victim) {
@@ -293,6 +295,9 @@ impl Nemesis<'_> {
                 }
                 self.lost_node = self.world.node_id(victim);
                 self.world.destroy(victim);
+                if fault == Fault::DiskReplacement {
+                    self.world.add_node_at(victim);
+                }
                 self.schedule(Repair::RemoveLostNode);
             }
             Fault::Restart => {

@@ -11,6 +11,7 @@ use super::availability::{self, NodeFailure};
 use super::nemesis::{self, Fault};
 use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
+use super::scripts::Script;
 use super::time::now;
 use super::{machine, world};
 use crate::runtime::Mutation;
@@ -57,6 +58,9 @@ pub struct Plan {
     /// Inject only these faults [default: some of them, by seed]
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// Inject this sequence of faults instead of random ones [default: 3 nodes, 3 replicas]
+    #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults"])]
+    script: Option<Script>,
     /// Disable this safeguard; some seeds should then fail
     #[arg(long, value_enum)]
     mutation: Option<Mutation>,
@@ -81,6 +85,9 @@ impl Plan {
     }
 
     fn run_scenario(&self, seed: u64) {
+        if let Some(script) = self.script {
+            return script.run(self.nodes.unwrap_or(3), self.replicas.unwrap_or(3));
+        }
         match self.scenario {
             Scenario::Random => {
                 let nodes = self.nodes.unwrap_or(3 + (seed % 5) as u8);
@@ -107,7 +114,8 @@ impl Plan {
 
     /// What many runs of this plan should have exercised, but `coverage` lacks.
     pub fn missing_coverage(&self, coverage: &Coverage) -> Vec<String> {
-        let is_unrestricted = self.faults.is_empty() && self.mutation.is_none();
+        let is_unrestricted =
+            self.faults.is_empty() && self.script.is_none() && self.mutation.is_none();
         if self.scenario == Scenario::Random && is_unrestricted {
             nemesis::missing_coverage(coverage)
         } else {

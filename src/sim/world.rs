@@ -184,6 +184,12 @@ impl World {
     /// Starts a node on a new machine.
     pub(super) fn add_node(&mut self) -> MachineId {
         let id = self.servers.last_key_value().map_or(1, |(id, _)| id + 1);
+        self.add_node_at(id);
+        id
+    }
+
+    /// Starts a node on a new machine, which may have the address of one that was destroyed.
+    pub(super) fn add_node_at(&mut self, id: MachineId) {
         let server = Server {
             machine: Machine::new(id, &self.environment),
             credentials: issue(&self.client_machine, &self.authority, Role::Node, id),
@@ -191,7 +197,6 @@ impl World {
         };
         self.servers.insert(id, server);
         self.start_node(id);
-        id
     }
 
     /// Starts the machine's node, unless it is running.
@@ -247,6 +252,9 @@ impl World {
     /// Destroys a machine together with its disk.
     pub(super) fn destroy(&mut self, id: MachineId) {
         self.crash(id, Crash::PowerLoss);
+        if let Some(node) = self.node_id(id) {
+            self.environment.consensus.borrow_mut().on_disk_lost(node);
+        }
         let mut history = self.environment.history.borrow_mut();
         history.record_lost_writes(0..=now());
         self.servers.remove(&id);

@@ -21,6 +21,7 @@ use super::stripes::{STRIPE_COUNT, Stripes};
 use crate::algorithm::layout::LayoutRegistry;
 use crate::algorithm::reservation::ReservationRequest;
 use crate::algorithm::{LimitUsage, Quarantine};
+use crate::runtime::Mutation;
 use crate::types::{
     AtomicSlotSet, Epoch, NodeId, Position, ReservationId, Slot, SlotPosition, SlotSet, SlotTime,
     StateId,
@@ -77,6 +78,10 @@ impl Table {
             layouts,
             replicated_slots,
         }
+    }
+
+    pub(crate) const fn node(&self) -> NodeId {
+        self.node
     }
 
     pub(crate) const fn capacity(&self) -> TableCapacity {
@@ -405,6 +410,7 @@ impl Table {
         now: SlotTime,
     ) -> InstalledSlot {
         if position.epoch.node == self.node {
+            let clock = Mutation::NoClockInHandOff.replace(clock, now);
             InstalledSlot::owned(position, replay_after, clock, now)
         } else {
             InstalledSlot::replica(position, replay_after, clock)

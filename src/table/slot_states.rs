@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use super::manifest::{CLOCK_STOPPED, InstalledSlot};
 use super::slot_clocks::SlotClocks;
+use crate::runtime::Mutation;
 use crate::types::{Epoch, Position, Slot, SlotTime};
 
 pub(super) const SLOTS_PER_STRIPE: usize = 16;
@@ -222,7 +223,9 @@ impl SlotStates {
     /// until it is installed again, but its clock keeps running.
     pub(super) fn load_manifest(&mut self, slot: Slot, installed: &InstalledSlot) {
         self.install(slot, installed);
-        self.set_phase(slot, SlotPhase::Frozen);
+        if !Mutation::EpochResumed.is_active() {
+            self.set_phase(slot, SlotPhase::Frozen);
+        }
     }
 
     pub(super) fn remove(&mut self, slot: Slot) {

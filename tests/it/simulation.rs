@@ -8,6 +8,24 @@ use std::process::Command;
 const MUTATIONS: &[(&str, &str, &[&str])] = &[
     // Consensus.
     ("promise-not-synced", "--nodes 3", &["I4"]),
+    ("owner-ignores-its-promise", "--nodes 3", &["O4"]),
+    ("epoch-resumed", "--script stale-replica", &["O5"]),
+    ("incomplete-trusted", "--script truncated-replica", &["R5"]),
+    ("followed-trusted", "--nodes 3 --replicas 1 --faults weight-change,blackout", &["R5"]),
+    ("boot-counter-forgotten", "--script restored-backup", &["R7"]),
+    ("wiped-disk-under-old-id", "--nodes 4 --faults disk-replacement", &["R7"]),
+    ("tombstone-deleted", "--nodes 3 --replicas 1 --faults kill", &["I4"]),
+    ("accepted-ignored", "--script interrupted-failover", &["T4"]),
+    ("accepted-followed", "--script interrupted-failover", &["I4"]),
+    ("one-complete-of-two", "--script truncated-replica", &["T5"]),
+    ("cut-short-trusted", "--script truncated-replica", &["T5"]),
+    ("highest-number-wins", "--script stale-replica", &["T5"]),
+    ("clock-of-lower-epoch", "--script stale-replica", &["T5"]),
+    ("no-clock-in-hand-off", "--nodes 3 --faults join,weight-change", &["I6"]),
+    ("configuration-before-install", "--nodes 3 --faults weight-change", &["T6"]),
+    ("majority-of-new-set", "--nodes 3 --replicas 1", &["I4"]),
+    ("serve-on-own-acceptance", "--nodes 3 --replicas 3", &["I4"]),
+    ("serve-before-chosen", "--nodes 3", &["T8"]),
 
     // Replication and transfer.
 

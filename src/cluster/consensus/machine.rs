@@ -19,6 +19,7 @@ use super::rebalancer::Rebalancer;
 use super::replica_set::ReplicaSetPlanner;
 use super::slot_table::SlotTable;
 use super::state::{AcceptorState, Completeness};
+use crate::runtime::{Mutation, simulation};
 use crate::types::{Epoch, MonoTime, NodeId, Replicas, Slot, SlotConfig, SlotSet};
 
 /// No re-election starts while this many rounds are running on this node's own slots.
@@ -301,6 +302,9 @@ impl Consensus {
     /// Re-elects this node for the slots that it owned before the restart (O5). Slots without a
     /// reachable quorum get a re-election timer when they are reconciled.
     fn on_start(&mut self) {
+        if Mutation::EpochResumed.is_active() {
+            self.resume_epochs();
+        }
         let owned = self.cx.slots().owned().iter();
         let (ready, deferred): (Vec<Slot>, Vec<Slot>) = owned.partition(|&slot| {
             self.owner.serving(slot).is_none()
@@ -310,6 +314,15 @@ impl Consensus {
         self.start_reelection(&ready);
         for slot in deferred {
             self.cx.slots_mut().mark_changed(slot);
+        }
+    }
+
+    /// Only for [`Mutation::EpochResumed`]. Version 1 is never served, so it cannot be resumed.
+    fn resume_epochs(&mut self) {
+        for slot in self.cx.slots().owned().clone().iter() {
+            if let Some(chosen) = self.chosen(slot).filter(|chosen| chosen.version > 1) {
+                self.owner.start_serving(&mut self.cx, slot, chosen.epoch);
+            }
         }
     }
 
@@ -492,6 +505,7 @@ impl Consensus {
                     .on_accept(&mut self.cx, me, *ballot, proposals);
             }
             for reply in &replies {
+                simulation::observe(reply);
                 self.on_acceptor_reply(me, reply);
             }
             for slot in changed.iter() {

@@ -132,10 +132,10 @@ pub(crate) use ignored::IgnoreReason;
 pub(crate) use ignored::IgnoredCounts;
 pub(crate) use machine::Consensus;
 pub(crate) use message::ConsensusMessage;
+#[cfg(any(test, feature = "simulator"))]
+pub(crate) use message::SlotPromise;
 #[cfg(test)]
-pub(crate) use message::SlotRejection;
-#[cfg(test)]
-pub(crate) use message::{Proposal, SlotPromise};
+pub(crate) use message::{Proposal, SlotRejection};
 pub(crate) use state::AcceptorState;
 #[cfg(test)]
 pub(crate) use state::Completeness;

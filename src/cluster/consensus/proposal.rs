@@ -20,6 +20,7 @@ use super::ignored::IgnoreReason;
 use super::message::{Proposal, SlotPromise};
 use super::state::{Completeness, is_well_formed, same_nodes};
 use crate::engine::slots::SlotSource;
+use crate::runtime::Mutation;
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotTime,
 };
@@ -162,10 +163,13 @@ fn evaluate_promises(
         .filter_map(|(_, promise)| promise.accepted)
         .filter(|(_, config)| Some(config.version) == base.version.checked_add(1))
         .max_by_key(|(ballot, _)| *ballot);
-    if let Some((_, config)) = earlier_proposal {
+    if let Some((_, config)) = earlier_proposal
+        && !Mutation::AcceptedIgnored.is_active()
+    {
         return PrepareResult::Finish(config);
     }
 
+    let quorum = Mutation::OneCompleteOfTwo.replace(quorum, 1);
     let complete = from_acceptors().filter(|(_, promise)| promise.complete);
     let has_complete_quorum = complete.count() >= quorum;
     let may_still_reply = |replica: &NodeId| {
@@ -184,7 +188,11 @@ fn evaluate_promises(
     let usable = || from_acceptors().filter(|(_, promise)| is_usable(promise));
 
     // T5: take the highest position within a quorum of usable replicas.
-    let newest = usable().map(|(_, promise)| promise.position).max();
+    let positions = || usable().map(|(_, promise)| promise.position);
+    let mut newest = positions().max();
+    if Mutation::HighestNumberWins.is_active() {
+        newest = positions().max_by_key(|position| (position.index, position.epoch));
+    }
     let Some(position) = newest.filter(|_| usable().count() >= quorum) else {
         let clock = from_acceptors().map(|(_, promise)| promise.clock).max();
         return PrepareResult::DataLost {
@@ -193,7 +201,9 @@ fn evaluate_promises(
     };
     // Clocks of lower epochs are ignored, because they may have run ahead of this epoch's clock.
     let clock = usable()
-        .filter(|(_, promise)| promise.position.epoch == position.epoch)
+        .filter(|(_, promise)| {
+            promise.position.epoch == position.epoch || Mutation::ClockOfLowerEpoch.is_active()
+        })
         .map(|(_, promise)| promise.clock)
         .max()
         .unwrap_or(SlotTime::ZERO);
@@ -336,7 +346,19 @@ impl SlotProposal {
             cx.ignore(IgnoreReason::MalformedConfiguration);
             return None;
         }
-        self.promises.push((from, *promise));
+        let complete = Mutation::CutShortTrusted.replace(promise.complete, promise.has_data());
+        self.promises.push((
+            from,
+            SlotPromise {
+                complete,
+                ..*promise
+            },
+        ));
+        if Mutation::AcceptedFollowed.is_active()
+            && let Some((_, accepted)) = promise.accepted
+        {
+            cx.learn_from_peer(self.slot, accepted);
+        }
         if !is_local {
             // A newer configuration becomes the base when the slot is reconciled (T3).
             if let Some(chosen) = promise.chosen {
@@ -407,6 +429,9 @@ impl SlotProposal {
                 self.clock = clock;
                 let task = cx.outbox().fetch(from, self.ballot, self.slot, position);
                 self.phase = ProposalPhase::Fetching { from, task };
+                if Mutation::ConfigurationBeforeInstall.is_active() {
+                    self.send_accepts(cx, self.own_config(cx.me())?);
+                }
                 None
             }
             PrepareResult::DataLost { clock } => {
@@ -643,7 +668,14 @@ impl SlotProposal {
     /// The proposed configuration, once a quorum of the *old* replicas has accepted it (T7).
     pub(super) fn chosen(&self) -> Option<SlotConfig> {
         let tally = self.tally()?;
-        (tally.accepted_by.len() >= self.base.replicas.quorum()).then_some(tally.proposed)
+        let has_accepted = |node| {
+            tally.accepted_by.contains(&node)
+                || (Mutation::MajorityOfNewSet.is_active()
+                    && !tally.proposed.replicas.contains(node))
+        };
+        let is_chosen = is_quorum(&self.base.replicas, has_accepted)
+            || (Mutation::ServeOnOwnAcceptance.is_active() && has_accepted(self.ballot.node));
+        is_chosen.then_some(tally.proposed)
     }
 
     /// Enforces "serve only once chosen" (T8). This is the only source of

@@ -14,6 +14,7 @@
 
 use std::cmp::Ordering;
 
+use crate::runtime::Mutation;
 use crate::types::{ByteReader, Epoch, MalformedBytes, NodeId, Replicas, SlotConfig};
 
 const FORMAT: u8 = 1;
@@ -95,7 +96,8 @@ impl AcceptorState {
         let accepted = self.accepted.map(|(_, config)| config);
         let mut configs = [self.chosen, accepted].into_iter().flatten();
         let is_follower = data_epoch != Epoch::ZERO && data_epoch.node != me;
-        is_follower || configs.any(|config| config.replicas.as_slice().len() > 1)
+        (is_follower && !Mutation::FollowedTrusted.is_active())
+            || configs.any(|config| config.replicas.as_slice().len() > 1)
     }
 
     /// Records that unsynced data may be lost, or with `damaged` that any data may be (R5). Never

@@ -69,6 +69,7 @@ impl ConsensusDriver {
         streams: Arc<ReplicationStreams>,
         forwarder: Arc<Forwarder>,
     ) -> Self {
+        simulation::observe(&engine);
         Self {
             consensus,
             transfers: IncomingTransfers::new(&engine),
@@ -257,6 +258,10 @@ impl ConsensusDriver {
             ConsensusEffect::Drop { slots } => {
                 self.streams.unfollow(&slots);
                 self.engine.slots().drop_slots(&slots).ok();
+                if Mutation::TombstoneDeleted.is_active() {
+                    let empty = slots.iter().map(|slot| (slot, AcceptorState::default()));
+                    self.persist(TaskId(0), &empty.collect::<Vec<_>>());
+                }
             }
             ConsensusEffect::Announce { records } => {
                 let slots = records.iter().map(|record| record.slot);

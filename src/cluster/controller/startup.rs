@@ -16,6 +16,7 @@ use crate::config::{ClusterConfig, render_policies};
 use crate::engine::{Engine, NodeInfo, NodeRole, clock};
 use crate::policy::PolicySet;
 use crate::protocol::peer::PeerRejection;
+use crate::runtime::Mutation;
 use crate::storage::store::StoreError;
 use crate::transport::tls::Credentials;
 use crate::transport::{CertError, certs};
@@ -112,8 +113,12 @@ pub(crate) async fn bootstrap(
     if !is_new || options.config.join.is_empty() {
         return Ok(NodeRole::Bootstrap);
     }
+    let mut node = NodeId(rand::random());
+    if Mutation::WipedDiskUnderOldId.is_active() {
+        node = NodeId(xxhash_rust::xxh3::xxh3_128(options.advertise.as_bytes()));
+    }
     let local = JoiningNode {
-        node: NodeId(rand::random()),
+        node,
         address: options.address()?,
         boot: BootCounter(1),
     };
@@ -166,7 +171,9 @@ fn record_data_loss(
     let incomplete = engine.incomplete_slots();
     let mut changed = Vec::new();
     for slot in incomplete.slots.iter() {
-        if let Some(state) = &mut states[slot.index()] {
+        if let Some(state) = &mut states[slot.index()]
+            && !Mutation::IncompleteTrusted.is_active()
+        {
             state.mark_data_loss(!incomplete.truncated.contains(slot));
             changed.push((slot, state.encode()));
         }

@@ -1,21 +1,34 @@
-//! Checks the effects of consensus against the nodes' disks (I4, O5).
+//! Checks the effects of consensus against the nodes' disks and tables. Rule codes refer to the
+//! list in [`crate::cluster::consensus`].
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::{Arc, Weak};
 
-use crate::cluster::consensus::{AcceptorState, ConsensusEffect, ConsensusMessage};
+use crate::cluster::consensus::{
+    AcceptorState, ConsensusEffect, ConsensusMessage, SlotInstall, SlotPromise,
+};
+use crate::engine::Engine;
+use crate::engine::slots::SlotSource;
 use crate::sim::disk::Disk;
 use crate::sim::recorder::violation;
-use crate::types::{Epoch, NodeId, Slot, SlotConfig};
+use crate::types::{Epoch, NodeId, Position, Slot, SlotConfig, SlotTime};
 
 #[derive(Debug, Default)]
 pub(in crate::sim) struct ConsensusChecker {
     disks: BTreeMap<NodeId, Rc<RefCell<Disk>>>,
+    engines: BTreeMap<NodeId, Weak<Engine>>,
+    /// The nodes whose disks were destroyed or rolled back.
+    lost: BTreeSet<NodeId>,
     /// Every configuration that some node has taken to be chosen, by version.
     chosen: BTreeMap<(Slot, u64), SlotConfig>,
-    /// The highest ballot that each node has told another node it has promised.
+    /// The highest ballot that each node has told a proposer it has promised.
     promised: BTreeMap<(NodeId, Slot), Epoch>,
+    /// The promises sent for each ballot, whether or not they have arrived.
+    promises: BTreeMap<(Slot, Epoch), BTreeMap<NodeId, SlotPromise>>,
+    /// The position of the data that each ballot's proposer has asked for.
+    fetched: BTreeMap<(Slot, Epoch), Position>,
     served: BTreeSet<(Slot, Epoch)>,
 }
 
@@ -33,6 +46,9 @@ impl ConsensusChecker {
     /// Checks that a node starts with every promise that it has made.
     pub(in crate::sim) fn on_start(&mut self, disk: &Rc<RefCell<Disk>>) {
         let node = disk.borrow().node().expect("the disk is initialized");
+        if self.lost.contains(&node) {
+            return;
+        }
         self.disks.insert(node, Rc::clone(disk));
         let promises = self.promised.iter().filter(|((of, _), _)| *of == node);
         for (&(_, slot), &ballot) in promises {
@@ -40,10 +56,51 @@ impl ConsensusChecker {
         }
     }
 
+    /// Checks that a node which has lost power distrusts its copies of shared slots.
+    pub(in crate::sim) fn on_recovered(&mut self, engine: &Arc<Engine>) {
+        let node = engine.info().node;
+        self.engines.insert(node, Arc::downgrade(engine));
+        if !self.disks[&node].borrow().was_opened_after_power_loss() {
+            return;
+        }
+        for slot in engine.table().local_slots().iter() {
+            let (state, epoch) = (
+                self.synced_state(node, slot),
+                engine.table().position(slot).epoch,
+            );
+            let is_shared = (epoch != Epoch::ZERO && epoch.node != node)
+                || state
+                    .chosen
+                    .is_some_and(|chosen| chosen.replicas.quorum() > 1);
+            if is_shared && state.is_complete() {
+                let details = format!("{node} lost power, but trusts slot {slot} at {epoch}");
+                violation("R5: truncated data is marked", details);
+            }
+        }
+    }
+
+    pub(in crate::sim) fn on_disk_lost(&mut self, node: NodeId) {
+        self.lost.insert(node);
+    }
+
     /// Checks an effect that `node` is about to execute.
     pub(in crate::sim) fn check(&mut self, node: NodeId, effect: &ConsensusEffect) {
         match effect {
+            ConsensusEffect::Send { to, .. } if self.lost.contains(&node) => {
+                let details = format!("{node} has forgotten its promises, but talks to {to}");
+                violation("R7: a node without its disk stays out", details);
+            }
             ConsensusEffect::Send { message, .. } => self.check_message(node, message),
+            ConsensusEffect::Fetch { ballot, slots, .. } => {
+                for &(slot, position) in slots {
+                    self.fetched.insert((slot, *ballot), position);
+                }
+            }
+            ConsensusEffect::Install { epoch, slots, .. } if epoch.node == node => {
+                for install in slots {
+                    self.check_selection(*epoch, install);
+                }
+            }
             ConsensusEffect::Announce { records } => {
                 for record in records {
                     self.check_chosen(node, record.slot, record.chosen);
@@ -63,19 +120,90 @@ impl ConsensusChecker {
         }
     }
 
-    fn check_message(&mut self, node: NodeId, message: &ConsensusMessage) {
-        let (ballot, slots): (_, Vec<_>) = match message {
+    /// Checks a message to another node, or a reply to the node's own proposer.
+    pub(in crate::sim) fn check_message(&mut self, node: NodeId, message: &ConsensusMessage) {
+        match message {
             ConsensusMessage::Promise { ballot, slots, .. } => {
-                (*ballot, slots.iter().map(|promise| promise.slot).collect())
+                for promise in slots {
+                    self.check_reply(node, promise.slot, *ballot);
+                    self.check_not_served(node, promise.slot, "O4: a promise stops grants");
+                    let promises = self.promises.entry((promise.slot, *ballot));
+                    promises.or_default().insert(node, *promise);
+                }
             }
-            ConsensusMessage::Accepted { ballot, slots, .. } => (*ballot, slots.iter().collect()),
-            _ => return,
+            ConsensusMessage::Accept { ballot, slots } => {
+                for own in slots.iter().filter(|it| it.proposed.epoch == *ballot) {
+                    let slot = own.slot;
+                    self.check_not_served(node, slot, "T8: only a chosen epoch is served");
+                    if self.engine(node).table().position(slot).epoch < *ballot {
+                        let details = format!("{node} proposes {ballot} without slot {slot}");
+                        violation("T6: the data is installed first", details);
+                    }
+                }
+            }
+            ConsensusMessage::Accepted { ballot, slots, .. } => {
+                for slot in slots.iter() {
+                    self.check_reply(node, slot, *ballot);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn check_reply(&mut self, node: NodeId, slot: Slot, ballot: Epoch) {
+        let highest = self.promised.entry((node, slot)).or_default();
+        *highest = ballot.max(*highest);
+        let highest = *highest;
+        self.check_synced(node, slot, highest, "replied");
+    }
+
+    fn check_not_served(&self, node: NodeId, slot: Slot, invariant: &str) {
+        if self.engine(node).table().is_served(slot) {
+            violation(invariant, format!("{node} is serving slot {slot}"));
+        }
+    }
+
+    /// Checks that some quorum of the promises for `ballot` justifies what its proposer installs.
+    fn check_selection(&self, ballot: Epoch, install: &SlotInstall) {
+        let slot = install.slot;
+        // A forced recovery stores its own configuration as chosen, and has no promises.
+        let Some(base) = install
+            .acceptor_state
+            .chosen
+            .filter(|base| base.epoch != ballot)
+        else {
+            return;
         };
-        for slot in slots {
-            let highest = self.promised.entry((node, slot)).or_default();
-            *highest = ballot.max(*highest);
-            let highest = *highest;
-            self.check_synced(node, slot, highest, "replied");
+        let position = match install.source {
+            SlotSource::Local => Some(self.engine(ballot.node).table().position(slot)),
+            SlotSource::Rows(_) => Some(self.fetched[&(slot, ballot)]),
+            SlotSource::Lost => None,
+        };
+        let installed = position.map(|position| (position, install.clock));
+        let promises = &self.promises[&(slot, ballot)];
+        let details = || format!("{ballot} installs {installed:?} after {base:?} and {promises:?}");
+
+        let (replicas, quorum) = (base.replicas.as_slice(), base.replicas.quorum());
+        let is_unbound = |promise: &&SlotPromise| {
+            (promise.accepted).is_none_or(|(_, config)| config.version != base.version + 1)
+        };
+        let unbound = |node: &NodeId| Some((*node, *promises.get(node).filter(is_unbound)?));
+        let unbound: Vec<_> = replicas.iter().filter_map(unbound).collect();
+        if unbound.len() < quorum {
+            return violation("T4: an accepted configuration is completed", details());
+        }
+        let is_justified = subsets(&unbound).any(|replies| {
+            let is_resolved = |node| replies.contains_key(node) || self.lost.contains(node);
+            let complete: Vec<_> = replies.values().filter(|it| it.complete).collect();
+            if complete.len() >= quorum {
+                return installed == newest(&complete);
+            }
+            let usable: Vec<_> = replies.values().filter(|it| it.has_data()).collect();
+            replicas.iter().all(is_resolved)
+                && installed == newest(&usable).filter(|_| usable.len() >= quorum)
+        });
+        if !is_justified {
+            violation("T5: the newest data is selected", details());
         }
     }
 
@@ -126,4 +254,24 @@ impl ConsensusChecker {
     fn synced_state(&self, node: NodeId, slot: Slot) -> AcceptorState {
         self.disks[&node].borrow().synced_acceptor_state(slot)
     }
+
+    fn engine(&self, node: NodeId) -> Arc<Engine> {
+        self.engines[&node].upgrade().expect("the node is running")
+    }
+}
+
+fn subsets(
+    promises: &[(NodeId, SlotPromise)],
+) -> impl Iterator<Item = BTreeMap<NodeId, SlotPromise>> {
+    (0..1_u32 << promises.len()).map(move |mask| {
+        let members = (0..promises.len()).filter(|index| (mask >> index) & 1 == 1);
+        members.map(|index| promises[index]).collect()
+    })
+}
+
+/// The highest position, and the highest clock of its epoch.
+fn newest(promises: &[&SlotPromise]) -> Option<(Position, SlotTime)> {
+    let position = promises.iter().map(|it| it.position).max()?;
+    let clocks = promises.iter().map(|it| (it.position.epoch, it.clock));
+    Some((position, clocks.max()?.1))
 }

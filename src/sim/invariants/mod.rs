@@ -10,7 +10,12 @@
 //! - **I4** One configuration is chosen per version, by a quorum of the previous replicas. Promises
 //!   are synced before they are sent, and never decrease.
 //! - **I6** Between two acknowledged grants, the slot clock advances by at most the real time.
-//! - **O5** An epoch is served only once.
+//! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
+//!   its owner promises a higher ballot.
+//! - **R5**, **R7** A power loss marks shared data as truncated. A node that has lost its disk
+//!   never takes part again.
+//! - **T4** to **T6** A proposer installs the data and the clock that a quorum's promises select,
+//!   and only then proposes itself.
 //! - **Liveness** Once the faults have stopped, all slots reach their targets and all keys are
 //!   granted again.
 //!

@@ -37,6 +37,7 @@ use crate::engine::{Engine, NodeInfo, clock};
 use crate::protocol::admin::NodeCommand;
 use crate::protocol::peer::PeerRejection;
 use crate::protocol::snapshot::SnapshotRequest;
+use crate::runtime::Mutation;
 use crate::transport::{CertError, error_chain};
 use crate::types::{
     BootCounter, MAX_WEIGHT, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord, SlotSet,
@@ -918,7 +919,7 @@ fn local_peer(
         identity: MemberId::new(
             info.node,
             options.address()?,
-            BootCounter(info.boot_counter),
+            BootCounter(Mutation::BootCounterForgotten.replace(info.boot_counter, 1)),
         ),
         source_ip: options.source_ip,
         max_in_flight: info.max_in_flight,
