@@ -36,7 +36,7 @@ const REPAIR_COPY: &str = "mended_state";
 const REPAIR_BATCH_BYTES: usize = 1 << 20;
 
 /// A journal and rows smaller than this are not worth the writes and syncs of a compaction.
-const MIN_COMPACTION_BYTES: u64 = 256 << 10;
+const MIN_COMPACTION_BYTES: u64 = 128 << 10;
 
 /// An open RocksDB database, with the watermark file and directory lock that belong to it.
 ///
