@@ -6,7 +6,6 @@
 //! |---|---|
 //! | `worker-N` | client connections, checks, group commits and replication streams |
 //! | `controller` | consensus, gossip and slot transfers |
-//! | `replication` | opens and supervises the replication streams |
 //! | `storage-sync`, `storage-flush` | WAL syncs and RocksDB flushes |
 //! | `maintenance` | checkpoints and eviction |
 //! | `fallback-worker` | TCP frontends while a slow disk blocks the workers |

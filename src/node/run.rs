@@ -304,7 +304,7 @@ impl Node {
             let grace = HEALTH_CHECK_GRACE.min(self.drain_timeout);
             tokio::time::sleep(grace.saturating_sub(clock::mono_now().since(started))).await;
         }
-        self.controller.announce_leave();
+        self.controller.announce_leave().await;
         self.server.shutdown(drain);
         self.workers.join().await;
         self.controller.stop().await;

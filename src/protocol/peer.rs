@@ -9,19 +9,20 @@ use serde::{Deserialize, Serialize};
 /// The purpose of a connection between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ConnectionKind {
-    /// Consensus, roster and policy messages on the first stream, and gossip in datagrams. Messages
-    /// flow only from the dialer; the other node replies on its own control connection.
+    /// Consensus, roster and policy messages on the first stream, and gossip in datagrams. They
+    /// flow both ways, once both ends have sent a [`PeerConfirm`]. The node with the lower id dials.
     Control,
     /// Forwarded [client requests](super::client) and their responses.
     Requests,
     /// One [snapshot request](super::snapshot) per stream.
     Snapshot,
-    /// Only the handshake. It gives a new node what it needs to join the cluster, or identifies the
-    /// node at an address.
+    /// Only the handshake. It gives a new node what it needs to join the cluster.
     Join,
     /// The [replication stream](super::replication) from the dialer to a replica, on the first
     /// stream.
     Replicate,
+    /// Only the handshake. It identifies the node at an address, and prompts it to dial back.
+    Probe,
 }
 
 impl ConnectionKind {
@@ -30,7 +31,7 @@ impl ConnectionKind {
     pub(crate) const fn replaces_previous(self) -> bool {
         match self {
             Self::Control | Self::Replicate => true,
-            Self::Requests | Self::Snapshot | Self::Join => false,
+            Self::Requests | Self::Snapshot | Self::Join | Self::Probe => false,
         }
     }
 }
@@ -89,13 +90,13 @@ impl std::fmt::Debug for PeerWelcome {
 
 pub(crate) type PeerHelloResponse = Result<PeerWelcome, PeerRejection>;
 
-/// The dialer's confirmation that it has reached the node it intended to.
+/// The sender's confirmation that it has reached the node it intended to.
 ///
 /// Until then the listener must not let the connection replace an earlier one: the address may now
 /// belong to a different node, or the dialer may have given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerConfirm {
-    /// The listener's id.
+    /// The receiver's id.
     pub(crate) node: u128,
 }
 

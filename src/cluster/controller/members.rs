@@ -1,5 +1,5 @@
 //! This node's view of the cluster's members: the roster (who belongs), SWIM (who responds), and
-//! the control sessions (who is connected).
+//! the control connections (who is connected).
 //!
 //! A node that changes a roster entry sends it to all of its peers, and each of them relays it to a
 //! few more. Periodic digests repair whatever that misses.
@@ -25,11 +25,11 @@ pub(super) struct Members {
     swim: Swim,
     /// The earliest tick that SWIM has requested since the last one.
     wake_at: Option<MonoTime>,
-    /// Peers with a control session.
+    /// Peers with a control connection.
     connected: BTreeSet<NodeId>,
     /// Whether any peer has accepted this incarnation.
     was_admitted: bool,
-    /// When the latest session began, or else when the controller started.
+    /// When the latest connection opened, or else when the controller started.
     last_contact: MonoTime,
     down_since: BTreeMap<NodeId, MonoTime>,
 }
@@ -180,7 +180,7 @@ impl Members {
         }
     }
 
-    // Sessions.
+    // Connections.
 
     pub(super) fn on_connected(&mut self, peer: NodeId) {
         self.connected.insert(peer);

@@ -21,6 +21,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Time for the announcement of a shutdown to be sent. Closing a connection discards its queued
+/// datagrams, and the server closes the control connections that peers have dialled.
+const LEAVE_DELAY: Duration = Duration::from_millis(10);
+
 /// Scheduler yields after the controller exits, in which connections send their close frames. Each
 /// needs two or three.
 const SHUTDOWN_YIELDS: usize = 16;
@@ -117,11 +121,12 @@ impl ControllerThread {
 
     /// Announces that this node is stopping. Call this before its connections close, or it and its
     /// peers will declare each other down.
-    pub(crate) fn announce_leave(&self) {
+    pub(crate) async fn announce_leave(&self) {
         // If the queue is full, the controller makes the announcement when it exits.
         self.cluster
             .send_command(ControllerCommand::AnnounceLeave)
             .ok();
+        tokio::time::sleep(LEAVE_DELAY).await;
     }
 
     /// Stops the controller, which closes the connections to peers, and waits until it has exited.

@@ -11,13 +11,16 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
+use super::link::{Link, ReadFrameError, read_frame};
 use super::local::LocalPeer;
 use super::rejections::{RejectionCounters, RejectionKind};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
 use crate::engine::clock;
 use crate::protocol::hello::{VERSIONS, negotiate_version};
-use crate::protocol::peer::{ConnectionKind, PeerHello, PeerRejection, PeerWelcome};
+use crate::protocol::peer::{ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome};
+use crate::transport::CloseCode;
+use crate::transport::tls::certificate_name;
 use crate::types::{BootCounter, MonoTime, NodeId};
 
 /// How often a clone of this node may connect before we conclude that no other node admits it. An
@@ -35,9 +38,9 @@ const LIVENESS_PROOF_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct PeerAdmission {
     local: LocalPeer,
-    counters: RejectionCounters,
+    counters: Arc<RejectionCounters>,
     roster: RwLock<Roster>,
-    /// The newest incarnation of each node that has had a control connection with this process.
+    /// The newest incarnation of each node that has had a control connection or sent a probe.
     seen: Mutex<BTreeMap<NodeId, SeenPeer>>,
     next_connection_id: AtomicU64,
     eviction_inhibitor: EvictionInhibitor,
@@ -86,21 +89,14 @@ impl Drop for PendingHello {
 struct SeenPeer {
     identity: MemberId,
     certificate: String,
-    /// Open control connections with this incarnation, in either direction.
+    /// The [`ConnectionGuard`]s for this incarnation.
     open: usize,
     /// The first and last time that this id was claimed with another certificate while it was
     /// connected.
     conflict: Option<(MonoTime, MonoTime)>,
 }
 
-/// A peer whose identity has been verified.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct VerifiedPeer {
-    pub(super) identity: MemberId,
-    pub(super) certificate: String,
-}
-
-/// Counts a control connection as open until it is dropped.
+/// Counts a connection as open until it is dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionGuard {
     admission: Arc<PeerAdmission>,
@@ -122,7 +118,7 @@ impl PeerAdmission {
     pub(super) fn new(local: LocalPeer, roster: Roster) -> Arc<Self> {
         Arc::new(Self {
             local,
-            counters: RejectionCounters::default(),
+            counters: Arc::default(),
             roster: RwLock::new(roster),
             seen: Mutex::default(),
             next_connection_id: AtomicU64::new(1),
@@ -135,7 +131,7 @@ impl PeerAdmission {
         &self.local
     }
 
-    pub(super) const fn counters(&self) -> &RejectionCounters {
+    pub(super) const fn counters(&self) -> &Arc<RejectionCounters> {
         &self.counters
     }
 
@@ -157,7 +153,7 @@ impl PeerAdmission {
         hello: &PeerHello,
         certificate: Option<String>,
         from: SocketAddr,
-    ) -> Result<(VerifiedPeer, u16), PeerRejection> {
+    ) -> Result<(MemberId, u16), PeerRejection> {
         let Some(version) = negotiate_version(hello.oldest, hello.newest) else {
             let (oldest, newest) = VERSIONS;
             return Err(PeerRejection::VersionMismatch { oldest, newest });
@@ -222,7 +218,7 @@ impl PeerAdmission {
 
     /// Whether this node has dialled itself, which happens when it is one of its own seeds.
     pub(super) fn is_self_dial(&self, hello: &PeerHello) -> bool {
-        hello.kind == ConnectionKind::Join && *hello == self.local.hello(ConnectionKind::Join)
+        *hello == self.local.hello(ConnectionKind::Probe)
     }
 
     /// Verifies the peer that responded to an outbound hello.
@@ -230,7 +226,7 @@ impl PeerAdmission {
         &self,
         welcome: &PeerWelcome,
         certificate: Option<String>,
-    ) -> Result<VerifiedPeer, PeerRejection> {
+    ) -> Result<MemberId, PeerRejection> {
         let local = &self.local.cluster;
         if welcome.cluster != local.cluster {
             let cluster = welcome.cluster;
@@ -249,7 +245,7 @@ impl PeerAdmission {
         &self,
         identity: MemberId,
         certificate: Option<String>,
-    ) -> Result<VerifiedPeer, PeerRejection> {
+    ) -> Result<MemberId, PeerRejection> {
         let not_admitted = |reason: String| PeerRejection::NotAdmitted { reason };
         let certificate = certificate.filter(|name| !name.is_empty()).ok_or_else(|| {
             not_admitted("the certificate has no name; issue a new one".to_owned())
@@ -282,10 +278,7 @@ impl PeerAdmission {
         if let Some(seen) = &seen {
             check_consistent(seen, &identity, &certificate).map_err(to_rejection)?;
         }
-        Ok(VerifiedPeer {
-            identity,
-            certificate,
-        })
+        Ok(identity)
     }
 
     /// Returns an error if a peer with the wrong certificate is certainly a clone: the holder of
@@ -319,9 +312,20 @@ impl PeerAdmission {
         })
     }
 
-    /// Records an open control connection with a verified peer.
-    pub(super) fn track_connection(self: &Arc<Self>, peer: &VerifiedPeer) -> ConnectionGuard {
-        let identity = &peer.identity;
+    /// Waits for the peer to confirm that this is the node that it intended to reach.
+    pub(super) async fn await_confirmation(&self, link: &mut Link) -> Result<(), CloseCode> {
+        match read_frame::<PeerConfirm>(&mut link.stream, &mut link.buffer).await {
+            Ok(confirm) if confirm.node == self.local.identity.node.0 => Ok(()),
+            Err(ReadFrameError::Closed) => Err(CloseCode::Done),
+            Ok(_) | Err(ReadFrameError::Malformed) => Err(self
+                .counters
+                .malformed(&link.peer, "invalid handshake confirmation")),
+        }
+    }
+
+    /// Records an open control connection or probe.
+    pub(super) fn track_connection(self: &Arc<Self>, link: &Link) -> ConnectionGuard {
+        let identity = &link.peer;
         let mut seen = self.seen.lock();
         if seen.len() >= MAX_NODES && !seen.contains_key(&identity.node) {
             // Some of these nodes have left the cluster. Keep only the connected ones.
@@ -329,7 +333,7 @@ impl PeerAdmission {
         }
         let fresh = || SeenPeer {
             identity: identity.clone(),
-            certificate: peer.certificate.clone(),
+            certificate: certificate_name(&link.connection).unwrap_or_default(),
             open: 0,
             conflict: None,
         };

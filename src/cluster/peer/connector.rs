@@ -1,181 +1,221 @@
-//! Keeps the outbound control connection to one peer open, and writes the frames queued for it.
+//! Keeps the control connection with one peer open, and carries its frames and datagrams.
+//!
+//! ```text
+//! lower id                                  higher id
+//!    | <--- Probe ---------------------------- |  in either order; each tells the other node
+//!    | ---- Control, PeerConfirm ------------> |  where to dial, and cuts its backoff short
+//!    | <--- PeerConfirm ---------------------- |  once both have succeeded
+//! ```
+//!
+//! Only the node with the lower id dials the connection, so a pair never has two to choose from.
+//! The other node still has to dial its probe. A node learns that it was evicted only from a
+//! rejected hello. And a node that cannot be reached at its advertised address must not connect,
+//! because it would take slots that nobody can forward requests to.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use quinn::{Connection, SendStream};
 use tokio::sync::{Notify, mpsc};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use super::dial::{
-    MAX_REDIAL_BACKOFF, PeerDialer, PeerHandshake, STABLE_CONNECTION_AGE, VerifiedConnection, close,
-};
-use super::session::{ConnectionEvent, OutboundControl};
+use super::dial::{PeerDialer, keep_connected};
+use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, PeerEvent};
+use super::link::{Link, ReadFrameError, read_frame};
 use crate::cluster::gossip::identity::Address;
-use crate::engine::clock;
 use crate::protocol::peer::ConnectionKind;
-use crate::transport::{Backoff, CloseCode};
+use crate::transport::CloseCode;
 use crate::types::NodeId;
 
 /// Maximum queued frames per peer. A message about all slots takes about 40. A peer that is
-/// hundreds behind has stopped reading, and is better served by a new session.
-pub(super) const SEND_QUEUE_CAPACITY: usize = 512;
+/// hundreds behind has stopped reading, and is better served by a new connection.
+const SEND_QUEUE_CAPACITY: usize = 512;
 
 /// Queued frames are combined into one write until it reaches this size.
 const WRITE_BATCH_BYTES: usize = 256 * 1024;
 
-/// The handle of a task that dials one peer at one address, and redials with backoff.
+/// How long to wait for a probed peer to dial, before probing it again.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The task that connects to one peer at one address. Dropping it stops the task.
 #[derive(Debug)]
-pub(super) struct ControlConnector {
-    id: u64,
-    address: Address,
-    retry_now: Arc<Notify>,
-    task: AbortHandle,
+pub(super) struct Connector {
+    shared: Arc<ConnectorTask>,
+    _task: JoinSet<()>,
 }
 
-impl ControlConnector {
+impl Connector {
     pub(super) fn spawn(
-        tasks: &mut JoinSet<()>,
         dialer: Arc<PeerDialer>,
         node: NodeId,
         address: Address,
         events: mpsc::Sender<ConnectionEvent>,
     ) -> Self {
-        let id = dialer.admission().next_id();
-        let retry_now = Arc::new(Notify::new());
-        let task = ConnectorTask {
-            id,
+        let shared = Arc::new(ConnectorTask {
+            id: dialer.admission().next_id(),
             dialer,
             node,
-            address: address.clone(),
-            retry_now: Arc::clone(&retry_now),
-            events,
-        };
-        Self {
-            id,
             address,
-            retry_now,
-            task: tasks.spawn(task.run()),
+            inbound: Mutex::default(),
+            contacted: Notify::new(),
+            events,
+        });
+        let mut task = JoinSet::new();
+        task.spawn(Arc::clone(&shared).run());
+        Self {
+            shared,
+            _task: task,
         }
     }
 
     /// Distinguishes this connector's events from those of a stopped predecessor.
-    pub(super) const fn id(&self) -> u64 {
-        self.id
+    pub(super) fn id(&self) -> u64 {
+        self.shared.id
     }
 
-    pub(super) const fn address(&self) -> &Address {
-        &self.address
+    pub(super) fn address(&self) -> &Address {
+        &self.shared.address
     }
 
-    /// Skips the current backoff, because the peer appears to be reachable.
-    pub(super) fn retry_now(&self) {
-        self.retry_now.notify_one();
-    }
-
-    pub(super) fn stop(self) {
-        self.task.abort();
+    /// Reports that the peer is up. A connection that it has dialled replaces any earlier one.
+    pub(super) fn on_contact(&self, inbound: Option<Link>) {
+        if inbound.is_some() {
+            *self.shared.inbound.lock() = inbound;
+        }
+        self.shared.contacted.notify_one();
     }
 }
 
+#[derive(Debug)]
 struct ConnectorTask {
     id: u64,
     dialer: Arc<PeerDialer>,
     node: NodeId,
     address: Address,
-    retry_now: Arc<Notify>,
+    /// A control connection that the peer has dialled, and that this node has not confirmed yet.
+    inbound: Mutex<Option<Link>>,
+    contacted: Notify,
     events: mpsc::Sender<ConnectionEvent>,
 }
 
 impl ConnectorTask {
-    /// Runs until it is aborted or the event queue is closed.
-    async fn run(self) {
-        let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
-        let node = self.node;
-        loop {
-            let started_at = clock::mono_now();
-            let dialled = self
-                .dialer
-                .dial(node, &self.address, ConnectionKind::Control)
-                .await;
-            let was_connected = dialled.is_ok();
-            let queue_open = match dialled {
-                Ok(connection) => self.serve(connection).await,
-                Err(error) => {
-                    self.report(ConnectionEvent::DialFailed { node, error })
-                        .await
-                }
-            };
-            if !queue_open {
-                return;
-            }
-            if clock::mono_now().since(started_at) >= STABLE_CONNECTION_AGE {
-                backoff.reset();
-            }
-            tokio::select! {
-                () = tokio::time::sleep(backoff.next_delay()) => {}
-                // After losing a working connection, always wait for the jittered backoff.
-                // Otherwise two peers that reconnect at once could keep closing each other's new
-                // connections.
-                () = self.retry_now.notified(), if !was_connected => backoff.reset(),
+    async fn run(self: Arc<Self>) {
+        keep_connected(|| self.dial(), |link| self.serve(link), &self.contacted).await;
+    }
+
+    fn dials_control(&self) -> bool {
+        self.dialer.admission().local().identity.node < self.node
+    }
+
+    async fn dial(&self) -> Option<Link> {
+        let kind = if self.dials_control() {
+            ConnectionKind::Control
+        } else {
+            ConnectionKind::Probe
+        };
+        match self.dialer.dial(self.node, &self.address, kind).await {
+            Ok(link) => Some(link),
+            Err(error) => {
+                self.report(ConnectorEvent::DialFailed(error)).await;
+                None
             }
         }
     }
 
-    /// Serves a connection until it closes. Returns `false` if the event queue is closed.
-    async fn serve(&self, connection: VerifiedConnection) -> bool {
-        let VerifiedConnection {
-            mut handshake,
-            peer,
-        } = connection;
-        handshake.confirm().await;
-        let admission = self.dialer.admission();
-        let id = admission.next_id();
-        let _guard = admission.track_connection(&peer);
+    /// Completes the handshake, and serves the control connection until it closes.
+    async fn serve(&self, dialled: Link) {
+        let _guard = self.dialer.admission().track_connection(&dialled);
+        let Some(mut link) = self.establish(dialled).await else {
+            return;
+        };
         let (queue, frames) = mpsc::channel(SEND_QUEUE_CAPACITY);
-        let outbound = OutboundControl {
-            id,
-            identity: peer.identity,
-            connection: handshake.connection.clone(),
+        self.report(ConnectorEvent::Connected(ControlConnection {
+            peer: link.peer.clone(),
+            connection: link.connection.clone(),
             queue,
-        };
-        let connected = ConnectionEvent::OutboundConnected {
-            connector: self.id,
-            outbound,
-        };
-        if !self.report(connected).await {
-            return false;
-        }
-        write_frames(handshake, frames).await;
-        self.report(ConnectionEvent::OutboundClosed {
-            id,
-            node: self.node,
-        })
-        .await
+        }))
+        .await;
+        let code = self.exchange(&mut link, frames).await;
+        link.close(code);
+        self.report(ConnectorEvent::Disconnected).await;
     }
 
-    async fn report(&self, event: ConnectionEvent) -> bool {
-        self.events.send(event).await.is_ok()
+    async fn establish(&self, mut dialled: Link) -> Option<Link> {
+        if self.dials_control() {
+            dialled.confirm().await;
+            let admission = self.dialer.admission();
+            admission.await_confirmation(&mut dialled).await.ok()?;
+            return Some(dialled);
+        }
+        drop(dialled);
+        timeout(PROBE_INTERVAL, self.wait_for_inbound())
+            .await
+            .ok()?;
+        let mut link = self.inbound.lock().take()?;
+        link.confirm().await;
+        // The peer may have given up while this node could not reach it.
+        link.connection.close_reason().is_none().then_some(link)
+    }
+
+    async fn wait_for_inbound(&self) {
+        while self.inbound.lock().is_none() {
+            self.contacted.notified().await;
+        }
+    }
+
+    /// Carries traffic in both directions. Returns the code with which to close the connection.
+    async fn exchange(&self, link: &mut Link, frames: mpsc::Receiver<Vec<u8>>) -> CloseCode {
+        let read_frames = async {
+            loop {
+                match read_frame(&mut link.stream, &mut link.buffer).await {
+                    Ok(frame) => self.report(ConnectorEvent::Frame(frame)).await,
+                    Err(ReadFrameError::Closed) => return CloseCode::Done,
+                    Err(ReadFrameError::Malformed) => {
+                        let counters = self.dialer.admission().counters();
+                        return counters.malformed(&link.peer, "undecodable control frame");
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            // A peer's last datagram, which says that it is leaving, arrives just before the close.
+            biased;
+            () = self.read_datagrams(&link.connection) => CloseCode::Done,
+            () = write_frames(&mut link.send, frames) => CloseCode::Done,
+            () = self.wait_for_inbound() => CloseCode::Replaced,
+            code = read_frames => code,
+        }
+    }
+
+    /// Drops datagrams while the event queue is full.
+    async fn read_datagrams(&self, connection: &Connection) {
+        while let Ok(bytes) = connection.read_datagram().await {
+            let (from, bytes) = (self.node, bytes.to_vec());
+            let event = ConnectionEvent::Event(PeerEvent::Datagram { from, bytes });
+            self.events.try_send(event).ok();
+        }
+    }
+
+    /// Waits for space in the event queue.
+    async fn report(&self, event: ConnectorEvent) {
+        let (node, id) = (self.node, self.id);
+        let event = ConnectionEvent::Connector { node, id, event };
+        // The queue closes only when this task is stopped.
+        self.events.send(event).await.ok();
     }
 }
 
-/// Writes encoded frames until the connection or the queue closes.
-async fn write_frames(mut handshake: PeerHandshake, mut frames: mpsc::Receiver<Vec<u8>>) {
-    loop {
-        let first = tokio::select! {
-            biased;
-            _reason = handshake.connection.closed() => return,
-            first = frames.recv() => first,
-        };
-        let Some(mut batch) = first else {
-            close(&handshake.connection, CloseCode::Done);
-            return;
-        };
+/// Writes encoded frames until a write fails or the queue closes.
+async fn write_frames(stream: &mut SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
+    while let Some(mut batch) = frames.recv().await {
         while batch.len() < WRITE_BATCH_BYTES
             && let Ok(more) = frames.try_recv()
         {
             batch.extend_from_slice(&more);
         }
-        if handshake.send.write_all(&batch).await.is_err() {
-            close(&handshake.connection, CloseCode::Done);
+        if stream.write_all(&batch).await.is_err() {
             return;
         }
     }

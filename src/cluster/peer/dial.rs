@@ -6,28 +6,31 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::admission::{EvictionInhibitor, PeerAdmission, VerifiedPeer};
+use super::admission::{EvictionInhibitor, PeerAdmission};
+use super::link::{Link, close, read_frame, write_frame};
 use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
+use crate::engine::clock;
+use crate::protocol::frame::FrameBuffer;
 use crate::protocol::hello::VERSIONS;
 use crate::protocol::peer::{
-    ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
+    ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
 use crate::transport::endpoint::{client_endpoint_from, peer_config};
 use crate::transport::tls::{Credentials, certificate_name};
-use crate::transport::{CertError, CloseCode, TransportError, tls_alert};
+use crate::transport::{Backoff, CertError, CloseCode, TransportError, tls_alert};
 use crate::types::NodeId;
 
 /// Timeout per socket address. Allows for three consecutive lost packets on a slow path.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ensures that a restarted peer is found within a second.
-pub(crate) const MAX_REDIAL_BACKOFF: Duration = Duration::from_secs(1);
+pub(super) const MAX_REDIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A connection that lasts this long resets the redial backoff.
-pub(crate) const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(2);
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(2);
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -101,27 +104,6 @@ pub(super) struct PeerHandshake {
     pub(super) welcome: PeerWelcome,
 }
 
-impl PeerHandshake {
-    /// Confirms to the peer that it is the intended node, so that this connection replaces any
-    /// earlier one. A write error surfaces on the next use of the connection.
-    pub(super) async fn confirm(&mut self) {
-        let node = self.welcome.node;
-        let mut frame = Vec::new();
-        if encode(&PeerConfirm { node }, &mut frame).is_ok()
-            && let Err(error) = self.send.write_all(&frame).await
-        {
-            tracing::debug!(%error, "peer connection lost right after the handshake");
-        }
-    }
-}
-
-/// A [`PeerHandshake`] with a verified peer.
-#[derive(Debug)]
-pub(super) struct VerifiedConnection {
-    pub(super) handshake: PeerHandshake,
-    pub(super) peer: VerifiedPeer,
-}
-
 /// Connects and exchanges hellos with any node that has a certificate from the cluster's CA. It
 /// needs no cluster identity, so joining nodes use it too.
 #[derive(Debug)]
@@ -142,17 +124,6 @@ impl Handshaker {
             endpoints: Mutex::default(),
             eviction_inhibitor: EvictionInhibitor::default(),
         })
-    }
-
-    pub(super) const fn with_source_ip(mut self, source_ip: Option<IpAddr>) -> Self {
-        self.source_ip = source_ip;
-        self
-    }
-
-    /// Shares the listener's inhibitor, so that pending hellos inhibit evictions.
-    pub(super) fn with_inhibitor(mut self, inhibitor: &EvictionInhibitor) -> Self {
-        self.eviction_inhibitor = inhibitor.clone();
-        self
     }
 
     fn endpoint(&self, to: SocketAddr) -> Result<Endpoint, TransportError> {
@@ -206,16 +177,11 @@ impl Handshaker {
         })?;
         let connection = connecting.await.map_err(connection_failed)?;
         let (mut send, mut receive) = connection.open_bi().await.map_err(connection_failed)?;
-        let mut frame = Vec::new();
-        encode(hello, &mut frame).map_err(|_too_long| protocol_error())?;
         let _pending = self.eviction_inhibitor.begin_hello();
-        // If the peer has already rejected us, the read below returns the reason.
-        if let Err(error) = send.write_all(&frame).await {
-            tracing::debug!(%error, %address, "failed to send the hello");
-        }
+        write_frame(&mut send, hello).await;
         let mut buffer = FrameBuffer::default();
-        let response = read_hello_response(&mut receive, &mut buffer).await;
-        let response = response.ok_or_else(|| {
+        let response = read_frame::<PeerHelloResponse>(&mut receive, &mut buffer).await;
+        let response = response.map_err(|_| {
             connection
                 .close_reason()
                 .map_or_else(protocol_error, connection_failed)
@@ -241,19 +207,6 @@ impl Handshaker {
     }
 }
 
-async fn read_hello_response(
-    receive: &mut RecvStream,
-    buffer: &mut FrameBuffer,
-) -> Option<PeerHelloResponse> {
-    loop {
-        if let Some(body) = buffer.take().ok()? {
-            return decode(body).ok();
-        }
-        let chunk = receive.read_chunk(MAX_FRAME_BYTES, true).await.ok()??;
-        buffer.push(&chunk.bytes);
-    }
-}
-
 /// Resolves `address`, without caching.
 pub(super) async fn resolve(address: &Address) -> Result<Vec<SocketAddr>, PeerDialError> {
     let resolved = tokio::net::lookup_host(address.host_and_port());
@@ -267,51 +220,88 @@ pub(super) async fn resolve(address: &Address) -> Result<Vec<SocketAddr>, PeerDi
     }
 }
 
-/// Dials members of this node's cluster and verifies their identity.
+/// Calls `attempt` with each socket address of `address` until one succeeds.
+pub(super) async fn try_each_address<T, F>(
+    address: &Address,
+    attempt: impl Fn(SocketAddr) -> F,
+) -> Result<T, PeerDialError>
+where
+    F: Future<Output = Result<T, PeerDialError>>,
+{
+    let mut best_error = None;
+    for to in resolve(address).await? {
+        match attempt(to).await {
+            Ok(success) => return Ok(success),
+            Err(error) => best_error = Some(more_informative(best_error, error)),
+        }
+    }
+    Err(best_error.unwrap_or_else(|| PeerDialError::Resolve {
+        address: address.clone(),
+        source: std::io::ErrorKind::NotFound.into(),
+    }))
+}
+
+/// Dials members of this node's cluster and verifies their identity. Its sockets belong to the
+/// runtime on which it is first used.
 #[derive(Debug)]
-pub(super) struct PeerDialer {
+pub(crate) struct PeerDialer {
     admission: Arc<PeerAdmission>,
     handshaker: Handshaker,
 }
 
 impl PeerDialer {
-    pub(super) const fn new(admission: Arc<PeerAdmission>, handshaker: Handshaker) -> Self {
-        Self {
+    pub(super) fn new(
+        admission: Arc<PeerAdmission>,
+        credentials: &Credentials,
+    ) -> Result<Self, CertError> {
+        let handshaker = Handshaker {
+            source_ip: admission.local().source_ip,
+            eviction_inhibitor: admission.eviction_inhibitor().clone(),
+            ..Handshaker::new(credentials)?
+        };
+        Ok(Self {
             admission,
             handshaker,
-        }
+        })
     }
 
     pub(super) const fn admission(&self) -> &Arc<PeerAdmission> {
         &self.admission
     }
-    /// Tries each socket address of `address` until it reaches `node`.
+
+    /// Opens a replication link to `peer`.
+    ///
+    /// # Errors
+    /// Fails if the peer is unreachable or is a different incarnation. No commit was sent.
+    pub(crate) async fn dial_replica(&self, peer: &MemberId) -> Result<Link, PeerDialError> {
+        let kind = ConnectionKind::Replicate;
+        let mut link = self.dial(peer.node, &peer.address, kind).await?;
+        if link.peer.boot != peer.boot {
+            return Err(PeerDialError::WrongNode {
+                address: peer.address.clone(),
+                found: peer.node,
+            });
+        }
+        link.confirm().await;
+        Ok(link)
+    }
+
+    /// Connects to any incarnation of `node`.
     pub(super) async fn dial(
         &self,
         node: NodeId,
         address: &Address,
         kind: ConnectionKind,
-    ) -> Result<VerifiedConnection, PeerDialError> {
-        let mut best_error = None;
-        for to in resolve(address).await? {
-            let error = match self.dial_one(address, to, kind).await {
-                Ok(verified) if verified.peer.identity.node == node => return Ok(verified),
-                Ok(other) => {
-                    let found = other.peer.identity.node;
-                    close(&other.handshake.connection, CloseCode::Done);
-                    PeerDialError::WrongNode {
-                        address: address.clone(),
-                        found,
-                    }
-                }
-                Err(error) => error,
-            };
-            best_error = Some(more_informative(best_error, error));
-        }
-        Err(best_error.unwrap_or_else(|| PeerDialError::Resolve {
-            address: address.clone(),
-            source: std::io::ErrorKind::NotFound.into(),
-        }))
+    ) -> Result<Link, PeerDialError> {
+        try_each_address(address, |to| async move {
+            let link = self.dial_one(address, to, kind).await?;
+            if link.peer.node != node {
+                let (address, found) = (address.clone(), link.peer.node);
+                return Err(PeerDialError::WrongNode { address, found });
+            }
+            Ok(link)
+        })
+        .await
     }
 
     /// Connects to whichever member is at `to`.
@@ -320,48 +310,59 @@ impl PeerDialer {
         address: &Address,
         to: SocketAddr,
         kind: ConnectionKind,
-    ) -> Result<VerifiedConnection, PeerDialError> {
-        let hello = self.admission.local().hello(kind);
+    ) -> Result<Link, PeerDialError> {
+        let admission = &self.admission;
+        let hello = admission.local().hello(kind);
         let handshake = self.handshaker.connect(address, to, &hello).await?;
         let certificate = certificate_name(&handshake.connection);
-        match self
-            .admission
-            .verify_welcome(&handshake.welcome, certificate)
-        {
-            Ok(peer) => Ok(VerifiedConnection { handshake, peer }),
+        match admission.verify_welcome(&handshake.welcome, certificate) {
+            Ok(peer) => Ok(Link {
+                id: admission.next_id(),
+                peer,
+                connection: handshake.connection,
+                send: handshake.send,
+                stream: handshake.receive,
+                buffer: handshake.buffer,
+            }),
             Err(reason) => {
-                self.admission.record_rejection(&to, &reason);
+                admission.record_rejection(&to, &reason);
                 close(&handshake.connection, CloseCode::NotAdmitted);
-                Err(PeerDialError::PeerRejected {
-                    address: address.clone(),
-                    reason,
-                })
+                let address = address.clone();
+                Err(PeerDialError::PeerRejected { address, reason })
             }
-        }
-    }
-
-    /// Returns the identity of the node at `to`, or `None` if it is this node.
-    pub(super) async fn identify(
-        &self,
-        address: &Address,
-        to: SocketAddr,
-    ) -> Result<Option<MemberId>, PeerDialError> {
-        match self.dial_one(address, to, ConnectionKind::Join).await {
-            Ok(verified) => {
-                close(&verified.handshake.connection, CloseCode::Done);
-                Ok(Some(verified.peer.identity))
-            }
-            Err(PeerDialError::RejectedByPeer {
-                reason: PeerRejection::SameNode { .. },
-                ..
-            }) => Ok(None),
-            Err(error) => Err(error),
         }
     }
 }
 
-pub(super) fn close(connection: &Connection, code: CloseCode) {
-    connection.close(code.number(), code.as_str().as_bytes());
+/// Dials a link, serves it until it ends, and starts over after a backoff. Never returns.
+///
+/// `retry_now` cuts the backoff short, but only after a failed dial. Otherwise two nodes whose
+/// connections keep failing would prompt each other to redial without a pause.
+pub(crate) async fn keep_connected<D, S>(
+    dial: impl Fn() -> D,
+    serve: impl Fn(Link) -> S,
+    retry_now: &Notify,
+) where
+    D: Future<Output = Option<Link>>,
+    S: Future<Output = ()>,
+{
+    let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
+    loop {
+        let started_at = clock::mono_now();
+        let link = dial().await;
+        let dial_failed = link.is_none();
+        if let Some(link) = link {
+            serve(link).await;
+        }
+        if clock::mono_now().since(started_at) >= STABLE_CONNECTION_AGE {
+            backoff.reset();
+        }
+        tokio::select! {
+            biased;
+            () = retry_now.notified(), if dial_failed => backoff.reset(),
+            () = tokio::time::sleep(backoff.next_delay()) => {}
+        }
+    }
 }
 
 /// Picks the error that is more useful to an operator: a rejection or a wrong node, then a failed

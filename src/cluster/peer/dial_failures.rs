@@ -19,9 +19,11 @@ pub(super) struct DialFailures {
 }
 
 impl DialFailures {
+    #[cfg(test)]
     pub(super) const fn count(&self) -> u32 {
         self.count
     }
+
     /// Counts a failure, and returns advice if a warning is due: periodically, and when the advice
     /// has been different for several attempts in a row.
     pub(super) fn record(&mut self, error: &PeerDialError) -> Option<&'static str> {

@@ -9,9 +9,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::dial::{MAX_REDIAL_BACKOFF, PeerDialError, PeerDialer, resolve};
-use super::event::PeerEvent;
-use super::session::ConnectionEvent;
+use super::event::{ConnectionEvent, PeerEvent};
 use crate::cluster::gossip::identity::Address;
+use crate::protocol::peer::{ConnectionKind, PeerRejection};
 use crate::transport::Backoff;
 
 /// Maximum distinct rejections remembered, so that each is reported once. Nodes of one cluster give
@@ -22,7 +22,7 @@ const MAX_REMEMBERED_REJECTIONS: usize = 16;
 /// same address.
 const PARTIAL_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Which of the known peers have a session with this node.
+/// Which of the known peers are connected to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connectivity {
     Isolated,
@@ -57,9 +57,16 @@ pub(super) async fn discover_peers(
                 }
             };
             for to in resolved {
-                let event = match dialer.identify(seed, to).await {
-                    Ok(Some(identity)) => ConnectionEvent::Discovered { identity },
-                    Ok(None) => continue,
+                let event = match dialer.dial_one(seed, to, ConnectionKind::Probe).await {
+                    Ok(link) => ConnectionEvent::Contact {
+                        peer: link.peer,
+                        inbound: None,
+                    },
+                    // This node is one of its own seeds.
+                    Err(PeerDialError::RejectedByPeer {
+                        reason: PeerRejection::SameNode { .. },
+                        ..
+                    }) => continue,
                     Err(PeerDialError::RejectedByPeer { reason, .. })
                         if !reported.contains(&reason) =>
                     {

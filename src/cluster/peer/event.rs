@@ -1,23 +1,29 @@
-//! The events that the peer network delivers to the controller.
+//! The events that flow from the connections to the peer network, and on to the controller.
 
+use quinn::Connection;
+use tokio::sync::mpsc;
+
+use super::dial::PeerDialError;
 use super::frame::PeerFrame;
+use super::link::{Link, close};
 use super::snapshot::ChunkWriter;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::protocol::peer::PeerRejection;
 use crate::protocol::snapshot::SnapshotRequest;
+use crate::transport::CloseCode;
 use crate::types::NodeId;
 
 /// An output of [`super::PeerNetwork::next`].
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "most events are frames")]
 pub(crate) enum PeerEvent {
-    /// A session has started, with empty queues in both directions.
+    /// A control connection has opened, with empty queues in both directions.
     Connected { peer: MemberId },
-    /// The session has ended. Frames in flight in either direction are lost.
+    /// The connection has closed. Frames in flight in either direction are lost.
     Disconnected { peer: NodeId },
-    /// A frame of the current session.
+    /// A frame of the current connection.
     Frame { from: NodeId, frame: PeerFrame },
-    /// A SWIM packet. It needs no session.
+    /// A SWIM packet.
     Datagram { from: NodeId, bytes: Vec<u8> },
     /// A peer requests a snapshot. Dropping `chunks` aborts the transfer.
     SnapshotRequested {
@@ -37,4 +43,47 @@ pub(crate) enum PeerEvent {
         seed: Address,
         reason: PeerRejection,
     },
+}
+
+/// An input of the [`super::PeerNetwork`].
+#[derive(Debug)]
+pub(super) enum ConnectionEvent {
+    /// A peer has identified itself, by dialling this node or by responding as a seed.
+    Contact {
+        peer: MemberId,
+        /// The control connection that it has dialled, if any.
+        inbound: Option<Link>,
+    },
+    /// Ignored unless `id` is the peer's current connector.
+    Connector {
+        node: NodeId,
+        id: u64,
+        event: ConnectorEvent,
+    },
+    /// Forwarded to the controller unchanged.
+    Event(PeerEvent),
+}
+
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most events are frames")]
+pub(super) enum ConnectorEvent {
+    DialFailed(PeerDialError),
+    Connected(ControlConnection),
+    Frame(PeerFrame),
+    Disconnected,
+}
+
+/// An established control connection. Dropping it closes it.
+#[derive(Debug)]
+pub(super) struct ControlConnection {
+    pub(super) peer: MemberId,
+    pub(super) connection: Connection,
+    /// Encoded frames to send.
+    pub(super) queue: mpsc::Sender<Vec<u8>>,
+}
+
+impl Drop for ControlConnection {
+    fn drop(&mut self) {
+        close(&self.connection, CloseCode::Done);
+    }
 }

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use super::dial::{
-    Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, close, more_informative, resolve,
+    Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, more_informative, try_each_address,
 };
 use super::local::{self, ClusterIdentity};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::engine::clock;
 use crate::protocol::peer::{ConnectionKind, PeerRejection};
 use crate::transport::tls::Credentials;
-use crate::transport::{
-    ALERT_CERT_EXPIRED, Backoff, CERT_EXPIRED_HINT, CertError, CloseCode, error_chain,
-};
+use crate::transport::{ALERT_CERT_EXPIRED, Backoff, CERT_EXPIRED_HINT, CertError, error_chain};
 use crate::types::{BootCounter, NodeId, SLOT_COUNT};
 
 /// The identity that a new node will have.
@@ -132,18 +130,10 @@ async fn try_seeds(
     identity: &MemberId,
 ) -> Result<Joined, Option<PeerDialError>> {
     let mut best_error = None;
-    let mut record = |error| best_error = Some(more_informative(best_error.take(), error));
     for seed in seeds {
-        match resolve(seed).await {
-            Ok(resolved) => {
-                for to in resolved {
-                    match try_seed(handshaker, seed, to, identity).await {
-                        Ok(joined) => return Ok(joined),
-                        Err(error) => record(error),
-                    }
-                }
-            }
-            Err(error) => record(error),
+        match try_each_address(seed, |to| try_seed(handshaker, seed, to, identity)).await {
+            Ok(joined) => return Ok(joined),
+            Err(error) => best_error = Some(more_informative(best_error, error)),
         }
     }
     Err(best_error)
@@ -156,9 +146,7 @@ async fn try_seed(
     identity: &MemberId,
 ) -> Result<Joined, PeerDialError> {
     let hello = local::hello(identity, ConnectionKind::Join, 0, 0);
-    let handshake = handshaker.connect(seed, to, &hello).await?;
-    close(&handshake.connection, CloseCode::Done);
-    let welcome = handshake.welcome;
+    let welcome = handshaker.connect(seed, to, &hello).await?.welcome;
     let address = Address::new(&welcome.address).unwrap_or_else(|| seed.clone());
     let Some(key_secret) = welcome.key_secret.filter(|_| welcome.cluster != 0) else {
         return Err(PeerDialError::Protocol {

@@ -1,25 +1,25 @@
 //! Connections between the nodes of a cluster.
 //!
-//! Each node dials one control connection to every peer, and sends only on that one. The two
-//! control
-//! connections of a pair form a *session*, and frames are delivered only within a session. If
-//! either
-//! connection is lost or replaced, the other is closed too, and the next session starts with empty
-//! queues. So no message outlives its connection (consensus rule R6). SWIM packets travel as
-//! datagrams and need no session.
+//! Every kind of traffic has connections of its own, so that none can delay a control frame:
 //!
-//! - [`PeerNetwork`] runs on the controller's runtime. It dials peers and yields [`PeerEvent`]s.
-//! - [`PeerListener`] runs on the workers. It verifies inbound connections and forwards their
-//!   frames
-//!   through one bounded queue, which applies backpressure to all peers.
-//! - [`snapshot`] transfers use separate connections, so that they never delay control frames.
-//! - [`LinkDialer`] and [`LinkHandler`] establish the connections for replication.
-//! - [`join()`] joins a new node to a cluster.
+//! | traffic | connections | dialled on |
+//! |---|---|---|
+//! | control frames and SWIM datagrams | one per pair of nodes ([`connector`]) | the controller |
+//! | [`snapshot`]s | one per transfer | the controller |
+//! | replication | one per owner and replica | a worker |
+//! | forwarded requests | one per worker and peer | that worker |
+//!
+//! [`PeerDialer`] dials the first three, and [`keep_connected`] redials the long-lived ones.
+//! Forwarded requests use the client library's connection, whose reconnect loop also hands back
+//! unsent requests. [`PeerListener`] accepts all four, on the workers. A new node [`join()`]s first.
+//!
+//! [`PeerNetwork`] is the controller's view of the control connections. Each connection starts with
+//! empty queues, and its frames are delivered only between its [`PeerEvent::Connected`] and
+//! [`PeerEvent::Disconnected`]. So no message outlives its connection (consensus rule R6).
 //!
 //! Any holder of a node certificate from the cluster's CA is admitted. A known node id is bound to
 //! its certificate name, its highest boot counter and the address of that incarnation. An unknown
-//! id
-//! is a new node, whatever its certificate: removing a node bans its id, not its certificate.
+//! id is a new node, whatever its certificate: removing a node bans its id, not its certificate.
 
 mod admission;
 mod connector;
@@ -35,21 +35,19 @@ mod local;
 mod network;
 mod peer_acceptor;
 mod rejections;
-mod session;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use dial::{MAX_REDIAL_BACKOFF, STABLE_CONNECTION_AGE};
+pub(crate) use dial::{PeerDialer, keep_connected};
 pub(crate) use event::PeerEvent;
 pub(crate) use join::{JoiningNode, join};
-pub(crate) use link::{
-    InboundLink, LinkDialer, LinkFuture, LinkHandler, OutboundLink, ViolationReporter,
-};
+pub(crate) use link::{Link, LinkHandler};
 pub(crate) use listener::PeerListener;
 pub(crate) use local::{ClusterIdentity, LocalPeer, decode_requests_welcome};
 pub(crate) use network::PeerNetwork;
 #[cfg(test)]
 pub(crate) use peer_acceptor::{ForwardingPeer, PeerSession};
 pub(crate) use peer_acceptor::{PeerAcceptor, PeerSessionOutcome, RejectReason};
+pub(crate) use rejections::RejectionCounters;
 pub(crate) use snapshot::{ChunkReader, ChunkWriter, SnapshotClient, SnapshotStreamError};

@@ -1,6 +1,6 @@
-//! Maintains the sessions with all peers.
+//! Maintains the control connections with all peers.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,24 +8,21 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 
 use super::admission::PeerAdmission;
-use super::connector::ControlConnector;
-use super::dial::{Handshaker, PeerDialError, PeerDialer, close};
+use super::connector::Connector;
+use super::dial::{PeerDialError, PeerDialer};
 use super::dial_failures::DialFailures;
 use super::discovery::{Connectivity, discover_peers};
-use super::event::PeerEvent;
+use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, PeerEvent};
 use super::frame::PeerFrame;
-use super::link::LinkDialer;
+use super::link::{Link, close};
 use super::listener::PeerListener;
 use super::local::LocalPeer;
-use super::rejections::RejectionKind;
-use super::session::{
-    ConnectionEvent, ControlSession, InboundControl, OutboundControl, SessionEvent,
-};
+use super::rejections::{RejectionCounters, RejectionKind};
 use super::snapshot::SnapshotClient;
-use crate::cluster::gossip::identity::Address;
+use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::{MAX_NODES, Roster};
 use crate::protocol::frame::encode;
 use crate::protocol::peer::PeerRejection;
@@ -56,35 +53,20 @@ pub(crate) struct PeerNetwork {
     events_rx: mpsc::Receiver<ConnectionEvent>,
     events_tx: mpsc::Sender<ConnectionEvent>,
     connectivity: watch::Sender<Connectivity>,
-    tasks: JoinSet<()>,
-    discovery_task: Option<AbortHandle>,
+    discovery: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
 struct PeerState {
     roster_address: Option<Address>,
-    /// The address that it advertised when it was probed as a seed.
-    discovered_address: Option<Address>,
-    connector: Option<ControlConnector>,
-    session: ControlSession,
+    /// The address that the peer itself last gave, until a dial fails. It takes precedence, because
+    /// the roster is stale if all nodes have moved.
+    advertised_address: Option<Address>,
+    connector: Option<Connector>,
+    connection: Option<ControlConnection>,
     /// The last rejection that was reported, so that it is not reported again.
     last_rejection: Option<PeerRejection>,
     dial_failures: DialFailures,
-}
-
-impl PeerState {
-    /// The address to dial. The peer's own word takes precedence, because the roster is stale if
-    /// all nodes have moved.
-    fn address(&self) -> Option<Address> {
-        let advertised = self
-            .session
-            .inbound_identity()
-            .map(|identity| &identity.address);
-        advertised
-            .or(self.discovered_address.as_ref())
-            .or(self.roster_address.as_ref())
-            .cloned()
-    }
 }
 
 impl PeerNetwork {
@@ -99,10 +81,7 @@ impl PeerNetwork {
     ) -> Result<Self, CertError> {
         let admission = PeerAdmission::new(local, roster);
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-        let handshaker = Handshaker::new(credentials)?
-            .with_source_ip(admission.local().source_ip)
-            .with_inhibitor(admission.eviction_inhibitor());
-        let dialer = PeerDialer::new(Arc::clone(&admission), handshaker);
+        let dialer = PeerDialer::new(Arc::clone(&admission), credentials)?;
         let listener = PeerListener::new(Arc::clone(&admission), events_tx.clone());
         Ok(Self {
             admission,
@@ -114,8 +93,7 @@ impl PeerNetwork {
             events_rx,
             events_tx,
             connectivity: watch::Sender::new(Connectivity::Isolated),
-            tasks: JoinSet::new(),
-            discovery_task: None,
+            discovery: JoinSet::new(),
         })
     }
 
@@ -124,15 +102,16 @@ impl PeerNetwork {
         Arc::clone(&self.listener)
     }
 
-    /// Creates a link dialer with its own sockets, for use on another runtime.
+    /// Creates a dialer with its own sockets, for use on another runtime.
     ///
     /// # Errors
     /// Fails if the credentials are unusable.
-    pub(crate) fn link_dialer(&self, credentials: &Credentials) -> Result<LinkDialer, CertError> {
-        let handshaker =
-            Handshaker::new(credentials)?.with_source_ip(self.admission.local().source_ip);
-        let dialer = PeerDialer::new(Arc::clone(&self.admission), handshaker);
-        Ok(LinkDialer::new(dialer))
+    pub(crate) fn new_dialer(&self, credentials: &Credentials) -> Result<PeerDialer, CertError> {
+        PeerDialer::new(Arc::clone(&self.admission), credentials)
+    }
+
+    pub(crate) fn rejection_counters(&self) -> Arc<RejectionCounters> {
+        Arc::clone(self.admission.counters())
     }
 
     /// Creates a snapshot client for tasks on this runtime.
@@ -164,7 +143,7 @@ impl PeerNetwork {
     /// Sets the peers to stay connected to, at most [`MAX_NODES`].
     ///
     /// A target with this node's address is skipped, because it can no longer be there. A peer that
-    /// is not a target is still dialled back for as long as its inbound connection lasts.
+    /// is not a target may still connect, but is forgotten when it becomes unreachable.
     ///
     /// Must be called within the runtime.
     pub(crate) fn set_targets(&mut self, targets: Vec<(NodeId, Address)>) {
@@ -176,24 +155,17 @@ impl PeerNetwork {
             |(node, address): &(NodeId, Address)| *node != local.node && *address != local.address;
         let targets = targets.into_iter().filter(is_other);
         let targets: BTreeMap<_, _> = targets.take(MAX_NODES).collect();
-        let mut touched: BTreeSet<NodeId> = self.peers.keys().copied().collect();
-        touched.extend(targets.keys());
-        for node in touched {
-            let address = targets.get(&node).cloned();
-            let peer = self.peers.entry(node).or_default();
-            if address.is_none() && peer.roster_address.is_some() {
-                // It is no longer a member. If it disagrees, it will reconnect.
-                peer.discovered_address = None;
-                let mut events = Vec::new();
-                peer.session.close(&mut events);
-                peer.roster_address = None;
-                self.emit(node, events);
-            } else if peer.roster_address != address {
-                // The roster's address is newer than the discovered one.
-                peer.discovered_address = None;
-                peer.roster_address = address;
+        for node in targets.keys() {
+            self.peers.entry(*node).or_default();
+        }
+        for node in self.peers.keys().copied().collect::<Vec<_>>() {
+            let (peer, address) = (self.peer_mut(node), targets.get(&node));
+            if peer.roster_address.as_ref() != address {
+                // The roster's address is now the newer one.
+                peer.advertised_address = None;
+                peer.roster_address = address.cloned();
+                self.update_connector(node);
             }
-            self.update_connector(node);
         }
         self.update_connectivity();
     }
@@ -202,9 +174,7 @@ impl PeerNetwork {
     ///
     /// Must be called within the runtime.
     pub(crate) fn set_seeds(&mut self, seeds: Vec<Address>) {
-        if let Some(task) = self.discovery_task.take() {
-            task.abort();
-        }
+        self.discovery = JoinSet::new();
         if !seeds.is_empty() {
             let discovery = discover_peers(
                 Arc::clone(&self.dialer),
@@ -212,32 +182,20 @@ impl PeerNetwork {
                 self.connectivity.subscribe(),
                 self.events_tx.clone(),
             );
-            self.discovery_task = Some(self.tasks.spawn(discovery));
+            self.discovery.spawn(discovery);
         }
     }
 
-    /// The peers that have a session.
-    pub(crate) fn connected(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.peers
-            .iter()
-            .filter(|(_, peer)| peer.session.is_established())
-            .map(|(node, _)| *node)
-    }
-
-    /// The current round-trip time to each peer with an outbound connection.
+    /// The current round-trip time to each connected peer.
     pub(crate) fn round_trips(&self) -> Vec<(NodeId, Duration)> {
-        self.peers
-            .iter()
-            .filter_map(|(node, peer)| Some((*node, peer.session.outbound()?.connection.rtt())))
-            .collect()
+        let round_trip = |node| Some((node, self.connection(node)?.connection.rtt()));
+        self.peers.keys().copied().filter_map(round_trip).collect()
     }
 
-    /// Queues a frame, or drops it and returns `false` if there is no session. A full queue means
-    /// that the peer has stopped reading, and ends the session.
+    /// Queues a frame, or drops it and returns `false` if the peer is not connected. A full queue
+    /// means that the peer has stopped reading, and closes the connection.
     pub(crate) fn send(&mut self, to: NodeId, frame: &PeerFrame) -> bool {
-        let session = self.peers.get(&to).map(|peer| &peer.session);
-        let session = session.filter(|session| session.is_established());
-        let Some(outbound) = session.and_then(ControlSession::outbound) else {
+        let Some(control) = self.connection(to) else {
             return false;
         };
         let mut bytes = Vec::new();
@@ -245,32 +203,29 @@ impl PeerNetwork {
             tracing::error!(%error, "a control frame exceeds the size limit; please report this");
             return false;
         }
-        match outbound.queue.try_send(bytes) {
+        match control.queue.try_send(bytes) {
             Ok(()) => true,
             Err(TrySendError::Closed(_)) => false,
             Err(TrySendError::Full(_)) => {
                 // Log only once: more frames arrive before the close is noticed.
-                if outbound.connection.close_reason().is_none() {
+                if control.connection.close_reason().is_none() {
                     tracing::warn!(
                         peer = %to,
                         "send queue to peer is full: the peer or the network is too slow; \
                          reconnecting"
                     );
-                    close(&outbound.connection, CloseCode::SlowReader);
+                    close(&control.connection, CloseCode::SlowReader);
                 }
                 false
             }
         }
     }
 
-    /// Sends a SWIM packet. Returns `false` if there is no outbound connection or the packet is too
-    /// large.
+    /// Sends a SWIM packet. Returns `false` if the peer is not connected or the packet is too large.
     pub(crate) fn send_datagram(&self, to: NodeId, bytes: Vec<u8>) -> bool {
-        let peer = self.peers.get(&to);
-        let Some(outbound) = peer.and_then(|peer| peer.session.outbound()) else {
+        let Some(ControlConnection { connection, .. }) = self.connection(to) else {
             return false;
         };
-        let connection = &outbound.connection;
         let fits = connection.max_datagram_size().unwrap_or(0) >= bytes.len();
         fits && connection.send_datagram(Bytes::from(bytes)).is_ok()
     }
@@ -292,17 +247,15 @@ impl PeerNetwork {
     /// Closes all connections, notifying the peers of the shutdown, and stops dialling and
     /// accepting.
     pub(crate) fn shut_down(&mut self) {
-        self.tasks.abort_all();
+        self.discovery.abort_all();
         // The listener rejects peers once the queue is closed.
         self.events_rx.close();
         while self.events_rx.try_recv().is_ok() {}
-        for (node, mut peer) in std::mem::take(&mut self.peers) {
-            if let Some(outbound) = peer.session.outbound() {
-                close(&outbound.connection, CloseCode::ShuttingDown);
+        for (node, peer) in std::mem::take(&mut self.peers) {
+            if let Some(control) = peer.connection {
+                close(&control.connection, CloseCode::ShuttingDown);
+                self.ready.push_back(PeerEvent::Disconnected { peer: node });
             }
-            let mut events = Vec::new();
-            peer.session.close(&mut events);
-            self.emit(node, events);
         }
         self.addresses.write().clear();
     }
@@ -312,118 +265,86 @@ impl PeerNetwork {
         &self.admission
     }
 
+    pub(crate) fn connected(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let nodes = self.peers.keys().copied();
+        nodes.filter(|node| self.connection(*node).is_some())
+    }
+
+    fn connection(&self, node: NodeId) -> Option<&ControlConnection> {
+        self.peers.get(&node)?.connection.as_ref()
+    }
+
+    fn connector(&self, node: NodeId) -> Option<&Connector> {
+        self.peers.get(&node)?.connector.as_ref()
+    }
+
+    fn peer_mut(&mut self, node: NodeId) -> &mut PeerState {
+        self.peers.entry(node).or_default()
+    }
+
     /// Applies an event from a connection task, and queues the resulting [`PeerEvent`]s.
     fn on_connection_event(&mut self, event: ConnectionEvent) {
-        self.reap_tasks();
-        let mut events = Vec::new();
-        let node = match event {
-            ConnectionEvent::InboundConnected(inbound) => {
-                let node = inbound.identity.node;
-                self.on_inbound_connected(inbound, &mut events);
-                node
-            }
-            ConnectionEvent::OutboundConnected {
-                connector,
-                outbound,
-            } => {
-                let node = outbound.identity.node;
-                self.on_outbound_connected(connector, outbound, &mut events);
-                node
-            }
-            ConnectionEvent::InboundClosed { id, from } => {
-                if let Some(peer) = self.peers.get_mut(&from) {
-                    peer.session.on_inbound_closed(id, &mut events);
+        match event {
+            ConnectionEvent::Contact { peer, inbound } => self.on_contact(peer, inbound),
+            ConnectionEvent::Connector { node, id, event } => {
+                // The controller was told that a stopped connector's connection has closed (R6).
+                if self.connector(node).map(Connector::id) == Some(id) {
+                    self.on_connector_event(node, event);
                 }
-                from
             }
-            ConnectionEvent::OutboundClosed { id, node } => {
-                if let Some(peer) = self.peers.get_mut(&node) {
-                    peer.session.on_outbound_closed(id, &mut events);
-                }
-                node
+            ConnectionEvent::Event(event) => self.ready.push_back(event),
+        }
+    }
+
+    fn on_contact(&mut self, peer: MemberId, inbound: Option<Link>) {
+        let node = peer.node;
+        if self.peers.len() >= MAX_NODES && !self.peers.contains_key(&node) {
+            // A peer without a connector is only remembered so that its warnings are not repeated.
+            self.peers.retain(|_, state| state.connector.is_some());
+            if self.peers.len() >= MAX_NODES {
+                return;
             }
-            ConnectionEvent::Frame { id, from, frame } => {
-                if let Some(peer) = self.peers.get_mut(&from) {
-                    peer.session.on_frame(id, frame, &mut events);
-                }
-                return self.emit(from, events);
-            }
-            ConnectionEvent::DialFailed { node, error } => {
-                self.on_dial_failed(node, error);
-                node
-            }
-            ConnectionEvent::Discovered { identity } => {
-                let node = identity.node;
-                if self.has_capacity_for(node) {
-                    self.peers.entry(node).or_default().discovered_address = Some(identity.address);
-                }
-                node
-            }
-            ConnectionEvent::Event(event) => return self.ready.push_back(event),
-        };
-        self.emit(node, events);
+        }
+        match self.connection(node).map(|control| control.peer.boot) {
+            Some(connected) if connected > peer.boot => return,
+            Some(connected) if connected < peer.boot => self.stop_connector(node),
+            Some(_) | None => {}
+        }
+        self.peer_mut(node).advertised_address = Some(peer.address);
         self.update_connector(node);
-    }
-
-    fn on_inbound_connected(&mut self, inbound: InboundControl, events: &mut Vec<SessionEvent>) {
-        let node = inbound.identity.node;
-        if !self.has_capacity_for(node) {
-            close(&inbound.connection, CloseCode::NotAdmitted);
-            return;
-        }
-        let peer = self.peers.entry(node).or_default();
-        peer.session.on_inbound_connected(inbound, events);
-        if peer.session.outbound().is_none()
-            && let Some(connector) = &peer.connector
-        {
-            connector.retry_now();
+        if let Some(connector) = self.connector(node) {
+            connector.on_contact(inbound);
         }
     }
 
-    fn on_outbound_connected(
-        &mut self,
-        connector: u64,
-        outbound: OutboundControl,
-        events: &mut Vec<SessionEvent>,
-    ) {
-        match self.peers.get_mut(&outbound.identity.node) {
-            Some(peer) if peer.connector.as_ref().map(ControlConnector::id) == Some(connector) => {
-                peer.last_rejection = None;
-                peer.dial_failures = DialFailures::default();
-                peer.session.on_outbound_connected(outbound, events);
+    fn on_connector_event(&mut self, node: NodeId, event: ConnectorEvent) {
+        match event {
+            ConnectorEvent::Frame(frame) => {
+                self.ready.push_back(PeerEvent::Frame { from: node, frame });
             }
-            // The connector was stopped after it connected.
-            _ => close(&outbound.connection, CloseCode::Done),
-        }
-    }
-
-    fn has_capacity_for(&self, node: NodeId) -> bool {
-        self.peers.len() < MAX_NODES || self.peers.contains_key(&node)
-    }
-
-    fn reap_tasks(&mut self) {
-        while let Some(ended) = self.tasks.try_join_next() {
-            if let Err(error) = ended
-                && error.is_panic()
-            {
-                tracing::error!(%error, "a peer connection task panicked; please report this");
+            ConnectorEvent::Connected(control) => {
+                let peer = control.peer.clone();
+                self.ready.push_back(PeerEvent::Connected { peer });
+                let state = self.peer_mut(node);
+                state.connection = Some(control);
+                state.last_rejection = None;
+                state.dial_failures = DialFailures::default();
+                self.update_connectivity();
+            }
+            ConnectorEvent::Disconnected => {
+                self.disconnect(node);
+                self.update_connector(node);
+            }
+            ConnectorEvent::DialFailed(error) => {
+                self.on_dial_failed(node, error);
+                self.update_connector(node);
             }
         }
     }
 
-    /// Converts session events to [`PeerEvent`]s and queues them.
-    fn emit(&mut self, node: NodeId, events: Vec<SessionEvent>) {
-        let changed = events
-            .iter()
-            .any(|event| !matches!(event, SessionEvent::Frame(_)));
-        for event in events {
-            self.ready.push_back(match event {
-                SessionEvent::Ended => PeerEvent::Disconnected { peer: node },
-                SessionEvent::Established(peer) => PeerEvent::Connected { peer },
-                SessionEvent::Frame(frame) => PeerEvent::Frame { from: node, frame },
-            });
-        }
-        if changed {
+    fn disconnect(&mut self, node: NodeId) {
+        if self.peer_mut(node).connection.take().is_some() {
+            self.ready.push_back(PeerEvent::Disconnected { peer: node });
             self.update_connectivity();
         }
     }
@@ -431,7 +352,7 @@ impl PeerNetwork {
     /// Updates the connectivity, which decides how often seeds are probed.
     fn update_connectivity(&self) {
         let is_missing =
-            |peer: &PeerState| peer.roster_address.is_some() && !peer.session.is_established();
+            |peer: &PeerState| peer.roster_address.is_some() && peer.connection.is_none();
         let connectivity = if self.connected().next().is_none() {
             Connectivity::Isolated
         } else if self.peers.values().any(is_missing) {
@@ -446,11 +367,9 @@ impl PeerNetwork {
     fn on_dial_failed(&mut self, node: NodeId, error: PeerDialError) {
         let source = &error as &dyn std::error::Error;
         tracing::debug!(peer = %node, error = source, "failed to dial peer");
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
+        let is_isolated = self.connected().next().is_none();
+        let peer = self.peer_mut(node);
         if let Some(advice) = peer.dial_failures.record(&error) {
-            let is_isolated = *self.connectivity.borrow() == Connectivity::Isolated;
             let hint = if is_isolated { ALL_MOVED_HINT } else { "" };
             tracing::warn!(
                 peer = %node,
@@ -458,8 +377,8 @@ impl PeerNetwork {
                 "peer unreachable; {advice}{hint}"
             );
         }
-        // A discovered address gets one attempt. Discovery continues until all peers are connected.
-        peer.discovered_address = None;
+        // An advertised address gets one attempt. A peer that is up will make contact again.
+        peer.advertised_address = None;
         let (reason, by_peer) = match error {
             PeerDialError::RejectedByPeer { reason, .. } => (reason, true),
             PeerDialError::PeerRejected { reason, .. } => (reason, false),
@@ -477,50 +396,29 @@ impl PeerNetwork {
 
     /// Starts, restarts or stops the peer's connector to match its current address.
     fn update_connector(&mut self, node: NodeId) {
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
+        let peer = self.peer_mut(node);
+        let address = peer
+            .advertised_address
+            .as_ref()
+            .or(peer.roster_address.as_ref());
+        let Some(address) = address.cloned() else {
+            // It is not a member. If it disagrees, it will make contact.
+            return self.stop_connector(node);
         };
-        let address = peer.address();
-        let has_failed = peer.dial_failures.count() > 0 || peer.last_rejection.is_some();
-        // A working connection is kept even if the peer advertises another address.
-        let may_replace = address.is_none() || peer.session.outbound().is_none();
-        let is_outdated = |connector: &mut ControlConnector| {
-            may_replace && address.as_ref() != Some(connector.address())
-        };
-        if let Some(connector) = peer.connector.take_if(is_outdated) {
-            connector.stop();
-            let mut events = Vec::new();
-            peer.session.abandon_outbound(&mut events);
-            self.emit(node, events);
-        }
-        if let Some(address) = address {
-            self.ensure_connector(node, address);
-            return;
-        }
-        self.addresses.write().remove(&node);
-        // Discovery will find this peer again while some are missing. Keep its failure history
-        // until then, so that warnings are not repeated, but never crowd out new peers.
-        let keep_history = has_failed
-            && self.peers.len() < MAX_NODES / 2
-            && *self.connectivity.borrow() != Connectivity::Full;
-        if !keep_history {
-            self.peers.remove(&node);
+        // A working connection is kept even if the peer's address has changed.
+        if peer.connection.is_none()
+            && peer.connector.as_ref().map(Connector::address) != Some(&address)
+        {
+            self.addresses.write().insert(node, address.clone());
+            let (dialer, events) = (Arc::clone(&self.dialer), self.events_tx.clone());
+            self.peer_mut(node).connector = Some(Connector::spawn(dialer, node, address, events));
         }
     }
 
-    fn ensure_connector(&mut self, node: NodeId, address: Address) {
-        if let Some(peer) = self.peers.get_mut(&node)
-            && peer.connector.is_none()
-        {
-            peer.connector = Some(ControlConnector::spawn(
-                &mut self.tasks,
-                Arc::clone(&self.dialer),
-                node,
-                address.clone(),
-                self.events_tx.clone(),
-            ));
-            self.addresses.write().insert(node, address);
-        }
+    fn stop_connector(&mut self, node: NodeId) {
+        self.peer_mut(node).connector = None;
+        self.addresses.write().remove(&node);
+        self.disconnect(node);
     }
 }
 
@@ -529,15 +427,63 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::cluster::gossip::identity::MemberId;
     use crate::cluster::peer::dial_failures::FAILURES_BEFORE_WARNING;
     use crate::cluster::peer::tests::{TestNode, connected_pair, free_address};
     use crate::transport::certs::CertificateAuthority;
     use crate::types::BootCounter;
 
     fn discovered(node: NodeId, address: &Address) -> ConnectionEvent {
-        let identity = MemberId::new(node, address.clone(), BootCounter(1));
-        ConnectionEvent::Discovered { identity }
+        let peer = MemberId::new(node, address.clone(), BootCounter(1));
+        let inbound = None;
+        ConnectionEvent::Contact { peer, inbound }
+    }
+
+    fn report(net: &mut PeerNetwork, node: NodeId, event: ConnectorEvent) {
+        let id = net.connector(node).unwrap().id();
+        net.on_connection_event(ConnectionEvent::Connector { node, id, event });
+    }
+
+    #[tokio::test]
+    async fn frames_of_an_earlier_incarnation_are_dropped() {
+        let authority = CertificateAuthority::create("test").unwrap();
+        let (mut one, two) = connected_pair(&authority).await;
+        let (node, address) = (two.id, two.address.clone());
+        one.with_network(move |net| {
+            let id = net.connector(node).unwrap().id();
+            let (peer, inbound) = (MemberId::new(node, address, BootCounter(2)), None);
+            net.on_connection_event(ConnectionEvent::Contact { peer, inbound });
+            let event = ConnectorEvent::Frame(PeerFrame::RosterDigest(1));
+            net.on_connection_event(ConnectionEvent::Connector { node, id, event });
+            let ready = net.ready.make_contiguous();
+            assert!(matches!(ready, [PeerEvent::Disconnected { .. }]));
+            assert!(!net.send(node, &PeerFrame::RosterDigest(2)));
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_malformed_frame_closes_only_its_connection() {
+        let authority = CertificateAuthority::create("test").unwrap();
+        let (mut one, two) = connected_pair(&authority).await;
+        let mut events = std::mem::replace(&mut one.events, mpsc::channel(1).1);
+        tokio::spawn(async move { while events.recv().await.is_some() {} });
+        let garbage: [&[u8]; 3] = [&[0xff; 4], &[1, 0, 0, 0, 0xff], &[3, 0, 0, 0, 2, 1, 1]];
+        for (n, bytes) in (1_u8..).zip(garbage) {
+            let mut faulty = TestNode::start(&authority, u128::from(n) + 2);
+            let targets = vec![(one.id, one.address.clone())];
+            faulty.with_network(|net| net.set_targets(targets)).await;
+            assert_eq!(faulty.describe_next().await, "connected 1");
+            let connection = faulty.with_network(move |net| {
+                let control = net.connection(NodeId(1)).unwrap();
+                control.queue.try_send(bytes.to_vec()).unwrap();
+                control.connection.clone()
+            });
+            let reason = connection.await.closed().await.to_string();
+            assert!(reason.contains("invalid frame"), "{reason}");
+            assert_eq!(one.rejections(RejectionKind::Malformed).await, u64::from(n));
+        }
+        let frame = PeerFrame::RosterDigest(1);
+        assert!(one.with_network(move |net| net.send(two.id, &frame)).await);
     }
 
     #[tokio::test]
@@ -585,7 +531,7 @@ mod tests {
                         address: address.clone(),
                         ip: Ipv4Addr::LOCALHOST.into(),
                     };
-                    net.on_connection_event(ConnectionEvent::DialFailed { node, error });
+                    report(net, node, ConnectorEvent::DialFailed(error));
                     let peer = &net.peers[&node];
                     assert!(peer.connector.is_none(), "a dead address is redialled");
                     assert_eq!(peer.dial_failures.count(), failures);
@@ -607,7 +553,7 @@ mod tests {
                     address: address.clone(),
                     reason: PeerRejection::Removed { node: 1 },
                 };
-                net.on_connection_event(ConnectionEvent::DialFailed { node, error });
+                report(net, node, ConnectorEvent::DialFailed(error));
                 assert_eq!(net.peers[&node].dial_failures.count(), 0);
                 assert_eq!(net.ready.len(), 1);
             }

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::cluster::gossip::identity::MemberId;
 use crate::engine::clock;
 use crate::telemetry::LogThrottle;
+use crate::transport::CloseCode;
 
 /// Why a peer or its input was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +31,7 @@ pub(super) enum RejectionKind {
 
 /// Rejections per [`RejectionKind`] since the process started.
 #[derive(Debug, Default)]
-pub(super) struct RejectionCounters([RejectionCounter; 7]);
+pub(crate) struct RejectionCounters([RejectionCounter; 7]);
 
 #[derive(Debug, Default)]
 struct RejectionCounter {
@@ -47,6 +49,12 @@ impl RejectionCounters {
         if let Some(suppressed) = due {
             tracing::warn!(from = %peer, ?kind, reason, suppressed, "rejected input from a peer");
         }
+    }
+
+    /// Records an undecodable or invalid frame, and returns the close code for it.
+    pub(crate) fn malformed(&self, peer: &MemberId, reason: &str) -> CloseCode {
+        self.record(RejectionKind::Malformed, &peer.address, reason);
+        CloseCode::BadFrame
     }
 
     pub(super) fn total(&self) -> u64 {

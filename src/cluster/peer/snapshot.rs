@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::time::timeout;
 
-use super::dial::{PeerDialError, PeerDialer, close};
+use super::dial::{PeerDialError, PeerDialer};
 use crate::cluster::gossip::identity::Address;
 use crate::protocol::frame::{FrameBuffer, FrameError, decode, encode_within};
 use crate::protocol::peer::ConnectionKind;
@@ -112,40 +112,9 @@ impl Drop for ChunkWriter {
     }
 }
 
-/// The connection of one snapshot request. Dropping it closes it.
-#[derive(Debug)]
-struct SnapshotConnection(Connection);
-
-impl SnapshotConnection {
-    async fn request(self, request: &SnapshotRequest) -> Result<ChunkReader, SnapshotStreamError> {
-        let opened = self.0.open_bi().await;
-        let (mut send, stream) = opened.map_err(|_| SnapshotStreamError::Interrupted)?;
-        let mut frame = Vec::new();
-        encode_within(MAX_SNAPSHOT_FRAME_BYTES, request, &mut frame)?;
-        let written = timeout(STALL_TIMEOUT, send.write_all(&frame)).await;
-        let written = written.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
-        written.map_err(|_| SnapshotStreamError::Interrupted)?;
-        send.finish()
-            .map_err(|_| SnapshotStreamError::Interrupted)?;
-        Ok(ChunkReader {
-            _connection: self,
-            stream,
-            buffer: FrameBuffer::with_max(MAX_SNAPSHOT_FRAME_BYTES),
-            received_bytes: 0,
-        })
-    }
-}
-
-impl Drop for SnapshotConnection {
-    fn drop(&mut self) {
-        close(&self.0, CloseCode::Done);
-    }
-}
-
 /// Reads the response to a snapshot request. Dropping it closes the connection.
 #[derive(Debug)]
 pub(crate) struct ChunkReader {
-    _connection: SnapshotConnection,
     stream: RecvStream,
     buffer: FrameBuffer,
     received_bytes: u64,
@@ -207,39 +176,35 @@ impl SnapshotClient {
         from: NodeId,
         request: &SnapshotRequest,
     ) -> Result<ChunkReader, SnapshotStreamError> {
-        let address = self.addresses.read().get(&from).cloned();
-        let address = address.ok_or(SnapshotStreamError::UnknownAddress { node: from })?;
-        let verified = self
-            .dialer
-            .dial(from, &address, ConnectionKind::Snapshot)
-            .await?;
-        SnapshotConnection(verified.handshake.connection)
-            .request(request)
-            .await
+        let opened = self.connect(from).await?.open_bi().await;
+        let (mut send, stream) = opened.map_err(|_| SnapshotStreamError::Interrupted)?;
+        let mut frame = Vec::new();
+        encode_within(MAX_SNAPSHOT_FRAME_BYTES, request, &mut frame)?;
+        let written = timeout(STALL_TIMEOUT, send.write_all(&frame)).await;
+        let written = written.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
+        written.map_err(|_| SnapshotStreamError::Interrupted)?;
+        send.finish()
+            .map_err(|_| SnapshotStreamError::Interrupted)?;
+        Ok(ChunkReader {
+            stream,
+            buffer: FrameBuffer::with_max(MAX_SNAPSHOT_FRAME_BYTES),
+            received_bytes: 0,
+        })
+    }
+
+    async fn connect(&self, node: NodeId) -> Result<Connection, SnapshotStreamError> {
+        let address = self.addresses.read().get(&node).cloned();
+        let address = address.ok_or(SnapshotStreamError::UnknownAddress { node })?;
+        let link = self.dialer.dial(node, &address, ConnectionKind::Snapshot);
+        Ok(link.await?.connection)
     }
 
     /// Sends `bytes` in place of a request, and waits for the peer to close the connection.
     #[cfg(test)]
-    pub(crate) async fn send_garbage(
-        &self,
-        to: NodeId,
-        bytes: &[u8],
-    ) -> Result<(), SnapshotStreamError> {
-        let address = self.addresses.read().get(&to).cloned();
-        let address = address.ok_or(SnapshotStreamError::UnknownAddress { node: to })?;
-        let verified = self
-            .dialer
-            .dial(to, &address, ConnectionKind::Snapshot)
-            .await?;
-        let connection = verified.handshake.connection;
-        let (mut send, _receive) = connection
-            .open_bi()
-            .await
-            .map_err(|_| SnapshotStreamError::Interrupted)?;
-        send.write_all(bytes)
-            .await
-            .map_err(|_| SnapshotStreamError::Interrupted)?;
+    pub(crate) async fn send_garbage(&self, to: NodeId, bytes: &[u8]) {
+        let connection = self.connect(to).await.unwrap();
+        let (mut send, _receive) = connection.open_bi().await.unwrap();
+        send.write_all(bytes).await.unwrap();
         connection.closed().await;
-        Ok(())
     }
 }

@@ -47,6 +47,7 @@ fn hello_encodings_are_stable() {
         (ConnectionKind::Snapshot, "02"),
         (ConnectionKind::Join, "03"),
         (ConnectionKind::Replicate, "04"),
+        (ConnectionKind::Probe, "05"),
     ];
     for (kind, last) in kinds {
         let golden = format!("110000000101058020ac020703613a310364726c{last}");

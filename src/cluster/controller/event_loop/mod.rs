@@ -175,12 +175,12 @@ impl Controller {
 
         let network = PeerNetwork::new(local.clone(), roster.clone(), credentials)?;
         let runtimes = workers.into_iter().map(|handle| {
-            let dialer = network.link_dialer(credentials)?;
+            let dialer = Arc::new(network.new_dialer(credentials)?);
             Ok(StreamRuntime { handle, dialer })
         });
         let runtimes = runtimes.collect::<Result<_, CertError>>()?;
-        let streams = ReplicationStreams::start(engine, replicator, runtimes)
-            .map_err(ClusterStartError::Thread)?;
+        let rejections = network.rejection_counters();
+        let streams = ReplicationStreams::start(engine, replicator, runtimes, rejections);
         network
             .listener()
             .set_replication_handler(streams.acceptor());
@@ -858,7 +858,7 @@ impl Controller {
             return Err(CommandError::PeerUnreachable { node, unreachable });
         }
         for lost in removed {
-            // The roster change has closed any session that outlived the node. Consensus must learn
+            // The roster change has closed any connection that outlived the node. Consensus must learn
             // of that first, because it refuses to force-recover from a connected node.
             if self.members.is_connected(lost) {
                 self.on_disconnected(lost).await;

@@ -101,7 +101,7 @@ impl Fixture {
         let address = Address::new(&self.node.address().to_string()).unwrap();
         let targets = vec![(self.owner, address)];
         peer.with_network(move |net| net.set_targets(targets)).await;
-        // The node sends its first frame once it considers the session established.
+        // The node sends its first frame once it considers the connection established.
         while !matches!(peer.event().await, PeerEvent::Frame { .. }) {}
         peer
     }
@@ -117,7 +117,7 @@ impl Fixture {
         let sent = self.peer.with_network(move |net: &mut PeerNetwork| {
             frames.iter().all(|frame| net.send(owner, frame))
         });
-        assert!(sent.await, "the session has ended");
+        assert!(sent.await, "the connection has closed");
     }
 
     pub(super) async fn rejected_count(&self) -> u64 {
@@ -210,7 +210,7 @@ impl Fixture {
     }
 }
 
-/// Waits for the session, and then forwards the node's consensus messages and roster frames to
+/// Waits for the connection, and then forwards the node's consensus messages and roster frames to
 /// channels.
 async fn listen(
     peer: &mut TestNode,

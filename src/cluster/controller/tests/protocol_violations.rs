@@ -262,7 +262,7 @@ async fn random_bytes_on_a_snapshot_stream_are_rejected() {
     let client = fixture.peer.with_network(|net| net.snapshot_client()).await;
     for garbage in [&[0xff_u8; 64][..], &[5, 0, 0, 0, 9, 9, 9, 9, 9]] {
         let before = fixture.rejected_count().await;
-        client.send_garbage(owner, garbage).await.unwrap();
+        client.send_garbage(owner, garbage).await;
         fixture
             .wait_for_rejection("garbage on a snapshot stream", before)
             .await;

@@ -29,7 +29,7 @@ async fn only_entries_that_changed_are_relayed() {
     ] {
         fixture.send(roster_frames(&entries)).await;
         let relayed = loop {
-            // Skips the full roster that was sent when the session began.
+            // Skips the full roster that was sent when the connection opened.
             let nodes = fixture.rosters.recv().await.unwrap();
             if nodes.contains(&70) {
                 break nodes;

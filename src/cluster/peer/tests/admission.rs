@@ -10,10 +10,12 @@ use crate::cluster::peer::ClusterIdentity;
 use crate::cluster::peer::admission::MAX_CLONE_ATTEMPTS;
 use crate::cluster::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
 use crate::cluster::peer::frame::PeerFrame;
+use crate::cluster::peer::link::{ReadFrameError, read_frame, write_frame};
 use crate::cluster::peer::rejections::RejectionKind;
-use crate::protocol::frame::encode;
 use crate::protocol::hello::VERSIONS;
-use crate::protocol::peer::{ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection};
+use crate::protocol::peer::{
+    ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection,
+};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{ServerEndpointConfig, bind};
@@ -149,7 +151,7 @@ async fn a_clone_is_rejected_while_the_original_is_connected() {
         rejection.to_string().contains("certificate `node-2`"),
         "{rejection}"
     );
-    // The original's session is unaffected.
+    // The original's connection is unaffected.
     let frame = PeerFrame::RosterDigest(1);
     assert!(
         two.with_network(move |net| net.send(NodeId(1), &frame))
@@ -240,9 +242,7 @@ async fn two_clones_that_dial_each_other_at_once_do_not_both_get_evicted() {
     let response: PeerHelloResponse = Err(PeerRejection::StaleDataDir {
         reason: "copied".to_owned(),
     });
-    let mut frame = Vec::new();
-    encode(&response, &mut frame).unwrap();
-    send.write_all(&frame).await.unwrap();
+    write_frame(&mut send, &response).await;
     assert_eq!(
         one.describe_next().await,
         format!("rejected by seed {at}: copied")
@@ -283,7 +283,7 @@ async fn a_newer_clone_is_evicted_only_if_the_cluster_does_not_admit_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_shut_down_ends_its_sessions_and_admits_nobody() {
+async fn a_node_that_has_shut_down_closes_its_connections_and_admits_nobody() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, _two) = connected_pair(&authority).await;
     one.with_network(PeerNetwork::shut_down).await;
@@ -368,7 +368,7 @@ async fn a_seed_of_another_cluster_is_reported_once() {
 }
 
 #[tokio::test]
-async fn an_unconfirmed_connection_does_not_disturb_the_session() {
+async fn an_unconfirmed_connection_does_not_replace_the_current_one() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = connected_pair(&authority).await;
     let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
@@ -384,28 +384,33 @@ async fn an_unconfirmed_connection_does_not_disturb_the_session() {
 }
 
 #[tokio::test]
-async fn a_malformed_frame_closes_only_its_connection() {
+async fn a_control_connection_needs_the_lower_id_and_a_valid_confirmation() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, two) = connected_pair(&authority).await;
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
-    let at = free_address();
-    let garbage: [&[u8]; 4] = [
-        &[0xff; 4],
-        &[1, 0, 0, 0, 0xff],
-        &[3, 0, 0, 0, 2, 1, 1],
-        &[0, 0, 0, 0],
-    ];
-    for (n, bytes) in (1..).zip(garbage) {
-        let mut handshake = connect(&dialer, &one, hello(3, n, &at)).await.unwrap();
-        // The last case is sent in place of the confirmation.
-        if !bytes.ends_with(&[0; 4]) {
-            handshake.confirm().await;
-        }
-        handshake.send.write_all(bytes).await.unwrap();
+    let mut two = TestNode::start(&authority, 2);
+    for (count, (id, confirmed)) in (1..).zip([(1, 9), (3, 2)]) {
+        let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(id))).unwrap();
+        let handshake = connect(&dialer, &two, hello(id, 1, &free_address())).await;
+        let mut handshake = handshake.unwrap();
+        write_frame(&mut handshake.send, &PeerConfirm { node: confirmed }).await;
         let reason = handshake.connection.closed().await.to_string();
         assert!(reason.contains("invalid frame"), "{reason}");
-        assert_eq!(one.rejections(RejectionKind::Malformed).await, n);
+        assert_eq!(two.rejections(RejectionKind::Malformed).await, count);
     }
-    let frame = PeerFrame::RosterDigest(1);
-    assert!(one.with_network(move |net| net.send(two.id, &frame)).await);
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_be_dialled_back_does_not_connect() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut two = TestNode::start(&authority, 2);
+    let three = TestNode::start(&authority, 3);
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
+    let handshake = connect(&dialer, &two, hello(1, 1, &three.address)).await;
+    let mut handshake = handshake.unwrap();
+    write_frame(&mut handshake.send, &PeerConfirm { node: 2 }).await;
+    let reply = read_frame::<PeerConfirm>(&mut handshake.receive, &mut handshake.buffer).await;
+    assert_eq!(reply, Err(ReadFrameError::Closed));
+    assert!(
+        !two.with_network(|net| net.send(NodeId(1), &PeerFrame::RosterDigest(1)))
+            .await
+    );
 }

@@ -1,8 +1,8 @@
 //! Tests with real QUIC connections on loopback.
 
 mod admission;
+mod connecting;
 mod joining;
-mod sessions;
 mod snapshots;
 
 use std::sync::Arc;
@@ -142,7 +142,7 @@ impl TestNode {
     }
 
     /// The number of rejections of this kind.
-    async fn rejections(&mut self, kind: RejectionKind) -> u64 {
+    pub(super) async fn rejections(&mut self, kind: RejectionKind) -> u64 {
         self.with_network(move |net| net.admission().counters().count(kind))
             .await
     }
@@ -219,7 +219,7 @@ async fn drive(
     }
 }
 
-/// Starts nodes 1 and 2 and waits for their session.
+/// Starts nodes 1 and 2 and waits until they are connected.
 pub(crate) async fn connected_pair(authority: &CertificateAuthority) -> (TestNode, TestNode) {
     let mut one = TestNode::start(authority, 1);
     let mut two = TestNode::start(authority, 2);

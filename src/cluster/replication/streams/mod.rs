@@ -1,8 +1,8 @@
 //! Replication streams: one QUIC stream from each owner to each peer, with commits flowing one way
 //! and acknowledgements the other, both in order.
 //!
-//! A node opens a stream to every peer with which it has a control session, and reopens it whenever
-//! the stream or the session is lost. Frames in flight are then lost, and the replica starts the
+//! A node opens a stream to every peer with which it has a control connection, and reopens it
+//! whenever either is lost. Frames in flight are then lost, and the replica starts the
 //! new stream with all of that owner's slots behind (R6).
 //!
 //! The same connections carry the pings of the failure detector, because both of their ends run on
@@ -22,24 +22,31 @@ mod sender;
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 
 use self::events::StreamEvents;
 use self::inbound::InboundStreams;
 use self::receiver::StreamAcceptor;
-pub(crate) use self::sender::StreamRuntime;
-use self::sender::{DesiredStreams, SenderPool};
+use self::sender::Senders;
 use super::replicator::Replicator;
 use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::gossip::identity::MemberId;
-use crate::cluster::peer::LinkHandler;
+use crate::cluster::peer::{LinkHandler, PeerDialer, RejectionCounters};
 use crate::engine::Engine;
-use crate::runtime::Thread;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
+
+/// A worker runtime on which sender tasks can run.
+#[derive(Debug)]
+pub(crate) struct StreamRuntime {
+    pub(crate) handle: Handle,
+    /// May only be used on that runtime.
+    pub(crate) dialer: Arc<PeerDialer>,
+}
 
 /// The controller's handle on all replication streams. Dropping it closes the outbound ones.
 #[derive(Debug)]
@@ -49,54 +56,51 @@ pub(crate) struct ReplicationStreams {
     inbound: Arc<InboundStreams>,
     acceptor: Arc<StreamAcceptor>,
     events: Arc<StreamEvents>,
-    desired: watch::Sender<DesiredStreams>,
-    pool_thread: Mutex<Option<Thread>>,
-    #[cfg(test)]
-    pool: std::sync::Weak<SenderPool>,
+    senders: Arc<Senders>,
+    runtimes: Vec<StreamRuntime>,
+    /// Assigns senders to `runtimes` in turn.
+    next_runtime: AtomicUsize,
+    /// One task per peer. Dropping an entry aborts it.
+    sender_tasks: Mutex<BTreeMap<NodeId, JoinSet<()>>>,
+    _timer_task: JoinSet<()>,
 }
 
 impl ReplicationStreams {
-    /// Starts the thread that supervises the senders. The senders themselves run on `runtimes`.
-    ///
-    /// # Errors
-    /// If the thread cannot be started, or `runtimes` is empty.
+    /// Starts the replicator's timer on the first of `runtimes`, which must not be empty.
     pub(crate) fn start(
         engine: &Arc<Engine>,
         replicator: &Arc<Replicator>,
         runtimes: Vec<StreamRuntime>,
-    ) -> io::Result<Arc<Self>> {
-        let first = runtimes.first().ok_or(io::ErrorKind::InvalidInput)?;
-        let violations = first.dialer.violation_reporter();
+        rejections: Arc<RejectionCounters>,
+    ) -> Arc<Self> {
         let (inbound, events) = (Arc::default(), Arc::default());
         let acceptor = StreamAcceptor::new(
             Arc::clone(engine),
             Arc::clone(&inbound),
-            violations.clone(),
+            Arc::clone(&rejections),
             Arc::clone(&events),
             Arc::clone(replicator),
         );
-        let pool = Arc::new(SenderPool::new(
+        let senders = Arc::new(Senders::new(
             Arc::clone(engine),
             Arc::clone(replicator),
-            runtimes,
-            violations,
+            rejections,
             Arc::clone(&events),
         ));
-        #[cfg(test)]
-        let weak_pool = Arc::downgrade(&pool);
-        let (desired, desired_rx) = watch::channel(DesiredStreams::default());
-        let pool_thread = Thread::spawn("replication", async move || pool.run(desired_rx).await)?;
-        Ok(Arc::new(Self {
+        let mut timer_task = JoinSet::new();
+        timer_task.spawn_on(Arc::clone(&senders).run_timer(), &runtimes[0].handle);
+        Arc::new(Self {
             engine: Arc::clone(engine),
             replicator: Arc::clone(replicator),
             inbound,
             acceptor: Arc::new(acceptor),
             events,
-            desired,
-            pool_thread: Mutex::new(Some(pool_thread)),
-            #[cfg(test)]
-            pool: weak_pool,
-        }))
+            senders,
+            runtimes,
+            next_runtime: AtomicUsize::new(0),
+            sender_tasks: Mutex::default(),
+            _timer_task: timer_task,
+        })
     }
 
     /// The handler for streams that other nodes open.
@@ -104,14 +108,19 @@ impl ReplicationStreams {
         Arc::clone(&self.acceptor) as _
     }
 
-    /// Opens a stream to a peer whose control session has begun, replacing any existing one (R6).
+    /// Opens a stream to a peer that has connected, replacing any existing one (R6).
     pub(crate) fn connect(&self, peer: &MemberId) {
-        self.desired.send_modify(|desired| desired.add(peer));
+        let index = self.next_runtime.fetch_add(1, Ordering::Relaxed) % self.runtimes.len();
+        let StreamRuntime { handle, dialer } = &self.runtimes[index];
+        let sender = Arc::clone(&self.senders).run_sender(peer.clone(), Arc::clone(dialer));
+        let mut task = JoinSet::new();
+        task.spawn_on(sender, handle);
+        self.sender_tasks.lock().insert(peer.node, task);
     }
 
-    /// Closes the stream to a peer whose control session has ended.
+    /// Closes the stream to a peer that has disconnected.
     pub(crate) fn disconnect(&self, peer: NodeId) {
-        self.desired.send_modify(|desired| desired.remove(peer));
+        self.sender_tasks.lock().remove(&peer);
     }
 
     /// Sends `peer` all further commits of `slots`. Returns `false` if there is no stream to it.
@@ -215,23 +224,5 @@ impl ReplicationStreams {
     /// Waits for the next [`ConsensusEvent::Heartbeat`]. Cancel safe.
     pub(crate) async fn next_heartbeat(&self) -> ConsensusEvent {
         self.events.next_heartbeat().await
-    }
-
-    /// Closes all outbound streams. Blocks until the supervisor thread has exited; the sender tasks
-    /// end when their runtimes next poll them.
-    pub(crate) fn stop(&self) {
-        self.desired.send_modify(DesiredStreams::stop);
-        drop(self.pool_thread.lock().take());
-    }
-
-    #[cfg(test)]
-    fn senders_finished(&self) -> bool {
-        self.pool.strong_count() == 0
-    }
-}
-
-impl Drop for ReplicationStreams {
-    fn drop(&mut self) {
-        self.stop();
     }
 }

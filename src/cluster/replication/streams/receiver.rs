@@ -9,13 +9,14 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quinn::{RecvStream, SendStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::events::StreamEvents;
 use super::inbound::{InboundStream, InboundStreams, PendingAppend, ReceiverExit};
-use crate::cluster::peer::{InboundLink, LinkFuture, LinkHandler, ViolationReporter};
+use crate::cluster::peer::{Link, LinkHandler, RejectionCounters};
 use crate::cluster::replication::Replicator;
 use crate::engine::{CommitQuorum, Engine};
 use crate::policy::Durability;
@@ -40,7 +41,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct StreamAcceptor {
     engine: Arc<Engine>,
     streams: Arc<InboundStreams>,
-    violations: ViolationReporter,
+    rejections: Arc<RejectionCounters>,
     events: Arc<StreamEvents>,
     replicator: Arc<Replicator>,
 }
@@ -49,14 +50,14 @@ impl StreamAcceptor {
     pub(super) const fn new(
         engine: Arc<Engine>,
         streams: Arc<InboundStreams>,
-        violations: ViolationReporter,
+        rejections: Arc<RejectionCounters>,
         events: Arc<StreamEvents>,
         replicator: Arc<Replicator>,
     ) -> Self {
         Self {
             engine,
             streams,
-            violations,
+            rejections,
             events,
             replicator,
         }
@@ -67,7 +68,7 @@ impl StreamAcceptor {
     pub(super) async fn receive(
         &self,
         inbound: &Arc<InboundStream>,
-        link: InboundLink,
+        link: Link,
     ) -> Option<CloseCode> {
         let mut receiver = ReplicationReceiver {
             acceptor: self,
@@ -88,15 +89,14 @@ impl StreamAcceptor {
             ReceiverExit::Interrupted => Some(CloseCode::Interrupted),
             ReceiverExit::SlowOwner => Some(CloseCode::SlowReader),
             ReceiverExit::ProtocolViolation(reason) => {
-                self.violations.malformed(&link.peer, reason);
-                Some(CloseCode::BadFrame)
+                Some(self.rejections.malformed(&link.peer, reason))
             }
         }
     }
 }
 
 impl LinkHandler for StreamAcceptor {
-    fn serve(&self, link: InboundLink) -> LinkFuture<'_> {
+    fn serve(&self, link: Link) -> BoxFuture<'_, Option<CloseCode>> {
         Box::pin(async move {
             let owner = link.peer.node;
             if let Some(old) = self.streams.get(owner) {

@@ -2,26 +2,20 @@
 //!
 //! One [`ReplicationSender`] task per peer connects, writes the peer's outbox and reads its
 //! acknowledgements. These tasks run on the worker threads, where most commits are made and
-//! awaited. A [`SenderPool`] on a thread of its own starts and stops them, and drives the
-//! replicator's timer.
+//! awaited. So does the replicator's timer, because the controller may block in a sync.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
-use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::events::StreamEvents;
 use crate::cluster::gossip::identity::MemberId;
-use crate::cluster::peer::{
-    LinkDialer, MAX_REDIAL_BACKOFF, OutboundLink, STABLE_CONNECTION_AGE, ViolationReporter,
-};
+use crate::cluster::peer::{Link, PeerDialer, RejectionCounters, keep_connected};
 use crate::cluster::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
 use crate::cluster::replication::replicator::Replicator;
 use crate::cluster::replication::tracker::ReplicaReport;
@@ -29,7 +23,7 @@ use crate::engine::{CommitQuorum, Engine, clock};
 use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
-use crate::transport::{Backoff, CloseCode, PING_INTERVAL, Pinger};
+use crate::transport::{CloseCode, PING_INTERVAL, Pinger};
 use crate::types::{NodeId, Slot};
 
 /// How often the replicator's timer runs.
@@ -47,135 +41,60 @@ const MAX_PING_INTERVAL: Duration = Duration::from_millis(400);
 /// Limit on one read of acknowledgements.
 const MAX_READ_BYTES: usize = 64 << 10;
 
-/// A worker runtime on which sender tasks can run.
+/// What the sender tasks share.
 #[derive(Debug)]
-pub(crate) struct StreamRuntime {
-    pub(crate) handle: Handle,
-    /// May only be used on that runtime.
-    pub(crate) dialer: LinkDialer,
-}
-
-/// The peers that should have a stream, as published to the [`SenderPool`].
-#[derive(Debug, Default)]
-pub(super) struct DesiredStreams {
-    /// Each peer with the number of its control session. A new session gets a new stream (R6).
-    peers: BTreeMap<NodeId, (usize, MemberId)>,
-    session_count: usize,
-    stopped: bool,
-}
-
-impl DesiredStreams {
-    pub(super) fn add(&mut self, peer: &MemberId) {
-        self.session_count += 1;
-        self.peers
-            .insert(peer.node, (self.session_count, peer.clone()));
-    }
-
-    pub(super) fn remove(&mut self, peer: NodeId) {
-        self.peers.remove(&peer);
-    }
-
-    pub(super) const fn stop(&mut self) {
-        self.stopped = true;
-    }
-}
-
-/// Supervises the sender tasks, and holds what they share.
-#[derive(Debug)]
-pub(super) struct SenderPool {
+pub(super) struct Senders {
     engine: Arc<Engine>,
     replicator: Arc<Replicator>,
-    runtimes: Vec<StreamRuntime>,
-    violations: ViolationReporter,
+    rejections: Arc<RejectionCounters>,
     events: Arc<StreamEvents>,
-    /// Serializes [`SenderPool::forward_reports`].
+    /// Serializes [`Senders::forward_reports`].
     report_lock: Mutex<()>,
 }
 
-struct SenderTask {
-    session: usize,
-    handle: AbortHandle,
-}
-
-impl SenderPool {
+impl Senders {
     pub(super) fn new(
         engine: Arc<Engine>,
         replicator: Arc<Replicator>,
-        runtimes: Vec<StreamRuntime>,
-        violations: ViolationReporter,
+        rejections: Arc<RejectionCounters>,
         events: Arc<StreamEvents>,
     ) -> Self {
-        assert!(!runtimes.is_empty(), "senders need a runtime");
         Self {
             engine,
             replicator,
-            runtimes,
-            violations,
+            rejections,
             events,
             report_lock: Mutex::default(),
         }
     }
 
-    /// Keeps one sender running per desired peer, until stopped.
-    pub(super) async fn run(self: Arc<Self>, mut desired: watch::Receiver<DesiredStreams>) {
-        let mut senders = BTreeMap::new();
-        let mut tasks = JoinSet::new();
-        let mut next_tick = clock::mono_now();
-        loop {
-            // All arms are cancel safe.
-            tokio::select! {
-                changed = desired.changed() => {
-                    let desired = desired.borrow_and_update();
-                    if changed.is_err() || desired.stopped {
-                        return;
-                    }
-                    self.reconcile(&desired, &mut senders, &mut tasks);
-                }
-                () = tokio::time::sleep(next_tick.since(clock::mono_now())) => {
-                    let now = clock::mono_now();
-                    next_tick = now.plus(TICK_INTERVAL);
-                    self.replicator.tick(now);
-                    if self.replicator.sync_waiters().any() {
-                        let synced_elsewhere = self.replicator.synced_elsewhere();
-                        self.engine.committer().record_sync_wait(synced_elsewhere);
-                    }
-                    self.forward_reports();
-                }
-                Some(result) = tasks.join_next() => {
-                    if let Err(error) = result && error.is_panic() {
-                        tracing::error!(%error, "replication sender panicked; please report this bug");
-                    }
-                }
+    /// Maintains the stream to one incarnation of one peer, until the task is aborted.
+    pub(super) async fn run_sender(self: Arc<Self>, peer: MemberId, dialer: Arc<PeerDialer>) {
+        let dial = || async {
+            let link = dialer.dial_replica(&peer).await;
+            if let Err(error) = &link {
+                let (peer, error) = (peer.node, error as &dyn std::error::Error);
+                tracing::debug!(%peer, error, "failed to open replication stream");
             }
-        }
+            link.ok()
+        };
+        let sender = ReplicationSender {
+            peer: peer.clone(),
+            shared: self,
+        };
+        keep_connected(dial, |link| sender.serve(link), &Notify::new()).await;
     }
 
-    fn reconcile(
-        self: &Arc<Self>,
-        desired: &DesiredStreams,
-        senders: &mut BTreeMap<NodeId, SenderTask>,
-        tasks: &mut JoinSet<()>,
-    ) {
-        senders.retain(|node, task| {
-            let session = desired.peers.get(node).map(|(session, _)| *session);
-            let is_current = session == Some(task.session) && !task.handle.is_finished();
-            if !is_current {
-                task.handle.abort();
+    /// Drives the replicator's timer, until the task is aborted.
+    pub(super) async fn run_timer(self: Arc<Self>) {
+        loop {
+            self.replicator.tick(clock::mono_now());
+            if self.replicator.sync_waiters().any() {
+                let synced_elsewhere = self.replicator.synced_elsewhere();
+                self.engine.committer().record_sync_wait(synced_elsewhere);
             }
-            is_current
-        });
-        for (&node, &(session, ref peer)) in &desired.peers {
-            senders.entry(node).or_insert_with(|| {
-                // Round-robin over the workers.
-                let runtime = session % self.runtimes.len();
-                let sender = ReplicationSender {
-                    peer: peer.clone(),
-                    pool: Arc::clone(self),
-                    runtime,
-                };
-                let handle = tasks.spawn_on(sender.run(), &self.runtimes[runtime].handle);
-                SenderTask { session, handle }
-            });
+            self.forward_reports();
+            tokio::time::sleep(TICK_INTERVAL).await;
         }
     }
 
@@ -213,64 +132,43 @@ enum SenderExit {
     ProtocolViolation(&'static str),
 }
 
-/// Maintains the stream to one incarnation of one peer, until its task is aborted.
+/// Serves the streams to one incarnation of one peer.
 #[derive(Debug)]
 struct ReplicationSender {
     peer: MemberId,
-    pool: Arc<SenderPool>,
-    /// Index of the runtime on which the task runs.
-    runtime: usize,
+    shared: Arc<Senders>,
 }
 
 /// Unregisters a stream when dropped, which includes the task being aborted.
 struct StreamRegistration<'a> {
-    pool: &'a SenderPool,
+    shared: &'a Senders,
     peer: NodeId,
     stream_id: u64,
 }
 
 impl Drop for StreamRegistration<'_> {
     fn drop(&mut self) {
-        let replicator = &self.pool.replicator;
+        let replicator = &self.shared.replicator;
         replicator.outboxes().remove(self.peer, self.stream_id);
         replicator.on_disconnected(self.peer, self.stream_id);
-        self.pool.forward_reports();
+        self.shared.forward_reports();
     }
 }
 
 impl ReplicationSender {
-    async fn run(self) {
-        let dialer = &self.pool.runtimes[self.runtime].dialer;
-        let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
-        loop {
-            let started = clock::mono_now();
-            match dialer.dial(&self.peer).await {
-                Ok(link) => self.serve(link).await,
-                Err(error) => {
-                    let (peer, error) = (self.peer.node, &error as &dyn std::error::Error);
-                    tracing::debug!(%peer, error, "failed to open replication stream");
-                }
-            }
-            if clock::mono_now().since(started) >= STABLE_CONNECTION_AGE {
-                backoff.reset();
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
-    }
-
-    async fn serve(&self, mut link: OutboundLink) {
-        let (pool, peer, stream_id) = (&*self.pool, self.peer.node, link.id);
-        let outbox = pool
+    async fn serve(&self, mut link: Link) {
+        let (shared, peer, stream_id) = (&*self.shared, self.peer.node, link.id);
+        let outbox = shared
             .replicator
             .outboxes()
             .open(peer, stream_id, MAX_OUTBOX_BYTES);
         let registration = StreamRegistration {
-            pool,
+            shared,
             peer,
             stream_id,
         };
-        pool.replicator.on_connected(peer, stream_id);
-        pool.forward_reports();
+        shared.replicator.on_connected(peer, stream_id);
+        shared.forward_reports();
         tracing::debug!(%peer, stream_id, "replication stream opened");
         let buffer = std::mem::take(&mut link.buffer).with_limit(MAX_REPLICATION_FRAME_BYTES);
         let exit = tokio::select! {
@@ -292,8 +190,7 @@ impl ReplicationSender {
                 CloseCode::Replaced
             }
             SenderExit::ProtocolViolation(reason) => {
-                pool.violations.malformed(&self.peer, reason);
-                CloseCode::BadFrame
+                shared.rejections.malformed(&self.peer, reason)
             }
         });
     }
@@ -303,9 +200,9 @@ impl ReplicationSender {
         let mut pinger = Pinger::new(connection);
         while !pinger.is_dead() {
             let is_responsive = pinger.ping().await;
-            self.pool.events.heartbeat(self.peer.node, is_responsive);
+            self.shared.events.heartbeat(self.peer.node, is_responsive);
             if is_responsive {
-                let peers = u32::try_from(self.pool.replicator.outboxes().count());
+                let peers = u32::try_from(self.shared.replicator.outboxes().count());
                 let interval = PING_SPACING.saturating_mul(peers.unwrap_or(u32::MAX));
                 tokio::time::sleep(interval.clamp(PING_INTERVAL, MAX_PING_INTERVAL)).await;
             }
@@ -338,7 +235,7 @@ impl ReplicationSender {
                     return SenderExit::ProtocolViolation(reason);
                 }
             }
-            self.pool.forward_reports();
+            self.shared.forward_reports();
             let Ok(Some(chunk)) = stream.read_chunk(MAX_READ_BYTES, true).await else {
                 return SenderExit::ConnectionLost;
             };
@@ -348,7 +245,7 @@ impl ReplicationSender {
 
     /// Passes a replica's frame to the replicator. The error describes a protocol violation.
     fn on_frame(&self, stream_id: u64, frame: ReplicaFrame) -> Result<(), &'static str> {
-        let (replicator, peer) = (&self.pool.replicator, self.peer.node);
+        let (replicator, peer) = (&self.shared.replicator, self.peer.node);
         match frame {
             ReplicaFrame::Applied { through, rejected } => {
                 if !replicator.on_applied(peer, stream_id, through, &rejected) {
@@ -373,7 +270,7 @@ impl ReplicationSender {
 
     /// Periodically sends the clocks of the peer's slots.
     async fn send_clocks(&self, stream_id: u64) -> Infallible {
-        let (committer, peer) = (self.pool.engine.committer(), self.peer.node);
+        let (committer, peer) = (self.shared.engine.committer(), self.peer.node);
         loop {
             let slots = self.slot_clocks(stream_id);
             if !slots.is_empty() {
@@ -383,7 +280,7 @@ impl ReplicationSender {
                 let flush = committer.wait_durable(committer.committed() + 1, Durability::Process);
                 if matches!(timeout(CLOCK_INTERVAL, flush).await, Ok(Ok(()))) {
                     let frame = OwnerFrame::Clocks { slots };
-                    self.pool
+                    self.shared
                         .replicator
                         .outboxes()
                         .send(peer, stream_id, &frame);
@@ -395,9 +292,9 @@ impl ReplicationSender {
 
     /// Slot number, epoch counter and clock (in ms) of each slot that is replicated on this stream.
     fn slot_clocks(&self, stream_id: u64) -> Vec<(u16, u64, u64)> {
-        let (table, now) = (self.pool.engine.table(), self.pool.engine.now());
+        let (table, now) = (self.shared.engine.table(), self.shared.engine.now());
         let slots = self
-            .pool
+            .shared
             .replicator
             .subscribed_slots(self.peer.node, stream_id);
         slots

@@ -5,7 +5,7 @@ use quinn::Connection;
 
 use super::protocol_violations::{GROUP, commit, frame};
 use super::*;
-use crate::cluster::peer::InboundLink;
+use crate::cluster::peer::Link;
 use crate::cluster::replication::streams::inbound::InboundStream;
 use crate::protocol::frame::FrameBuffer;
 use crate::protocol::replication::OwnerFrame;
@@ -18,7 +18,7 @@ async fn a_slot_that_is_following_by_now_is_reported_as_behind_only_if_its_owner
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
-    let mut link = dialer.dial(&replica.identity).await.unwrap();
+    let mut link = dialer.dial_replica(&replica.identity).await.unwrap();
     // The first commit of an epoch that the replica does not follow yet.
     link.send.write_all(&commit(1, &GROUP)).await.unwrap();
     // By the time of the acknowledgement, the commit is buffered and the event is queued.
@@ -46,9 +46,9 @@ async fn a_slot_that_is_following_by_now_is_reported_as_behind_only_if_its_owner
 }
 
 /// A link that is older than all others. Only its buffer is read, so any QUIC stream will do.
-async fn old_link(owner: &TestNode, connection: &Connection) -> InboundLink {
+async fn old_link(owner: &TestNode, connection: &Connection) -> Link {
     let (send, stream) = connection.open_bi().await.unwrap();
-    InboundLink {
+    Link {
         id: 0,
         peer: owner.identity.clone(),
         connection: connection.clone(),
@@ -64,7 +64,7 @@ async fn frames_of_a_replaced_stream_are_ignored() {
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
-    let newest = dialer.dial(&replica.identity).await.unwrap();
+    let newest = dialer.dial_replica(&replica.identity).await.unwrap();
     let mut old = old_link(&owner, &newest.connection).await;
     let slots = Slot::all().collect::<SlotSet>();
     old.buffer.push(&frame(&OwnerFrame::Behind { slots }));
@@ -85,7 +85,7 @@ async fn a_stream_that_arrives_late_does_not_end_its_replacement() {
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
-    let mut newest = dialer.dial(&replica.identity).await.unwrap();
+    let mut newest = dialer.dial_replica(&replica.identity).await.unwrap();
     while replica.streams.inbound.get(owner.id()).is_none() {
         tokio::task::yield_now().await;
     }

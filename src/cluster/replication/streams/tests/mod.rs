@@ -22,7 +22,7 @@ use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::Roster;
 use crate::cluster::peer::tests::{CLUSTER, credentials, node_name};
 use crate::cluster::peer::{
-    ChunkWriter, LinkDialer, LinkHandler, LocalPeer, PeerEvent, PeerNetwork,
+    ChunkWriter, LinkHandler, LocalPeer, PeerDialer, PeerEvent, PeerNetwork,
 };
 use crate::engine::slots::{Installation, SlotSource};
 use crate::engine::test_util::{open_engine, options, replicator};
@@ -109,10 +109,11 @@ impl TestNode {
         let network = PeerNetwork::new(local, Roster::default(), &credentials).unwrap();
         let runtime = StreamRuntime {
             handle: Handle::current(),
-            dialer: network.link_dialer(&credentials).unwrap(),
+            dialer: Arc::new(network.new_dialer(&credentials).unwrap()),
         };
+        let rejections = network.rejection_counters();
         let streams =
-            ReplicationStreams::start(&engine, &replicator(&engine), vec![runtime]).unwrap();
+            ReplicationStreams::start(&engine, &replicator(&engine), vec![runtime], rejections);
         let server = Server::new(
             Arc::new(FakeBackend::default()),
             ServerLimits::default(),
@@ -171,10 +172,10 @@ impl TestNode {
     }
 
     /// A dialer for opening streams by hand.
-    async fn dialer(&self, authority: &CertificateAuthority) -> LinkDialer {
+    async fn dialer(&self, authority: &CertificateAuthority) -> PeerDialer {
         let credentials = credentials(authority, Role::Node, &node_name(self.id().0));
         let dialer = self
-            .with_network(move |network| network.link_dialer(&credentials))
+            .with_network(move |network| network.new_dialer(&credentials))
             .await;
         dialer.unwrap()
     }
@@ -334,9 +335,10 @@ impl TestNode {
         for task in self.running.drain(..) {
             task.await.unwrap();
         }
-        self.streams.stop();
+        let senders = Arc::downgrade(&self.streams.senders);
+        drop(self.streams);
         // The sender tasks run on this runtime, and hold references to the engine.
-        while !self.streams.senders_finished() {
+        while senders.strong_count() > 0 {
             tokio::task::yield_now().await;
         }
     }

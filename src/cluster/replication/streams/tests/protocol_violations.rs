@@ -1,8 +1,10 @@
 //! A peer violates the replication protocol: its stream is closed, the violation is counted, and no
 //! state changes.
 
+use futures_util::future::BoxFuture;
+
 use super::*;
-use crate::cluster::peer::{InboundLink, LinkFuture, LinkHandler, OutboundLink};
+use crate::cluster::peer::Link;
 use crate::protocol::frame::encode_within;
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::transport::CloseCode;
@@ -16,7 +18,7 @@ pub(super) struct FaultyReplica {
 }
 
 impl LinkHandler for FaultyReplica {
-    fn serve(&self, mut link: InboundLink) -> LinkFuture<'_> {
+    fn serve(&self, mut link: Link) -> BoxFuture<'_, Option<CloseCode>> {
         Box::pin(async move {
             link.send.write_all(&self.bytes).await.ok();
             let code = code(link.connection.closed().await);
@@ -36,7 +38,7 @@ fn code(error: quinn::ConnectionError) -> Option<CloseCode> {
     }
 }
 
-/// The next close code, skipping streams that were merely replaced by a new session.
+/// The next close code, skipping streams that were merely replaced after a reconnect.
 pub(super) async fn next_close_code(
     close_codes: &mut mpsc::Receiver<Option<CloseCode>>,
 ) -> Option<CloseCode> {
@@ -102,7 +104,7 @@ async fn a_replica_that_violates_the_protocol_is_disconnected_every_time() {
 }
 
 /// Sends `bytes` on the link, and returns the code with which the replica closes it.
-async fn send_and_await_close(link: &mut OutboundLink, bytes: &[u8]) -> Option<CloseCode> {
+async fn send_and_await_close(link: &mut Link, bytes: &[u8]) -> Option<CloseCode> {
     link.send.write_all(bytes).await.unwrap();
     code(link.connection.closed().await)
 }
@@ -136,7 +138,7 @@ async fn an_owner_that_violates_the_protocol_is_disconnected_and_changes_nothing
         frame(&OwnerFrame::Clocks { slots: clocks }),
     ];
     for (n, bytes) in (1..).zip(violations) {
-        let mut link = dialer.dial(&replica.identity).await.unwrap();
+        let mut link = dialer.dial_replica(&replica.identity).await.unwrap();
         assert_eq!(
             send_and_await_close(&mut link, &bytes).await,
             Some(CloseCode::BadFrame)
@@ -162,7 +164,7 @@ async fn a_node_cannot_send_commits_or_clocks_for_another_owners_slots() {
     let (owner, replica) = start_pair(&authority).await;
     let impostor = TestNode::start(&authority, 3);
     let dialer = impostor.dialer(&authority).await;
-    let mut link = dialer.dial(&replica.identity).await.unwrap();
+    let mut link = dialer.dial_replica(&replica.identity).await.unwrap();
     let clocks = Slot::all().map(|slot| (slot.number(), 7, u64::MAX / 2));
     let slots = clocks.collect();
     let bytes = [frame(&OwnerFrame::Clocks { slots }), commit(1, &GROUP)].concat();

@@ -1,4 +1,4 @@
-//! Establishing and replacing sessions, discovery, and forwarded requests.
+//! Establishing and replacing control connections, discovery, and forwarded requests.
 
 use super::{CLUSTER, PeerEvent, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::cluster::consensus::ConsensusMessage;
@@ -64,15 +64,20 @@ async fn frames_and_datagrams_flow_in_both_directions() {
 }
 
 #[tokio::test]
-async fn an_unknown_peer_is_dialled_back() {
+async fn a_peer_that_only_one_side_knows_is_connected() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let mut one = TestNode::start(&authority, 1);
-    let mut two = TestNode::start(&authority, 2);
-    two.set_targets(&[&one]).await;
-    assert_eq!(one.describe_next().await, "connected 2");
-    assert_eq!(two.describe_next().await, "connected 1");
-    two.stop().await;
-    assert_eq!(one.describe_next().await, "disconnected 2");
+    for (known, unknown) in [(1, 2), (2, 1)] {
+        let mut member = TestNode::start(&authority, known);
+        let mut new = TestNode::start(&authority, unknown);
+        new.set_targets(&[&member]).await;
+        assert_eq!(member.describe_next().await, format!("connected {unknown}"));
+        assert_eq!(new.describe_next().await, format!("connected {known}"));
+        new.stop().await;
+        assert_eq!(
+            member.describe_next().await,
+            format!("disconnected {unknown}")
+        );
+    }
 }
 
 #[tokio::test]
@@ -95,7 +100,7 @@ async fn discovery_tolerates_a_dead_seed_and_the_node_itself() {
 }
 
 #[tokio::test]
-async fn a_restarted_peer_starts_a_new_session() {
+async fn a_restarted_peer_gets_a_new_connection() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, two) = connected_pair(&authority).await;
     let address = two.address.clone();
@@ -136,6 +141,25 @@ async fn a_peer_that_changes_address_is_reconnected() {
 }
 
 #[tokio::test]
+async fn a_newer_incarnation_replaces_and_evicts_a_connected_one() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    for lower_id_restarts in [false, true] {
+        let (mut observer, mut old) = connected_pair(&authority).await;
+        if lower_id_restarts {
+            std::mem::swap(&mut observer, &mut old);
+        }
+        let (id, address) = (old.id.0, free_address());
+        let mut new = TestNode::start_at(&authority, (id, 2), &address, Roster::default());
+        new.set_targets(&[&observer]).await;
+        assert_eq!(observer.describe_next().await, format!("disconnected {id}"));
+        let event = observer.event().await;
+        assert!(matches!(event, PeerEvent::Connected { peer } if peer == new.identity()));
+        assert!(old.describe_next().await.starts_with("disconnected"));
+        assert!(old.describe_next().await.contains("is a stale copy"));
+    }
+}
+
+#[tokio::test]
 async fn nodes_that_have_all_moved_find_each_other_by_seeds() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start_at(&authority, (1, 2), &free_address(), Roster::default());
@@ -167,7 +191,7 @@ async fn a_connected_node_discovers_a_moved_peer_through_seeds() {
 }
 
 #[tokio::test]
-async fn removing_a_target_ends_the_session() {
+async fn removing_a_target_closes_the_connection() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = connected_pair(&authority).await;
     two.set_targets(&[]).await;
@@ -176,7 +200,7 @@ async fn removing_a_target_ends_the_session() {
 }
 
 #[tokio::test]
-async fn a_peer_that_stops_reading_gets_a_new_session_with_an_empty_queue() {
+async fn a_peer_that_stops_reading_gets_a_new_connection_with_an_empty_queue() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = connected_pair(&authority).await;
     let groups = vec![u64::MAX; 64];
@@ -197,7 +221,7 @@ async fn a_peer_that_stops_reading_gets_a_new_session_with_an_empty_queue() {
             tokio::task::yield_now().await;
         }
     }
-    // Node 2 resumes reading: some old frames, the end of the session, then the new session.
+    // Node 2 resumes reading: some old frames, the close, then the new connection.
     let receiving = async {
         let mut received = 0;
         while two.describe_next().await != "disconnected 1" {
