@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use crate::runtime::Mutation;
 use crate::types::{MonoTime, SlotTime};
 
 /// The monotonic clock is slowed by one part in this many: 500 ppm.
@@ -32,6 +33,7 @@ impl SlotClock {
     }
 
     pub(crate) fn read(&self, now: MonoTime) -> SlotTime {
+        let now = Mutation::ClockStandsStill.replace(now, self.started);
         self.start.plus_ms(slowed_ms(now.since(self.started)))
     }
 }
@@ -79,7 +81,9 @@ fn downtime_ms(stamp: &ClockStamp, now: &StartupClocks, max_error: Option<Durati
         return slowed_ms(now.mono.since(stamp.mono));
     }
     let Some(max_error) = max_error else { return 0 };
-    let downtime = Duration::from_millis(now.wall_ms.saturating_sub(stamp.wall_ms));
+    let wall_ms = now.wall_ms.saturating_sub(stamp.wall_ms);
+    let wall_ms = Mutation::NegativeCredited.replace(wall_ms, now.wall_ms.abs_diff(stamp.wall_ms));
+    let downtime = Duration::from_millis(wall_ms);
     slowed_ms(downtime.saturating_sub(max_error.saturating_mul(2)))
 }
 

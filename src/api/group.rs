@@ -31,6 +31,7 @@ use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
+use crate::runtime::Mutation;
 
 /// The maximum number of checks in a [`check_all`](crate::Client::check_all) or a
 /// [`reserve_all`](crate::Client::reserve_all).
@@ -295,6 +296,9 @@ impl<E: BackendError> GroupCall<E> {
             let (backend, target) = (Arc::clone(&self.backend), part.target.clone());
             let task = FinishOnDrop::new(&self.backend, async move {
                 let body = rollback.request(target.get());
+                if Mutation::UndoTwice.is_active() {
+                    backend.roll_back(&body, timeout).await.ok();
+                }
                 backend.roll_back(&body, timeout).await
             });
             rollbacks.push(async move {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
+use crate::runtime::Mutation;
 use crate::types::{Decision, Source};
 
 /// The longest time for which a denial is served without contacting the node.
@@ -140,7 +141,7 @@ impl DenialCache {
     pub(super) fn set_policy_hash(&self, hash: u64, now: Duration) {
         let mut validity = self.validity.lock();
         let previous = validity.policy_hash.replace(hash);
-        if previous != Some(hash) {
+        if previous != Some(hash) && !Mutation::DenialsKept.is_active() {
             let propagation = previous.map_or(Duration::ZERO, |_| POLICY_PROPAGATION_TIME);
             validity.cutoff = validity.cutoff.max(now + propagation);
             if let Some(entries) = &self.entries {

@@ -13,6 +13,7 @@ use super::wal_source::WalSource;
 use super::{clock, quarantine};
 use crate::config::AfterPowerLoss;
 use crate::policy::MAX_WINDOW_MS;
+use crate::runtime::Mutation;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::recovery::RecoveryReport;
 use crate::storage::row_writer::{RowLock, RowWriter};
@@ -168,6 +169,6 @@ fn full_quarantine_reason(
         "possible power loss (a reboot without a clean shutdown, or a failed sync): unsynced grants \
          of policies with durability `process` may be missing"
     );
-    (after_power_loss == AfterPowerLoss::Quarantine)
+    (after_power_loss == AfterPowerLoss::Quarantine && !Mutation::QuarantineForgotten.is_active())
         .then(|| "the machine may have lost power".to_owned())
 }

@@ -9,6 +9,7 @@ use super::quarantine::QuarantineManager;
 use super::state_store::StateStore;
 use crate::algorithm::Quarantine;
 use crate::runtime::Mutation;
+use crate::runtime::simulation::{self, CommitEvent};
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotInstall, StoreError, StoreOp};
@@ -303,6 +304,9 @@ impl SlotManager {
             }
             index += 1;
         });
+        for &(slot, _) in &record.positions {
+            simulation::observe(&CommitEvent::Applied(slot));
+        }
         let append =
             (!record.bytes.is_empty()).then(|| committer.append_replicated(Box::new(record)));
         let appended = async move {
@@ -384,6 +388,7 @@ impl ReplicatedRecord for AppliedGroups {
     fn on_appended(&self) {
         for &(slot, position) in &self.positions {
             self.table.mark_journaled(slot, position);
+            simulation::observe(&CommitEvent::Appended(slot, position));
         }
     }
 }

@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
 use crate::algorithm::{SlotClock, StartupClocks};
+use crate::runtime::Mutation;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::row_writer::{RowLock, RowWriter};
@@ -79,6 +80,9 @@ impl StateStore {
     }
 
     pub(super) fn now(&self) -> SlotTime {
+        if Mutation::WallClock.is_active() {
+            return SlotTime::from_ms(clock::wall_now_ms());
+        }
         self.clock.read(clock::mono_now())
     }
 

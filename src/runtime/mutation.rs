@@ -1,4 +1,8 @@
 //! Fail points that each disable one safeguard, to show that the simulator notices its absence.
+#![cfg_attr(
+    not(feature = "server"),
+    expect(dead_code, reason = "most fail points are in the server")
+)]
 
 #[cfg(feature = "simulator")]
 static ACTIVE: std::sync::OnceLock<Mutation> = std::sync::OnceLock::new();
@@ -47,7 +51,44 @@ pub(crate) enum Mutation {
     /// T8: the proposer serves as soon as it has installed the data.
     ServeBeforeChosen,
     // Replication and transfer.
+    /// O3: a grant is acknowledged before a quorum has it.
+    AnswerBeforeMajority,
+    /// O3: a replica acknowledges a commit before it is in its WAL.
+    AcknowledgedBeforeAppend,
+    /// R1: a replica keeps following after it has promised a higher ballot. Disables the guards of
+    /// the stream and the table, and the notice to the owner.
+    ReplicateBelowPromise,
+    /// R1: a replica applies commits after a gap. Disables the guards of the stream and the table.
+    GapsAccepted,
+    /// R1: a replica applies commits to the data of an older epoch. Disables both guards too.
+    ReplicateOntoOlderEpoch,
+    /// R1: a replica starts following although it has dropped commits that its data lacks.
+    GivenUpForgotten,
+    /// R2: the snapshot of an abandoned catch-up is installed if it still arrives.
+    StaleSnapshotInstalled,
+    /// T5: a hand-off omits the commits that the new owner has not applied by its own promise.
+    RemainderDropped,
+    /// A snapshot omits the slot's quarantine.
+    QuarantineStaysBehind,
     // Storage, clocks and clients.
+    /// A grant is acknowledged before its commit is written.
+    AnswerBeforeWrite,
+    /// An `fsync` grant is acknowledged before its commit is synced.
+    AnswerBeforeSync,
+    /// The node keeps running after an install has failed.
+    FailedInstallIgnored,
+    /// A power loss causes no quarantine, although `after_power_loss` demands one.
+    QuarantineForgotten,
+    /// The slot clock never advances.
+    ClockStandsStill,
+    /// The slot clock follows the wall clock.
+    WallClock,
+    /// If the wall clock went back during a reboot, the difference is credited as downtime.
+    NegativeCredited,
+    /// An atomic check sends each rollback twice.
+    UndoTwice,
+    /// The client keeps its cached denials when the policies change.
+    DenialsKept,
 }
 
 impl Mutation {

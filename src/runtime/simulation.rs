@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use quinn::AsyncUdpSocket;
 
-use crate::types::MonoTime;
+use crate::types::{MonoTime, Position, Slot};
 
 thread_local! {
     static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
@@ -38,6 +38,23 @@ pub(crate) trait Host {
 
     /// See [`observe`].
     fn observe(&self, event: &dyn Any);
+}
+
+/// The progress of one slot's commit, for [`observe`].
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(
+    not(feature = "simulator"),
+    expect(dead_code, reason = "only the simulator reads the fields")
+)]
+pub(crate) enum CommitEvent {
+    /// The owner has made it.
+    Taken(Slot, Position),
+    /// It has arrived on the replication stream with this id.
+    Received(u64, Slot, Position),
+    /// It is in the replica's table.
+    Applied(Slot),
+    /// It is in the replica's WAL.
+    Appended(Slot, Position),
 }
 
 /// The simulated machine on which the caller runs, if any.

@@ -8,7 +8,7 @@ use crate::cluster::consensus::AcceptorState;
 use crate::engine::{EngineOptions, OpenedStore};
 use crate::storage::NodeIdentity;
 use crate::storage::memory::{DiskAccess, MemoryStore};
-use crate::storage::store::Store as _;
+use crate::storage::store::{Store as _, StoreOp};
 use crate::types::{NodeId, Slot};
 
 #[derive(Debug)]
@@ -19,6 +19,7 @@ pub(super) struct Disk {
     boot_counter: u64,
     /// The time of the oldest write that is not synced.
     unsynced_since: Option<Millis>,
+    fails_install: bool,
 }
 
 impl Disk {
@@ -28,6 +29,7 @@ impl Disk {
             identity: None,
             boot_counter: 0,
             unsynced_since: None,
+            fails_install: false,
         }
     }
 
@@ -65,8 +67,16 @@ impl Disk {
         Self { store, ..*self }
     }
 
+    /// Makes every install of a slot fail until the next power loss.
+    pub(super) const fn fail_installs(&mut self) {
+        self.fails_install = true;
+    }
+
     pub(super) fn on_access(&mut self, access: DiskAccess) {
         match access {
+            DiskAccess::Write(StoreOp::ReplaceSlots) if self.fails_install => {
+                self.store.fail_write(1)
+            }
             DiskAccess::Write(_) => drop(self.unsynced_since.get_or_insert_with(now)),
             DiskAccess::Sync(_) => {}
             DiskAccess::Synced(_) => self.unsynced_since = None,
@@ -82,6 +92,7 @@ impl Disk {
     /// Loses some of the unsynced writes. Returns the period in which those were made.
     pub(super) fn lose_power(&mut self) -> RangeInclusive<Millis> {
         self.store = Arc::new(self.store.power_loss(rand::random()));
+        self.fails_install = false;
         self.unsynced_since.take().unwrap_or_else(now)..=now()
     }
 }

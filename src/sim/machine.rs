@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
 use super::disk::Disk;
-use super::invariants::{ConsensusChecker, History};
+use super::invariants::{ConsensusChecker, History, ReplicationChecker};
 use super::network::{MachineId, Network};
 use super::recorder;
 use super::time::{Millis, now};
@@ -41,6 +41,7 @@ const MAX_DRIFT_PPM: u64 = 400;
 pub(super) struct Environment {
     pub(super) network: Network,
     pub(super) consensus: RefCell<ConsensusChecker>,
+    pub(super) replication: RefCell<ReplicationChecker>,
     pub(super) history: RefCell<History>,
     pub(super) breakpoint: RefCell<Breakpoint>,
     /// The points that any node has reached so far.
@@ -221,6 +222,11 @@ impl Host for Machine {
             self.reach(format!("disk {access:?}"));
         } else if let Some(point) = event.downcast_ref::<&str>() {
             self.reach(format!("point {point}"));
+        }
+        if self.is_up() {
+            let history = self.environment.history.borrow();
+            let mut replication = self.environment.replication.borrow_mut();
+            replication.observe(self.id, event, &history);
         }
     }
 }

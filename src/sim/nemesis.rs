@@ -56,6 +56,7 @@ pub(super) enum Fault {
     Blackout,
     FailedWrite,
     FailedSync,
+    FailedInstall,
     Pause,
     /// The node is cut off from the other nodes, but not from the clients.
     Isolation,
@@ -260,6 +261,11 @@ impl Nemesis<'_> {
                     _ => disk.store().fail_sync(random_range(1..5)),
                 }
                 drop(disk);
+                self.schedule(Repair::Reboot(victim));
+            }
+            Fault::FailedInstall => {
+                let disk = self.world.machine(victim).disk();
+                disk.borrow_mut().fail_installs();
                 self.schedule(Repair::Reboot(victim));
             }
             Fault::Pause => {

@@ -6,9 +6,11 @@ use clap::ValueEnum;
 use super::machine::{Breakpoint, Crash};
 use super::network::MachineId;
 use super::recorder::violation;
-use super::time::SECOND;
+use super::time::{SECOND, sleep};
 use super::workload;
 use super::world::World;
+use crate::config::AfterPowerLoss;
+use crate::protocol::admin::NodeCommand;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Script {
@@ -20,21 +22,44 @@ pub(super) enum Script {
     TruncatedReplica,
     /// A node starts from an old backup of its disk
     RestoredBackup,
+    /// A snapshot is delayed until its sender has been replaced
+    DelayedSnapshot,
+    /// A replica that has lost power cannot install its snapshots, and then an owner dies
+    FailedInstall,
+    /// Slots move while they are quarantined after a power loss; use one replica
+    MovedQuarantine,
+    /// A replica is paused during hand-offs, and then finds messages and commits waiting
+    PausedReplica,
+    /// A limit is raised while a client has cached a denial
+    RaisedLimit,
 }
 
 impl Script {
     pub(super) fn run(self, nodes: u8, replicas: u8) {
+        let quarantines = self == Self::MovedQuarantine;
         let mut world = World::start(nodes, &workload::policy_file(), move |options| {
             options.cluster.replicas = replicas;
+            if self == Self::DelayedSnapshot {
+                // Slow enough for a fault to strike in the middle of a snapshot.
+                options.cluster.hand_off_bytes_per_second = 20_000;
+            }
+            if quarantines {
+                options.after_power_loss = AfterPowerLoss::Quarantine;
+            }
         });
         let history = &world.environment().history;
-        history.borrow_mut().record_replicas(replicas, false);
+        history.borrow_mut().record_replicas(replicas, quarantines);
         let is_running = workload::start(&world);
         world.run_for(2 * SECOND);
         match self {
             Self::InterruptedFailover => interrupted_failover(&mut world),
             Self::StaleReplica => stale_replica(&mut world),
             Self::TruncatedReplica => truncated_replica(&mut world),
+            Self::DelayedSnapshot => delayed_snapshot(&mut world),
+            Self::FailedInstall => failed_install(&mut world),
+            Self::MovedQuarantine => moved_quarantine(&mut world),
+            Self::PausedReplica => paused_replica(&mut world),
+            Self::RaisedLimit => raised_limit(&mut world),
             // The node is evicted, so the cluster does not settle.
             Self::RestoredBackup => return restored_backup(&mut world),
         }
@@ -50,7 +75,7 @@ impl Script {
 
 fn interrupted_failover(world: &mut World) {
     world.crash(1, Crash::Kill);
-    if let Some(proposer) = crash_at(world, "send Accept", Crash::Kill) {
+    if let Some(proposer) = run_to(world, "send Accept", Some(Crash::Kill)) {
         world.start_node(proposer);
         world.run_for(4 * SECOND);
     }
@@ -88,11 +113,84 @@ fn restored_backup(world: &mut World) {
     world.run_for(4 * SECOND);
 }
 
-/// Runs until some node reaches `point`, and crashes it there.
-fn crash_at(world: &mut World, point: &str, crash: Crash) -> Option<MachineId> {
+fn delayed_snapshot(world: &mut World) {
+    world.crash(3, Crash::Kill);
+    world.run_for(1500);
+    world.start_node(3);
+    let Some(sender) = run_to(world, "point snapshot rows", None) else {
+        return;
+    };
+    for is_cut in [true, false] {
+        for other in world.machines() {
+            world.network().set_cut(sender, other, is_cut);
+            world.network().set_cut(other, sender, is_cut);
+        }
+        world.run_for(1500);
+    }
+}
+
+fn failed_install(world: &mut World) {
+    world.crash(2, Crash::PowerLoss);
+    world.machine(2).disk().borrow_mut().fail_installs();
+    world.run_for(SECOND);
+    world.start_node(2);
+    world.run_for(SECOND);
+    world.crash(1, Crash::Kill);
+    world.run_for(SECOND);
+    world.crash(2, Crash::PowerLoss);
+}
+
+fn moved_quarantine(world: &mut World) {
+    world.environment().start_burst();
+    world.run_for(20);
+    world.crash(1, Crash::PowerLoss);
+    world.start_node(1);
+    world.run_for(SECOND);
+    world.command(2, NodeCommand::Weight(4));
+}
+
+fn paused_replica(world: &mut World) {
+    for weight in [4, 1, 4, 1] {
+        world.set_paused(3, true);
+        world.command(2, NodeCommand::Weight(weight));
+        world.run_for(rand::random_range(50..600));
+        world.set_paused(3, false);
+        world.run_for(SECOND);
+    }
+}
+
+fn raised_limit(world: &mut World) {
+    let others = workload::policy_file();
+    let set_limit = |world: &mut World, limit: u64| {
+        let file = format!("{others}[policy.raised]\nlimit = \"{limit}/min\"\n");
+        world.admin(1, async move |admin| {
+            admin.apply_policies(&file).await.map(drop)
+        });
+        world.run_for(2 * SECOND);
+    };
+    set_limit(world, 1);
+    let builder = world.client();
+    world.spawn(async move {
+        let client = builder.connect_lazy().expect("the options are valid");
+        // The limit is raised after the third check, which is denied.
+        for pause in [500, 500, 3 * SECOND] {
+            client.check("raised", "key").await.ok();
+            sleep(pause).await;
+        }
+        let result = client.check("raised", "key").await;
+        if !result.as_ref().is_ok_and(|decision| decision.allowed) {
+            violation("a raised limit takes effect", format!("{result:?}"));
+        }
+    });
+    world.run_for(1500);
+    set_limit(world, 2);
+}
+
+/// Runs until some node reaches `point`, and possibly crashes it there.
+fn run_to(world: &mut World, point: &str, crash: Option<Crash>) -> Option<MachineId> {
     world.environment().breakpoint.replace(Breakpoint::Armed {
         point: point.to_owned(),
-        crash: Some(crash),
+        crash,
     });
     world.run_until(10 * SECOND, |world| {
         matches!(*world.environment().breakpoint.borrow(), Breakpoint::Hit(_))

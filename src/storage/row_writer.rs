@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use super::checkpoint::{CHUNK_ROWS, CheckpointSource, CheckpointStats, POSITIONS_KEY};
 use super::fail_stop::{FailStop, StorageFailed};
 use super::store::{SlotInstall, StateRow, Store, StoreError};
+use crate::runtime::Mutation;
 use crate::types::{Slot, SlotSet};
 
 /// Serializes the writers of rows.
@@ -86,6 +87,9 @@ impl RowWriter<'_> {
         slots: &[SlotInstall],
         update_table: impl FnOnce(),
     ) -> Result<(), StorageFailed> {
+        if Mutation::FailedInstallIgnored.is_active() {
+            self.store.install(slots).map_err(|_| StorageFailed)?;
+        }
         self.write_then(|store| store.install(slots), update_table)
     }
 

@@ -18,6 +18,7 @@ use super::row_store::RowStore;
 use super::stripe::Stripe;
 use super::stripes::Stripes;
 use crate::algorithm::layout::{LayoutId, LayoutPins, WindowLayout};
+use crate::runtime::Mutation;
 use crate::types::{Position, SlotTime, StateId};
 
 /// The number of groups that are decoded, and their keys prefetched, before the first is applied.
@@ -248,11 +249,13 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
 /// Returns the reason why `group` is not the next one of a followed slot, if it is not.
 fn rejection(stripe: &Stripe, group: &SlotGroup<'_>) -> Option<GroupOutcome> {
     let position = stripe.slots().position(group.slot);
-    if !stripe.slots().is_followed(group.slot) || position.epoch != group.position.epoch {
+    if Mutation::ReplicateOntoOlderEpoch.is_active() && position.epoch < group.position.epoch {
+        None
+    } else if !stripe.slots().is_followed(group.slot) || position.epoch != group.position.epoch {
         Some(GroupOutcome::NotFollowing { position })
     } else if group.position.index <= position.index {
         Some(GroupOutcome::Duplicate)
-    } else if group.position.index - position.index > 1 {
+    } else if group.position.index - position.index > 1 && !Mutation::GapsAccepted.is_active() {
         Some(GroupOutcome::Gap { position })
     } else {
         None

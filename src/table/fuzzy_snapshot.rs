@@ -17,6 +17,7 @@ use super::row_store::RowStore;
 use super::staging::{MAX_CHUNK_BYTES, SlotDigest};
 use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
 use super::stripes::{Stripes, next_stripe, slots_in_stripe};
+use crate::runtime::Mutation;
 use crate::types::{Slot, SlotSet, StateId};
 
 /// The progress of a fuzzy snapshot.
@@ -180,7 +181,7 @@ impl FuzzySnapshot {
             return SnapshotStage::Done;
         };
         let quarantined = stripes.lock_index(index).quarantine().rows(&self.slots);
-        for (id, row) in quarantined {
+        for (id, row) in Mutation::QuarantineStaysBehind.replace(quarantined, Vec::new()) {
             self.send(id, row, rows);
         }
         SnapshotStage::Quarantined {

@@ -392,6 +392,9 @@ impl Table {
     pub(crate) fn freeze(&self, slots: &SlotSet, now: SlotTime) {
         for slot in slots.iter() {
             let mut stripe = self.stripes.lock(slot);
+            if Mutation::ReplicateBelowPromise.is_active() && stripe.slots().is_followed(slot) {
+                continue;
+            }
             let now = stripe.advance(now);
             stripe.slots_mut().freeze(slot, now);
         }

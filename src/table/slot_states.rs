@@ -16,6 +16,7 @@ use std::sync::Arc;
 use super::manifest::{CLOCK_STOPPED, InstalledSlot};
 use super::slot_clocks::SlotClocks;
 use crate::runtime::Mutation;
+use crate::runtime::simulation::{self, CommitEvent};
 use crate::types::{Epoch, Position, Slot, SlotTime};
 
 pub(super) const SLOTS_PER_STRIPE: usize = 16;
@@ -306,6 +307,7 @@ impl SlotStates {
         log.last_commit_time = time;
         log.position.index = log.position.index.saturating_add(1);
         log.wal = WalProgress::AwaitingCommit(seq);
+        simulation::observe(&CommitEvent::Taken(slot, log.position));
         log.position
     }
 

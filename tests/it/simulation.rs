@@ -28,8 +28,26 @@ const MUTATIONS: &[(&str, &str, &[&str])] = &[
     ("serve-before-chosen", "--nodes 3", &["T8"]),
 
     // Replication and transfer.
+    ("answer-before-majority", "--nodes 3 --replicas 3 --faults isolation", &["I2", "I5"]),
+    ("acknowledged-before-append", "--nodes 3 --replicas 3", &["O3"]),
+    ("replicate-below-promise", "--nodes 3 --replicas 3 --faults weight-change", &["R1"]),
+    ("gaps-accepted", "--nodes 3 --replicas 3 --faults one-way-cut", &["I5", "I2"]),
+    ("replicate-onto-older-epoch", "--nodes 3 --replicas 3 --faults kill", &["I5", "I2"]),
+    ("given-up-forgotten", "--script paused-replica", &["O3"]),
+    ("stale-snapshot-installed", "--script delayed-snapshot", &["R2"]),
+    ("remainder-dropped", "--nodes 3 --replicas 1 --faults weight-change", &["T5", "I2"]),
+    ("quarantine-stays-behind", "--script moved-quarantine --replicas 1", &["I2", "I5"]),
 
     // Storage, clocks and clients.
+    ("answer-before-write", "--nodes 3 --replicas 1 --faults kill", &["I2"]),
+    ("answer-before-sync", "--nodes 3 --replicas 1 --faults power-loss", &["I2"]),
+    ("failed-install-ignored", "--script failed-install", &["R2"]),
+    ("quarantine-forgotten", "--script moved-quarantine --replicas 1", &["I2"]),
+    ("clock-stands-still", "--nodes 3 --faults inspection", &["liveness"]),
+    ("wall-clock", "--nodes 3 --faults wall-clock-step", &["I6"]),
+    ("negative-credited", "--nodes 3 --replicas 1 --faults wall-clock-step,power-loss", &["I6", "I2"]),
+    ("undo-twice", "--nodes 3 --replicas 1 --faults inspection", &["I2"]),
+    ("denials-kept", "--script raised-limit", &["a raised limit"]),
 ];
 
 /// Each mutation is caught by about one seed in three, or more often.

@@ -20,6 +20,7 @@ use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, SlotRejection};
 use super::state::AcceptorState;
+use crate::runtime::Mutation;
 use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotSet};
 
 /// The state of each slot, and the catch-ups and adoptions in progress.
@@ -163,7 +164,9 @@ impl FollowerRole {
         for slot in Slot::all() {
             self.stop_if(slot, |epoch| epoch.node == peer);
         }
-        self.catch_ups.retain(|catch_up| catch_up.owner != peer);
+        if !Mutation::StaleSnapshotInstalled.is_active() {
+            self.catch_ups.retain(|catch_up| catch_up.owner != peer);
+        }
         for adoption in &mut self.adoptions {
             adoption.reply_to.take_if(|proposer| *proposer == peer);
         }
@@ -290,7 +293,9 @@ impl FollowerRole {
         {
             for snapshot in snapshots.into_iter().flatten() {
                 let (slot, epoch) = (snapshot.slot, snapshot.position.epoch);
-                if self.states[slot] != FollowerState::Fetching(task, epoch) {
+                if self.states[slot] != FollowerState::Fetching(task, epoch)
+                    && !Mutation::StaleSnapshotInstalled.is_active()
+                {
                     continue;
                 }
                 self.states[slot] = if self.may_install(cx, slot, epoch) && !is_proposing(slot) {
@@ -315,7 +320,8 @@ impl FollowerRole {
     /// It may not if the slot is about to adopt the epoch. The slot may then acknowledge commits
     /// that the older snapshot would undo.
     fn may_install(&self, cx: &Context, slot: Slot, epoch: Epoch) -> bool {
-        is_current_epoch(cx.slots().state(slot), epoch)
+        (is_current_epoch(cx.slots().state(slot), epoch)
+            || Mutation::StaleSnapshotInstalled.is_active())
             && cx.slots().should_hold(slot)
             && !self.is_adopting(slot)
     }

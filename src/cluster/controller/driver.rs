@@ -299,7 +299,9 @@ impl ConsensusDriver {
         self.downtime.begin_freeze(served, clock::mono_now());
         // This waits for commits that are being applied, so the WAL flush below covers every commit
         // up to the reported positions.
-        self.streams.unfollow(slots);
+        if !Mutation::ReplicateBelowPromise.is_active() {
+            self.streams.unfollow(slots);
+        }
         let frozen = self.engine.slots().freeze(slots).await;
         // Give the last grants a chance to reach a quorum. Those that do not are in doubt: their
         // callers get an error, and they stay counted.
@@ -326,6 +328,7 @@ impl ConsensusDriver {
                 && chosen.owner != local
                 && chosen.replicas.contains(local)
                 && state.promised > chosen.epoch
+                && !Mutation::ReplicateBelowPromise.is_active()
             {
                 self.streams
                     .send_stale_epoch(chosen.owner, &[(slot, state.promised)]);
@@ -391,6 +394,7 @@ impl ConsensusDriver {
             let is_behind = || self.complete_position(slot).is_some_and(|at| at < position);
             // Only the owner's own promise shows that the missing commits are on their way.
             is_waiting |= position.epoch.node == fetch.from
+                && !Mutation::RemainderDropped.is_active()
                 && is_behind()
                 && self.streams.replay(slot, position)
                 && is_behind();
@@ -403,7 +407,9 @@ impl ConsensusDriver {
         }
         let (mut fetched, mut missing) = (Vec::new(), Vec::new());
         for (slot, position) in fetch.slots {
-            if self.complete_position(slot) == Some(position) {
+            if self.complete_position(slot) == Some(position)
+                || (Mutation::RemainderDropped.is_active() && position.epoch.node == fetch.from)
+            {
                 // The proposal has taken the clock from the promises.
                 let (source, clock) = (SlotSource::Local, SlotTime::ZERO);
                 fetched.push(FetchedSlot {

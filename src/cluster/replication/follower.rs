@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::runtime::Mutation;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotArray, SlotSet, SlotTime};
 
 /// Limit on the groups buffered for one stream: a few seconds of an owner's commits.
@@ -168,6 +169,7 @@ impl Follower {
         }
         let backlog = self.clear_state(slot).unwrap_or_default();
         let received = self.unapplied.get(&slot).copied().unwrap_or_default();
+        let received = Mutation::GivenUpForgotten.replace(received, position);
         if !backlog.continues_from(position) || !backlog.covers(position, received) {
             self.fall_behind(slot);
             return Err(BacklogGap { slot, position });
@@ -229,12 +231,6 @@ impl Follower {
     #[cfg(test)]
     pub(crate) const fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
-    }
-
-    /// Disables the check for dropped groups. Used by a mutation that the simulator must catch.
-    #[cfg(test)]
-    pub(crate) fn forget_unapplied(&mut self, slot: Slot) {
-        self.unapplied.remove(&slot);
     }
 
     fn record_unapplied(&mut self, slot: Slot, position: Position) {

@@ -38,7 +38,7 @@ pub(crate) use tracker::{AckRejection, AckRejectionCounts, ReplicaLag};
 // The model tests drive the state machines directly.
 #[cfg(test)]
 pub(crate) use self::{
-    follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction},
-    tracker::{CommitFanout, QuorumTracker, ReplicaReport, SyncRequest},
+    follower::{ApplyOutcome, Follower, GroupAction},
+    tracker::{CommitFanout, QuorumTracker, ReplicaReport},
     watermarks::Watermarks,
 };

@@ -9,6 +9,7 @@ use crate::protocol::snapshot::{
     MAX_CHUNK_ROWS, MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SlotRequest, SnapshotChunk,
     SnapshotRejection, WireRow,
 };
+use crate::runtime::simulation;
 use crate::table::FuzzySnapshot;
 use crate::table::codec::{MAX_ROW_BYTES, Row};
 use crate::types::{Epoch, MonoTime, Position, Slot, SlotSet};
@@ -160,6 +161,7 @@ impl SnapshotSender {
                         return Ok(SnapshotChunk::Rejected(SnapshotRejection::StorageFailed));
                     }
                 }
+                simulation::observe(&"snapshot rows");
                 let before = self.writer.sent_bytes();
                 self.write_rows(&mut rows).await?;
                 if !plan.is_frozen {

@@ -16,6 +16,7 @@ use crate::policy::longest_prefix::longest_prefix;
 use crate::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
 use crate::protocol::error::WireError;
 use crate::routing::KeyHasher;
+use crate::runtime::Mutation;
 use crate::types::Slot;
 
 /// The metric label that all inline policies share. It is not a valid policy name.
@@ -113,9 +114,10 @@ impl ActivePolicy {
     /// A policy with durability `none` gets a commit only if its slot is replicated, and then waits
     /// like `process`.
     pub(super) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
+        let durability = self.policy.durability.max(Durability::Process);
         CommitBarrier {
-            commit: commit_seq,
-            durability: self.policy.durability.max(Durability::Process),
+            commit: Mutation::AnswerBeforeWrite.replace(commit_seq, commit_seq.saturating_sub(1)),
+            durability: Mutation::AnswerBeforeSync.replace(durability, Durability::Process),
             slot,
             fails_open: self.policy.fails_open(),
         }

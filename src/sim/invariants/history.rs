@@ -94,6 +94,31 @@ impl History {
         self.was_unprotected |= replicas == 1 && !quarantines;
     }
 
+    /// For each journaled policy and each key that `is_selected`, the permits that its slot must
+    /// count now.
+    pub(super) fn live_permits(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Vec<(PolicySpec, &str, u64)> {
+        let mut live = Vec::new();
+        for ((_, key), ids) in self.by_key.iter().filter(|((_, key), _)| is_selected(key)) {
+            let policy = self.grants[ids[0].0].policy;
+            let (mut granted, mut refunded) = (0, 0);
+            for grant in ids.iter().map(|id| &self.grants[id.0]) {
+                let refund = grant.refund.map_or(0, |(_, permits)| permits);
+                if self.may_be_lost(grant) {
+                    refunded += refund;
+                } else if grant.requested + policy.window > now() + 1 {
+                    granted += grant.cost - refund;
+                }
+            }
+            if granted > refunded && policy.durability != Durability::None {
+                live.push((policy, key.as_str(), granted - refunded));
+            }
+        }
+        live
+    }
+
     /// Whether the faults exceeded what the grant's durability promises to survive.
     fn may_be_lost(&self, grant: &GrantRecord) -> bool {
         match grant.policy.durability {

@@ -1,17 +1,21 @@
 //! What must hold in every run.
 //!
-//! [`history`] judges the responses that clients received, and [`consensus`] the messages and disks
-//! of the nodes:
+//! [`history`] judges the responses that clients received. [`consensus`] and [`replication`] judge
+//! the messages, disks and tables of the nodes:
 //!
 //! - **I1** Acknowledged, unrefunded grants are at most the limit in every window of real time.
 //! - **I2** A grant counts every earlier acknowledged, unrefunded grant in its window, whichever
-//!   node made that one and in whichever epoch. This covers **I3** and **I5** as far as a client
-//!   could ever notice.
+//!   node made that one and in whichever epoch. This covers **I3**. So does the table of a node
+//!   that starts to serve a slot.
 //! - **I4** One configuration is chosen per version, by a quorum of the previous replicas. Promises
 //!   are synced before they are sent, and never decrease.
+//! - **I5** So does the table of a replica that has applied the slot's latest commit.
 //! - **I6** Between two acknowledged grants, the slot clock advances by at most the real time.
 //! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
 //!   its owner promises a higher ballot.
+//! - **O3**, **R1** A replica acknowledges only commits that are in its WAL, and none that it has
+//!   received since a higher promise.
+//! - **R2** A snapshot never takes a slot backwards, and later promises include it.
 //! - **R5**, **R7** A power loss marks shared data as truncated. A node that has lost its disk
 //!   never takes part again.
 //! - **T4** to **T6** A proposer installs the data and the clock that a quorum's promises select,
@@ -23,6 +27,8 @@
 
 mod consensus;
 mod history;
+mod replication;
 
 pub(super) use self::consensus::ConsensusChecker;
 pub(super) use self::history::{GrantId, GrantRecord, History, PolicySpec};
+pub(super) use self::replication::ReplicationChecker;

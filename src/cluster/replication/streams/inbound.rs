@@ -14,6 +14,8 @@ use tokio::sync::Notify;
 use crate::cluster::replication::follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction};
 use crate::engine::Engine;
 use crate::engine::slots::ApplyRejection;
+use crate::runtime::Mutation;
+use crate::runtime::simulation::{self, CommitEvent};
 use crate::storage::fail_stop::StorageFailed;
 use crate::table::Table;
 use crate::table::commit_record::{SlotGroup, collect_groups, split_groups};
@@ -129,6 +131,9 @@ impl InboundStream {
             .map_err(|_| ReceiverExit::ProtocolViolation("malformed commit groups"))?;
         let mut state = self.state.lock();
         let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
+        for group in &groups {
+            simulation::observe(&CommitEvent::Received(self.id, group.slot, group.position));
+        }
         // Nearly always true. A separate, tight pass lets the CPU overlap the cache misses.
         let all_following = groups
             .iter()
@@ -137,10 +142,14 @@ impl InboundStream {
             groups.retain(|group| {
                 let action =
                     follower.on_group(group.slot, group.position, group.clock, group.raw());
+                let table = engine.table();
                 action == GroupAction::Apply
+                    || (Mutation::GapsAccepted.is_active() && table.is_followed(group.slot))
+                    || (Mutation::ReplicateOntoOlderEpoch.is_active() && table.has_slot(group.slot))
             });
         }
-        Ok(apply_groups(engine, follower, &groups))
+        let append = apply_groups(engine, follower, &groups);
+        Ok(append.filter(|_| !Mutation::AcknowledgedBeforeAppend.is_active()))
     }
 
     /// Starts following `slots` from their current positions, and replays their buffered groups. A

@@ -22,7 +22,7 @@ use crate::engine::{CommitQuorum, Engine};
 use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode, encode_within};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
-use crate::runtime::spawn_blocking;
+use crate::runtime::{simulation, spawn_blocking};
 use crate::storage::fail_stop::StorageFailed;
 use crate::transport::{CloseCode, with_ping_replies};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime};
@@ -244,6 +244,9 @@ impl ReplicationReceiver<'_> {
     }
 
     fn queue_frame(&mut self, frame: &ReplicaFrame) {
+        if simulation::is_active() {
+            simulation::observe(&(self.inbound.id(), frame.clone()));
+        }
         if let Err(error) = encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut self.output) {
             tracing::error!(%error, "replication reply is too large; please report this bug");
         }

@@ -26,6 +26,7 @@ use self::report::PendingReports;
 pub(crate) use self::report::{AckRejection, AckRejectionCounts, ReplicaReport};
 use super::watermarks::Watermarks;
 use crate::engine::CommitStatus;
+use crate::runtime::Mutation;
 use crate::types::{
     DurabilityLevel, Epoch, MAX_REPLICAS, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
     SlotSet,
@@ -520,6 +521,7 @@ impl QuorumTracker {
         }
         match &self.slots[slot] {
             _ if seq > self.last_seq => CommitStatus::Pending,
+            _ if Mutation::AnswerBeforeMajority.is_active() => CommitStatus::Durable,
             Some(served) if seq > served.replicated(&self.peers).get(level) => match served.state {
                 QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
                 QuorumState::Lost => CommitStatus::InDoubt,

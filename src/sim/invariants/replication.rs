@@ -1,0 +1,207 @@
+//! Checks the tables of owners and replicas, and what replicas acknowledge.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use super::History;
+use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
+use crate::engine::Engine;
+use crate::protocol::replication::ReplicaFrame;
+use crate::routing::KeyHasher;
+use crate::runtime::simulation::CommitEvent;
+use crate::sim::network::MachineId;
+use crate::sim::recorder::violation;
+use crate::table::FuzzySnapshot;
+use crate::table::codec::decode_row;
+use crate::types::{Epoch, Position, Slot, SlotSet};
+
+#[derive(Debug, Default)]
+pub(in crate::sim) struct ReplicationChecker {
+    /// The highest position that any owner has committed.
+    latest: BTreeMap<Slot, Position>,
+    nodes: BTreeMap<MachineId, NodeRecord>,
+}
+
+/// What a node has done since it last started.
+#[derive(Debug, Default)]
+struct NodeRecord {
+    engine: Weak<Engine>,
+    installed: BTreeMap<Slot, Position>,
+    appended: BTreeMap<Slot, Position>,
+    /// The last ballot promised to another node, and the position reported with it.
+    promised: BTreeMap<Slot, (Epoch, Position)>,
+    /// The last commit that has arrived on each stream.
+    received: BTreeMap<(u64, Slot), Position>,
+    /// The epochs in which each stream's acknowledgements count, according to its replies.
+    in_sync: BTreeMap<(u64, Slot), Epoch>,
+}
+
+impl ReplicationChecker {
+    pub(in crate::sim) fn observe(&mut self, id: MachineId, event: &dyn Any, history: &History) {
+        let node = self.nodes.entry(id).or_default();
+        let check_grants = |node: &NodeRecord, slot, invariant| {
+            let engine = node.engine();
+            let latest = self.latest.get(&slot).copied().unwrap_or_default();
+            if engine.table().position(slot) >= latest
+                && let Some(details) = find_missing_grants(&engine, slot, history)
+            {
+                violation(invariant, format!("node {id} {details}"));
+            }
+        };
+        if let Some(engine) = event.downcast_ref::<Arc<Engine>>() {
+            *node = NodeRecord::default();
+            node.engine = Arc::downgrade(engine);
+        } else if let Some((stream, frame)) = event.downcast_ref::<(u64, ReplicaFrame)>() {
+            node.check_reply(id, *stream, frame);
+        } else if let Some(ConsensusEffect::Serve { slots }) = event.downcast_ref() {
+            for &(slot, _) in slots {
+                check_grants(node, slot, "I2: a new owner has every grant");
+            }
+        } else if let Some(effect) = event.downcast_ref() {
+            node.check_effect(id, effect);
+        } else if let Some(&event) = event.downcast_ref::<CommitEvent>() {
+            match event {
+                CommitEvent::Taken(slot, position) => raise(&mut self.latest, slot, position),
+                CommitEvent::Received(stream, slot, position) => {
+                    node.received.insert((stream, slot), position);
+                }
+                CommitEvent::Applied(slot) => {
+                    check_grants(node, slot, "I5: a current replica has every grant");
+                }
+                CommitEvent::Appended(slot, position) => raise(&mut node.appended, slot, position),
+            }
+        }
+    }
+}
+
+impl NodeRecord {
+    fn check_effect(&mut self, id: MachineId, effect: &ConsensusEffect) {
+        match effect {
+            &ConsensusEffect::Install {
+                epoch, ref slots, ..
+            } => {
+                for install in slots {
+                    let (slot, index) = (install.slot, install.index);
+                    let old = self.engine().table().position(slot);
+                    let new = Position { epoch, index };
+                    if new < old {
+                        let details = format!("node {id}, slot {slot}: from {old:?} to {new:?}");
+                        violation("R2: data never goes backwards", details);
+                    }
+                    self.installed.insert(slot, new);
+                }
+            }
+            ConsensusEffect::Send {
+                message: ConsensusMessage::Promise { ballot, slots, .. },
+                ..
+            } => {
+                for promise in slots {
+                    let (slot, position) = (promise.slot, promise.position);
+                    self.promised.insert(slot, (*ballot, position));
+                    if let Some(&installed) = self.installed.get(&slot)
+                        && promise.complete
+                        && *ballot > installed.epoch
+                        && position < installed
+                    {
+                        let details = format!("node {id} installed {installed:?}: {promise:?}");
+                        violation("R2: a promise includes the last install", details);
+                    }
+                }
+            }
+            // The slots will be reported in sync again.
+            ConsensusEffect::Follow { slots } => {
+                let slots: SlotSet = slots.iter().map(|&(slot, _)| slot).collect();
+                self.in_sync.retain(|&(_, slot), _| !slots.contains(slot));
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks everything that the owner may count as acknowledged once it has read `frame`.
+    fn check_reply(&mut self, id: MachineId, stream: u64, frame: &ReplicaFrame) {
+        let mut acknowledged = Vec::new();
+        match frame {
+            ReplicaFrame::InSync { slots } => {
+                for &(number, position) in slots {
+                    let slot = Slot::new(number).expect("the slot exists");
+                    raise(&mut self.appended, slot, position);
+                    self.in_sync.insert((stream, slot), position.epoch);
+                    acknowledged.push(slot);
+                }
+            }
+            ReplicaFrame::Applied {
+                rejected: slots, ..
+            }
+            | ReplicaFrame::OutOfSync { slots } => {
+                for slot in slots.iter() {
+                    self.in_sync.remove(&(stream, slot));
+                }
+            }
+            ReplicaFrame::Synced { .. } | ReplicaFrame::StaleEpoch { .. } => {}
+        }
+        if matches!(frame, ReplicaFrame::Applied { .. }) {
+            let received = self.received.keys().filter(|&&(on, _)| on == stream);
+            acknowledged.extend(received.map(|&(_, slot)| slot));
+        }
+        for slot in acknowledged {
+            let received = self
+                .received
+                .get(&(stream, slot))
+                .copied()
+                .unwrap_or_default();
+            if self.in_sync.get(&(stream, slot)) != Some(&received.epoch) {
+                continue;
+            }
+            let details = || format!("node {id} acknowledges {received:?} of slot {slot}");
+            if self.appended[&slot] < received {
+                violation("O3: a replica has what it acknowledges", details());
+            }
+            if let Some(&(ballot, position)) = self.promised.get(&slot)
+                && ballot > received.epoch
+                && position < received
+            {
+                violation("R1: a promise stops acknowledgements", details());
+            }
+        }
+    }
+
+    fn engine(&self) -> Arc<Engine> {
+        self.engine.upgrade().expect("the node is running")
+    }
+}
+
+/// Describes a key of `slot` that counts fewer permits than clients have been granted, and is not
+/// quarantined. Tables cannot be compared for equality instead: snapshots and checkpoints may
+/// include changes that were never committed.
+fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option<String> {
+    let (table, hasher) = (engine.table(), KeyHasher::new(&engine.info().key_secret));
+    let expected = history.live_permits(|key| hasher.key(key).slot() == slot);
+    if expected.is_empty() {
+        return None;
+    }
+    let (mut snapshot, mut rows) = (FuzzySnapshot::new(SlotSet::from_iter([slot])), Vec::new());
+    let store = engine.slots().stored_rows();
+    while table.export_fuzzy(&mut snapshot, store, &mut rows).ok()? {}
+    let now = table.slot_now(slot, engine.now());
+    expected.into_iter().find_map(|(policy, key, permits)| {
+        let id = hasher.key(key).state_id(hasher.policy(policy.name));
+        let row = rows.iter().rfind(|(other, _)| *other == id);
+        let counted: u64 = row.map_or(0, |(_, row)| {
+            let state = decode_row(id, row).expect("nothing corrupts it");
+            let oldest = state.layout.specs()[0].oldest_live_start(now);
+            let live = state.buckets.list(0).iter().filter(|it| it.start >= oldest);
+            live.map(|bucket| bucket.permits).sum()
+        });
+        let is_quarantined = table.slot_quarantine_left_ms(slot, policy.window, engine.now()) > 0;
+        (counted < permits && !is_quarantined).then(|| {
+            let (name, position) = (policy.name, table.position(slot));
+            format!("counts {counted} of {permits} for {name}/{key} in slot {slot} at {position:?}")
+        })
+    })
+}
+
+fn raise(positions: &mut BTreeMap<Slot, Position>, slot: Slot, position: Position) {
+    let highest = positions.entry(slot).or_default();
+    *highest = position.max(*highest);
+}
