@@ -428,6 +428,7 @@ impl ConsensusDriver {
             }
         }
         if !fetched.is_empty() {
+            simulation::observe(&"fetch by replay");
             // The install's sync must cover the replayed commits.
             self.engine.committer().commit_all().await.ok()?;
         }
@@ -438,6 +439,7 @@ impl ConsensusDriver {
                 slots: fetched,
             });
         }
+        simulation::observe(&"fetch by snapshot");
         let request = TransferRequest {
             task,
             peer: fetch.from,

@@ -11,7 +11,7 @@ use super::receiver::{TransferError, receive_slots};
 use crate::cluster::consensus::{ConsensusEvent, FetchedSlot, TaskId};
 use crate::cluster::peer::PeerNetwork;
 use crate::engine::{Engine, clock};
-use crate::protocol::snapshot::{SlotRequest, SnapshotRequest};
+use crate::protocol::snapshot::{SlotRequest, SnapshotRejection, SnapshotRequest};
 use crate::telemetry::NodeLogThrottle;
 use crate::transport::error_chain;
 use crate::types::{Epoch, NodeId};
@@ -109,9 +109,12 @@ impl IncomingTransfers {
             if error.is_protocol_violation() {
                 network.report_violation(peer, &error_chain(error));
             }
-            if let Some(count) = self
-                .warnings
-                .count(peer, 1, clock::mono_now(), WARNING_INTERVAL)
+            if matches!(error, TransferError::Rejected(SnapshotRejection::Busy)) {
+                // Expected just after connecting, until the peer has opened its replication stream.
+                tracing::debug!(%peer, "peer is not ready for a slot transfer; will retry");
+            } else if let Some(count) =
+                self.warnings
+                    .count(peer, 1, clock::mono_now(), WARNING_INTERVAL)
             {
                 let (error, suppressed) = (error_chain(error), count - 1);
                 tracing::warn!(%peer, error, suppressed, "slot transfer failed; will retry");
