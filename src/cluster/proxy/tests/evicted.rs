@@ -46,6 +46,7 @@ async fn evicted_keys_of_many_slots_are_read_in_groups() {
     let keys: Vec<String> = (11..31).map(|slot| format!("{slot}:evicted")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     for (key, slot) in keys.iter().zip(11..) {
+        one.set_owner(slot, 1, 1);
         one.serve(slot);
         one.limiter.evict(key);
     }
