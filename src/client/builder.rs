@@ -228,6 +228,7 @@ impl ClientBuilder {
             clock: Stopwatch::start(),
             connected: Notify::new(),
             unresponsive: watch::Sender::default(),
+            lost_slot_at: parking_lot::Mutex::default(),
         });
         let denials = Arc::new(DenialCache::new(self.denial_cache_size));
         let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));

@@ -1,8 +1,11 @@
 //! The connections to one node, or to the seeds.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::conn::{Connector, Dialer, EstablishedSession, Health, ManagedConnection, Seed};
@@ -25,6 +28,15 @@ pub(super) struct PoolContext {
     pub(super) connected: Notify,
     /// The last node that has not echoed a ping.
     pub(super) unresponsive: watch::Sender<NodeId>,
+    /// When the routes last gave one of a node's slots to another node.
+    pub(super) lost_slot_at: Mutex<BTreeMap<NodeId, Duration>>,
+}
+
+impl PoolContext {
+    pub(super) fn has_lost_slot(&self, node: NodeId, since: Duration) -> bool {
+        let lost_slot_at = self.lost_slot_at.lock();
+        lost_slot_at.get(&node).is_some_and(|&at| at >= since)
+    }
 }
 
 /// A fixed number of connections to the same destination.
@@ -130,5 +142,9 @@ impl Connector for NodeConnector {
 
     fn on_unresponsive(&self, node: NodeId) {
         self.context.unresponsive.send_replace(node);
+    }
+
+    fn is_replaced(&self, node: NodeId, silent_since: Duration) -> bool {
+        self.context.has_lost_slot(node, silent_since)
     }
 }

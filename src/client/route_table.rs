@@ -82,6 +82,12 @@ impl RouteTable {
         nodes.filter_map(|(node, is_owner)| is_owner.then_some(node))
     }
 
+    /// Returns the owner of every slot, in slot order.
+    pub(super) fn slot_owners(&self) -> impl Iterator<Item = Option<NodeId>> {
+        let owners = self.slots.iter().map(|&[owner, ..]| owner);
+        owners.map(|index| Some(self.nodes[usize::from(index?)].id))
+    }
+
     /// Replaces the table with `routes` and returns whether it changed. On error it is unchanged.
     pub(super) fn replace(&mut self, routes: &ReplicaRoutes) -> Result<bool, InvalidRoutes> {
         if self.tag == routes.tag && self.redirect_epochs.is_empty() {

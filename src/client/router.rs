@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
@@ -178,8 +179,15 @@ impl ClientRouter {
         if state.cluster_id() != Some(cluster) {
             return Err(InvalidRoutes::WrongCluster);
         }
+        let old_owners: Vec<_> = state.routes.slot_owners().collect();
         if state.routes.replace(routes)? {
             self.publish(&mut state);
+            let now = self.context.clock.now();
+            let owners = old_owners.into_iter().zip(state.routes.slot_owners());
+            let losers = owners.filter_map(|(old, new)| old.filter(|_| old != new));
+            let mut lost_slot_at = self.context.lost_slot_at.lock();
+            lost_slot_at.extend(losers.map(|node| (node, now)));
+            lost_slot_at.retain(|&id, _| state.routes.nodes().iter().any(|node| node.id == id));
         }
         self.denials
             .set_policy_hash(routes.policies, self.context.clock.now());
@@ -338,7 +346,10 @@ impl Connector for SeedConnector {
         self.router.context.unresponsive.send_replace(node);
     }
 
-    fn is_replaced(&self, node: NodeId) -> bool {
+    fn is_replaced(&self, node: NodeId, silent_since: Duration) -> bool {
+        if self.router.context.has_lost_slot(node, silent_since) {
+            return true;
+        }
         let routes = &self.router.state.lock().routes;
         routes.owners().next().is_some() && routes.owners().all(|owner| owner.id != node)
     }

@@ -49,8 +49,9 @@ pub(crate) trait Connector: Send + Sync + 'static {
     /// Called whenever a ping to `node` times out.
     fn on_unresponsive(&self, _node: NodeId) {}
 
-    /// Whether other nodes are known to serve all slots of the unresponsive `node`.
-    fn is_replaced(&self, _node: NodeId) -> bool {
+    /// Whether other nodes have taken over from the unresponsive `node`. One slot is evidence
+    /// enough, because those that have lost their quorum never move.
+    fn is_replaced(&self, _node: NodeId, _silent_since: Duration) -> bool {
         false
     }
 
@@ -303,6 +304,7 @@ impl ManagedConnection {
     async fn wait_until_dead(&self, connector: &impl Connector, connection: &NodeConnection) {
         let mut pinger = Pinger::new(&connection.quic);
         loop {
+            let since = self.multiplexer.now();
             sleep(PING_INTERVAL).await;
             if !self.multiplexer.awaits_response() || pinger.ping().await {
                 continue;
@@ -318,7 +320,7 @@ impl ManagedConnection {
                 false
             };
             let replaced = async {
-                while !self.retired.is_set() && !connector.is_replaced(connection.node) {
+                while !self.retired.is_set() && !connector.is_replaced(connection.node, since) {
                     sleep(POLL_INTERVAL).await;
                 }
             };

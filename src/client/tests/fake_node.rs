@@ -414,6 +414,7 @@ pub(in crate::client) fn pool_context(connections: usize, max_pending: usize) ->
         clock: Stopwatch::start(),
         connected: Notify::new(),
         unresponsive: watch::Sender::default(),
+        lost_slot_at: parking_lot::Mutex::default(),
     })
 }
 
