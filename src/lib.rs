@@ -23,7 +23,7 @@
 //! | [`transport`], [`protocol`] | QUIC endpoints and TLS; wire messages |
 //! | [`algorithm`] | the sliding window and the slot clock |
 //! | [`policy`], [`routing`] | limits, rules and address ranges; key hash, ring and slot map |
-//! | [`telemetry`], [`types`] | logging; shared value types |
+//! | [`telemetry`], [`runtime`], [`types`] | logging; threads and the simulator's hooks; shared value types |
 //!
 //! ## A check, from the socket to the WAL and back
 //!

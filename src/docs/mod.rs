@@ -39,6 +39,7 @@ pages! {
     consensus: "internals/consensus.md",
     dependencies: "internals/dependencies.md",
     design_decisions: "internals/design-decisions.md",
+    simulator: "internals/simulator.md",
     storage: "internals/storage.md",
     testing: "internals/testing.md",
     building: "operations/building.md",

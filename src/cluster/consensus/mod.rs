@@ -21,7 +21,7 @@
 //! newest data then only means replaying the owner's last commits, which it does not acknowledge.
 //!
 //! The module is sans-IO. [`Consensus::step`] takes the time and a [`ConsensusEvent`] and returns
-//! [`ConsensusEffect`]s, which the controller (or the simulator) executes.
+//! [`ConsensusEffect`]s, which the controller executes.
 //!
 //! **A slot is served only once its configuration is chosen.** This is enforced by
 //! [`proposal::SlotProposal::conclude_if_chosen`], and checked again by
