@@ -60,7 +60,7 @@ impl ConsensusChecker {
     pub(in crate::sim) fn on_recovered(&mut self, engine: &Arc<Engine>) {
         let node = engine.info().node;
         self.engines.insert(node, Arc::downgrade(engine));
-        if !self.disks[&node].borrow().was_opened_after_power_loss() {
+        if self.lost.contains(&node) || !self.disks[&node].borrow().was_opened_after_power_loss() {
             return;
         }
         for slot in engine.table().local_slots().iter() {
