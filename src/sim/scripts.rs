@@ -4,7 +4,7 @@
 use clap::ValueEnum;
 
 use super::machine::{Breakpoint, Crash};
-use super::network::MachineId;
+use super::network::{LinkQuality, MachineId};
 use super::recorder::violation;
 use super::time::{SECOND, sleep};
 use super::workload;
@@ -22,13 +22,17 @@ pub(super) enum Script {
     TruncatedReplica,
     /// A node starts from an old backup of its disk
     RestoredBackup,
+    /// An isolated owner reaches a replica again in the middle of the failover
+    ReturningOwner,
+    /// Two replicas lose their connection, but neither loses its slots
+    BrokenLink,
     /// A snapshot is delayed until its sender has been replaced
     DelayedSnapshot,
     /// A replica that has lost power cannot install its snapshots, and then an owner dies
     FailedInstall,
     /// Slots move while they are quarantined after a power loss; use one replica
     MovedQuarantine,
-    /// A replica is paused during hand-offs, and then finds messages and commits waiting
+    /// A replica is paused while its replica sets change; use four nodes
     PausedReplica,
     /// A limit is raised while a client has cached a denial
     RaisedLimit,
@@ -55,6 +59,8 @@ impl Script {
             Self::InterruptedFailover => interrupted_failover(&mut world),
             Self::StaleReplica => stale_replica(&mut world),
             Self::TruncatedReplica => truncated_replica(&mut world),
+            Self::ReturningOwner => returning_owner(&mut world),
+            Self::BrokenLink => broken_link(&mut world),
             Self::DelayedSnapshot => delayed_snapshot(&mut world),
             Self::FailedInstall => failed_install(&mut world),
             Self::MovedQuarantine => moved_quarantine(&mut world),
@@ -113,6 +119,32 @@ fn restored_backup(world: &mut World) {
     world.run_for(4 * SECOND);
 }
 
+fn returning_owner(world: &mut World) {
+    set_cut(world, 1, &[2, 3], true);
+    let Some(acceptor) = run_to(world, "send Promise", None) else {
+        return;
+    };
+    let proposer = if acceptor == 2 { 3 } else { 2 };
+    world.set_paused(proposer, true);
+    set_cut(world, 1, &[2, 3], false);
+    world.run_for(500);
+    world.set_paused(proposer, false);
+}
+
+fn broken_link(world: &mut World) {
+    set_cut(world, 1, &[3], true);
+    // Longer than the connections' idle timeout.
+    world.run_for(7 * SECOND);
+    set_cut(world, 1, &[3], false);
+    // Commits arrive on the new streams before the snapshots do.
+    world.network().set_quality(LinkQuality {
+        latency: 20,
+        ..LinkQuality::default()
+    });
+    run_to(world, "effect CatchUp", None);
+    world.environment().start_burst();
+}
+
 fn delayed_snapshot(world: &mut World) {
     world.crash(3, Crash::Kill);
     world.run_for(1500);
@@ -121,10 +153,7 @@ fn delayed_snapshot(world: &mut World) {
         return;
     };
     for is_cut in [true, false] {
-        for other in world.machines() {
-            world.network().set_cut(sender, other, is_cut);
-            world.network().set_cut(other, sender, is_cut);
-        }
+        set_cut(world, sender, &[1, 2, 3], is_cut);
         world.run_for(1500);
     }
 }
@@ -146,7 +175,9 @@ fn moved_quarantine(world: &mut World) {
     world.crash(1, Crash::PowerLoss);
     world.start_node(1);
     world.run_for(SECOND);
-    world.command(2, NodeCommand::Weight(4));
+    world.command(1, NodeCommand::Drain);
+    world.run_for(SECOND);
+    world.command(1, NodeCommand::Resume);
 }
 
 fn paused_replica(world: &mut World) {
@@ -184,6 +215,14 @@ fn raised_limit(world: &mut World) {
     });
     world.run_for(1500);
     set_limit(world, 2);
+}
+
+/// Cuts or restores both directions of the links between `id` and `others`.
+fn set_cut(world: &World, id: MachineId, others: &[MachineId], is_cut: bool) {
+    for &other in others {
+        world.network().set_cut(id, other, is_cut);
+        world.network().set_cut(other, id, is_cut);
+    }
 }
 
 /// Runs until some node reaches `point`, and possibly crashes it there.
