@@ -147,8 +147,9 @@ impl PeerClient {
 
     /// Sends a request. An error response from the peer is returned as `Ok(ResponseBody::Failed)`.
     ///
-    /// Once `moved` resolves, the request is withdrawn if it has not been sent, and otherwise gets
-    /// only a short time more, or none if the peer is unresponsive. Cancel safe: dropping the future withdraws an unsent request.
+    /// Once `moved` resolves, the request is withdrawn if it has not been sent. A sent request gets
+    /// a short grace period, unless the peer is unresponsive. Cancel safe: dropping the future
+    /// withdraws an unsent request.
     pub(crate) async fn request(
         &self,
         request: &EncodedRequest,

@@ -68,7 +68,8 @@ pub(super) async fn watch_routes(router: Arc<ClientRouter>) {
         };
         drop(pooled);
 
-        // A poll that waits is not pinged, so it relies on the calls to notice a dead node.
+        // A waiting long poll triggers no pings, so a dead node is noticed only through other
+        // calls.
         let mut unresponsive = router.context().unresponsive.subscribe();
         let is_unresponsive = async {
             while unresponsive.changed().await.is_ok() && *unresponsive.borrow() != connection.node

@@ -95,7 +95,8 @@ impl Checkpointer {
     }
 
     /// Whether a restart would resume the same slot time from the stored stamp as from a new one.
-    /// It would not after a suspend or a step of the wall clock, and could then run ahead.
+    /// After a suspend or a step of the wall clock it would not, and the slot clock could run
+    /// ahead.
     fn stamp_predicts(&self, clocks: &StartupClocks) -> bool {
         self.stamp.as_ref().is_some_and(|stamp| {
             let elapsed_ms = clocks.mono.since(stamp.mono).as_millis();
@@ -116,7 +117,8 @@ impl Checkpointer {
             return false;
         }
         let keys = std::mem::take(&mut self.recent_keys);
-        // Evicted keys are not counted, so any number of rows may be live while there are some.
+        // `keys` excludes evicted keys, so it says nothing about the live rows while any are
+        // evicted.
         let is_due = 2 * keys < self.peak_keys && !states.table().may_need_store();
         if is_due {
             self.peak_keys = keys;

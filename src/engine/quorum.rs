@@ -22,7 +22,8 @@ pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
     /// one too.
     fn on_commit(&self, seq: u64, record: &[u8], empty: bool) -> Result<(), CodecError>;
 
-    /// Whether any slot has, or recently had, another replica. Otherwise there is nothing to wait for.
+    /// Whether any slot has, or recently had, another replica. Otherwise there is nothing to wait
+    /// for.
     fn is_active(&self) -> bool;
 
     /// Whether [`CommitQuorum::lacks_quorum`] may be true for some slot. Checked once per batch.

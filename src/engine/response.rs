@@ -75,7 +75,7 @@ pub(crate) enum CommitStatus {
     /// It is stored on this node and on a quorum of its slot's replicas.
     Durable,
     Pending,
-    /// Its slot was frozen, or has lost its quorum, before the change reached one.
+    /// Its slot was frozen, or has lost its quorum, before a quorum had the change.
     InDoubt,
     StorageFailed,
 }
@@ -91,7 +91,7 @@ impl CommitStatus {
     }
 }
 
-/// Tells when the changes of the limiter that made some decisions are durable.
+/// Reports when the changes behind a limiter's decisions are durable.
 pub(crate) trait GrantTracker: Send + Sync {
     /// Waits until none of `barriers` is pending, and returns whether all are durable. Once their
     /// commits are durable on this node, it waits for replicas only up to `quorum_timeout`.

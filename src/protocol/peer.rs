@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ConnectionKind {
     /// Consensus, roster and policy messages on the first stream, and gossip in datagrams. They
-    /// flow both ways, once both ends have sent a [`PeerConfirm`]. The node with the lower id dials.
+    /// flow both ways, once both ends have sent a [`PeerConfirm`]. The node with the lower id
+    /// dials.
     Control,
     /// Forwarded [client requests](super::client) and their responses.
     Requests,

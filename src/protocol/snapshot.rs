@@ -24,8 +24,8 @@ pub(crate) const ROW_OVERHEAD_BYTES: usize = 19 + 3;
 pub(crate) enum SnapshotRequest {
     /// The rows of these slots.
     Slots {
-        /// `None` for slots that the receiver serves. It then also starts to replicate their
-        /// commits to the requester. Otherwise the requester's ballot, for which they are frozen.
+        /// The requester's ballot, if the slots are frozen for it. `None` if the responding node
+        /// serves them; it then also starts to replicate their commits to the requester.
         frozen_for: Option<Epoch>,
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<SlotRequest>,

@@ -18,7 +18,8 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Datagrams per timeout. With 1 % loss, all of them or their echoes are lost once in 10^13 times.
+/// How often a ping is sent within its timeout. With 1 % loss, about one ping in 10^13 gets no echo
+/// at all.
 const ATTEMPTS: u32 = 8;
 
 /// How long a slow echo lengthens the timeout.

@@ -1,19 +1,17 @@
 //! An exhaustive model check of one slot on three replicas. It verifies which data a proposer may
-//! use
-//! after a power loss (rule T5 in `src/cluster/consensus/mod.rs`), and the rules that T5 relies on.
+//! use after a power loss (rule T5 in `src/cluster/consensus/mod.rs`), and the rules that T5 relies
+//! on.
 //!
 //! - Epoch 0 is being served initially. Any replica may attempt a failover, several concurrently.
 //! - Messages may be delayed, lost or reordered: each disk, including the owner's, applies a commit
-//!   at
-//!   any later time, or never.
+//!   at any later time, or never.
 //! - A grant counts as acknowledged once a quorum has it on disk, even if no live node knows that.
 //! - A killed process loses nothing on disk and simply takes no more steps, so it needs no event.
 //! - The power fails on one node, or on all at once.
 //! - A grant is one bit. A quarantined slot has all bits set.
 //!
 //! Not modelled: other replica counts, replica set changes, refunds, clocks, damaged acceptor state
-//! and
-//! removed nodes. The simulator covers most of these, but only samples the possible orders.
+//! and removed nodes. The simulator covers most of these, but only samples the possible orders.
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod faults;

@@ -49,8 +49,8 @@ pub(crate) trait Connector: Send + Sync + 'static {
     /// Called whenever a ping to `node` times out.
     fn on_unresponsive(&self, _node: NodeId) {}
 
-    /// Whether other nodes have taken over from the unresponsive `node`. One slot is evidence
-    /// enough, because those that have lost their quorum never move.
+    /// Whether other nodes have taken over from the unresponsive `node`. One moved slot is enough:
+    /// slots that have lost their quorum never move, so waiting for all could take forever.
     fn is_replaced(&self, _node: NodeId, _silent_since: Duration) -> bool {
         false
     }
@@ -298,9 +298,9 @@ impl ManagedConnection {
 
     /// Resolves when the node is considered dead, and reports it as unresponsive before that.
     ///
-    /// QUIC takes up to 30 s to notice a killed peer. A live node echoes pings at once, however long
-    /// its responses take. Giving up on sent requests may count them twice, so that happens early
-    /// only if the cluster has given up on the node too.
+    /// QUIC takes up to 30 s to notice a killed peer. A live node echoes pings at once, however
+    /// long its responses take. Giving up on sent requests may count them twice, so that happens
+    /// early only if the cluster has given up on the node too.
     async fn wait_until_dead(&self, connector: &impl Connector, connection: &NodeConnection) {
         let mut pinger = Pinger::new(&connection.quic);
         loop {

@@ -1,7 +1,7 @@
 //! The inputs and outputs of the consensus state machine.
 //!
-//! The driver (the controller or the simulator) executes effects in order and reports their
-//! completion as events. It reports a write only once the write would survive a power loss.
+//! The controller executes effects in order and reports their completion as events. It reports a
+//! write only once the write would survive a power loss.
 
 use std::collections::BTreeSet;
 

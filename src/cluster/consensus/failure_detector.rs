@@ -17,7 +17,8 @@ use crate::types::{MonoTime, NodeId, Slot, SlotConfig};
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
     last_tick: Option<MonoTime>,
-    /// The time since the first tick, without this node's own stalls, in which it could not listen.
+    /// The time since the first tick, excluding this node's own stalls: it hears no peer during
+    /// one.
     uptime: Duration,
     nodes: BTreeMap<NodeId, NodeStatus>,
     /// The running pre-votes, by suspected owner.
@@ -37,7 +38,8 @@ struct NodeStatus {
 struct PreVote {
     sent_at: MonoTime,
     votes: BTreeMap<NodeId, Vote>,
-    /// Since when each voter has found the owner silent. Unlike `votes`, this outlasts a repetition.
+    /// Since when each voter has found the owner silent. Unlike `votes`, this is kept when the
+    /// pre-vote starts over.
     silent_since: BTreeMap<NodeId, MonoTime>,
 }
 
@@ -91,7 +93,7 @@ impl FailureDetector {
         let owner_alive = owner == cx.me() || !self.is_silent(cx, owner);
         cx.outbox()
             .send(from, ConsensusMessage::PreVoteReply { owner, owner_alive });
-        // The sender has noticed the failure later than this node, so ask it again.
+        // The sender voted that the owner is alive, but now suspects it too, so ask it again.
         if let Some(pre_vote) = self.pre_votes.get_mut(&owner)
             && pre_vote.votes.get(&from) == Some(&Vote::OwnerAlive)
         {
@@ -179,8 +181,8 @@ impl PreVote {
         }
     }
 
-    /// Whether a quorum of `config` finds the owner silent, and each of those that rank before this
-    /// node has had its `turn`.
+    /// Whether a quorum of `config` finds the owner silent, and every agreeing replica that ranks
+    /// before this node has had `turn` to start its own failover.
     fn allows_failover(&self, cx: &Context, config: &SlotConfig, turn: Duration) -> bool {
         let agrees = |node: &&NodeId| self.votes.get(*node) == Some(&Vote::OwnerSilent);
         let replicas = config.replicas.as_slice().iter();

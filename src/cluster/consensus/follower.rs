@@ -41,7 +41,7 @@ pub(super) struct FollowerRole {
 enum FollowerState {
     #[default]
     Idle,
-    /// Waiting for the snapshot of this catch-up, and no other. Leaving the state voids it.
+    /// Waiting for this catch-up's snapshot. It is discarded if the slot leaves this state first.
     Fetching(TaskId, Epoch),
     /// Waiting for this install.
     Installing(TaskId, Epoch),
@@ -146,8 +146,8 @@ impl FollowerRole {
         }
     }
 
-    /// Forgets a slot that this node starts to serve, or whose data it drops. That voids a fetch
-    /// too, whose result may be just "the local data is up to date".
+    /// Forgets a slot that this node starts to serve, or whose data it drops. A running fetch is
+    /// discarded too, because it may report that the old local data is up to date.
     pub(super) fn stop(&mut self, slot: Slot) {
         self.stop_if(slot, |_| true);
     }

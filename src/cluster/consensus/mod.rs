@@ -18,7 +18,8 @@
 //! ```
 //!
 //! Before a planned move, the proposer follows the owner as a replica or *learner*. Getting the
-//! newest data then only means replaying the owner's last commits, which it does not acknowledge.
+//! newest data then only means replaying the owner's last commits. The proposer does not
+//! acknowledge those.
 //!
 //! The module is sans-IO. [`Consensus::step`] takes the time and a [`ConsensusEvent`] and returns
 //! [`ConsensusEffect`]s, which the controller executes.

@@ -54,8 +54,9 @@ impl Rebalancer {
         self.hand_off(cx, follower, slot).is_some()
     }
 
-    /// This node must first follow the owner, so that it has the data. With several targets it must
-    /// also be a replica: it is a learner until the owner adds it to the replica set.
+    /// This node must first follow the owner, so that it has the data. If the slot is to have
+    /// several replicas, it must also be one of them: it is a learner until the owner adds it to
+    /// the replica set.
     fn hand_off(
         &self,
         cx: &Context,

@@ -11,7 +11,8 @@
 //!
 //! [`PeerDialer`] dials the first three, and [`keep_connected`] redials the long-lived ones.
 //! Forwarded requests use the client library's connection, whose reconnect loop also hands back
-//! unsent requests. [`PeerListener`] accepts all four, on the workers. A new node [`join()`]s first.
+//! unsent requests. [`PeerListener`] accepts all four, on the workers. A new node [`join()`]s
+//! first.
 //!
 //! [`PeerNetwork`] is the controller's view of the control connections. Each connection starts with
 //! empty queues, and its frames are delivered only between its [`PeerEvent::Connected`] and

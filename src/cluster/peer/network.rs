@@ -221,7 +221,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends a SWIM packet. Returns `false` if the peer is not connected or the packet is too large.
+    /// Sends a SWIM packet. Returns `false` if the peer is not connected or the packet is too
+    /// large.
     pub(crate) fn send_datagram(&self, to: NodeId, bytes: Vec<u8>) -> bool {
         let Some(ControlConnection { connection, .. }) = self.connection(to) else {
             return false;
@@ -402,7 +403,7 @@ impl PeerNetwork {
             .as_ref()
             .or(peer.roster_address.as_ref());
         let Some(address) = address.cloned() else {
-            // It is not a member. If it disagrees, it will make contact.
+            // The peer is not a member. If it considers itself one, it will make contact.
             return self.stop_connector(node);
         };
         // A working connection is kept even if the peer's address has changed.

@@ -19,8 +19,8 @@
 //! - A commit is *in doubt* if its slot was frozen, or has lost its quorum, before a quorum had
 //!   acknowledged it. Its grants stay counted, but their callers get an error.
 //!
-//! The tracker and the follower are sans-IO, and the simulator runs them unchanged. Rule codes such
-//! as O2 refer to the list in [`crate::cluster::consensus`].
+//! The tracker and the follower are sans-IO. Rule codes such as O2 refer to the list in
+//! [`crate::cluster::consensus`].
 #![cfg_attr(not(test), warn(clippy::wildcard_enum_match_arm))]
 
 mod follower;

@@ -35,7 +35,7 @@ pub(crate) struct TransferRequest {
 #[derive(Debug)]
 pub(crate) struct FinishedTransfer {
     request: TransferRequest,
-    /// What cut off the slots that are not in `request.fetched`.
+    /// The error that ended the transfer early. Slots in `request.fetched` are unaffected.
     error: Option<TransferError>,
 }
 

@@ -3,10 +3,10 @@
 //! Every [`Quarantine`] is a row of its slot, so it is stored, replicated and handed off with the
 //! slot's counts. A node that may have lost any of its counts quarantines each of its slots.
 //!
-//! A single node knows every window that its lost counts can have had, so its quarantine ends for
-//! good after the longest. That includes inline policies, which are forgotten on restart, so the
-//! longest window is persisted before the first grant under it. Each key is denied only for its own
-//! window, so overestimating it is harmless.
+//! A node that is not in a cluster knows every window that it has counted under, so its quarantine
+//! ends for good after the longest one. That includes inline policies, which are forgotten on
+//! restart, so the longest window is persisted before the first grant under it. Each key is denied
+//! only for its own window, so overestimating it is harmless.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

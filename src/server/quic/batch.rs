@@ -44,7 +44,7 @@ pub(super) struct RequestBatch {
     spare: Checks<'static>,
     decisions: BatchDecisions,
     requests: Vec<AdmittedRequest>,
-    /// Those of `requests`, while they are waited for.
+    /// The barriers of `requests`, while the batch waits for them.
     barriers: Vec<CommitBarrier>,
     /// The checks, peeks and commands that have been admitted while reading the batch.
     in_flight: usize,

@@ -72,8 +72,8 @@ struct PendingRequest {
     unsent: Vec<usize>,
     /// How much the request counts towards the stream's in-flight limit.
     weight: usize,
-    /// Covers what is deferred. Long polls have none, because idle clients would otherwise use up
-    /// the limit.
+    /// The in-flight permit for the deferred work. Long polls have none, because idle clients would
+    /// otherwise use up the limit.
     permit: Option<Permit>,
     _buffered: Option<Permit>,
 }
@@ -185,7 +185,8 @@ impl PendingResponses {
     }
 
     /// Starts one task that waits for the grants added since the last call. If they are not all
-    /// durable within `interval`, those that are go first, and the others wait twice as long.
+    /// durable within `interval`, the durable ones are released, and the others wait again for
+    /// twice as long.
     pub(super) fn watch_grants(&mut self, interval: Duration) {
         if self.unwatched.is_empty() {
             return;
@@ -333,8 +334,8 @@ impl PendingResponses {
         }
     }
 
-    /// Appends the results that are ready in requests that are not. They stop counting as in
-    /// flight, which is safe only while the node can afford to buffer more decisions.
+    /// Appends the finished results of unfinished requests. They stop counting as in flight, which
+    /// is safe only while the node can afford to buffer more decisions.
     pub(super) fn encode_early(&mut self, output: &mut Vec<u8>) {
         let keys = mem::take(&mut self.partly_ready);
         if !self.dispatcher.admission().can_defer() {

@@ -230,8 +230,8 @@ impl ConsensusChecker {
         }
     }
 
-    /// Checks that a quorum of the previous replicas has accepted a new configuration. They may have
-    /// accepted it again under a higher ballot since, or learned that it is chosen.
+    /// Checks that a quorum of the previous replicas has accepted a new configuration. They may
+    /// have accepted it again under a higher ballot since, or learned that it is chosen.
     fn check_quorum(&self, node: NodeId, slot: Slot, config: SlotConfig) {
         // The first version and a forced recovery have no predecessor.
         let Some(base) = self.chosen.get(&(slot, config.version - 1)) else {

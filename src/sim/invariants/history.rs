@@ -1,7 +1,7 @@
 //! Checks the grants that clients have received (I1, I2, I6).
 //!
-//! A client knows only that a grant was made between its request and the response. Each check
-//! therefore counts only grants that are in the window wherever in that interval they were made.
+//! A client knows only that a grant was made between its request and the response. A grant
+//! therefore counts towards a window only if that whole interval lies within it.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

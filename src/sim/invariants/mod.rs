@@ -5,11 +5,12 @@
 //!
 //! - **I1** Acknowledged, unrefunded grants are at most the limit in every window of real time.
 //! - **I2** A grant counts every earlier acknowledged, unrefunded grant in its window, whichever
-//!   node made that one and in whichever epoch. This covers **I3**. So does the table of a node
-//!   that starts to serve a slot.
+//!   node made that one and in whichever epoch. This covers **I3**. The table of a node that starts
+//!   to serve a slot must count those grants too.
 //! - **I4** One configuration is chosen per version, by a quorum of the previous replicas. Promises
 //!   are synced before they are sent, and never decrease.
-//! - **I5** So does the table of a replica that has applied the slot's latest commit.
+//! - **I5** A replica that has applied a slot's latest commit counts every acknowledged, unrefunded
+//!   grant in the window.
 //! - **I6** Between two acknowledged grants, the slot clock advances by at most the real time.
 //! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
 //!   its owner promises a higher ballot.

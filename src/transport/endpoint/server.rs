@@ -113,8 +113,8 @@ pub(crate) async fn wait_for_silence(connection: &Connection) {
     let mut missed = 0;
     while missed < PROBES {
         let before = packets_received();
-        // Clients need not echo pings, but they acknowledge a larger window. Only an increase is
-        // sent, so undo the previous one first.
+        // Clients need not echo pings, but they must acknowledge the MAX_DATA frame that a larger
+        // receive window causes. Only an increase sends one, so undo the previous increase first.
         connection.set_receive_window(CONNECTION_WINDOW_BYTES.into());
         connection.set_receive_window((CONNECTION_WINDOW_BYTES + 1).into());
         tokio::time::sleep(PROBE_INTERVAL).await;

@@ -7,7 +7,8 @@ use super::test_node::Write;
 use crate::cluster::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason};
 use crate::types::SlotSet;
 
-/// A cluster of `count` nodes in which node 1 serves every slot and node 2 is about to take slots 0 to 3.
+/// A cluster of `count` nodes in which node 1 serves every slot and node 2 is about to take slots 0
+/// to 3.
 fn before_hand_off(count: u128) -> World {
     assert_eq!(usize::from(SLOTS), ALL.len());
     let mut world = World::new(count);

@@ -858,8 +858,8 @@ impl Controller {
             return Err(CommandError::PeerUnreachable { node, unreachable });
         }
         for lost in removed {
-            // The roster change has closed any connection that outlived the node. Consensus must learn
-            // of that first, because it refuses to force-recover from a connected node.
+            // The roster change has closed any connection that outlived the node. Consensus must
+            // learn of that first, because it refuses to force-recover from a connected node.
             if self.members.is_connected(lost) {
                 self.on_disconnected(lost).await;
             }

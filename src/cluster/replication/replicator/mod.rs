@@ -118,8 +118,8 @@ impl Replicator {
     }
 
     /// Resolves when the commits made so far in `slots` are on a quorum, except in slots that have
-    /// too few replicas in sync. They must be synced there if any caller is waiting for a sync.
-    /// Other slots do not delay it. Cancel safe.
+    /// too few replicas in sync. If any caller is waiting for a sync, the quorum must have synced
+    /// the commits too. Other slots do not delay it. Cancel safe.
     pub(crate) async fn wait_slots_replicated(&self, slots: &SlotSet) {
         self.wait_while(|tracker| {
             let level = if self.sync_waiters.any() {

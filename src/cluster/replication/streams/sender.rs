@@ -2,7 +2,7 @@
 //!
 //! One [`ReplicationSender`] task per peer connects, writes the peer's outbox and reads its
 //! acknowledgements. These tasks run on the worker threads, where most commits are made and
-//! awaited. So does the replicator's timer, because the controller may block in a sync.
+//! awaited. The replicator's timer runs there too, because the controller may block in a sync.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a replica is sent the slot clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// In a large cluster, a node pings each peer less often, and all together once in this time.
+/// The ping interval per connected peer. In a large cluster, this caps the total rate of pings.
 const PING_SPACING: Duration = Duration::from_millis(3);
 
 /// Well below the time after which consensus suspects a node without any heartbeats.
@@ -127,7 +127,7 @@ enum SenderExit {
     ConnectionLost,
     /// The outbox overflowed.
     SlowReplica,
-    /// No packet arrived for [`MAX_MISSED_HEARTBEATS`].
+    /// The replica has stopped echoing pings (see [`Pinger::is_dead`]).
     UnresponsiveReplica,
     ProtocolViolation(&'static str),
 }
@@ -195,7 +195,7 @@ impl ReplicationSender {
         });
     }
 
-    /// Reports whether the peer responds, until it has not for so long that the stream is given up.
+    /// Pings the peer and reports each result. Returns once the peer is considered dead.
     async fn ping_until_dead(&self, connection: &Connection) {
         let mut pinger = Pinger::new(connection);
         while !pinger.is_dead() {

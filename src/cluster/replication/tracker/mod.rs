@@ -1,8 +1,8 @@
 //! The owner's side of replication: which commits go to which peer, and which of a slot's commits
 //! are on a quorum. Sans-IO.
 //!
-//! **Invariant (O3).** [`QuorumTracker::status`] reports a slot's commit as durable only if it is on
-//! a quorum in the epoch in which it was made. That depends on the slot's own replicas alone.
+//! **Invariant (O3).** [`QuorumTracker::status`] reports a slot's commit as durable only if it is
+//! on a quorum in the epoch in which it was made. That depends on the slot's own replicas alone.
 //!
 //! The caller must report commits in sequence order, call [`QuorumTracker::start_serving`] before
 //! the table serves a slot, and call [`QuorumTracker::stop_serving`] after the table has frozen it.
@@ -62,7 +62,8 @@ enum QuorumState {
         /// Set by the first tick in this state.
         since: Option<MonoTime>,
     },
-    /// The grace period has expired. The slot's outstanding commits are in doubt until a quorum is back.
+    /// The grace period has expired. The slot's outstanding commits are in doubt until a quorum is
+    /// back.
     Lost,
 }
 
@@ -513,8 +514,8 @@ impl QuorumTracker {
 
     // Queries.
 
-    /// Whether the slot's change that waits for commit `seq` is on a quorum at `level`, not counting
-    /// this node's own write.
+    /// Whether the slot's changes in commit `seq` are on a quorum at `level`, not counting this
+    /// node's own write.
     pub(crate) fn status(&self, slot: Slot, seq: u64, level: DurabilityLevel) -> CommitStatus {
         if seq <= self.in_doubt[slot].get(level) {
             return CommitStatus::InDoubt;
@@ -530,8 +531,9 @@ impl QuorumTracker {
         }
     }
 
-    /// The acknowledgements that a pending commit waits for: each peer with the commit that it has
-    /// to reach. The status can change only when one does, or [the slot changes](Self::take_changed).
+    /// The acknowledgements that a pending commit waits for: each peer, with the commit that it has
+    /// to acknowledge. The status changes only when one of them arrives, or when the slot changes
+    /// (see [`Self::take_changed`]).
     pub(crate) fn awaited_acks(
         &self,
         slot: Slot,
@@ -729,8 +731,8 @@ impl QuorumTracker {
         self.has_changed = true;
     }
 
-    /// Stops tracking a slot, if it is served. At a level at which it has outstanding commits, all
-    /// its commits are in doubt until it is served again.
+    /// Stops tracking a slot, if it is served. If some of its commits are not on a quorum at a
+    /// durability level, all of them are in doubt at that level until the slot is served again.
     fn remove_slot(&mut self, slot: Slot) {
         let Some(served) = self.slots[slot].take() else {
             return;

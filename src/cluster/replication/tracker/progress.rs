@@ -111,7 +111,8 @@ impl PeerProgress {
 
     /// Records that commit `seq` is being sent. Returns `false` if too many commits are unsynced.
     pub(super) fn record_sent(&mut self, seq: u64, previous: u64) -> bool {
-        // Recorded even then, or the watermarks would pass a commit that the peer never gets.
+        // Record it even on overflow, or the watermarks would pass a commit that the peer never
+        // gets.
         self.unsynced.push_back(SentCommit { seq, previous });
         self.sent = seq;
         self.unsynced.len() <= MAX_UNSYNCED
