@@ -25,7 +25,7 @@ static_resources:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
                       domain: edge
                       # How long to wait for the rate limiter, and whether to deny the request on failure.
-                      timeout: 0.25s
+                      timeout: 1s
                       failure_mode_deny: false
                       # Let Envoy add the x-ratelimit-* response headers, and leave `headers` in [[envoy]]
                       # at "none". On Envoy 1.40 or later, `enable_retry_after_header: true` also adds
