@@ -50,7 +50,9 @@ impl Disk {
     /// The acceptor state of `slot` that would survive a power loss.
     pub(super) fn synced_acceptor_state(&self, slot: Slot) -> AcceptorState {
         let bytes = self.store.synced_acceptor_state(slot);
-        let state = bytes.map(|bytes| AcceptorState::decode(&bytes).expect("nothing corrupts it"));
+        let state = bytes.map(|bytes| {
+            AcceptorState::decode(&bytes).expect("the simulated disk corrupts no data")
+        });
         state.unwrap_or_default()
     }
 

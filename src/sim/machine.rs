@@ -132,7 +132,7 @@ impl Machine {
         match crash {
             Crash::Kill => self.disk.borrow_mut().detach(),
             Crash::PowerLoss => {
-                history.record_lost_writes(self.disk.borrow_mut().lose_power());
+                history.record_lost_writes(self.id, self.disk.borrow_mut().lose_power());
                 self.boots.set(self.boots.get() + 1);
                 self.booted_at.set(now());
             }

@@ -21,10 +21,12 @@ use crate::{Check, Client, Decision, Error, Source};
 const COUNTER: PolicySpec = policy("counter", 5000, 12 * SECOND, Durability::Process);
 const SYNCED: PolicySpec = policy("synced", 5000, 12 * SECOND, Durability::Fsync);
 const VOLATILE: PolicySpec = policy("volatile", 60, 5 * SECOND, Durability::None);
-/// Mostly denies. Its limit and window change during a run.
-const TIGHT: PolicySpec = policy("tight", 6, 2 * SECOND, Durability::Process);
+/// Mostly denies.
+const TIGHT: PolicySpec = policy("tight", 4, 2 * SECOND, Durability::Process);
+/// Its limit and window change during a run.
+const CHANGING: PolicySpec = policy("changing", 6, 2 * SECOND, Durability::Process);
 
-const POLICIES: [PolicySpec; 4] = [COUNTER, SYNCED, VOLATILE, TIGHT];
+const POLICIES: [PolicySpec; 5] = [COUNTER, SYNCED, VOLATILE, TIGHT, CHANGING];
 
 /// The longest window of any policy.
 const MAX_WINDOW: Millis = COUNTER.window;
@@ -48,14 +50,14 @@ const fn policy(
 
 /// A random version of the policy file.
 pub(super) fn policy_file() -> String {
-    let tight = PolicySpec {
-        limit: random_range(3..=TIGHT.limit),
-        window: TIGHT.window * random_range(1..=2),
-        ..TIGHT
+    let changing = PolicySpec {
+        limit: random_range(3..=CHANGING.limit),
+        window: CHANGING.window * random_range(1..=2),
+        ..CHANGING
     };
     // Nothing is asserted about `scratch`, whose keys are reset and settled above their limits.
     let mut text = "[policy.scratch]\nlimits = [\"20/s\", \"300/min\"]\n".to_owned();
-    for policy in [COUNTER, SYNCED, VOLATILE, tight] {
+    for policy in [COUNTER, SYNCED, VOLATILE, TIGHT, changing] {
         let PolicySpec {
             name,
             limit,
@@ -158,7 +160,7 @@ struct Caller {
 impl Caller {
     async fn random_request(&self) {
         let policies = [
-            COUNTER, COUNTER, COUNTER, SYNCED, SYNCED, TIGHT, TIGHT, VOLATILE,
+            COUNTER, COUNTER, COUNTER, SYNCED, SYNCED, TIGHT, TIGHT, CHANGING, VOLATILE,
         ];
         let policy = *policies.choose(&mut rand::rng()).expect("not empty");
         let (key, cost) = (random_key(), random_range(1..=2));

@@ -256,7 +256,7 @@ impl World {
             self.environment.consensus.borrow_mut().on_disk_lost(node);
         }
         let mut history = self.environment.history.borrow_mut();
-        history.record_lost_writes(0..=now());
+        history.record_lost_writes(id, 0..=now());
         self.servers.remove(&id);
     }
 

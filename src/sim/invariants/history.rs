@@ -3,10 +3,11 @@
 //! A client knows only that a grant was made between its request and the response. A grant
 //! therefore counts towards a window only if that whole interval lies within it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use crate::policy::Durability;
+use crate::sim::network::MachineId;
 use crate::sim::recorder::violation;
 use crate::sim::time::{Millis, now};
 use crate::types::SlotTime;
@@ -46,13 +47,14 @@ pub(in crate::sim) struct History {
     grants: Vec<GrantRecord>,
     /// The grants of each policy and key.
     by_key: BTreeMap<(&'static str, String), Vec<GrantId>>,
-    /// For each power loss, the period whose writes it may have lost.
-    lost_writes: Vec<RangeInclusive<Millis>>,
+    /// For each power loss, the machine and the period whose writes it may have lost.
+    lost_writes: Vec<(MachineId, RangeInclusive<Millis>)>,
     /// When a node's process last ended.
     last_exit: Option<Millis>,
     was_replicated: bool,
-    /// Whether some slot had one replica, on a node that accepts lost writes without a quarantine.
-    was_unprotected: bool,
+    was_unreplicated: bool,
+    /// Whether nodes quarantine what a power loss may have lost, so that no limit may be exceeded.
+    quarantines: bool,
 }
 
 impl History {
@@ -80,8 +82,12 @@ impl History {
         self.grants[grant.0].refund = Some((now(), permits));
     }
 
-    pub(in crate::sim) fn record_lost_writes(&mut self, period: RangeInclusive<Millis>) {
-        self.lost_writes.push(period);
+    pub(in crate::sim) fn record_lost_writes(
+        &mut self,
+        machine: MachineId,
+        period: RangeInclusive<Millis>,
+    ) {
+        self.lost_writes.push((machine, period));
     }
 
     pub(in crate::sim) fn record_exit(&mut self) {
@@ -91,7 +97,8 @@ impl History {
     /// Call this before the cluster's replica count becomes `replicas`.
     pub(in crate::sim) const fn record_replicas(&mut self, replicas: u8, quarantines: bool) {
         self.was_replicated |= replicas > 1;
-        self.was_unprotected |= replicas == 1 && !quarantines;
+        self.was_unreplicated |= replicas == 1;
+        self.quarantines = quarantines;
     }
 
     /// For each journaled policy and each key that `is_selected`, the permits that its slot must
@@ -123,14 +130,14 @@ impl History {
     fn may_be_lost(&self, grant: &GrantRecord) -> bool {
         match grant.policy.durability {
             Durability::None => self.was_replicated || self.last_exit >= Some(grant.requested),
-            Durability::Process => {
-                let overlaps = |period: &&RangeInclusive<Millis>| {
+            Durability::Process if !self.quarantines => {
+                let losses = self.lost_writes.iter().filter(|(_, period)| {
                     *period.start() <= grant.acknowledged && grant.requested <= *period.end()
-                };
-                let lost_copies = self.lost_writes.iter().filter(overlaps).count();
-                self.was_unprotected && lost_copies >= 1 || self.was_replicated && lost_copies >= 2
+                });
+                let machines: BTreeSet<_> = losses.map(|(machine, _)| machine).collect();
+                machines.len() >= if self.was_unreplicated { 1 } else { 2 }
             }
-            Durability::Fsync => false,
+            Durability::Process | Durability::Fsync => false,
         }
     }
 }
