@@ -28,7 +28,7 @@ use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotS
 pub(super) struct FollowerRole {
     states: SlotArray<FollowerState>,
     timers: SlotArray<CatchUpTimers>,
-    /// At most one per owner.
+    /// At most one per owner is being transferred.
     catch_ups: Vec<CatchUp>,
     adoptions: Vec<PendingAdoption>,
 }
@@ -252,13 +252,17 @@ impl FollowerRole {
     /// Fetches one batch of `slots`, unless a fetch from `owner` is running or the limit is
     /// reached.
     fn start_fetch(&mut self, cx: &mut Context, owner: NodeId, mut slots: Vec<(Slot, Epoch)>) {
-        if self.catch_ups.len() >= cx.config().max_concurrent_catch_ups
-            || self.catch_ups.iter().any(|other| other.owner == owner)
+        // Slots where this node counts towards the quorum go before those where it is a learner,
+        // and do not wait for a deferred install.
+        let is_replica = slots.iter().any(|&(slot, _)| cx.slots().is_replica(slot));
+        let catch_ups = self.catch_ups.iter();
+        let mut running = catch_ups.filter(|other| !is_replica || other.snapshots.is_none());
+        if running.clone().count() >= cx.config().max_concurrent_catch_ups
+            || running.any(|other| other.owner == owner)
         {
             return;
         }
-        // Slots where this node counts towards the quorum go before those where it is a learner.
-        slots.sort_by_key(|&(slot, _)| !cx.slots().is_replica(slot));
+        slots.retain(|&(slot, _)| cx.slots().is_replica(slot) == is_replica);
         slots.truncate(cx.config().max_catch_up_slots);
         let task = cx.outbox().catch_up(owner, slots.clone());
         self.catch_ups.push(CatchUp {
@@ -279,13 +283,20 @@ impl FollowerRole {
         }
     }
 
-    /// Installs the fetched snapshots that their slots are still waiting for.
+    /// Installs the fetched snapshots that their slots are still waiting for. With
+    /// `defer_learners`, those that no quorum depends on are kept for a later call.
     pub(super) fn install_snapshots(
         &mut self,
         cx: &mut Context,
+        defer_learners: bool,
         is_proposing: impl Fn(Slot) -> bool,
     ) {
-        let ended = |catch_up: &mut CatchUp| catch_up.snapshots.is_some();
+        let is_due =
+            |snapshot: &FetchedSlot| !defer_learners || cx.slots().is_replica(snapshot.slot);
+        let ended = |catch_up: &mut CatchUp| {
+            let snapshots = catch_up.snapshots.as_ref();
+            snapshots.is_some_and(|snapshots| snapshots.is_empty() || snapshots.iter().any(is_due))
+        };
         let ended: Vec<_> = self.catch_ups.extract_if(.., ended).collect();
         for CatchUp {
             task, snapshots, ..

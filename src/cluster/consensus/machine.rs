@@ -625,15 +625,16 @@ impl Consensus {
             self.start_reelection(&due);
         }
         // Installing a snapshot blocks the driver for a time that grows with the slots' size, so
-        // it takes turns with hand-offs, during which the owner is frozen.
+        // it takes turns with hand-offs, during which the owner is frozen. Only a learner can wait:
+        // a hand-off from a failed owner takes seconds to time out.
         if std::mem::take(&mut self.rebalance_requested) && !self.follower.has_snapshots() {
             self.start_hand_offs();
         }
-        if self.proposer.round_count(ProposalReason::HandOff) == 0 {
-            self.follower.install_snapshots(&mut self.cx, |slot| {
+        let is_handing_off = self.proposer.round_count(ProposalReason::HandOff) > 0;
+        self.follower
+            .install_snapshots(&mut self.cx, is_handing_off, |slot| {
                 self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
             });
-        }
         if self.cx.take_replica_scan_request() {
             self.follower.start_catch_ups(&mut self.cx, |slot| {
                 self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
@@ -677,9 +678,13 @@ impl Consensus {
     }
 
     fn start_hand_offs(&mut self) {
-        let plans = self
-            .rebalancer
-            .plan(&self.cx, &self.owner, &self.follower, &self.proposer);
+        let plans = self.rebalancer.plan(
+            &self.cx,
+            &self.owner,
+            &self.follower,
+            &self.proposer,
+            &self.failure_detector,
+        );
         for plan in plans {
             self.start_round(plan);
         }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::Context;
+use super::failure_detector::FailureDetector;
 use super::follower::FollowerRole;
 use super::owner::OwnerRole;
 use super::proposal::{NewReplicas, ProposalReason};
@@ -90,6 +91,7 @@ impl Rebalancer {
         owner_role: &OwnerRole,
         follower: &FollowerRole,
         proposer: &Proposer,
+        failure_detector: &FailureDetector,
     ) -> Vec<RoundPlan> {
         let config = cx.config();
         let active_sources: Vec<NodeId> = proposer
@@ -109,6 +111,7 @@ impl Rebalancer {
             };
             if proposer.is_busy(slot)
                 || active_sources.contains(&hand_off.owner)
+                || failure_detector.is_unresponsive(hand_off.owner)
                 || !owner_role.may_propose(cx.now(), slot)
             {
                 continue;

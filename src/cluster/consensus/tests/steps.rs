@@ -14,7 +14,8 @@ use crate::cluster::consensus::{
 };
 use crate::engine::slots::SlotSource;
 use crate::types::{
-    Epoch, MonoTime, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotTime,
+    Epoch, MonoTime, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotRecord,
+    SlotTime,
 };
 
 /// The names of node `n`'s effects from log index `from` on, without digests and timers.
@@ -343,11 +344,21 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
         Some(ConsensusEffect::Freeze { slots, .. }) => slots.len(),
         _ => 0,
     };
-    let ticks = [301, 302, 303].map(|ms| frozen(step(ms, ConsensusEvent::Tick)));
+    let ticks = [(301, true), (302, false), (302, true), (303, true)].map(|(ms, is_responsive)| {
+        let peer = owner;
+        step(
+            ms,
+            ConsensusEvent::Heartbeat {
+                peer,
+                is_responsive,
+            },
+        );
+        frozen(step(ms, ConsensusEvent::Tick))
+    });
     assert_eq!(
         ticks,
-        [0, 64, 0],
-        "one batch, once the targets have settled"
+        [0, 0, 64, 0],
+        "one batch, once the targets have settled and the owner responds"
     );
     assert_eq!(
         step(304, caught_up(&effects)),
@@ -356,6 +367,24 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     );
     assert_eq!(consensus.progress().len(), 2);
     assert!(!consensus.is_settled());
+
+    // A replica's catch-up waits neither for the hand-off nor for the deferred install.
+    let chosen = SlotConfig {
+        version: 2,
+        epoch: epoch(50, 1),
+        owner,
+        replicas: Replicas::from_nodes(&[owner, me, node(3)]),
+    };
+    let slot = Slot::all().next_back().unwrap();
+    let records = vec![SlotRecord { slot, chosen }];
+    let (from, message) = (owner, ConsensusMessage::Chosen { records });
+    let now = MonoTime::from_ns(305_000_000);
+    let effects = consensus.step(now, ConsensusEvent::Received { from, message });
+    let effects = consensus.step(now, caught_up(&effects));
+    let Some(ConsensusEffect::Install { slots, .. }) = effects.first() else {
+        panic!("{effects:?}");
+    };
+    assert_eq!((slots.len(), slots[0].slot), (1, slot));
 }
 
 /// The event that completes the catch-up among `effects`.
