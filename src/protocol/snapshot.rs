@@ -27,6 +27,8 @@ pub(crate) enum SnapshotRequest {
         /// The requester's ballot, if the slots are frozen for it. `None` if the responding node
         /// serves them; it then also starts to replicate their commits to the requester.
         frozen_for: Option<Epoch>,
+        /// Whether the receiver's bandwidth limit applies. It never does to frozen slots.
+        is_paced: bool,
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<SlotRequest>,
     },

@@ -134,6 +134,8 @@ pub(crate) enum ConsensusEffect {
         from: NodeId,
         /// Each slot with the epoch that the owner must be serving.
         slots: Vec<(Slot, Epoch)>,
+        /// Whether the owner's bandwidth limit applies.
+        is_paced: bool,
     },
     /// Relabel each slot that is exactly at the given position as `(epoch, 0)`. Sync, then report
     /// [`ConsensusEvent::EpochAdopted`]. Wait briefly for commits that are still in flight.

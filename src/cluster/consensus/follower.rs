@@ -74,6 +74,8 @@ struct PendingAdoption {
 #[derive(Debug, Clone, Copy, Default)]
 struct CatchUpTimers {
     consecutive_failures: u8,
+    /// How many of the failures were missed commits, usually because the backlog overflowed.
+    overruns: u8,
     backoff_until: MonoTime,
     /// When to report to the owner that a ballot above its epoch was promised.
     report_stale_at: Option<MonoTime>,
@@ -180,6 +182,7 @@ impl FollowerRole {
         for slot in slots.iter() {
             if matches!(self.states[slot], FollowerState::Fetching(_, epoch) if epoch.node == owner)
             {
+                self.timers[slot].overruns = self.timers[slot].overruns.saturating_add(1);
                 self.back_off(cx, slot);
             }
             self.stop_if(slot, |epoch| epoch.node == owner);
@@ -263,8 +266,15 @@ impl FollowerRole {
             return;
         }
         slots.retain(|&(slot, _)| cx.slots().is_replica(slot) == is_replica);
-        slots.truncate(cx.config().max_catch_up_slots);
-        let task = cx.outbox().catch_up(owner, slots.clone());
+        // The commits made during a transfer must fit in the backlog. Slots for which they keep
+        // overflowing it are fetched unpaced, in ever smaller batches. One overrun means little,
+        // because a new replication stream causes one too.
+        let urgency = |&(slot, _): &(Slot, Epoch)| self.timers[slot].overruns.saturating_sub(1);
+        let level = slots.iter().map(urgency).min().unwrap_or(0);
+        slots.retain(|entry| urgency(entry) == level);
+        let divisor = 16_usize.saturating_pow(u32::from(level));
+        slots.truncate(cx.config().max_catch_up_slots.div_ceil(divisor));
+        let task = cx.outbox().catch_up(owner, slots.clone(), level == 0);
         self.catch_ups.push(CatchUp {
             task,
             owner,

@@ -168,10 +168,19 @@ impl Outbox {
         task.id
     }
 
-    pub(super) fn catch_up(&mut self, from: NodeId, slots: Vec<(Slot, Epoch)>) -> TaskId {
+    pub(super) fn catch_up(
+        &mut self,
+        from: NodeId,
+        slots: Vec<(Slot, Epoch)>,
+        is_paced: bool,
+    ) -> TaskId {
         let task = self.task_ids.next();
-        self.catch_ups
-            .push(ConsensusEffect::CatchUp { task, from, slots });
+        self.catch_ups.push(ConsensusEffect::CatchUp {
+            task,
+            from,
+            slots,
+            is_paced,
+        });
         task
     }
 

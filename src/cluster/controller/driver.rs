@@ -250,8 +250,13 @@ impl ConsensusDriver {
                 };
                 return self.poll_fetch(fetch, network).await;
             }
-            ConsensusEffect::CatchUp { task, from, slots } => {
-                self.catch_up(task, from, &slots, network);
+            ConsensusEffect::CatchUp {
+                task,
+                from,
+                slots,
+                is_paced,
+            } => {
+                self.catch_up(task, from, &slots, is_paced, network);
             }
             ConsensusEffect::Serve { slots } => self.serve(&slots),
             ConsensusEffect::Follow { slots } => self.streams.follow(&slots),
@@ -444,6 +449,7 @@ impl ConsensusDriver {
             task,
             peer: fetch.from,
             frozen_for: Some(fetch.ballot),
+            is_paced: false,
             slots: missing,
             fetched,
         };
@@ -456,6 +462,7 @@ impl ConsensusDriver {
         task: TaskId,
         owner: NodeId,
         slots: &[(Slot, Epoch)],
+        is_paced: bool,
         network: &PeerNetwork,
     ) {
         // Start buffering first: each commit is then either in the snapshot or in the buffer.
@@ -470,6 +477,7 @@ impl ConsensusDriver {
             task,
             peer: owner,
             frozen_for: None,
+            is_paced,
             slots: slots.collect(),
             fetched: Vec::new(),
         };

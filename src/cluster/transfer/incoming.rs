@@ -26,6 +26,7 @@ pub(crate) struct TransferRequest {
     pub(crate) peer: NodeId,
     /// The ballot for which `peer` has frozen the slots, or `None` if it serves them.
     pub(crate) frozen_for: Option<Epoch>,
+    pub(crate) is_paced: bool,
     pub(crate) slots: Vec<SlotRequest>,
     /// Slots of the same task that need no transfer. They are reported together with the others.
     pub(crate) fetched: Vec<FetchedSlot>,
@@ -66,6 +67,7 @@ impl IncomingTransfers {
         let (client, max_bytes) = (network.snapshot_client(), self.max_slot_bytes);
         let message = SnapshotRequest::Slots {
             frozen_for: request.frozen_for,
+            is_paced: request.is_paced,
             slots: request.slots.clone(),
         };
         self.tasks.spawn_local(async move {

@@ -40,10 +40,16 @@ impl OutgoingTransfers {
     pub(crate) fn send_served(
         &mut self,
         slots: &[SlotRequest],
+        is_paced: bool,
         writer: ChunkWriter,
         add_learner: impl FnOnce(&SlotSet) -> bool,
     ) {
-        let sender = self.sender(writer);
+        let rate = if is_paced {
+            self.bytes_per_second
+        } else {
+            u64::MAX
+        };
+        let sender = SnapshotSender::new(Arc::clone(&self.engine), writer, rate);
         if let Ok(permit) = Arc::clone(&self.catch_up_permits).try_acquire_owned()
             && let Some(plan) = SnapshotPlan::served(&self.engine, slots, add_learner)
         {

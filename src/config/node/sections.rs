@@ -40,7 +40,8 @@ pub struct ClusterConfig {
     #[serde(deserialize_with = "values::duration::<_, { 10 * SECOND }, { 30 * DAY }>")]
     pub repair_after: Duration,
     /// Bandwidth limit for slot transfers, 64 KiB to 16 GiB per second. Default: 64 MiB, which
-    /// leaves half of a gigabit link for checks.
+    /// leaves half of a gigabit link for checks. A slot that changes too fast to be copied at this
+    /// rate is copied without the limit.
     #[serde(deserialize_with = "values::size::<_, _, { 64 * KIB }, { 16 * GIB }>")]
     pub hand_off_bytes_per_second: u64,
 }

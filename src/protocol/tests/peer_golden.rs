@@ -118,6 +118,7 @@ fn rejection_encodings_are_stable() {
 fn snapshot_request_encodings_are_stable() {
     let request = |frozen_for, held| SnapshotRequest::Slots {
         frozen_for,
+        is_paced: true,
         slots: vec![SlotRequest {
             slot: slot(),
             epoch: EPOCH,
@@ -125,10 +126,13 @@ fn snapshot_request_encodings_are_stable() {
         }],
     };
     let cases = [
-        (request(Some(EPOCH), None), "0b0000000001ac02010109ac020100"),
+        (
+            request(Some(EPOCH), None),
+            "0c0000000001ac0201010109ac020100",
+        ),
         (
             request(None, Some(position())),
-            "0c00000000000109ac020101ac020105",
+            "0d0000000000010109ac020101ac020105",
         ),
         (SnapshotRequest::Policies, "0100000001"),
     ];

@@ -49,6 +49,7 @@ fn a_full_chunk_of_rows_fits_its_frame() {
     let (epoch, held) = (at.epoch, Some(at));
     let request = SnapshotRequest::Slots {
         frozen_for: Some(epoch),
+        is_paced: false,
         slots: Slot::all()
             .map(|slot| SlotRequest { slot, epoch, held })
             .collect(),

@@ -275,7 +275,9 @@ impl World {
                     self.start_serving(id, slot, chosen.epoch);
                 }
             }
-            ConsensusEffect::CatchUp { task, from, slots } => {
+            ConsensusEffect::CatchUp {
+                task, from, slots, ..
+            } => {
                 node.catch_ups.push_back((task, from, slots));
             }
             ConsensusEffect::AdoptEpoch { task, epoch, slots } => {

@@ -387,6 +387,32 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     assert_eq!((slots.len(), slots[0].slot), (1, slot));
 }
 
+#[test]
+fn slots_that_keep_missing_commits_are_fetched_unpaced_in_smaller_batches() {
+    let (owner, me) = (node(1), node(2));
+    let mut states = Consensus::bootstrap_states(owner);
+    states[16..].fill(None);
+    let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
+    let mut now = MonoTime::default();
+    let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
+    let reachable = vec![owner, me];
+    consensus.step(now, ConsensusEvent::Connected { peer: owner });
+    let mut effects = consensus.step(now, ConsensusEvent::TargetsChanged { targets, reachable });
+    for expected in [(16, true), (16, true), (8, false), (8, false), (1, false)] {
+        let catch_up = effects.iter().find_map(|effect| match effect {
+            ConsensusEffect::CatchUp {
+                slots, is_paced, ..
+            } => Some((slots.len(), *is_paced)),
+            _ => None,
+        });
+        assert_eq!(catch_up, Some(expected));
+        let slots = Slot::all().collect();
+        consensus.step(now, ConsensusEvent::FellBehind { owner, slots });
+        now = now.plus(Duration::from_secs(10));
+        effects = consensus.step(now, caught_up(&effects));
+    }
+}
+
 /// The event that completes the catch-up among `effects`.
 fn caught_up(effects: &[ConsensusEffect]) -> ConsensusEvent {
     let fetched = |&(slot, epoch): &(Slot, Epoch)| FetchedSlot {

@@ -487,14 +487,17 @@ impl Controller {
         match request {
             SnapshotRequest::Slots {
                 frozen_for: None,
+                is_paced,
                 slots,
             } => {
                 let add_learner = |slots: &SlotSet| self.streams.add_learner(peer, slots);
-                self.outgoing.send_served(&slots, writer, add_learner);
+                self.outgoing
+                    .send_served(&slots, is_paced, writer, add_learner);
             }
             SnapshotRequest::Slots {
                 frozen_for: Some(ballot),
                 slots,
+                ..
             } => {
                 let (consensus, network) = (self.driver.consensus(), &self.network);
                 self.outgoing

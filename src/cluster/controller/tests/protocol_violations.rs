@@ -212,6 +212,7 @@ async fn a_request_for_a_frozen_slot_without_a_promise_is_rejected() {
         let before = fixture.rejected_count().await;
         let request = SnapshotRequest::Slots {
             frozen_for: Some(ballot(500, node)),
+            is_paced: false,
             slots: vec![SlotRequest {
                 slot,
                 epoch: Epoch::ZERO,

@@ -48,6 +48,7 @@ async fn fetch(replica: &TestNode, owner: NodeId, slots: Vec<SlotRequest>) -> Ve
         .await;
     let request = SnapshotRequest::Slots {
         frozen_for: None,
+        is_paced: true,
         slots: slots.clone(),
     };
     let reader = client.fetch(owner, &request).await.unwrap();
