@@ -195,7 +195,10 @@ impl Follower {
         for slot in slots.iter() {
             self.stop_following(slot);
             self.behind.remove(slot);
-            self.slots[slot] = Some(FollowState::Behind(Box::default()));
+            self.slots[slot] = Some(FollowState::Behind(Box::new(Backlog {
+                is_awaited: true,
+                ..Backlog::default()
+            })));
         }
     }
 
@@ -252,9 +255,10 @@ impl Follower {
             unreachable!("only a slot that is behind buffers groups");
         };
         if position.epoch > backlog.epoch {
-            self.buffered_bytes -= backlog.size();
+            self.buffered_bytes -= backlog.size;
             **backlog = Backlog {
                 epoch: position.epoch,
+                is_awaited: backlog.is_awaited,
                 ..Backlog::default()
             };
         }
@@ -266,22 +270,56 @@ impl Follower {
             Some(last) => position.index - 1 == last,
             None => true,
         };
-        let size = bytes.len() + GROUP_OVERHEAD_BYTES;
-        if !is_next || self.buffered_bytes + size > MAX_BUFFERED_BYTES {
-            // A backlog with a gap is useless: free it and start another catch-up.
-            self.buffered_bytes -= backlog.size();
-            backlog.groups = VecDeque::new();
-            backlog.has_gap = true;
-            self.behind.insert(slot);
+        if !is_next {
+            self.discard_backlog(slot);
             return GroupAction::Rejected;
         }
+        let size = bytes.len() + GROUP_OVERHEAD_BYTES;
         self.buffered_bytes += size;
+        backlog.size += size;
         backlog.groups.push_back(BufferedGroup {
             position,
             clock,
             bytes: bytes.to_vec(),
         });
+        while self.buffered_bytes > MAX_BUFFERED_BYTES {
+            if self.evict_backlog() == slot {
+                return GroupAction::Rejected;
+            }
+        }
         GroupAction::Buffered
+    }
+
+    /// Discards the largest backlog and returns its slot. Those that no catch-up waits for go
+    /// first: an owner keeps sending the commits of a slot that this node has dropped.
+    fn evict_backlog(&mut self) -> Slot {
+        let backlogs = Slot::all().filter_map(|slot| match &self.slots[slot] {
+            Some(FollowState::Behind(backlog)) if backlog.size > 0 => Some((slot, backlog)),
+            Some(FollowState::Behind(_) | FollowState::Following(_)) | None => None,
+        });
+        let (slot, backlog) = backlogs
+            .max_by_key(|(_, backlog)| (!backlog.is_awaited, backlog.size))
+            .expect("the buffered bytes belong to a backlog");
+        if backlog.is_awaited {
+            tracing::warn!(
+                owner = %self.owner,
+                %slot,
+                "slot changed faster than it was copied; will retry. If this recurs, raise \
+                 `cluster.hand_off_bytes_per_second` on the owner"
+            );
+        }
+        self.discard_backlog(slot);
+        slot
+    }
+
+    /// Frees a backlog that has lost a group and is therefore useless, and starts another catch-up.
+    fn discard_backlog(&mut self, slot: Slot) {
+        if let Some(FollowState::Behind(backlog)) = &mut self.slots[slot] {
+            self.buffered_bytes -= std::mem::take(&mut backlog.size);
+            backlog.groups = VecDeque::new();
+            backlog.has_gap = true;
+            self.behind.insert(slot);
+        }
     }
 
     fn reject(&mut self, slot: Slot) -> GroupAction {
@@ -307,7 +345,7 @@ impl Follower {
         match self.slots[slot].take()? {
             FollowState::Following(_) => None,
             FollowState::Behind(backlog) => {
-                self.buffered_bytes -= backlog.size();
+                self.buffered_bytes -= backlog.size;
                 Some(backlog)
             }
         }
@@ -321,16 +359,13 @@ struct Backlog {
     groups: VecDeque<BufferedGroup>,
     /// Set once a group of this epoch was dropped.
     has_gap: bool,
+    /// The memory that `groups` takes.
+    size: usize,
+    /// Whether a catch-up has started this backlog.
+    is_awaited: bool,
 }
 
 impl Backlog {
-    fn size(&self) -> usize {
-        self.groups
-            .iter()
-            .map(|group| group.bytes.len() + GROUP_OVERHEAD_BYTES)
-            .sum()
-    }
-
     /// Whether no commit is missing between a state at `position` and the first buffered group.
     fn continues_from(&self, position: Position) -> bool {
         // Groups of an earlier epoch are either part of the state or were discarded with that

@@ -140,6 +140,25 @@ fn the_buffer_is_bounded_and_an_overflow_restarts_catch_up() {
 }
 
 #[test]
+fn an_overflow_evicts_backlogs_that_no_catch_up_waits_for_and_then_the_largest() {
+    let mut follower = follower();
+    follower.begin_catch_up(&set(&[slot(0), slot(1)]));
+    let mut push = |number, index, megabytes: usize| {
+        let bytes = vec![0; megabytes << 20];
+        let action = follower.on_group(slot(number), at(1, index), SlotTime::ZERO, &bytes);
+        assert_eq!(action, GroupAction::Buffered);
+        follower.take_behind()
+    };
+    push(1, 1, 12);
+    push(2, 1, 2);
+    assert_eq!(push(0, 1, 3), set(&[slot(2)]));
+    assert_eq!(push(0, 2, 1), set(&[slot(1)]));
+    assert_eq!(follow(&mut follower, 1, 0), Ok(vec![1, 2]));
+    assert_eq!(follower.buffered_bytes(), 0);
+    assert!(follower.follow(slot(1), at(1, 0)).is_err());
+}
+
+#[test]
 fn a_new_stream_starts_with_all_slots_behind() {
     let mut follower = Follower::new(ME, set(&[slot(0), slot(1)]));
     assert_eq!(follower.take_behind(), set(&[slot(0), slot(1)]));
