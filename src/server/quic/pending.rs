@@ -30,8 +30,7 @@ use crate::types::MonoTime;
 /// finish sooner, and answering them as a whole is cheaper.
 pub(super) const MAX_COUPLING: Duration = Duration::from_millis(5);
 
-/// The longest interval at which waiting grants are examined one by one, and their deadlines
-/// checked. A client that has already timed out is not hurt by a late error.
+/// The longest interval at which waiting grants are examined one by one.
 const MAX_GRANT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.
@@ -311,8 +310,10 @@ impl PendingResponses {
                 all_durable,
                 interval,
             } => {
-                self.release_grants(grants, all_durable, output);
-                self.watch_grants((interval * 2).min(MAX_GRANT_INTERVAL));
+                let time_left = self.release_grants(grants, all_durable, output);
+                let interval = (interval * 2).clamp(MAX_COUPLING, MAX_GRANT_INTERVAL);
+                // An answer by `on_failure` is useless once the client has timed out.
+                self.watch_grants(interval.min(time_left));
             }
             Completion::Command(key, body) => encode_response(self.remove(key).id, body, output),
             Completion::SendEarly => self.encode_early(output),
@@ -367,14 +368,16 @@ impl PendingResponses {
         }
     }
 
-    /// Finishes those of `grants` that need not or cannot wait any longer.
+    /// Finishes those of `grants` that need not or cannot wait any longer. Returns the time until
+    /// the earliest deadline of the others.
     fn release_grants(
         &mut self,
         grants: Vec<DecisionIndex>,
         all_durable: bool,
         output: &mut Vec<u8>,
-    ) {
+    ) -> Duration {
         let now = self.dispatcher.now();
+        let mut time_left = Duration::MAX;
         for check in grants {
             let request = self.requests.get_mut(&check.request);
             let request = request.expect("a request waits for its grants");
@@ -384,10 +387,14 @@ impl PendingResponses {
             }
             decision.try_release(self.dispatcher.backend().grants(), request.deadline <= now);
             match decision.barrier {
-                Some(barrier) => self.unwatched.push((check, barrier)),
+                Some(barrier) => {
+                    time_left = time_left.min(request.deadline.since(now));
+                    self.unwatched.push((check, barrier));
+                }
                 None => self.finish_check(check, output),
             }
         }
+        time_left
     }
 
     /// Records that a check's decision is final, and responds if it was the request's last.
