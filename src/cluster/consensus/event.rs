@@ -57,6 +57,11 @@ pub(crate) enum ConsensusEvent {
         /// The slots that were received and verified. All others failed.
         slots: Vec<FetchedSlot>,
     },
+    /// These slots of a [`ConsensusEffect::Fetch`] are ready. The others take longer.
+    PartlyFetched {
+        task: TaskId,
+        slots: Vec<FetchedSlot>,
+    },
     /// [`ConsensusEffect::Install`] is synced.
     Installed { task: TaskId },
     /// This replica missed or failed to apply a commit from `owner`, or the replication stream from

@@ -266,6 +266,9 @@ impl Consensus {
                 self.follower.on_fetched(task, slots);
             }
             ConsensusEvent::Fetched { task, slots } => self.proposer.on_fetched(cx, task, slots),
+            ConsensusEvent::PartlyFetched { task, slots } => {
+                self.proposer.on_partly_fetched(cx, task, slots);
+            }
             ConsensusEvent::Installed { task } => {
                 self.proposer.on_installed(cx, task);
                 self.force_recovery.on_installed(cx, &mut self.owner, task);

@@ -220,6 +220,21 @@ impl Proposer {
         }
     }
 
+    pub(super) fn on_partly_fetched(
+        &mut self,
+        cx: &mut Context,
+        task: TaskId,
+        slots: Vec<FetchedSlot>,
+    ) {
+        for data in slots {
+            let slot = data.slot;
+            let mut fetched = BTreeMap::from([(slot, data)]);
+            for round in &mut self.rounds {
+                round.update(slot, |proposal| proposal.on_fetched(cx, task, &mut fetched));
+            }
+        }
+    }
+
     pub(super) fn on_installed(&mut self, cx: &mut Context, task: TaskId) {
         for round in &mut self.rounds {
             round.update_all(|_, proposal| proposal.on_installed(cx, task));

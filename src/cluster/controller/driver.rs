@@ -378,8 +378,8 @@ impl ConsensusDriver {
         None
     }
 
-    /// Gets the frozen data that a proposal has selected (T5). Returns the result if that needed no
-    /// snapshot and no wait.
+    /// Gets the frozen data that a proposal has selected (T5). Unless it has to wait for
+    /// commits, returns the slots that need no snapshot.
     ///
     /// In a hand-off, this node followed the owner until it promised its own ballot, and has
     /// buffered the owner's commits since. Replaying those yields the owner's final state, in a
@@ -451,10 +451,14 @@ impl ConsensusDriver {
             frozen_for: Some(fetch.ballot),
             is_paced: false,
             slots: missing,
-            fetched,
+            fetched: Vec::new(),
         };
         self.transfers.start(request, network);
-        None
+        // The replayed slots must not stay frozen while the others are copied.
+        Some(ConsensusEvent::PartlyFetched {
+            task,
+            slots: fetched,
+        })
     }
 
     fn catch_up(

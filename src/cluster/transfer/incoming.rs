@@ -28,7 +28,7 @@ pub(crate) struct TransferRequest {
     pub(crate) frozen_for: Option<Epoch>,
     pub(crate) is_paced: bool,
     pub(crate) slots: Vec<SlotRequest>,
-    /// Slots of the same task that need no transfer. They are reported together with the others.
+    /// The slots received so far.
     pub(crate) fetched: Vec<FetchedSlot>,
 }
 
