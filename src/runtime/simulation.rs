@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use quinn::AsyncUdpSocket;
 
-use crate::types::{MonoTime, Position, Slot};
+use crate::types::MonoTime;
+#[cfg(feature = "server")]
+use crate::types::{Position, Slot};
 
 thread_local! {
     static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
@@ -41,6 +43,7 @@ pub(crate) trait Host {
 }
 
 /// The progress of one slot's commit, for [`observe`].
+#[cfg(feature = "server")]
 #[derive(Debug, Clone, Copy)]
 #[cfg_attr(
     not(feature = "simulator"),
