@@ -31,7 +31,7 @@ impl MaintenanceThread {
     pub(crate) fn start(engine: Arc<Engine>, config: StorageConfig) -> std::io::Result<Self> {
         let thread_engine = Arc::clone(&engine);
         let thread = Thread::spawn("maintenance", async move || {
-            run(&thread_engine, &config).await
+            run(&thread_engine, &config).await;
         })?;
         Ok(Self {
             engine,

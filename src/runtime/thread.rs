@@ -23,7 +23,7 @@ pub(crate) struct Thread {
     /// Resolves when the main future has ended. `None` once that has been seen.
     running: Option<oneshot::Receiver<Infallible>>,
     /// `None` in the simulator, and after a join.
-    os_thread: Option<JoinHandle<()>>,
+    join_handle: Option<JoinHandle<()>>,
 }
 
 impl Thread {
@@ -43,7 +43,7 @@ impl Thread {
             return Ok(Self {
                 runtime: Handle::current(),
                 running: Some(running),
-                os_thread: None,
+                join_handle: None,
             });
         }
         let (started, handle) = sync_channel(1);
@@ -55,13 +55,13 @@ impl Thread {
             }
             Err(error) => drop(started.send(Err(error))),
         };
-        let os_thread = std::thread::Builder::new()
+        let join_handle = std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(run)?;
         Ok(Self {
             runtime: handle.recv().map_err(io::Error::other)??,
             running: Some(running),
-            os_thread: Some(os_thread),
+            join_handle: Some(join_handle),
         })
     }
 
@@ -76,13 +76,13 @@ impl Thread {
             running.await.ok();
             self.running = None;
         }
-        join_thread(self.os_thread.take());
+        join_thread(self.join_handle.take());
     }
 }
 
 impl Drop for Thread {
     fn drop(&mut self) {
-        join_thread(self.os_thread.take());
+        join_thread(self.join_handle.take());
     }
 }
 

@@ -77,7 +77,7 @@ impl Disk {
     pub(super) fn on_access(&mut self, access: DiskAccess) {
         match access {
             DiskAccess::Write(StoreOp::ReplaceSlots) if self.fails_install => {
-                self.store.fail_write(1)
+                self.store.fail_write(1);
             }
             DiskAccess::Write(_) => drop(self.unsynced_since.get_or_insert_with(now)),
             DiskAccess::Sync(_) => {}

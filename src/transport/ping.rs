@@ -3,6 +3,10 @@
 //! Only an echo counts as a sign of life, because it proves that the path works in both directions.
 //! Other packets do not: a node that cannot receive keeps retransmitting, old ACKs included.
 //! Datagrams also do not queue behind a stream's lost or unread data.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the node's clock is not part of a client-only build"
+)]
 
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
 //! Decides when a command stops waiting for the cluster.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use distributed_rate_limiter::MonoTime;
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -11,15 +13,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct StallDetector<T> {
     /// The latest value, and when it was first observed.
-    last_change: Option<(T, Instant)>,
+    last_change: Option<(T, MonoTime)>,
 }
 
 impl<T: PartialEq> StallDetector<T> {
     /// Returns whether `progress` has been the same for a minute.
-    pub(crate) fn is_stalled(&mut self, progress: T, now: Instant) -> bool {
+    pub(crate) fn is_stalled(&mut self, progress: T, now: MonoTime) -> bool {
         self.last_change.take_if(|(last, _)| *last != progress);
         let (_, since) = self.last_change.get_or_insert((progress, now));
-        now.duration_since(*since) >= STALL_TIMEOUT
+        now.since(*since) >= STALL_TIMEOUT
     }
 }
 
@@ -29,9 +31,9 @@ mod tests {
 
     #[test]
     fn progress_restarts_the_timeout() {
-        let (mut detector, start) = (StallDetector::default(), Instant::now());
+        let (mut detector, start) = (StallDetector::default(), MonoTime::from_ns(0));
         let stalled = [(9, 0), (9, 59), (8, 60), (8, 119), (8, 120)]
-            .map(|(left, secs)| detector.is_stalled(left, start + Duration::from_secs(secs)));
+            .map(|(left, secs)| detector.is_stalled(left, start.plus(Duration::from_secs(secs))));
         assert_eq!(stalled, [false, false, false, false, true]);
     }
 }

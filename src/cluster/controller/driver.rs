@@ -218,7 +218,7 @@ impl ConsensusDriver {
             ConsensusEffect::Persist { task, states } => {
                 self.persist(task, &states);
                 if Mutation::PromiseNotSynced.is_active() {
-                    return self.unsynced.take().into_iter().next();
+                    return self.unsynced.take().next();
                 }
             }
             ConsensusEffect::Freeze { task, slots } => return self.freeze(task, &slots).await,

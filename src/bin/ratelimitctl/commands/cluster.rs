@@ -1,10 +1,11 @@
 //! `cluster`: reports fault tolerance and changes cluster-wide settings.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Subcommand;
 use distributed_rate_limiter::client::{Admin, NodeCommand, RingReplicas};
 use distributed_rate_limiter::config::parse_duration;
+use distributed_rate_limiter::node::clock::mono_now;
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -293,7 +294,7 @@ impl ReplicasOutput {
             if self.done || self.has_too_few_nodes() {
                 return Ok(());
             }
-            if stall_detector.is_stalled(missing, Instant::now()) {
+            if stall_detector.is_stalled(missing, mono_now()) {
                 self.stalled = Some(FaultTolerance::new(&replies));
                 return Ok(());
             }

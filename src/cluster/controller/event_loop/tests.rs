@@ -129,7 +129,7 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
     let test = async {
         let mut controller = new_controller(&authority, dir.path(), join_as(2));
         connect_other(&mut controller);
-        begin_move(&mut controller).await;
+        Box::pin(begin_move(&mut controller)).await;
         let (reply, mut result) = oneshot::channel();
         controller.lifecycle = Lifecycle::Leaving;
         controller.on_command(ControllerCommand::Drain(reply)).await;

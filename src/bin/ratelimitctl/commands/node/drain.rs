@@ -1,8 +1,7 @@
 //! Waits until a node has handed off its slots.
 
-use std::time::Instant;
-
 use distributed_rate_limiter::client::{Error, NodeCommand, NodeState, RingStatus};
+use distributed_rate_limiter::node::clock::mono_now;
 use tokio::time::sleep;
 
 use crate::cluster::find_member;
@@ -86,7 +85,7 @@ pub(super) async fn wait(
             break Ok(DrainOutcome::Done);
         }
         output::eprint_status(&progress_line(&ring, initial_slots, goal));
-        if stall_detector.is_stalled((ring.owned(), ring.replicas.held), Instant::now()) {
+        if stall_detector.is_stalled((ring.owned(), ring.replicas.held), mono_now()) {
             let slots = ring.owned();
             break Ok(DrainOutcome::Stalled { slots });
         }
