@@ -33,7 +33,7 @@ impl SlotClock {
     }
 
     pub(crate) fn read(&self, now: MonoTime) -> SlotTime {
-        let now = Mutation::ClockStandsStill.replace(now, self.started);
+        let now = Mutation::FrozenSlotClock.replace(now, self.started);
         self.start.plus_ms(slowed_ms(now.since(self.started)))
     }
 }
@@ -82,7 +82,8 @@ fn downtime_ms(stamp: &ClockStamp, now: &StartupClocks, max_error: Option<Durati
     }
     let Some(max_error) = max_error else { return 0 };
     let wall_ms = now.wall_ms.saturating_sub(stamp.wall_ms);
-    let wall_ms = Mutation::NegativeCredited.replace(wall_ms, now.wall_ms.abs_diff(stamp.wall_ms));
+    let wall_ms =
+        Mutation::NegativeDowntimeCredited.replace(wall_ms, now.wall_ms.abs_diff(stamp.wall_ms));
     let downtime = Duration::from_millis(wall_ms);
     slowed_ms(downtime.saturating_sub(max_error.saturating_mul(2)))
 }

@@ -296,7 +296,7 @@ impl<E: BackendError> GroupCall<E> {
             let (backend, target) = (Arc::clone(&self.backend), part.target.clone());
             let task = FinishOnDrop::new(&self.backend, async move {
                 let body = rollback.request(target.get());
-                if Mutation::UndoTwice.is_active() {
+                if Mutation::DoubleRollback.is_active() {
                     backend.roll_back(&body, timeout).await.ok();
                 }
                 backend.roll_back(&body, timeout).await

@@ -21,7 +21,7 @@ pub(crate) enum Mutation {
     /// R5: a replica's data stays complete after a power loss.
     IncompleteTrusted,
     /// R5: so does that of a follower which does not know yet that it is a replica.
-    FollowedTrusted,
+    IncompleteLearnerTrusted,
     /// R6: all incarnations of a node have the same boot counter, so a stale one is admitted.
     BootCounterForgotten,
     /// R7: a node's id derives from its address, and so survives the loss of its disk.
@@ -31,13 +31,13 @@ pub(crate) enum Mutation {
     /// T4: the proposer ignores configurations that were already accepted.
     AcceptedIgnored,
     /// T4: the proposer takes an accepted configuration to be chosen.
-    AcceptedFollowed,
+    AcceptedTakenAsChosen,
     /// T5: one replica with complete data is enough.
-    OneCompleteOfTwo,
+    SingleCompleteReplica,
     /// T5: truncated data counts before all replicas have replied.
-    CutShortTrusted,
+    TruncatedDataTrusted,
     /// T5: the data with the most commits is selected, whatever its epoch.
-    HighestNumberWins,
+    EpochIgnoredInPosition,
     /// T5: the slot clock may be taken from data of a lower epoch.
     ClockOfLowerEpoch,
     /// T5: a new owner restarts the slot clock from its node's clock.
@@ -45,14 +45,14 @@ pub(crate) enum Mutation {
     /// T6: the proposer sends `Accept` while it is still fetching the data.
     ConfigurationBeforeInstall,
     /// T7: only replicas that remain in the new configuration need to accept it.
-    MajorityOfNewSet,
+    QuorumOfNewReplicas,
     /// T7: the proposer's own acceptance is enough.
     ServeOnOwnAcceptance,
     /// T8: the proposer serves as soon as it has installed the data.
     ServeBeforeChosen,
     // Replication and transfer.
     /// O3: a grant is acknowledged before a quorum has it.
-    AnswerBeforeMajority,
+    GrantBeforeQuorum,
     /// O3: a replica acknowledges a commit before it is in its WAL.
     AcknowledgedBeforeAppend,
     /// R1: a replica keeps following after it has promised a higher ballot. Disables the guards of
@@ -63,30 +63,30 @@ pub(crate) enum Mutation {
     /// R1: a replica applies commits to the data of an older epoch. Disables both guards too.
     ReplicateOntoOlderEpoch,
     /// R1: a replica starts following although it has dropped commits that its data lacks.
-    GivenUpForgotten,
+    DroppedCommitsIgnored,
     /// R2: the snapshot of an abandoned catch-up is installed if it still arrives.
     StaleSnapshotInstalled,
     /// T5: a hand-off omits the commits that the new owner has not applied by its own promise.
-    RemainderDropped,
+    FinalCommitsOmitted,
     /// A snapshot omits the slot's quarantine.
-    QuarantineStaysBehind,
+    QuarantineNotTransferred,
     // Storage, clocks and clients.
     /// A grant is acknowledged before its commit is written.
-    AnswerBeforeWrite,
+    GrantBeforeWrite,
     /// An `fsync` grant is acknowledged before its commit is synced.
-    AnswerBeforeSync,
+    GrantBeforeSync,
     /// The node keeps running after an install has failed.
     FailedInstallIgnored,
     /// A power loss causes no quarantine, although `after_power_loss` demands one.
     QuarantineForgotten,
     /// The slot clock never advances.
-    ClockStandsStill,
+    FrozenSlotClock,
     /// The slot clock follows the wall clock.
     WallClock,
     /// If the wall clock went back during a reboot, the difference is credited as downtime.
-    NegativeCredited,
+    NegativeDowntimeCredited,
     /// An atomic check sends each rollback twice.
-    UndoTwice,
+    DoubleRollback,
     /// The client keeps its cached denials when the policies change.
     DenialsKept,
 }

@@ -181,7 +181,7 @@ impl FuzzySnapshot {
             return SnapshotStage::Done;
         };
         let quarantined = stripes.lock_index(index).quarantine().rows(&self.slots);
-        for (id, row) in Mutation::QuarantineStaysBehind.replace(quarantined, Vec::new()) {
+        for (id, row) in Mutation::QuarantineNotTransferred.replace(quarantined, Vec::new()) {
             self.send(id, row, rows);
         }
         SnapshotStage::Quarantined {

@@ -169,7 +169,7 @@ fn evaluate_promises(
         return PrepareResult::Finish(config);
     }
 
-    let quorum = Mutation::OneCompleteOfTwo.replace(quorum, 1);
+    let quorum = Mutation::SingleCompleteReplica.replace(quorum, 1);
     let complete = from_acceptors().filter(|(_, promise)| promise.complete);
     let has_complete_quorum = complete.count() >= quorum;
     let may_still_reply = |replica: &NodeId| {
@@ -190,7 +190,7 @@ fn evaluate_promises(
     // T5: take the highest position within a quorum of usable replicas.
     let positions = || usable().map(|(_, promise)| promise.position);
     let mut newest = positions().max();
-    if Mutation::HighestNumberWins.is_active() {
+    if Mutation::EpochIgnoredInPosition.is_active() {
         newest = positions().max_by_key(|position| (position.index, position.epoch));
     }
     let Some(position) = newest.filter(|_| usable().count() >= quorum) else {
@@ -346,7 +346,7 @@ impl SlotProposal {
             cx.ignore(IgnoreReason::MalformedConfiguration);
             return None;
         }
-        let complete = Mutation::CutShortTrusted.replace(promise.complete, promise.has_data());
+        let complete = Mutation::TruncatedDataTrusted.replace(promise.complete, promise.has_data());
         self.promises.push((
             from,
             SlotPromise {
@@ -354,7 +354,7 @@ impl SlotProposal {
                 ..*promise
             },
         ));
-        if Mutation::AcceptedFollowed.is_active()
+        if Mutation::AcceptedTakenAsChosen.is_active()
             && let Some((_, accepted)) = promise.accepted
         {
             cx.learn_from_peer(self.slot, accepted);
@@ -670,7 +670,7 @@ impl SlotProposal {
         let tally = self.tally()?;
         let has_accepted = |node| {
             tally.accepted_by.contains(&node)
-                || (Mutation::MajorityOfNewSet.is_active()
+                || (Mutation::QuorumOfNewReplicas.is_active()
                     && !tally.proposed.replicas.contains(node))
         };
         let is_chosen = is_quorum(&self.base.replicas, has_accepted)

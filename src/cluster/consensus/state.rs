@@ -96,7 +96,7 @@ impl AcceptorState {
         let accepted = self.accepted.map(|(_, config)| config);
         let mut configs = [self.chosen, accepted].into_iter().flatten();
         let is_follower = data_epoch != Epoch::ZERO && data_epoch.node != me;
-        (is_follower && !Mutation::FollowedTrusted.is_active())
+        (is_follower && !Mutation::IncompleteLearnerTrusted.is_active())
             || configs.any(|config| config.replicas.as_slice().len() > 1)
     }
 

@@ -399,7 +399,7 @@ impl ConsensusDriver {
             let is_behind = || self.complete_position(slot).is_some_and(|at| at < position);
             // Only the owner's own promise shows that the missing commits are on their way.
             is_waiting |= position.epoch.node == fetch.from
-                && !Mutation::RemainderDropped.is_active()
+                && !Mutation::FinalCommitsOmitted.is_active()
                 && is_behind()
                 && self.streams.replay(slot, position)
                 && is_behind();
@@ -413,7 +413,7 @@ impl ConsensusDriver {
         let (mut fetched, mut missing) = (Vec::new(), Vec::new());
         for (slot, position) in fetch.slots {
             if self.complete_position(slot) == Some(position)
-                || (Mutation::RemainderDropped.is_active() && position.epoch.node == fetch.from)
+                || (Mutation::FinalCommitsOmitted.is_active() && position.epoch.node == fetch.from)
             {
                 // The proposal has taken the clock from the promises.
                 let (source, clock) = (SlotSource::Local, SlotTime::ZERO);

@@ -169,7 +169,7 @@ impl Follower {
         }
         let backlog = self.clear_state(slot).unwrap_or_default();
         let received = self.unapplied.get(&slot).copied().unwrap_or_default();
-        let received = Mutation::GivenUpForgotten.replace(received, position);
+        let received = Mutation::DroppedCommitsIgnored.replace(received, position);
         if !backlog.continues_from(position) || !backlog.covers(position, received) {
             self.fall_behind(slot);
             return Err(BacklogGap { slot, position });

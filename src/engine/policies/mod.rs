@@ -116,8 +116,8 @@ impl ActivePolicy {
     pub(super) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
         let durability = self.policy.durability.max(Durability::Process);
         CommitBarrier {
-            commit: Mutation::AnswerBeforeWrite.replace(commit_seq, commit_seq.saturating_sub(1)),
-            durability: Mutation::AnswerBeforeSync.replace(durability, Durability::Process),
+            commit: Mutation::GrantBeforeWrite.replace(commit_seq, commit_seq.saturating_sub(1)),
+            durability: Mutation::GrantBeforeSync.replace(durability, Durability::Process),
             slot,
             fails_open: self.policy.fails_open(),
         }

@@ -522,7 +522,7 @@ impl QuorumTracker {
         }
         match &self.slots[slot] {
             _ if seq > self.last_seq => CommitStatus::Pending,
-            _ if Mutation::AnswerBeforeMajority.is_active() => CommitStatus::Durable,
+            _ if Mutation::GrantBeforeQuorum.is_active() => CommitStatus::Durable,
             Some(served) if seq > served.replicated(&self.peers).get(level) => match served.state {
                 QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
                 QuorumState::Lost => CommitStatus::InDoubt,
