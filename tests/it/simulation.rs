@@ -1,5 +1,6 @@
 //! Runs the deterministic simulator: random faults, the availability scenarios and the mutations.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 /// Every mutation, with the arguments under which the simulator catches it quickly, and the start
@@ -91,6 +92,14 @@ fn every_mutation_is_caught() {
         let (_, output) = simulate(&format!("--mutation {name} {arguments} {search}"));
         let is_broken = |invariant| output.contains(&format!("violation of {invariant}"));
         assert!(invariants.iter().any(is_broken), "{name}: {output}");
+    }
+}
+
+#[test]
+fn scripts_pass_without_a_mutation() {
+    let plans: BTreeSet<_> = MUTATIONS.iter().map(|row| row.1).collect();
+    for arguments in plans.iter().filter(|plan| plan.contains("--script")) {
+        assert_passes(&format!("{arguments} --seed 0"));
     }
 }
 
