@@ -77,5 +77,8 @@ pub(super) async fn write_frame(stream: &mut SendStream, message: &(impl serde::
 }
 
 pub(super) fn close(connection: &Connection, code: CloseCode) {
-    connection.close(code.number(), code.as_str().as_bytes());
+    // Closing a closed connection would overwrite the peer's reason.
+    if connection.close_reason().is_none() {
+        connection.close(code.number(), code.as_str().as_bytes());
+    }
 }
