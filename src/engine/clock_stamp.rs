@@ -36,6 +36,19 @@ fn decode(bytes: &[u8]) -> Option<ClockStamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::NodeRole;
+    use crate::engine::test_util::open;
+
+    #[tokio::test]
+    async fn every_start_saves_a_stamp_before_anything_is_granted() {
+        let dir = tempfile::tempdir().unwrap();
+        let stamp_after_start = || {
+            let engine = open(dir.path(), NodeRole::Standalone);
+            read(&**engine.store()).unwrap().unwrap()
+        };
+        let first = stamp_after_start();
+        assert!(stamp_after_start().mono > first.mono);
+    }
 
     #[test]
     fn a_stamp_round_trips_and_a_truncated_one_is_ignored() {

@@ -164,6 +164,12 @@ pub(super) fn recover_node<Q: CommitQuorum>(
         window_ms,
     )?;
 
+    // The clock may have resumed behind what the old stamp predicts. Resuming from that stamp again
+    // after another crash would make the clock jump ahead of the grants made meanwhile.
+    let clocks = clock::start_clocks();
+    let stamp = clock_stamp::encode(slot_clock.read(clocks.mono), &clocks);
+    store.put_meta(clock_stamp::META_KEY, &stamp)?;
+
     let committer = Committer::start(
         source,
         Arc::clone(&store),
