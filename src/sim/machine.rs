@@ -22,6 +22,7 @@ use super::recorder;
 use super::time::{Millis, now};
 use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use crate::engine::Engine;
+use crate::engine::slots::SlotSource;
 use crate::runtime::simulation::{self, Host};
 use crate::storage::memory::DiskAccess;
 use crate::types::MonoTime;
@@ -204,6 +205,11 @@ impl Host for Machine {
         if let Some(effect) = event.downcast_ref::<ConsensusEffect>() {
             let node = self.disk.borrow().node().expect("the node has started");
             self.environment.consensus.borrow_mut().check(node, effect);
+            if let ConsensusEffect::Install { slots, .. } = effect
+                && slots.iter().any(|it| matches!(it.source, SlotSource::Lost))
+            {
+                self.environment.history.borrow_mut().record_slot_lost();
+            }
             match effect {
                 ConsensusEffect::WakeAt(_) => {}
                 ConsensusEffect::Send { message, .. } => {

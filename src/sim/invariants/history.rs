@@ -51,6 +51,8 @@ pub(in crate::sim) struct History {
     lost_writes: Vec<(MachineId, RangeInclusive<Millis>)>,
     /// When a node's process last ended.
     last_exit: Option<Millis>,
+    /// When a slot last restarted empty and quarantined, with a new clock.
+    last_slot_lost: Option<Millis>,
     was_replicated: bool,
     was_unreplicated: bool,
     /// Whether nodes quarantine what a power loss may have lost, so that no limit may be exceeded.
@@ -71,7 +73,10 @@ impl History {
             .map(|other| (other, self.may_be_lost(other)))
             .collect();
         check_counts(&grant, &earlier);
-        check_slot_clock(&grant, &earlier);
+        let is_since_loss =
+            |(other, _): &(&GrantRecord, _)| Some(other.requested) > self.last_slot_lost;
+        let on_same_clock: Vec<_> = earlier.into_iter().filter(is_since_loss).collect();
+        check_slot_clock(&grant, &on_same_clock);
         self.by_key.entry(key).or_default().push(id);
         self.grants.push(grant);
         id
@@ -88,6 +93,10 @@ impl History {
         period: RangeInclusive<Millis>,
     ) {
         self.lost_writes.push((machine, period));
+    }
+
+    pub(in crate::sim) fn record_slot_lost(&mut self) {
+        self.last_slot_lost = Some(now());
     }
 
     pub(in crate::sim) fn record_exit(&mut self) {
