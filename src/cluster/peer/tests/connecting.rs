@@ -254,14 +254,16 @@ async fn three_nodes_that_start_at_once_all_connect() {
         let others: Vec<&TestNode> = before.iter().chain(after.iter()).collect();
         node.set_targets(&others).await;
     }
-    let [one, two, three] = &mut nodes;
-    for node in [one, two, three] {
+    // A node accepts no connection while its events are not being read.
+    let check = async |node: &mut TestNode| {
         let mut events = [node.describe_next().await, node.describe_next().await];
         events.sort();
         let others = [1, 2, 3].into_iter().filter(|id| NodeId(*id) != node.id);
         let expected: Vec<_> = others.map(|id| format!("connected {id}")).collect();
         assert_eq!(events.as_slice(), expected);
-    }
+    };
+    let [one, two, three] = &mut nodes;
+    tokio::join!(check(one), check(two), check(three));
 }
 
 #[tokio::test]
