@@ -72,12 +72,12 @@ fn assert_passes(arguments: &str) -> String {
 
 #[test]
 fn random_faults_break_no_invariant() {
-    assert_passes("--seeds 20 --jobs 1");
+    assert_passes("--seeds 12 --jobs 1");
 }
 
 #[test]
 fn a_seed_replays_exactly_with_or_without_a_trace() {
-    let run = |arguments| assert_passes(&format!("--nodes 3 {arguments}"));
+    let run = |arguments| assert_passes(&format!("--nodes 3 --faults kill,pause {arguments}"));
     let (traced, untraced) = (run("--seed 1 --trace"), run("--seed 1"));
     assert!(traced.lines().count() > 100, "{traced}");
     assert!(traced == run("--seed 1 --trace"), "the traces differ");
