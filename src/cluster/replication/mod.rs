@@ -4,9 +4,9 @@
 //! # The path of a commit
 //!
 //! 1. The committer hands each record to the [`Replicator`] before it writes the record locally.
-//!    The [`QuorumTracker`] decides which peer needs which of the record's per-slot groups (O2).
+//!    The [`tracker`] decides which peer needs which of the record's per-slot groups (O2).
 //! 2. The groups travel over one stream per peer ([`streams`]).
-//! 3. At the replica, the [`Follower`] keeps the groups in order. They are applied to the table,
+//! 3. At the replica, the [`follower`] keeps the groups in order. They are applied to the table,
 //!    appended to the replica's own WAL, and then acknowledged (R1).
 //! 4. A grant is released once enough replicas of its own slot have acknowledged its commit (O3).
 //!
