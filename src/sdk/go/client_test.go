@@ -57,7 +57,7 @@ func TestStalledRequestDoesNotBlockLaterCalls(t *testing.T) {
 	relay.holdNext.Store(true)
 	go client.Check(t.Context(), "load", "stalled")
 	eventually(t, "the response is held", func() bool { return !relay.holdNext.Load() })
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
 	defer cancel()
 	_, err := client.Check(ctx, "load", "later")
 	check(t, err)
@@ -95,7 +95,7 @@ func TestDenialCache(t *testing.T) {
 func TestWait(t *testing.T) {
 	relay := newRelay(t)
 	client, key := newClient(t, relay.endpoints, ratelimit.WithDenialCacheSize(0)), newKey()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
 	defer cancel()
 	for range 2 {
 		d, err := client.Wait(ctx, "one-per-second", key)

@@ -16,8 +16,8 @@ import (
 	"distributed-rate-limiter/ratelimit/internal/testcluster"
 )
 
-// patience is the timeout of whatever is expected to succeed, even on a busy machine.
-const patience = 30 * time.Second
+// longTimeout is the timeout of whatever is expected to succeed, even on a busy machine.
+const longTimeout = 30 * time.Second
 
 // cluster is shared by the tests that leave its nodes running.
 var cluster *testcluster.Cluster
@@ -41,7 +41,7 @@ func startCluster(t *testing.T, args ...string) *testcluster.Cluster {
 
 func newClient(t *testing.T, endpoints []string, options ...ratelimit.Option) *ratelimit.Client {
 	t.Helper()
-	client, err := ratelimit.New(endpoints, append([]ratelimit.Option{ratelimit.WithTimeout(patience)}, options...)...)
+	client, err := ratelimit.New(endpoints, append([]ratelimit.Option{ratelimit.WithTimeout(longTimeout)}, options...)...)
 	check(t, err)
 	t.Cleanup(client.Close)
 	return client
@@ -78,7 +78,7 @@ func wantError(t *testing.T, err, kind error, text string) *ratelimit.Error {
 
 func eventually(t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(patience); !condition(); time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(longTimeout); !condition(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("timed out waiting until %s", what)
 		}

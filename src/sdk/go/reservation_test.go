@@ -34,7 +34,7 @@ func TestCloseSettlesAtTheEstimateAndOtherHoldersAreTold(t *testing.T) {
 	select {
 	case err := <-second.RenewalErrors():
 		wantError(t, err, ratelimit.ErrUnknownReservation, "unknown-reservation")
-	case <-time.After(patience):
+	case <-time.After(longTimeout):
 		t.Error("the failed renewal was not reported")
 	}
 }

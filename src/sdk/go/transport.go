@@ -84,14 +84,14 @@ func (t *transport) retry(ctx context.Context, canResend bool, attempt func(cont
 		deadline = d
 	}
 	// A silent node may use up only half of the time, so that another can still answer.
-	patience := time.Until(deadline)
+	attemptTimeout := time.Until(deadline)
 	if canResend && len(t.endpoints) > 1 {
-		patience /= 2
+		attemptTimeout /= 2
 	}
 	mayHaveCounted := false
 	refused := map[string]bool{}
 	for attempts := 1; ; attempts++ {
-		attemptCtx, cancel := context.WithTimeout(ctx, min(patience, time.Until(deadline)))
+		attemptCtx, cancel := context.WithTimeout(ctx, min(attemptTimeout, time.Until(deadline)))
 		failure := attempt(attemptCtx)
 		cancel()
 		if failure == nil {

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, cast
 
 import pytest
-from support import PATIENCE, Blocking, Cluster, start_cluster
+from support import TIMEOUT, Blocking, Cluster, start_cluster
 
 from distributed_rate_limiter import AsyncClient, Client
 
@@ -30,7 +30,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Client]]:
     clients = []
 
     def connect(endpoints: list[str], **options: Any) -> Client:
-        options.setdefault("timeout", PATIENCE)
+        options.setdefault("timeout", TIMEOUT)
         if request.param == "sync":
             clients.append(Client(endpoints, **options))
         else:

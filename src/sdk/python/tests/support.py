@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[4]
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 @dataclass
@@ -112,7 +112,7 @@ def read_message(connection: socket.socket) -> bytes:
 
 
 def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         assert time.monotonic() < deadline, "the condition never held"
         time.sleep(0.02)

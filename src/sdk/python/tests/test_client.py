@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from typing import Any, TypeAlias
 
 import pytest
-from support import PATIENCE, ROOT, Cluster, eventually, listen, read_message, relay, start_cluster
+from support import ROOT, TIMEOUT, Cluster, eventually, listen, read_message, relay, start_cluster
 
 import distributed_rate_limiter as drl
 from distributed_rate_limiter import AsyncClient, Check, Client
@@ -30,7 +30,7 @@ def stay_silent(connection: socket.socket) -> None:
 
 def test_the_example_in_the_front_page_runs(cluster: Cluster) -> None:
     example = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[0]
-    with Client(cluster.endpoints, timeout=PATIENCE) as client:
+    with Client(cluster.endpoints, timeout=TIMEOUT) as client:
         assert client.check("api", "user-42", cost=100)
     code = example.replace("http://127.0.0.1:7480", cluster.endpoints[0])
     assert subprocess.check_output([sys.executable, "-c", code]).startswith(b"retry after")
@@ -39,7 +39,7 @@ def test_the_example_in_the_front_page_runs(cluster: Cluster) -> None:
 def test_checks_start_no_thread(cluster: Cluster) -> None:
     code = f"""
 import threading, distributed_rate_limiter as drl
-drl.Client({cluster.endpoints}, timeout={PATIENCE}).check("load", "threads")
+drl.Client({cluster.endpoints}, timeout={TIMEOUT}).check("load", "threads")
 assert threading.active_count() == 1
 """
     subprocess.run([sys.executable, "-c", code], check=True)
@@ -55,7 +55,7 @@ def test_a_forked_child_opens_its_own_connection(cluster: Cluster) -> None:
     with listen(relay(cluster.endpoints[0], record)) as url:
         code = f"""
 import os, distributed_rate_limiter as drl
-client = drl.Client("{url}", timeout={PATIENCE})
+client = drl.Client("{url}", timeout={TIMEOUT})
 client.check("load", "fork")
 if os.fork():
     os.wait()
@@ -94,7 +94,7 @@ def test_concurrent_checks_share_requests_and_fail_alone(
 @pytest.mark.parametrize("cost", [float("nan"), float("inf"), 1.5, -1, None, True])
 def test_an_invalid_cost_fails_alone(cluster: Cluster, key: str, cost: Any) -> None:
     async def main() -> None:
-        async with AsyncClient(cluster.endpoints, timeout=PATIENCE) as client:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
             calls = (client.check("load", key, cost=each) for each in (1, 1, 1, cost))
             *valid, invalid = await asyncio.gather(*calls, return_exceptions=True)
             assert [type(outcome) for outcome in valid] == [drl.Decision] * 3
@@ -105,7 +105,7 @@ def test_an_invalid_cost_fails_alone(cluster: Cluster, key: str, cost: Any) -> N
 
 def test_batches_stay_within_the_nodes_limits(cluster: Cluster, key: str) -> None:
     async def main() -> None:
-        async with AsyncClient(cluster.endpoints, timeout=PATIENCE) as client:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
             await asyncio.gather(*(client.check("load", key) for _ in range(2500)))
             assert (await client.usage("load", key))[0].used == 2500
 
@@ -118,13 +118,13 @@ def test_a_slow_request_does_not_block_later_checks(connect: Connect, cluster: C
     def hold(request: bytes) -> bool:
         if b"slow" in request:
             held.set()
-            release.wait(PATIENCE)
+            release.wait(TIMEOUT)
         return True
 
     with listen(relay(cluster.endpoints[0], hold)) as url, ThreadPoolExecutor() as pool:
         client = connect([url])
         slow = pool.submit(client.check, "load", "slow")
-        assert held.wait(PATIENCE)
+        assert held.wait(TIMEOUT)
         assert client.check("load", "fast")
         assert not slow.done()
         release.set()
@@ -154,7 +154,7 @@ def test_cancelled_calls_leak_no_task_or_connection() -> None:
 
 def test_cancelling_a_call_spares_the_rest_of_its_batch(cluster: Cluster, key: str) -> None:
     async def main() -> None:
-        async with AsyncClient(cluster.endpoints, timeout=PATIENCE) as client:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
             lone, leader = (asyncio.create_task(client.check("load", "other")) for _ in range(2))
             rest = asyncio.gather(*(client.check("five", key) for _ in range(5)))
             await lone
@@ -206,7 +206,7 @@ def test_a_cached_denial_expires(
 
 def test_wait_sleeps_only_if_that_can_help(client: Client, key: str) -> None:
     assert client.check("inline", key, limit="1/300ms")
-    assert client.wait("inline", key, limit="1/300ms", timeout=PATIENCE)
+    assert client.wait("inline", key, limit="1/300ms", timeout=TIMEOUT)
     assert client.wait("three", "abuser", timeout=3600).source == "blocked"
     assert client.check("three", key, cost=3)
     assert not client.wait("three", key, timeout=600)

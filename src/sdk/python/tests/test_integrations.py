@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 import limits
 import pytest
-from support import PATIENCE, Cluster, listen, relay
+from support import TIMEOUT, Cluster, listen, relay
 
 from distributed_rate_limiter.limits import RateLimiterStorage
 
@@ -56,7 +56,7 @@ def ports(cluster: Cluster) -> Iterator[Ports]:
 
 
 def get(port: int, path: str, user: str) -> HTTPResponse:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=2 * PATIENCE)) as connection:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=2 * TIMEOUT)) as connection:
         connection.request("GET", path, headers={"x-user": user})
         response = connection.getresponse()
         response.read()
@@ -117,7 +117,7 @@ def test_the_example_limits_users_and_addresses(cluster: Cluster, tmp_path: Path
 def test_the_storage_reads_from_the_last_decision(
     cluster: Cluster, strategy: str, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("distributed_rate_limiter.limits._MAX_RECENT_AGE", PATIENCE)
+    monkeypatch.setattr("distributed_rate_limiter.limits._MAX_RECENT_AGE", TIMEOUT)
     requests: list[bytes] = []
 
     def record(request: bytes) -> bool:
@@ -126,7 +126,7 @@ def test_the_storage_reads_from_the_last_decision(
 
     with listen(relay(cluster.endpoints[0], record)) as url:
         uri = url.replace("http://", f"drl://:{cluster.admin_token}@")
-        storage = RateLimiterStorage(uri, timeout=PATIENCE)
+        storage = RateLimiterStorage(uri, timeout=TIMEOUT)
         limiter, item = limits.strategies.STRATEGIES[strategy](storage), limits.parse("3/2 hours")
         with storage.client:
             assert limiter.hit(item, key, cost=2)

@@ -5,7 +5,7 @@ import os
 import signal
 
 import pytest
-from support import PATIENCE, Cluster
+from support import TIMEOUT, Cluster
 
 from distributed_rate_limiter import AsyncClient, Client
 
@@ -17,7 +17,7 @@ def test_calls_survive_the_death_of_their_node(
     keys = [f"{key}-{index}" for index in range(20)]
 
     async def main(blocking: Client) -> None:
-        async with AsyncClient(cluster.endpoints, timeout=PATIENCE) as client:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
             reservation = await client.reserve("tokens", key, cost=600)
             assert blocking.check("load", key)
             os.kill(cluster.pids[2], signal.SIGKILL)
@@ -27,5 +27,5 @@ def test_calls_survive_the_death_of_their_node(
             await reservation.settle(10)
             assert blocking.usage("tokens", key)[0].used == 10
 
-    with Client(cluster.endpoints, timeout=PATIENCE) as blocking:
+    with Client(cluster.endpoints, timeout=TIMEOUT) as blocking:
         asyncio.run(main(blocking))

@@ -158,14 +158,14 @@ class Core:
         now = monotonic()
         deadline = now + self._timeout
         # A silent endpoint must leave time to try another.
-        patience = self._timeout / 2 if count > 1 and request.resendable else self._timeout
+        max_wait = self._timeout / 2 if count > 1 and request.resendable else self._timeout
         index = self._preferred
         refused: set[int] = set()
         failures = 0
         may_have_counted = False
         while True:
             endpoint = self._endpoints[index]
-            outcome = yield Attempt(endpoint, request, min(deadline, now + patience))
+            outcome = yield Attempt(endpoint, request, min(deadline, now + max_wait))
             assert outcome is not None
             try:
                 return _interpret(endpoint, outcome, parse)

@@ -45,7 +45,9 @@ class Verdict:
         return json.dumps({"title": self.status.phrase, "status": self.status}).encode()
 
 
-def judge(client: Client, rules: Iterable[Rule], request: object, address: str | None) -> Verdict:
+def evaluate(
+    client: Client, rules: Iterable[Rule], request: object, address: str | None
+) -> Verdict:
     checks = _checks(rules, request, address)
     try:
         return _from_result(client.check_all(checks)) if checks else Verdict(HTTPStatus.OK, {})

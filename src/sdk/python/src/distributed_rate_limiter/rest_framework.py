@@ -8,7 +8,7 @@ from rest_framework.exceptions import APIException
 from rest_framework.settings import api_settings
 from rest_framework.throttling import BaseThrottle
 
-from ._middleware import Rule, Verdict, judge
+from ._middleware import Rule, Verdict, evaluate
 from ._sync import Client
 
 __all__ = ["RateLimitThrottle"]
@@ -29,7 +29,7 @@ class RateLimitThrottle(BaseThrottle):  # type: ignore[misc]  # The base class i
         address = request.META.get("REMOTE_ADDR")
         if api_settings.NUM_PROXIES is not None:
             address = self.get_ident(request)
-        self.verdict = judge(self.client, self.rules, request, address)
+        self.verdict = evaluate(self.client, self.rules, request, address)
         view.headers.update(self.verdict.headers)
         if self.verdict.status not in (HTTPStatus.OK, HTTPStatus.TOO_MANY_REQUESTS):
             error = APIException(self.verdict.status.phrase, self.verdict.status.name.lower())

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from ._middleware import Rule, Verdict, judge
+from ._middleware import Rule, Verdict, evaluate
 from ._sync import Client
 
 __all__ = ["RateLimitMiddleware"]
@@ -40,7 +40,7 @@ class RateLimitMiddleware:
         self._on_reject = on_reject
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        verdict = judge(self._client, self._rules, environ, environ.get("REMOTE_ADDR"))
+        verdict = evaluate(self._client, self._rules, environ, environ.get("REMOTE_ADDR"))
 
         def start_with_headers(
             status: str, headers: list[tuple[str, str]], exc_info: Any = None
