@@ -234,7 +234,7 @@ impl Caller {
         }
     }
 
-    /// Requests whose results are not judged, but which must not disturb other keys.
+    /// Requests whose results are not checked, but which must not disturb other keys.
     async fn scratch_request(&self, key: &str) {
         let client = &self.client;
         match random_range(0..7) {

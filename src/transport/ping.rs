@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quinn::Connection;
 use tokio::time::{Instant, timeout};
 
-/// The interval between two calls of [`Pinger::ping`] that keeps a failover below half a second.
+/// The interval between two calls of [`Pinger::ping`] for a failover in about half a second.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The timeout on a fast and steady path. Longer than the scheduling delays of a busy machine.

@@ -23,7 +23,7 @@ use crate::telemetry::NodeLogThrottle;
 use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotRecord, SlotSet};
 
 /// A slot that has not failed over this long after its owner became unreachable is not about to. A
-/// failover normally takes less than half a second.
+/// failover normally takes about half a second.
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 /// Minimum interval between two "owner unreachable" log lines about the same node.

@@ -1,6 +1,6 @@
 //! What must hold in every run.
 //!
-//! [`history`] judges the responses that clients received. [`consensus`] and [`replication`] judge
+//! [`history`] checks the responses that clients received. [`consensus`] and [`replication`] check
 //! the messages, disks and tables of the nodes:
 //!
 //! - **I1** Acknowledged, unrefunded grants are at most the limit in every window of real time.
