@@ -10,15 +10,15 @@
 //! - [`SlotClock`]: the time base, which never runs ahead of real time.
 
 mod buckets;
-mod key_state;
+mod window_counts;
 pub(crate) mod layout;
 mod quarantine;
 pub(crate) mod reservation;
 mod slot_clock;
 pub(crate) mod window;
 
-pub(crate) use key_state::LimitUsage;
-pub use key_state::{CostAboveLimit, KeyState, Verdict};
+pub(crate) use window_counts::LimitUsage;
+pub use window_counts::{CostAboveLimit, KeyState, Verdict};
 pub(crate) use quarantine::Quarantine;
 pub(crate) use slot_clock::{
     ClockStamp, SlotClock, StartupClocks, resume_slot_clock, slot_to_real_ms,

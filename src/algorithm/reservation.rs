@@ -22,7 +22,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::key_state::KeyState;
+use super::window_counts::KeyState;
 use super::layout::WindowLayout;
 use crate::policy::Limits;
 use crate::types::{Grant, ReservationId, SlotTime};

@@ -9,23 +9,10 @@
 //! Proof: let `t` be the time of the last grant in the interval. Every other grant in it happened
 //! after `s >= t - window`, so its bucket was part of the sum when the grant at `t` was decided.
 
+pub(crate) use super::buckets::Bucket;
 use super::layout::WindowSpec;
 use crate::policy::Limit;
 use crate::types::SlotTime;
-
-/// The permits granted during one bucket width.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Bucket {
-    /// A multiple of the limit's bucket width.
-    pub(crate) start: SlotTime,
-    pub(crate) permits: u64,
-}
-
-/// Sums buckets. Saturates, because settling a reservation can add any amount.
-#[inline]
-pub(super) fn total_permits(buckets: impl Iterator<Item = Bucket>) -> u64 {
-    buckets.fold(0, |sum, bucket| sum.saturating_add(bucket.permits))
-}
 
 /// Returns the start of the bucket that contains `now`.
 pub(crate) const fn bucket_start(limit: Limit, now: SlotTime) -> SlotTime {

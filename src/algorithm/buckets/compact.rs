@@ -4,7 +4,7 @@
 //! permits and all start times lie on a grid of at most 256 *steps*. The step is the limit's bucket
 //! width or a multiple of it.
 
-use crate::algorithm::window::Bucket;
+use super::bucket::Bucket;
 use crate::types::SlotTime;
 
 const CAPACITY: usize = 12;

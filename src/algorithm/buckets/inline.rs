@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::list_bounds::ListBounds;
-use crate::algorithm::window::Bucket;
+use super::bucket::Bucket;
 use crate::policy::MAX_LIMITS;
 use crate::types::SlotTime;
 

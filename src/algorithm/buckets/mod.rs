@@ -12,6 +12,7 @@
 //! A state that has moved to the heap stays there until it is empty, to avoid reallocating whenever
 //! its size crosses the threshold.
 
+mod bucket;
 mod compact;
 mod heap;
 mod inline;
@@ -21,10 +22,11 @@ mod tests;
 
 use std::ops::Range;
 
+pub(crate) use self::bucket::Bucket;
+use self::bucket::total_permits;
 pub(super) use self::compact::CompactBuckets;
 use self::heap::HeapBuckets;
 use self::inline::InlineBuckets;
-use super::window::{Bucket, total_permits};
 use crate::policy::MAX_LIMITS;
 use crate::types::SlotTime;
 
