@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::algorithm::KeyState;
 use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::Reservations;
-use crate::policy::{Limit, Limits};
+use crate::policy::{Limit, Limits, Policy};
 use crate::table::codec::{decode_row, encode_row};
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity};
@@ -37,7 +37,7 @@ pub fn decode(row: &[u8]) -> usize {
 #[derive(Debug)]
 pub struct CommitBench {
     table: Table,
-    limits: Limits,
+    policy: Policy,
     layout: LayoutId,
     record: Vec<u8>,
 }
@@ -63,7 +63,7 @@ impl CommitBench {
             .expect("the registry is empty");
         Self {
             table,
-            limits,
+            policy: Policy::new(limits),
             layout,
             record: Vec::new(),
         }
@@ -73,7 +73,8 @@ impl CommitBench {
     pub fn check(&self, hash: u128, now: SlotTime) -> bool {
         let query = KeyQuery {
             id: StateId(hash),
-            limits: &self.limits,
+            policy: &self.policy,
+            limits: &self.policy.limits,
             layout: self.layout,
             cost: 1,
             journaled: true,

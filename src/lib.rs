@@ -107,7 +107,7 @@ pub use api::{
 pub use client::{Client, ClientBuilder, OnUnavailable, RetryPolicy};
 #[cfg(feature = "server")]
 pub use engine::{EngineError, Limiter, LimiterOptions};
-pub use policy::{Limit, Limits, Policy, PolicySet};
+pub use policy::{KeyOverride, Limit, LimitKind, Limits, OverrideEntry, Policy, PolicySet};
 pub use protocol::error::{Outage, WireError};
 pub use transport::Role;
 pub use transport::tls::Credentials;

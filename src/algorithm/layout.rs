@@ -4,14 +4,17 @@
 //! table record has only two bytes to spare. Layouts are therefore interned in a [`LayoutRegistry`]
 //! and referenced by [`LayoutId`]. Ids are local to the process; rows and commit records contain
 //! the full layout.
+//!
+//! An [extended state](super::extended) describes itself. It has the empty layout, whose id is
+//! [`LayoutId::EXTENDED`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::policy::{Limit, Limits, MAX_LIMITS};
+use crate::policy::{Limit, Limits, MAX_LIMITS, MAX_WINDOW_MS};
 use crate::types::SlotTime;
 
 /// Once this many layouts exist, the windows of inline policies are rounded. The remaining ids are
@@ -26,6 +29,16 @@ pub(crate) struct WindowSpec {
 }
 
 impl WindowSpec {
+    /// Returns `None` if either length is out of bounds.
+    #[inline]
+    pub(crate) fn new(window_ms: u64, bucket_ms: u64) -> Option<Self> {
+        let is_valid = window_ms <= MAX_WINDOW_MS && (1..=window_ms).contains(&bucket_ms);
+        is_valid.then_some(Self {
+            window_ms,
+            bucket_ms,
+        })
+    }
+
     /// Returns the first time at which the bucket that starts at `start` is no longer live.
     #[inline]
     pub(crate) const fn bucket_expiry(self, start: SlotTime) -> SlotTime {
@@ -58,7 +71,11 @@ pub(crate) struct WindowLayout {
 }
 
 impl WindowLayout {
+    /// The empty layout, unless all limits are sliding windows.
     pub(crate) fn from_limits(limits: &Limits) -> Self {
+        if !limits.is_windows_only() {
+            return Self::default();
+        }
         Self::from_specs(limits.as_slice().iter().map(|&limit| limit.into()))
     }
 
@@ -86,6 +103,10 @@ impl WindowLayout {
         windows.max().unwrap_or(0)
     }
 
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.specs[0].window_ms == 0
+    }
+
     pub(crate) fn specs(&self) -> &[WindowSpec] {
         let len = self.specs.iter().take_while(|s| s.window_ms > 0).count();
         &self.specs[..len]
@@ -97,6 +118,9 @@ impl WindowLayout {
 pub(crate) struct LayoutId(u16);
 
 impl LayoutId {
+    /// The id of the empty layout, which is always registered.
+    pub(crate) const EXTENDED: Self = Self(0);
+
     fn index(self) -> usize {
         self.0.into()
     }
@@ -127,9 +151,25 @@ impl LayoutPins {
 
 /// Interns up to 65,536 layouts. An id is reused only when no key state and no [`LayoutPins`]
 /// refers to it; see [`Self::release`].
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct LayoutRegistry {
     inner: RwLock<RegistryInner>,
+    /// The longest window of the overrides in extended states, which their layout does not show.
+    longest_override_ms: AtomicU64,
+}
+
+impl Default for LayoutRegistry {
+    fn default() -> Self {
+        let mut inner = RegistryInner::default();
+        assert_eq!(
+            inner.insert(WindowLayout::default()),
+            Ok(LayoutId::EXTENDED)
+        );
+        Self {
+            inner: inner.into(),
+            longest_override_ms: AtomicU64::new(0),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -184,7 +224,7 @@ impl LayoutRegistry {
     /// [`MAX_EXACT_LAYOUTS`] by one each.
     pub(crate) fn has_room_for(&self, layout: &WindowLayout) -> bool {
         let inner = self.inner.read();
-        inner.ids.len() < MAX_EXACT_LAYOUTS || inner.ids.contains_key(layout)
+        inner.ids.len() <= MAX_EXACT_LAYOUTS || inner.ids.contains_key(layout)
     }
 
     /// Keeps `id` until a state that is being evicted has expired. Otherwise the store could
@@ -236,6 +276,7 @@ impl LayoutRegistry {
             }
             *entry.in_use.get_mut() = Arc::strong_count(&entry.pin) > 1 || now < entry.stored_until;
         }
+        inner.mark(LayoutId::EXTENDED);
         drop(inner);
 
         for ids in ids_per_stripe {
@@ -255,14 +296,19 @@ impl LayoutRegistry {
         });
     }
 
-    /// The longest window of any layout that is or recently was in use.
+    /// Notes the window of an override that has come from the store or from another node.
+    pub(crate) fn record_override_window(&self, window_ms: u64) {
+        (self.longest_override_ms).fetch_max(window_ms, Ordering::Relaxed);
+    }
+
+    /// The longest window of any layout or override that is or recently was in use.
     pub(crate) fn longest_window_ms(&self) -> u64 {
         let inner = self.inner.read();
         let windows = inner
             .entries
             .iter()
             .map(|entry| entry.layout.longest_window_ms());
-        windows.max().unwrap_or(0)
+        windows.fold(self.longest_override_ms.load(Ordering::Relaxed), u64::max)
     }
 
     pub(crate) fn get(&self, id: LayoutId) -> WindowLayout {

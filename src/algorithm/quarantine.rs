@@ -1,10 +1,13 @@
 //! How long a key gets no grants after its counts were lost.
 
-use crate::policy::MAX_WINDOW_MS;
+use super::calendar;
+use super::context::Context;
+use crate::policy::{Algorithm, Limit, MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy};
+use crate::runtime::Mutation;
 use crate::types::SlotTime;
 
 /// A loss of counts. An affected key may already have used its whole limit, so it gets no grants
-/// until one window of its current policy has passed since the loss.
+/// until everything that it can have been granted before the loss has lapsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Quarantine {
     /// When the counts were lost.
@@ -29,6 +32,29 @@ impl Quarantine {
     pub(crate) fn left_ms(self, window_ms: u64, now: SlotTime) -> u64 {
         let window_end = Self::with_window(self.since, window_ms).until;
         window_end.min(self.until).ms_since(now)
+    }
+
+    /// The time left, or 0, under one limit of `policy`. After the loss, it takes one window, the
+    /// time to refill an empty bucket, the rest of the calendar period, or the longest time to live.
+    pub(crate) fn left_for(self, limit: Limit, policy: &Policy, context: &Context<'_>) -> u64 {
+        let window_ms = match (limit.algorithm(), &context.calendar) {
+            (Algorithm::SlidingWindow, _) => limit.window_ms(),
+            (Algorithm::TokenBucket(_), _) => {
+                Mutation::BucketNotQuarantined.replace(limit.window_ms(), 0)
+            }
+            (Algorithm::CalendarQuota(unit), Some(time)) => {
+                let age_ms = context.now.ms_since(self.since);
+                let window_ms = calendar::ms_to_period_end(unit, time, age_ms);
+                Mutation::QuotaNotQuarantined.replace(window_ms, 0)
+            }
+            (Algorithm::CalendarQuota(_), None) => MAX_WINDOW_MS,
+            (Algorithm::Concurrency, _) => {
+                let ttl = policy.max_ttl.unwrap_or(MAX_RESERVATION_TTL);
+                let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+                Mutation::ConcurrencyNotQuarantined.replace(ttl_ms, 0)
+            }
+        };
+        self.left_ms(window_ms, context.now)
     }
 
     /// A quarantine that lasts at least as long as both, for every window.

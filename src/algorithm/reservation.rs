@@ -22,13 +22,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::window_counts::KeyState;
+use super::context::{Context, OpenReservations};
+use super::key_state::KeyState;
 use super::layout::WindowLayout;
-use crate::policy::Limits;
+use crate::policy::{Limit, Limits, MAX_CONCURRENT};
+use crate::runtime::Mutation;
 use crate::types::{Grant, ReservationId, SlotTime};
 
 /// Maximum number of open reservations per key. Their row must fit in one frame.
-pub(crate) const MAX_RESERVATIONS: usize = 16_384;
+#[expect(clippy::cast_possible_truncation, reason = "a small constant")]
+pub(crate) const MAX_RESERVATIONS: usize = MAX_CONCURRENT as usize;
 
 /// Approximate memory of a key that has reservations: its map entry and one node of each tree.
 const BASE_BYTES: usize = 1600;
@@ -131,6 +134,20 @@ impl Reservations {
         self.entries().filter(move |entry| entry.expires_at > now)
     }
 
+    /// What a concurrency limit needs to know about the reservations that are open at `now`.
+    pub(crate) fn summary(&self, now: SlotTime) -> OpenReservations {
+        let first_open = (now.plus_ms(1), FIRST_ID);
+        let Some(&(first_expiry, _)) = self.by_expiry.range(first_open..).next() else {
+            return OpenReservations::NONE;
+        };
+        let expired = self.by_expiry.range(..first_open).count();
+        OpenReservations {
+            count: (self.entries.len() - expired) as u64,
+            first_expiry,
+            last_expiry: self.by_expiry.last().map_or(first_expiry, |last| last.0),
+        }
+    }
+
     /// All entries, including expired ones, ordered by id.
     pub(crate) fn entries(&self) -> impl ExactSizeIterator<Item = &ReservationEntry> {
         self.entries.values()
@@ -202,29 +219,30 @@ impl Reservations {
         id: ReservationId,
         now: SlotTime,
     ) -> Result<(), UnknownReservation> {
-        self.get(id, now).map(|entry| self.restart(entry, now))
+        let open_at = Mutation::ExpiredReservationRenewed.replace(now, SlotTime::ZERO);
+        self.get(id, open_at).map(|entry| self.restart(entry, now))
     }
 
     /// Replaces a reservation's estimate with the `actual` cost.
     ///
     /// Unused permits are refunded from the bucket they were counted in. Additional permits are
-    /// counted at `now`, even beyond the limit, because they have already been used.
+    /// counted now, even beyond the limit, because they have already been used.
     pub(crate) fn settle(
         &mut self,
         state: &mut KeyState,
         limits: &Limits,
         id: ReservationId,
         actual: u64,
-        now: SlotTime,
+        context: Context<'_>,
     ) -> Result<(), UnknownReservation> {
-        let estimate = self.get(id, now)?.grant;
+        let estimate = self.get(id, context.now)?.grant;
         self.remove(id);
         self.mark_changed(id);
         if actual < estimate.cost {
             let cost = estimate.cost - actual;
-            state.refund(limits, Grant { cost, ..estimate }, now);
+            state.refund(limits, Grant { cost, ..estimate }, context);
         } else if actual > estimate.cost {
-            state.count(limits, actual - estimate.cost, now);
+            state.count(limits, actual - estimate.cost, context);
         }
         Ok(())
     }
@@ -235,18 +253,24 @@ impl Reservations {
         state: &mut KeyState,
         limits: &Limits,
         id: ReservationId,
-        now: SlotTime,
+        context: Context<'_>,
     ) -> Result<(), UnknownReservation> {
-        if self.get(id, now)?.shared {
+        if self.get(id, context.now)?.shared {
             return Ok(());
         }
-        self.settle(state, limits, id, 0, now)
+        self.settle(state, limits, id, 0, context)
     }
 
     /// Clears `state` and all reservations. Leaves a reset marker until the cleared data would have
-    /// expired.
-    pub(crate) fn reset(&mut self, state: &mut KeyState, layout: &WindowLayout, now: SlotTime) {
-        let expires_at = state.expires_at(layout).max(self.expires_at());
+    /// expired, or until `lost_until` if counts that were lost could last longer.
+    pub(crate) fn reset(
+        &mut self,
+        state: &mut KeyState,
+        layout: &WindowLayout,
+        now: SlotTime,
+        lost_until: SlotTime,
+    ) {
+        let expires_at = (state.counts_expire_at(layout).max(self.expires_at())).max(lost_until);
         state.reset();
         let marker = ResetMarker {
             at: now,
@@ -256,12 +280,12 @@ impl Reservations {
     }
 
     /// Keeps the reset marker until the cleared grants would have expired under the key's new
-    /// `layout` too, since a refund of them could find a live bucket until then.
-    pub(crate) fn extend_reset_marker(&mut self, layout: &WindowLayout) {
+    /// `limits` too, since a refund of them could find a live bucket until then.
+    pub(crate) fn extend_reset_marker(&mut self, limits: &Limits) {
+        let lifetime_ms = |limit: &Limit| limit.window_ms() + limit.bucket_ms();
+        let longest_ms = limits.as_slice().iter().map(lifetime_ms).max().unwrap_or(0);
         if let Some(marker) = &mut self.reset_marker {
-            for spec in layout.specs() {
-                marker.expires_at = marker.expires_at.max(spec.bucket_expiry(marker.at));
-            }
+            marker.expires_at = marker.expires_at.max(marker.at.plus_ms(longest_ms));
         }
     }
 

@@ -80,7 +80,7 @@ impl<'a> Check<'a> {
                 limits: limits
                     .as_slice()
                     .iter()
-                    .map(|limit| (limit.permits(), limit.window_ms()))
+                    .map(|&limit| limit.into())
                     .collect(),
             },
         };

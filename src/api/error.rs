@@ -114,6 +114,8 @@ impl Error {
                 | WireError::UnknownReservation
                 | WireError::BatchTooLarge { .. }
                 | WireError::RoleRefused { .. }
+                | WireError::ReservationRequired
+                | WireError::InvalidArgument { .. }
                 | WireError::CommandRefused { .. } => false,
             },
         }

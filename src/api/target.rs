@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::policy::RawLimit;
 use crate::protocol::client::{Namespace, PolicyKey, PolicyRef};
 
 /// An owned [`PolicyKey`].
@@ -12,7 +13,7 @@ pub(super) struct OwnedTarget {
     /// `None` for a configured policy.
     namespace: Option<Namespace>,
     /// The limits of an inline policy.
-    limits: Vec<(u64, u64)>,
+    limits: Vec<RawLimit>,
 }
 
 impl OwnedTarget {

@@ -14,6 +14,7 @@ use super::group::{check_groups, reserve_group};
 use super::handle::ReservationHandle;
 use super::outcome::{GroupDecision, GroupError, GroupOutcome};
 use super::{BoxFuture, DenialHints, coop_yield};
+use crate::policy::RawLimit;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
@@ -362,7 +363,7 @@ async fn an_invalid_check_counts_nothing_and_fails_only_its_own_group() {
             policy: PolicyRef::Inline {
                 namespace: Namespace::Native,
                 name: "10",
-                limits: vec![(10, window_ms)],
+                limits: vec![RawLimit::window(10, window_ms)],
             },
             key: "c",
         },

@@ -68,7 +68,7 @@ mod tests {
         let policy = PolicyRef::Inline {
             namespace: Namespace::Http,
             name: "signup",
-            limits: vec![(5, 60_000)],
+            limits: vec![crate::policy::RawLimit::window(5, 60_000)],
         };
         let parts = vec![
             (OwnedTarget::new(&PolicyKey::named("api", KEY)), Some(id)),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::backend::{BackendError, KeyBackend};
+use crate::policy::LimitKind;
 use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody, WireUsage};
 
 /// A key's usage of one limit. See [`Client::usage`](crate::Client::usage).
@@ -20,6 +21,8 @@ pub struct Usage {
     pub remaining: u64,
     /// The time until the window is empty, if nothing more is granted.
     pub reset_after: Duration,
+    /// The type of the limit.
+    pub kind: LimitKind,
 }
 
 impl Usage {
@@ -30,6 +33,7 @@ impl Usage {
             used: usage.used,
             remaining: usage.remaining,
             reset_after: Duration::from_millis(usage.reset_after_ms),
+            kind: usage.kind,
         }
     }
 }

@@ -133,7 +133,10 @@ impl CallDriver {
                 }
                 Ok(response)
             }
-            RequestBody::Usage { .. } | RequestBody::Renew { .. } => {
+            RequestBody::Usage { .. }
+            | RequestBody::Renew { .. }
+            | RequestBody::GetOverride { .. }
+            | RequestBody::ListOverrides { .. } => {
                 self.command(RequestClass::Repeatable, route, body, timeout)
                     .await
             }

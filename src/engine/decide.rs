@@ -21,8 +21,8 @@ use crate::types::{ReservationId, SlotTime};
 /// because of another eviction in the stripe, or because another key takes the freed space.
 const MAX_LOAD_ATTEMPTS: usize = 6;
 
-/// Retry hint for a blocked key. Only a change of the policy helps, but a client that retries should
-/// notice one.
+/// Retry hint for a key that is blocked indefinitely. Waiting does not help, but a client that
+/// retries should notice when the block is lifted.
 const BLOCKED_RETRY_MS: u64 = 60_000;
 
 /// The limit reported for an unlimited key: the largest integer that JavaScript can hold.
@@ -140,7 +140,6 @@ impl Decider {
         for (index, check) in checks.iter().enumerate() {
             if let Ok(check) = check
                 && use_fast_path
-                && check.query.limits.is_counted()
                 && let Some(CheckOutcome::Decided {
                     verdict,
                     at,
@@ -176,11 +175,7 @@ impl Decider {
         check: &ResolvedCheck<'_>,
         context: &DecisionContext,
     ) -> Option<PendingDecision> {
-        let query = &check.query;
-        if !query.limits.is_counted() {
-            return Some(self.decide_uncounted(check, context.mode));
-        }
-        let slot = query.id.slot();
+        let slot = check.query.id.slot();
         // This node's problems must not affect keys that another node owns.
         if !context.is_healthy() && !self.states.table().is_served(slot) {
             return None;
@@ -194,19 +189,22 @@ impl Decider {
         self.decide_from_counts(check, context)
     }
 
-    /// Decides for a key that is unlimited or blocked. Any node can, whatever its health.
+    /// Decides for a key that is unlimited, or else blocked for `blocked_ms`.
     #[inline(never)]
-    fn decide_uncounted(&self, check: &ResolvedCheck<'_>, mode: CheckMode) -> PendingDecision {
-        let blocked = *check.query.limits == Limits::BLOCKED;
-        let shadow_denied = blocked && check.policy.policy.shadow;
-        let allowed = !blocked || shadow_denied;
+    fn decide_uncounted(
+        &self,
+        policy: &ActivePolicy,
+        blocked_ms: Option<u64>,
+        mode: CheckMode,
+    ) -> PendingDecision {
+        let shadow_denied = blocked_ms.is_some() && policy.policy.shadow;
+        let allowed = blocked_ms.is_none() || shadow_denied;
         if mode == CheckMode::Consume {
-            self.counters.record_uncounted(!blocked);
+            self.counters.record_uncounted(blocked_ms.is_none());
         }
-        let (source, limit, reset_after_ms) = if blocked {
-            (WireSource::Blocked, 0, BLOCKED_RETRY_MS)
-        } else {
-            (WireSource::Unlimited, UNLIMITED_PERMITS, 0)
+        let (source, limit, reset_after_ms) = match blocked_ms {
+            Some(blocked_ms) => (WireSource::Blocked, 0, blocked_ms),
+            None => (WireSource::Unlimited, UNLIMITED_PERMITS, 0),
         };
         PendingDecision {
             decision: Ok(WireDecision {
@@ -224,6 +222,18 @@ impl Decider {
         }
     }
 
+    /// Decides for a key whose state cannot be read, if its policy makes it unlimited or blocked.
+    /// An override that is stored with the key is then not applied.
+    pub(super) fn decide_by_policy_alone(
+        &self,
+        policy: &ActivePolicy,
+        limits: &Limits,
+    ) -> Option<PendingDecision> {
+        let blocked_ms = (*limits == Limits::BLOCKED).then_some(BLOCKED_RETRY_MS);
+        (!limits.is_counted())
+            .then(|| self.decide_uncounted(policy, blocked_ms, CheckMode::Consume))
+    }
+
     /// Without a quorum nothing can be counted. A key that is over its limit is still denied by its
     /// counts; any other is answered by the policy's `on_failure`.
     fn decide_without_quorum(
@@ -238,10 +248,15 @@ impl Decider {
         };
         let pending = self.decide_from_counts(check, &peek)?;
         // A quarantined key that fails open is already degraded and must not be recorded twice.
-        let would_grant = matches!(
-            &pending.decision,
-            Ok(peeked) if peeked.allowed && !peeked.shadow_denied && peeked.source == WireSource::Owner
-        );
+        let would_grant = pending
+            .decision
+            .as_ref()
+            .is_ok_and(|peeked| match peeked.source {
+                WireSource::Owner => peeked.allowed && !peeked.shadow_denied,
+                // A new owner may already have replaced the override.
+                WireSource::Unlimited => *check.query.limits != Limits::UNLIMITED,
+                _ => false,
+            });
         if would_grant && context.mode == CheckMode::Consume && check.query.cost > 0 {
             let (policy, limits) = (check.policy, check.query.limits);
             let reason = DegradedReason::NoQuorum;
@@ -270,6 +285,16 @@ impl Decider {
                 commit_seq,
             } => from_verdict(check, context.mode, verdict, at, commit_seq),
             CheckOutcome::NotServed => return None,
+            CheckOutcome::Unlimited => self.decide_uncounted(check.policy, None, context.mode),
+            CheckOutcome::Blocked { expires_in_ms } => {
+                let blocked_ms = expires_in_ms.map_or(BLOCKED_RETRY_MS, slot_to_real_ms);
+                self.decide_uncounted(check.policy, Some(blocked_ms), context.mode)
+            }
+            CheckOutcome::ReservationRequired => self.reject(WireError::ReservationRequired),
+            CheckOutcome::UntrustedClock => {
+                let reason = DegradedReason::UntrustedClock;
+                self.degraded(check.policy, check.query.limits, reason, OUTAGE_RETRY_MS)
+            }
             CheckOutcome::CostAboveLimit(_) if check.policy.policy.shadow => {
                 self.shadow_cost_above_limit(check, context.mode)
             }
@@ -406,13 +431,14 @@ impl Decider {
                 DegradedReason::Quarantine => unavailable(Outage::Quarantine),
                 DegradedReason::NoQuorum => unavailable(Outage::NoQuorum),
                 DegradedReason::OwnerUnreachable => unavailable(Outage::OwnerUnreachable),
+                DegradedReason::UntrustedClock => unavailable(Outage::UntrustedClock),
             });
         }
         PendingDecision {
             decision: Ok(WireDecision {
                 allowed,
                 shadow_denied: policy.shadow && policy.on_failure == OnFailure::Deny,
-                limit: limits.min_permits(),
+                limit: limits.smallest().permits(),
                 window_ms: limits.smallest().window_ms(),
                 remaining: 0,
                 reset_after_ms: retry_ms,
@@ -433,6 +459,9 @@ impl Decider {
 
     #[cold]
     fn unavailable(&self, check: &ResolvedCheck<'_>, cause: StateUnavailable) -> PendingDecision {
+        if let Some(decision) = self.decide_by_policy_alone(check.policy, check.query.limits) {
+            return decision;
+        }
         if cause == StateUnavailable::StorageFailed && check.policy.policy.fails_open() {
             let reason = DegradedReason::StorageFailed;
             return self.degraded(check.policy, check.query.limits, reason, 0);

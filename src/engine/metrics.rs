@@ -15,15 +15,18 @@ pub(crate) enum DegradedReason {
     Quarantine,
     NoQuorum,
     OwnerUnreachable,
+    /// The key has a calendar quota, and the wall clock cannot be trusted.
+    UntrustedClock,
 }
 
 impl DegradedReason {
     /// All reasons, in declaration order.
-    pub(crate) const ALL: [Self; 4] = [
+    pub(crate) const ALL: [Self; 5] = [
         Self::StorageFailed,
         Self::Quarantine,
         Self::NoQuorum,
         Self::OwnerUnreachable,
+        Self::UntrustedClock,
     ];
 
     /// The value of the metric label.
@@ -33,6 +36,7 @@ impl DegradedReason {
             Self::Quarantine => "quarantine",
             Self::NoQuorum => "no_majority",
             Self::OwnerUnreachable => "owner_unreachable",
+            Self::UntrustedClock => "untrusted_clock",
         }
     }
 }

@@ -39,6 +39,7 @@ mod startup;
 mod state_store;
 mod status;
 mod wal_source;
+mod wall_clock;
 
 #[cfg(test)]
 pub(crate) mod test_util;
@@ -78,27 +79,35 @@ pub(crate) use self::startup::{
 };
 use self::state_store::StateStore;
 use self::wal_source::WalSource;
+use self::wall_clock::WallClockMonitor;
 use crate::algorithm::{LimitUsage, slot_to_real_ms};
 use crate::policy::address::Ipv6Prefix;
-use crate::policy::{Durability, Limits, PolicySet};
+use crate::policy::{
+    Durability, KeyOverride, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, Policy,
+    PolicySet,
+};
 use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
+    CheckRequest, MAX_BATCH_SIZE, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
 };
 use crate::protocol::error::{Outage, WireError};
 use crate::routing::KeyHasher;
+use crate::runtime::Mutation;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::top_keys::KeySample;
 use crate::table::{KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError};
-use crate::types::{DurabilityLevel, Grant, ReservationId, Slot, SlotTime, validate_key};
+use crate::types::{DurabilityLevel, Grant, ReservationId, Slot, SlotTime, StateId, validate_key};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
-const MAX_UPDATE_ATTEMPTS: usize = 4;
+const MAX_UPDATE_ATTEMPTS: usize = 8;
 
-/// A reservation stays open for at most a day.
-const MAX_RESERVATION_TTL_MS: u64 = 24 * 3_600_000;
+/// A page of overrides ends after this many slots, which bounds the time that it takes.
+const MAX_SLOTS_PER_PAGE: usize = 64;
+
+/// A page of overrides ends before this size, so that it fits in a frame.
+const MAX_PAGE_BYTES: usize = 48 << 10;
 
 /// The hooks of an engine that is not part of a cluster.
 const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
@@ -175,6 +184,8 @@ impl Engine {
         let quarantine = QuarantineManager::load(Arc::clone(&states), Arc::clone(&quorum))?;
         let quarantine = Arc::new(quarantine);
         let counters = Arc::new(EngineCounters::default());
+        let wall_clock = Arc::new(WallClockMonitor::new(options.max_clock_error));
+        states.table().set_wall_clock(wall_clock);
         let engine = Self {
             policies: PolicyRegistry::new(KeyHasher::new(&recovered.info.key_secret)),
             inline: InlinePolicies::new(Arc::clone(&quarantine)),
@@ -279,15 +290,15 @@ impl Engine {
     /// unreachable.
     pub(crate) fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
         let policy = self.find_policy(&request.target.policy)?;
+        let key = self.ipv6_prefix().group(request.target.key);
+        let limits = &policy.limits_for(&key).limits;
+        if let Some(pending) = self.decider.decide_by_policy_alone(&policy, limits) {
+            CounterBatch::default().record(&policy.counters, &pending.decision);
+            return pending.decision;
+        }
         policy.counters.record_degraded_check();
-        let pending = self.decider.degraded(
-            &policy,
-            &policy
-                .limits_for(&self.ipv6_prefix().group(request.target.key))
-                .limits,
-            DegradedReason::OwnerUnreachable,
-            OUTAGE_RETRY_MS,
-        );
+        let reason = DegradedReason::OwnerUnreachable;
+        let pending = (self.decider).degraded(&policy, limits, reason, OUTAGE_RETRY_MS);
         pending.decision
     }
 
@@ -391,6 +402,27 @@ impl Engine {
             RequestBody::Usage { target } => self
                 .usage(target, on_evicted)
                 .map(|usage| (ResponseBody::Usage(usage), None)),
+            RequestBody::SetUsage { target, used } => self
+                .set_usage(target, used, on_evicted)
+                .map(|barrier| (ResponseBody::Done, barrier)),
+            RequestBody::SetOverride { target, value } => self
+                .set_override(target, value.as_ref(), on_evicted)
+                .map(|barrier| (ResponseBody::Done, barrier)),
+            RequestBody::GetOverride { target } => {
+                self.key_override(target, on_evicted).map(|entry| {
+                    let entries = Vec::from_iter(entry);
+                    (
+                        ResponseBody::Overrides {
+                            entries,
+                            next: None,
+                        },
+                        None,
+                    )
+                })
+            }
+            RequestBody::ListOverrides { cursor } => self
+                .list_overrides(StateId(*cursor), on_evicted)
+                .map(|page| (page, None)),
             RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
@@ -418,14 +450,14 @@ impl Engine {
         on_evicted: OnEvicted,
     ) -> Result<(PendingDecision, Option<ReservationId>), NotExecuted> {
         // Before the policy lookup, because the owner may know policies that this node does not.
-        if !self.serves(self.slot_of(request.target.key)) && !self.is_uncounted(&request.target) {
+        if !self.serves(self.slot_of(request.target.key)) {
             return Err(NotExecuted::Deferred);
         }
         let policy = &*self.find_policy(&request.target.policy)?;
         let query = self.key_query(policy, request.target.key, request.cost)?;
         let context = self.decider.context(CheckMode::Consume, on_evicted);
         let context = context.reserving(ReservationRequest {
-            ttl_ms: reservation.ttl_ms.clamp(1, MAX_RESERVATION_TTL_MS),
+            ttl_ms: validate_ttl(&policy.policy, reservation.ttl_ms)?,
             ..reservation
         });
         let check = ResolvedCheck { query, policy };
@@ -436,7 +468,7 @@ impl Engine {
     }
 
     /// Applies a change other than a check. Returns the number of permits refunded or cleared,
-    /// and the commit to wait for. Does nothing while the key is unlimited or blocked.
+    /// and the commit to wait for.
     pub(crate) fn update(
         &self,
         target: &PolicyKey<'_>,
@@ -446,17 +478,173 @@ impl Engine {
         self.check_available(target)?;
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
-        if !query.limits.is_counted() {
-            return Ok((0, None));
-        }
         if update == KeyUpdate::Reset && !policy.policy.fails_open() {
-            self.quarantine.check_reset_allowed(&query)?;
+            self.check_reset_allowed(query, on_evicted)?;
         }
         let (permits, commit_seq) = self.with_loaded_key(query, on_evicted, |now, query| {
             self.table().update(now, query, update)
         })?;
         let barrier = commit_seq.map(|seq| policy.barrier(seq, query.id.slot()));
         Ok((permits, barrier))
+    }
+
+    /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
+    /// quarantine, but not that of its slot.
+    fn check_reset_allowed(
+        &self,
+        query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        let table = self.table();
+        if table.slot_quarantine_left_ms(query.id.slot(), MAX_WINDOW_MS, self.now()) == 0 {
+            return Ok(());
+        }
+        let key =
+            self.with_loaded_key(query, on_evicted, |now, query| table.inspect(now, query))?;
+        if key.slot_quarantine_ms == 0 {
+            return Ok(());
+        }
+        let remaining_s = slot_to_real_ms(key.slot_quarantine_ms).div_ceil(1000);
+        let reason = format!(
+            "the key's slot may have lost counts and is quarantined; the key stays denied for \
+             {remaining_s} s more, unless an admin sets its usage"
+        );
+        Err(WireError::CommandRefused { reason }.into())
+    }
+
+    /// See [`RequestBody::SetUsage`].
+    fn set_usage(
+        &self,
+        target: &PolicyKey<'_>,
+        used: &[Option<u64>],
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.find_policy(&target.policy)?;
+        let query = self.key_query(&policy, target.key, 0)?;
+        self.change_synced(query, on_evicted, |now, query| {
+            self.table().set_usage(now, query, used)
+        })
+    }
+
+    /// See [`RequestBody::SetOverride`].
+    fn set_override(
+        &self,
+        target: &PolicyKey<'_>,
+        value: Option<&KeyOverride>,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.find_override_policy(&target.policy, value.is_some())?;
+        let query = self.key_query(&policy, target.key, 0)?;
+        if let Some(value) = value {
+            let limits = policy.policy.validate_override(value);
+            let limits = limits.map_err(|reason| WireError::InvalidArgument { reason })?;
+            // Rounded up, so that few overrides need a synced write of their own.
+            let window_ms = limits.longest_window_ms();
+            if window_ms > self.quarantine.longest_window_ms() {
+                (self.quarantine.record_window(window_ms.next_power_of_two()))
+                    .map_err(|_| WireError::StorageFailed)?;
+            }
+        }
+        let entry = value.map(|value| OverrideEntry {
+            policy: policy.name.clone(),
+            key: self.ipv6_prefix().group(target.key).into_owned(),
+            value: value.clone(),
+        });
+        self.change_synced(query, on_evicted, |now, query| {
+            self.table().set_override(now, query, entry.as_ref())
+        })
+    }
+
+    /// See [`RequestBody::GetOverride`].
+    fn key_override(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<OverrideEntry>, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.find_override_policy(&target.policy, true)?;
+        let query = self.key_query(&policy, target.key, 0)?;
+        self.with_loaded_key(query, on_evicted, |now, query| {
+            self.table().key_override(now, query)
+        })
+    }
+
+    /// Finds the policy of an override. Overrides outlive their policy, so unless `must_exist`, a
+    /// removed policy is replaced by one that is good enough to delete them.
+    fn find_override_policy(
+        &self,
+        policy: &PolicyRef<'_>,
+        must_exist: bool,
+    ) -> Result<Arc<ActivePolicy>, WireError> {
+        let PolicyRef::Named(name) = policy else {
+            let reason =
+                "an inline policy cannot have overrides; send the key's own limits instead";
+            let reason = reason.to_owned();
+            return Err(WireError::InvalidArgument { reason });
+        };
+        self.find_policy(policy).or_else(|error| {
+            let layouts = &self.table().layouts;
+            let stand_in = self.policies.new_inline(name, Limits::UNLIMITED, layouts);
+            stand_in.ok().filter(|_| !must_exist).ok_or(error)
+        })
+    }
+
+    /// Returns the [`ResponseBody::Overrides`] from `first` on, as far as this node serves their
+    /// slots.
+    fn list_overrides(
+        &self,
+        first: StateId,
+        on_evicted: OnEvicted,
+    ) -> Result<ResponseBody, NotExecuted> {
+        self.check_slot_available(first.slot())?;
+        // The scan is too slow for a worker thread, even without disk I/O.
+        if on_evicted == OnEvicted::Defer {
+            return Err(NotExecuted::Deferred);
+        }
+        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        'slots: for _ in 0..MAX_SLOTS_PER_PAGE {
+            let Some(from) = next.filter(|id| !self.quorum.lacks_quorum(id.slot())) else {
+                break;
+            };
+            let listed = self.table().list_overrides(self.now(), from, &*self.states);
+            let Some(listed) = listed.map_err(|_| WireError::StorageFailed)? else {
+                break;
+            };
+            for (id, entry) in listed {
+                bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
+                if bytes > MAX_PAGE_BYTES || entries.len() == MAX_BATCH_SIZE {
+                    next = Some(id);
+                    break 'slots;
+                }
+                entries.push(entry);
+            }
+            next = Slot::new(from.slot().number() + 1).map(StateId::first_in_slot);
+        }
+        if next == Some(first) {
+            return Err(NotExecuted::Deferred);
+        }
+        let next = next.map(|id| id.0);
+        Ok(ResponseBody::Overrides { entries, next })
+    }
+
+    /// Makes an admin's change to a key. Unlike counts, such a change is not restored by later
+    /// traffic, so it waits for a sync whatever the policy's durability.
+    fn change_synced(
+        &self,
+        mut query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+        change: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<Option<u64>, UpdateError>,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        query.journaled = self.info.persistent;
+        let commit_seq = self.with_loaded_key(query, on_evicted, change)?;
+        Ok(commit_seq.map(|commit| CommitBarrier {
+            commit,
+            durability: Mutation::OverrideNotSynced.replace(Durability::Fsync, Durability::Process),
+            slot: query.id.slot(),
+            fails_open: false,
+        }))
     }
 
     /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
@@ -469,30 +657,29 @@ impl Engine {
         self.check_available(target)?;
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
-        if !query.limits.is_counted() {
-            let blocked = *query.limits == Limits::BLOCKED;
-            return Ok(Vec::from_iter(blocked.then(WireUsage::default)));
-        }
         let usage = self.with_loaded_key(query, on_evicted, |now, query| {
             self.table().usage(now, query)
         })?;
+        if usage.is_blocked {
+            return Ok(vec![WireUsage::default()]);
+        }
         let to_wire = |usage: LimitUsage| WireUsage {
+            kind: usage.limit.kind(),
             limit: usage.limit.permits(),
             window_ms: usage.limit.window_ms(),
             used: usage.used,
             remaining: usage.limit.permits().saturating_sub(usage.used),
             reset_after_ms: slot_to_real_ms(usage.reset_after_ms),
         };
-        Ok(usage.into_iter().map(to_wire).collect())
+        Ok(usage.limits.into_iter().map(to_wire).collect())
     }
 
-    /// Checks that the key's slot is served here, has a quorum, and that the storage works, unless
-    /// the key needs none of that.
     fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
-        if self.is_uncounted(target) {
-            return Ok(());
-        }
-        let slot = self.slot_of(target.key);
+        self.check_slot_available(self.slot_of(target.key))
+    }
+
+    /// Checks that the slot is served here and has a quorum, and that the storage works.
+    fn check_slot_available(&self, slot: Slot) -> Result<(), NotExecuted> {
         if !self.serves(slot) {
             return Err(NotExecuted::Deferred);
         }
@@ -522,8 +709,8 @@ impl Engine {
         Err(self.decider.table_full().into())
     }
 
-    /// Loads the key if `error` says that it was evicted, so that the caller can retry. Any other
-    /// error is final.
+    /// Loads the key or frees capacity for it, if `error` asks for that, so that the caller can
+    /// retry. Any other error is final.
     fn prepare_retry(
         &self,
         error: UpdateError,
@@ -537,8 +724,19 @@ impl Engine {
                 query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
                 Ok(())
             }
-            (UpdateError::NotLoaded { .. }, OnEvicted::Defer) | (UpdateError::NotServed, _) => {
-                Err(NotExecuted::Deferred)
+            (UpdateError::Full, OnEvicted::Load) => {
+                let freed = self.states.try_free_capacity_for(query.id);
+                Ok(freed.map_err(|cause| self.decider.unavailable_error(cause))?)
+            }
+            (UpdateError::NotLoaded { .. } | UpdateError::Full, OnEvicted::Defer)
+            | (UpdateError::NotServed, _) => Err(NotExecuted::Deferred),
+            (UpdateError::UntrustedClock, _) => {
+                let (cause, retry_ms) = (Outage::UntrustedClock, OUTAGE_RETRY_MS);
+                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
+            }
+            (UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage, _) => {
+                let reason = error.to_string();
+                Err(WireError::InvalidArgument { reason }.into())
             }
             (UpdateError::Quarantined { retry_after_ms }, _) => {
                 let (cause, retry_ms) = (Outage::Quarantine, slot_to_real_ms(retry_after_ms));
@@ -553,9 +751,6 @@ impl Engine {
         let policy = self.find_policy(&target.policy)?;
         let mut query = self.key_query(&policy, target.key, 0)?;
         let key = self.ipv6_prefix().group(target.key);
-        if !query.limits.is_counted() {
-            return Ok(status::uncounted_key_inspection(&key, &query));
-        }
         loop {
             let now = self.now();
             match self.table().inspect(now, &query) {
@@ -593,20 +788,11 @@ impl Engine {
         Ok(())
     }
 
-    /// The limits that the named policy applies to `key`.
+    /// The limits that the named policy applies to `key`, unless the key has a stored override.
     pub(crate) fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
         let snapshot = self.policies.current();
         let key = self.ipv6_prefix().group(key);
         Ok(snapshot.named(policy)?.limits_for(&key).limits.clone())
-    }
-
-    /// Whether `target` is unlimited or blocked, so that its owner is not needed.
-    fn is_uncounted(&self, target: &PolicyKey<'_>) -> bool {
-        let PolicyRef::Named(policy) = target.policy else {
-            return false;
-        };
-        let limits = self.limits(policy, target.key);
-        limits.is_ok_and(|limits| !limits.is_counted())
     }
 
     /// How keys that are IPv6 addresses are grouped.
@@ -615,8 +801,8 @@ impl Engine {
         Ipv6Prefix::new(self.ipv6_prefix.load(Ordering::Relaxed)).unwrap_or_default()
     }
 
-    /// Returns the limits that apply to `check`, or the error that deciding it would give whatever
-    /// the counts are.
+    /// Returns the limits that apply to `check` unless its key has a stored override, or the error
+    /// that deciding it would give whatever the key's state is.
     pub(crate) fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
         let (snapshot, inline);
         // Unlike `find_policy`, this touches no shared reference count for a configured policy.
@@ -631,7 +817,7 @@ impl Engine {
         let key = self.ipv6_prefix().group(check.target.key);
         let limits = &policy.limits_for(&key).limits;
         let (cost, limit) = (check.cost, limits.min_permits());
-        if cost > limit && limits.is_counted() && !policy.policy.shadow {
+        if cost > limit && policy.is_inline {
             return Err(WireError::CostAboveLimit { cost, limit });
         }
         Ok(limits.clone())
@@ -691,6 +877,7 @@ impl Engine {
         let resolved = policy.limits_for(key);
         Ok(KeyQuery {
             id: self.policies.hasher().key(key).state_id(policy.hash),
+            policy: &policy.policy,
             limits: &resolved.limits,
             layout: resolved.layout,
             cost,
@@ -826,7 +1013,7 @@ impl Engine {
     }
 
     #[cfg(test)]
-    pub(crate) fn state_id(&self, policy: &ActivePolicy, key: &str) -> crate::types::StateId {
+    pub(crate) fn state_id(&self, policy: &ActivePolicy, key: &str) -> StateId {
         self.policies.hasher().key(key).state_id(policy.hash)
     }
 }
@@ -871,6 +1058,21 @@ impl std::fmt::Debug for Engine {
         f.debug_struct("Engine")
             .field("info", &self.info)
             .finish_non_exhaustive()
+    }
+}
+
+/// Returns the time to live that a reservation gets. Clients know that it is capped at
+/// [`MAX_RESERVATION_TTL`], but not the policy's `max_ttl`, so exceeding that is an error.
+fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
+    let ttl_ms = ttl_ms.clamp(1, MAX_RESERVATION_TTL.as_secs() * 1000);
+    match policy.max_ttl.map(|max| max.as_millis()) {
+        Some(max_ms) if u128::from(ttl_ms) > max_ms => Err(WireError::InvalidArgument {
+            reason: format!(
+                "a time to live of {ttl_ms} ms exceeds the policy's max_ttl of {max_ms} ms; ask \
+                 for a shorter one and renew it"
+            ),
+        }),
+        _ => Ok(ttl_ms),
     }
 }
 

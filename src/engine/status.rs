@@ -6,21 +6,13 @@ use super::policies::{ActivePolicy, PolicySnapshot};
 use super::quarantine::QuarantineManager;
 use super::startup::NodeInfo;
 use super::state_store::StateStore;
-use crate::policy::{Durability, Limits};
+use crate::algorithm::slot_to_real_ms;
+use crate::policy::Durability;
 use crate::protocol::admin::{
     KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
 };
 use crate::table::{self, KeyQuery};
 use crate::transport::error_chain;
-
-pub(super) fn uncounted_key_inspection(key: &str, query: &KeyQuery<'_>) -> KeyInspection {
-    KeyInspection {
-        slot: query.id.slot().number(),
-        key: key.to_owned(),
-        blocked: *query.limits == Limits::BLOCKED,
-        ..KeyInspection::default()
-    }
-}
 
 pub(super) fn key_inspection(
     key: &str,
@@ -28,11 +20,15 @@ pub(super) fn key_inspection(
     state: table::KeyDetails,
 ) -> KeyInspection {
     let now = state.at;
-    let limits = query.limits.as_slice().iter().zip(state.buckets);
-    let limits = limits.map(|(limit, buckets)| LimitInspection {
-        permits: limit.permits(),
-        window_ms: limit.window_ms(),
-        bucket_ms: limit.bucket_ms(),
+    let limits = state.usage.limits.iter().zip(state.buckets);
+    let limits = limits.map(|(usage, buckets)| LimitInspection {
+        limit: usage.limit.to_string(),
+        kind: usage.limit.kind(),
+        permits: usage.limit.permits(),
+        window_ms: usage.limit.window_ms(),
+        used: usage.used,
+        reset_after_ms: slot_to_real_ms(usage.reset_after_ms),
+        bucket_ms: usage.limit.bucket_ms(),
         buckets: buckets
             .iter()
             .map(|bucket| (bucket.start.as_ms(), bucket.permits))
@@ -49,7 +45,9 @@ pub(super) fn key_inspection(
             .collect(),
         quarantine_ms: state.quarantine_ms,
         key: key.to_owned(),
-        blocked: false,
+        blocked: state.usage.is_blocked,
+        blocked_ms: slot_to_real_ms(state.blocked_ms),
+        key_override: state.key_override.map(|entry| entry.value),
     }
 }
 

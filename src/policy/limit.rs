@@ -1,9 +1,14 @@
 //! Limits, and their syntax.
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
 use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use super::calendar::CalendarPeriod;
 
 /// Maximum number of limits in one policy.
 pub const MAX_LIMITS: usize = 4;
@@ -20,31 +25,167 @@ pub const MAX_WINDOW_MS: u64 = 366 * 24 * 3_600_000;
 /// Limits up to this many permits use 1 ms buckets, and so are exact to a millisecond.
 const MAX_EXACT_PERMITS: u64 = 64;
 
-/// The maximum number of permits granted in any interval of a given length.
+/// The highest concurrency limit, and the most open reservations that any key can have.
+pub const MAX_CONCURRENT: u64 = 16_384;
+
+/// The longest time to live of a reservation: one day.
+pub const MAX_RESERVATION_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// One limit on a key's requests.
+///
+/// | text | kind | guarantee |
+/// |---|---|---|
+/// | `100/min` | sliding window | at most 100 permits in any minute |
+/// | `10/s burst 50` | token bucket | at most 50 + 10 × (d + 0.001) in any d seconds |
+/// | `10000/calendar-month` | calendar quota | at most 10,000 in each month |
+/// | `8 concurrent` | concurrency | at most 8 open reservations at any moment |
 ///
 /// ```
 /// use std::time::Duration;
-/// use distributed_rate_limiter::policy::Limit;
+/// use distributed_rate_limiter::policy::{CalendarPeriod, Limit};
 ///
-/// assert_eq!(Limit::per_minute(100), "100/min".parse::<Limit>()?);
-/// assert_eq!(Limit::per_minute(100), "100 per minute".parse::<Limit>()?);
-/// assert_eq!(Limit::new(5, Duration::from_secs(30))?, "5/30s".parse::<Limit>()?);
+/// assert_eq!(Limit::per_minute(100), "100/min".parse()?);
+/// assert_eq!(Limit::per_minute(100), "100 per minute".parse()?);
+/// assert_eq!(Limit::new(5, Duration::from_secs(30))?, "5/30s".parse()?);
+/// assert_eq!(Limit::token_bucket(10, Duration::from_secs(1), 50)?, "10/s burst 50".parse()?);
+/// assert_eq!(Limit::calendar(500, CalendarPeriod::Day)?, "500/calendar-day".parse()?);
+/// assert_eq!(Limit::concurrent(8)?, "8 concurrent".parse()?);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Limit {
     permits: NonZeroU64,
-    window_ms: NonZeroU64,
-    /// Derived from the other fields.
+    window_ms: u64,
+    /// Derived from the other fields. 1 unless this is a sliding window.
     bucket_ms: NonZeroU64,
+    algorithm: Algorithm,
+}
+
+/// The type of a [`Limit`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LimitKind {
+    /// A number of permits in any interval of a given length.
+    #[default]
+    SlidingWindow,
+    /// A steady rate, with an allowance for bursts.
+    TokenBucket,
+    /// A number of permits in each calendar period.
+    CalendarQuota,
+    /// A number of open reservations.
+    Concurrency,
+}
+
+impl LimitKind {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [
+        Self::SlidingWindow,
+        Self::TokenBucket,
+        Self::CalendarQuota,
+        Self::Concurrency,
+    ];
+
+    /// The name used in JSON and in metric labels.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::SlidingWindow => "sliding_window",
+            Self::TokenBucket => "token_bucket",
+            Self::CalendarQuota => "calendar_quota",
+            Self::Concurrency => "concurrency",
+        }
+    }
+}
+
+/// A [`LimitKind`] with its parameters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Algorithm {
+    SlidingWindow,
+    TokenBucket(RefillRate),
+    CalendarQuota(CalendarPeriod),
+    Concurrency,
+}
+
+/// A token bucket regains `permits` in every `period_ms`, evenly spread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct RefillRate {
+    pub(crate) permits: NonZeroU64,
+    pub(crate) period_ms: NonZeroU64,
+}
+
+/// The wire form of a [`Limit`]. Its numbers have not been validated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum RawLimit {
+    SlidingWindow {
+        permits: u64,
+        window_ms: u64,
+    },
+    TokenBucket {
+        permits: u64,
+        period_ms: u64,
+        burst: u64,
+    },
+    CalendarQuota {
+        permits: u64,
+        period: CalendarPeriod,
+    },
+    Concurrency {
+        permits: u64,
+    },
+}
+
+impl RawLimit {
+    /// A sliding window.
+    pub(crate) const fn window(permits: u64, window_ms: u64) -> Self {
+        Self::SlidingWindow { permits, window_ms }
+    }
+}
+
+impl From<Limit> for RawLimit {
+    fn from(limit: Limit) -> Self {
+        let permits = limit.permits();
+        match limit.algorithm {
+            Algorithm::SlidingWindow => Self::window(permits, limit.window_ms),
+            Algorithm::TokenBucket(rate) => Self::TokenBucket {
+                permits: rate.permits.get(),
+                period_ms: rate.period_ms.get(),
+                burst: permits,
+            },
+            Algorithm::CalendarQuota(period) => Self::CalendarQuota { permits, period },
+            Algorithm::Concurrency => Self::Concurrency { permits },
+        }
+    }
+}
+
+impl TryFrom<RawLimit> for Limit {
+    type Error = LimitError;
+
+    fn try_from(raw: RawLimit) -> Result<Self, LimitError> {
+        match raw {
+            RawLimit::SlidingWindow { permits, window_ms } => {
+                let limit = Self::from_millis(permits, window_ms);
+                limit.map_or_else(|| Self::new(permits, Duration::from_millis(window_ms)), Ok)
+            }
+            RawLimit::TokenBucket {
+                permits,
+                period_ms,
+                burst,
+            } => Self::token_bucket(permits, Duration::from_millis(period_ms), burst),
+            RawLimit::CalendarQuota { permits, period } => Self::calendar(permits, period),
+            RawLimit::Concurrency { permits } => Self::concurrent(permits),
+        }
+    }
 }
 
 /// Why a [`Limit`] or [`Limits`] could not be created or parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LimitError {
-    /// The text is not of the form `PERMITS/WINDOW` or `PERMITS per WINDOW`.
-    #[error("`{text}` is not a limit; write permits/window, such as \"100/min\" or \"5/30s\"")]
+    /// The text has none of the forms of a [`Limit`].
+    #[error(
+        "`{text}` is not a limit; write one like \"100/min\", \"10/s burst 50\", \
+         \"1000/calendar-day\" or \"8 concurrent\""
+    )]
     Syntax {
         /// The whole input.
         text: String,
@@ -62,10 +203,44 @@ pub enum LimitError {
         text: String,
     },
     /// The window is in months or years, which have no fixed length.
-    #[error("`{text}` has no fixed length; write the window in days, such as 30day or 365day")]
+    #[error(
+        "`{text}` has no fixed length; write {days}day for a sliding window, or calendar-{period} \
+         for a quota that resets each {period}"
+    )]
     CalendarUnit {
         /// The unit.
         text: String,
+        /// `month` or `year`.
+        period: &'static str,
+        /// Its usual length in days.
+        days: u32,
+    },
+    /// The period of a calendar quota is unknown.
+    #[error(
+        "`{text}` is not a calendar period; expected calendar-minute, calendar-hour, calendar-day, \
+         calendar-week, calendar-month or calendar-year"
+    )]
+    CalendarPeriod {
+        /// The invalid period.
+        text: String,
+    },
+    /// A calendar quota or a concurrency limit has a burst.
+    #[error("`{text}` cannot have a burst; only a rate can, as in \"10/s burst 50\"")]
+    Burst {
+        /// The part before `burst`.
+        text: String,
+    },
+    /// An empty token bucket would take longer than [`MAX_WINDOW_MS`] to refill.
+    #[error("a burst of {burst} takes more than 366 days to refill; lower it, or raise the rate")]
+    Refill {
+        /// The burst.
+        burst: u64,
+    },
+    /// A concurrency limit is higher than [`MAX_CONCURRENT`].
+    #[error("a concurrency limit can be at most {MAX_CONCURRENT}, not {permits}")]
+    Concurrency {
+        /// The limit.
+        permits: u64,
     },
     /// There are no limits, or more than [`MAX_LIMITS`].
     #[error("expected 1 to {MAX_LIMITS} limits, not {count}")]
@@ -116,16 +291,66 @@ impl Limit {
     /// [`LimitError::Permits`] if `permits` is zero; [`LimitError::Window`] if `window` is zero or
     /// longer than 366 days.
     pub fn new(permits: u64, window: Duration) -> Result<Self, LimitError> {
-        if permits == 0 {
-            let text = permits.to_string();
-            return Err(LimitError::Permits { text });
-        }
+        nonzero(permits)?;
         u64::try_from(window.as_nanos().div_ceil(1_000_000))
             .ok()
             .and_then(|window_ms| Self::from_millis(permits, window_ms))
             .ok_or_else(|| LimitError::Window {
                 text: format!("{window:?}"),
             })
+    }
+
+    /// Creates a token bucket that holds `burst` permits, and regains `permits` in every `period`.
+    ///
+    /// # Errors
+    /// As for [`Limit::new`]; [`LimitError::Permits`] if `burst` is zero; [`LimitError::Refill`] if
+    /// an empty bucket would take more than 366 days to refill.
+    pub fn token_bucket(permits: u64, period: Duration, burst: u64) -> Result<Self, LimitError> {
+        let period_ms = Self::new(permits, period)?.window_ms;
+        let refill_ms = (u128::from(burst) * u128::from(period_ms)).div_ceil(permits.into());
+        let refill_ms = u64::try_from(refill_ms).ok();
+        let rate = RefillRate {
+            permits: nonzero(permits)?,
+            period_ms: nonzero(period_ms)?,
+        };
+        match refill_ms.filter(|&ms| ms <= MAX_WINDOW_MS) {
+            Some(ms) => Self::with_algorithm(burst, ms, Algorithm::TokenBucket(rate)),
+            None => Err(LimitError::Refill { burst }),
+        }
+    }
+
+    /// Creates a quota of `permits` in each calendar `period`.
+    ///
+    /// # Errors
+    /// [`LimitError::Permits`] if `permits` is zero.
+    pub fn calendar(permits: u64, period: CalendarPeriod) -> Result<Self, LimitError> {
+        let algorithm = Algorithm::CalendarQuota(period);
+        Self::with_algorithm(permits, period.nominal_ms(), algorithm)
+    }
+
+    /// Creates a limit of `permits` open reservations, whatever their costs.
+    ///
+    /// # Errors
+    /// [`LimitError::Permits`] if `permits` is zero; [`LimitError::Concurrency`] if it exceeds
+    /// [`MAX_CONCURRENT`].
+    pub fn concurrent(permits: u64) -> Result<Self, LimitError> {
+        if permits > MAX_CONCURRENT {
+            return Err(LimitError::Concurrency { permits });
+        }
+        Self::with_algorithm(permits, 0, Algorithm::Concurrency)
+    }
+
+    fn with_algorithm(
+        permits: u64,
+        window_ms: u64,
+        algorithm: Algorithm,
+    ) -> Result<Self, LimitError> {
+        Ok(Self {
+            permits: nonzero(permits)?,
+            window_ms,
+            bucket_ms: NonZeroU64::MIN,
+            algorithm,
+        })
     }
 
     /// Creates a limit of `permits` in any second.
@@ -168,25 +393,20 @@ impl Limit {
         } else {
             window_ms.div_ceil(BUCKETS_PER_WINDOW)
         };
-        match (
-            NonZeroU64::new(permits),
-            NonZeroU64::new(window_ms),
-            NonZeroU64::new(bucket_ms),
-        ) {
-            (Some(permits), Some(window_ms), Some(bucket_ms))
-                if window_ms.get() <= MAX_WINDOW_MS =>
-            {
+        match (NonZeroU64::new(permits), NonZeroU64::new(bucket_ms)) {
+            (Some(permits), Some(bucket_ms)) if 0 < window_ms && window_ms <= MAX_WINDOW_MS => {
                 Some(Self {
                     permits,
                     window_ms,
                     bucket_ms,
+                    algorithm: Algorithm::SlidingWindow,
                 })
             }
             _ => None,
         }
     }
 
-    /// The same limit with [`BUCKETS_PER_WINDOW`] buckets, however few permits it has.
+    /// The same sliding window with [`BUCKETS_PER_WINDOW`] buckets, however few permits it has.
     #[cfg(feature = "server")]
     pub(crate) fn with_wide_buckets(self) -> Self {
         let wide = Self::from_millis(u64::MAX, self.window_ms()).expect("the window is valid");
@@ -196,68 +416,148 @@ impl Limit {
         }
     }
 
-    /// The number of permits per window. At least 1.
+    /// The type of the limit.
+    pub const fn kind(self) -> LimitKind {
+        match self.algorithm {
+            Algorithm::SlidingWindow => LimitKind::SlidingWindow,
+            Algorithm::TokenBucket(_) => LimitKind::TokenBucket,
+            Algorithm::CalendarQuota(_) => LimitKind::CalendarQuota,
+            Algorithm::Concurrency => LimitKind::Concurrency,
+        }
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) const fn algorithm(self) -> Algorithm {
+        self.algorithm
+    }
+
+    /// The period, if this is a calendar quota.
+    pub const fn calendar_period(self) -> Option<CalendarPeriod> {
+        match self.algorithm {
+            Algorithm::CalendarQuota(period) => Some(period),
+            _ => None,
+        }
+    }
+
+    /// The permits that an unused key has: those of a window or period, a token bucket's burst, or
+    /// the number of concurrent reservations. At least 1.
     pub const fn permits(self) -> u64 {
         self.permits.get()
     }
 
-    /// The length of the window.
+    /// The length of a sliding window, the time that an empty token bucket takes to refill, or the
+    /// length of a calendar period (31 days for a month, 366 for a year). Zero for a concurrency
+    /// limit.
     pub const fn window(self) -> Duration {
         Duration::from_millis(self.window_ms())
     }
 
-    /// The length of the window in milliseconds. At least 1.
+    /// [`Limit::window`] in milliseconds.
     pub const fn window_ms(self) -> u64 {
-        self.window_ms.get()
+        self.window_ms
     }
 
-    /// The bucket width in milliseconds: 1 for up to 64 permits, otherwise the window divided by
-    /// [`BUCKETS_PER_WINDOW`], rounded up.
+    /// The bucket width of a sliding window in milliseconds: 1 for up to 64 permits, otherwise the
+    /// window divided by [`BUCKETS_PER_WINDOW`], rounded up. 1 for other limits.
     pub const fn bucket_ms(self) -> u64 {
         self.bucket_ms.get()
     }
+
+    /// An upper bound on how long a grant counts towards the limit.
+    fn lifetime_ms(self) -> u64 {
+        /// Covers a change of daylight saving time, and the error of the wall clock.
+        const MAX_CALENDAR_MARGIN_MS: u64 = 2 * 3_600_000;
+        match self.algorithm {
+            Algorithm::SlidingWindow | Algorithm::TokenBucket(_) => self.window_ms,
+            Algorithm::CalendarQuota(_) => {
+                let margin_ms = MAX_CALENDAR_MARGIN_MS.min(2 * self.window_ms);
+                MAX_WINDOW_MS.min(self.window_ms + margin_ms)
+            }
+            Algorithm::Concurrency => MAX_RESERVATION_TTL.as_secs() * 1000,
+        }
+    }
+}
+
+fn nonzero(permits: u64) -> Result<NonZeroU64, LimitError> {
+    NonZeroU64::new(permits).ok_or_else(|| LimitError::Permits {
+        text: permits.to_string(),
+    })
 }
 
 impl FromStr for Limit {
     type Err = LimitError;
 
     fn from_str(text: &str) -> Result<Self, LimitError> {
-        let syntax_error = || LimitError::Syntax {
-            text: text.to_owned(),
-        };
         if let Some(limits) = Limits::from_word(text) {
             let text = limits.to_string();
             return Err(LimitError::NotAlone { text });
         }
-        let split_at_per = || {
-            let at = text.to_ascii_lowercase().find("per")?;
-            Some((&text[..at], &text[at + "per".len()..]))
+        let syntax_error = || LimitError::Syntax {
+            text: text.to_owned(),
         };
-        let parts = text.split_once('/').or_else(split_at_per);
-        let (permits, window) = parts.ok_or_else(syntax_error)?;
-        let (permits, window) = (permits.trim(), window.trim());
-        let permits: u64 = permits
-            .replace('_', "")
-            .parse()
-            .ok()
-            .filter(|&permits| permits > 0)
-            .ok_or_else(|| LimitError::Permits {
-                text: permits.to_owned(),
-            })?;
-        let digits = window.bytes().take_while(u8::is_ascii_digit).count();
-        let (count, unit) = window.split_at(digits);
-        let window_error = || LimitError::Window {
-            text: window.to_owned(),
+        let Some((rate_text, burst)) = split_at_word(text, "burst") else {
+            return parse_without_burst(text)?.ok_or_else(syntax_error);
         };
-        let count: u64 = if digits == 0 {
-            1
-        } else {
-            count.parse().map_err(|_| window_error())?
-        };
-        let window_ms = count.checked_mul(unit_ms(unit.trim())?);
-        let window_ms = window_ms.ok_or_else(window_error)?;
-        Self::from_millis(permits, window_ms).ok_or_else(window_error)
+        let rate = parse_without_burst(rate_text)?;
+        let rate = rate.filter(|_| !burst.is_empty());
+        let rate = rate.ok_or_else(syntax_error)?;
+        if rate.algorithm != Algorithm::SlidingWindow {
+            let text = rate_text.to_owned();
+            return Err(LimitError::Burst { text });
+        }
+        Self::token_bucket(rate.permits(), rate.window(), parse_permits(burst)?)
     }
+}
+
+/// Returns `Ok(None)` if `text` does not have the form of a limit.
+fn parse_without_burst(text: &str) -> Result<Option<Limit>, LimitError> {
+    if let Some((permits, rest)) = split_at_word(text, "concurrent") {
+        if permits.is_empty() || !rest.is_empty() {
+            return Ok(None);
+        }
+        return Limit::concurrent(parse_permits(permits)?).map(Some);
+    }
+    let parts = split_at_word(text, "/").or_else(|| split_at_word(text, "per"));
+    let Some((permits, window)) = parts else {
+        return Ok(None);
+    };
+    let permits = parse_permits(permits)?;
+    if let Some((count, name)) = split_at_word(window, "calendar") {
+        let name = name.trim_start_matches(['-', ' ']);
+        let mut periods = CalendarPeriod::ALL.into_iter();
+        let period = periods.find(|it| count.is_empty() && it.as_str().eq_ignore_ascii_case(name));
+        let text = window.to_owned();
+        return Limit::calendar(permits, period.ok_or(LimitError::CalendarPeriod { text })?)
+            .map(Some);
+    }
+    let digits = window.bytes().take_while(u8::is_ascii_digit).count();
+    let (count, unit) = window.split_at(digits);
+    let window_error = || LimitError::Window {
+        text: window.to_owned(),
+    };
+    let count: u64 = if digits == 0 {
+        1
+    } else {
+        count.parse().map_err(|_| window_error())?
+    };
+    let window_ms = count.checked_mul(unit_ms(unit.trim())?);
+    let limit = window_ms.and_then(|window_ms| Limit::from_millis(permits, window_ms));
+    limit.map(Some).ok_or_else(window_error)
+}
+
+/// Returns the trimmed text before and after the first `word`, ignoring case.
+fn split_at_word<'a>(text: &'a str, word: &str) -> Option<(&'a str, &'a str)> {
+    let mut candidates = text.as_bytes().windows(word.len());
+    let at = candidates.position(|bytes| bytes.eq_ignore_ascii_case(word.as_bytes()))?;
+    Some((text[..at].trim(), text[at + word.len()..].trim()))
+}
+
+fn parse_permits(text: &str) -> Result<u64, LimitError> {
+    let permits = text.replace('_', "").parse().ok();
+    let permits = permits.filter(|&permits| permits > 0);
+    permits.ok_or_else(|| LimitError::Permits {
+        text: text.to_owned(),
+    })
 }
 
 /// The length of a unit of time. Case is ignored except in abbreviations, where `M` may be a month.
@@ -267,22 +567,39 @@ fn unit_ms(unit: &str) -> Result<u64, LimitError> {
         return Ok(ms);
     }
     let text = unit.to_owned();
-    if ["month", "months", "year", "years"].into_iter().any(is) {
-        return Err(LimitError::CalendarUnit { text });
-    }
-    Err(LimitError::Unit { text })
+    let (period, days) = if is("month") || is("months") {
+        ("month", 30)
+    } else if is("year") || is("years") {
+        ("year", 365)
+    } else {
+        return Err(LimitError::Unit { text });
+    };
+    Err(LimitError::CalendarUnit { text, period, days })
 }
 
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, unit_ms) = UNITS
-            .iter()
-            .find(|(_, ms)| self.window_ms().is_multiple_of(*ms))
-            .expect("every window is a whole number of milliseconds");
-        match self.window_ms() / unit_ms {
-            1 => write!(f, "{}/{unit}", self.permits()),
-            count => write!(f, "{}/{count}{unit}", self.permits()),
+        let permits = self.permits();
+        match self.algorithm {
+            Algorithm::SlidingWindow => write_rate(f, permits, self.window_ms),
+            Algorithm::TokenBucket(rate) => {
+                write_rate(f, rate.permits.get(), rate.period_ms.get())?;
+                write!(f, " burst {permits}")
+            }
+            Algorithm::CalendarQuota(period) => write!(f, "{permits}/calendar-{}", period.as_str()),
+            Algorithm::Concurrency => write!(f, "{permits} concurrent"),
         }
+    }
+}
+
+fn write_rate(f: &mut fmt::Formatter<'_>, permits: u64, window_ms: u64) -> fmt::Result {
+    let (unit, unit_ms) = UNITS
+        .iter()
+        .find(|(_, ms)| window_ms.is_multiple_of(*ms))
+        .expect("every window is a whole number of milliseconds");
+    match window_ms / unit_ms {
+        1 => write!(f, "{permits}/{unit}"),
+        count => write!(f, "{permits}/{count}{unit}"),
     }
 }
 
@@ -306,6 +623,8 @@ pub struct Limits {
     len: usize,
     /// Cached, because every check needs it.
     min_permits: u64,
+    /// One bit for each [`LimitKind`] that occurs.
+    kinds: u8,
 }
 
 impl Limits {
@@ -320,6 +639,7 @@ impl Limits {
             all: [Limit::per_second(1); MAX_LIMITS],
             len: 0,
             min_permits,
+            kinds: 0,
         }
     }
 
@@ -339,10 +659,24 @@ impl Limits {
         let mut set = Self::from(*limits.first()?);
         set.len = limits.len();
         for (entry, limit) in set.all.iter_mut().zip(limits) {
+            let single = Self::from(limit);
             *entry = limit;
-            set.min_permits = set.min_permits.min(limit.permits());
+            set.min_permits = set.min_permits.min(single.min_permits);
+            set.kinds |= single.kinds;
         }
         Some(set)
+    }
+
+    /// Returns whether any of the limits has this kind.
+    #[inline]
+    pub const fn contains(&self, kind: LimitKind) -> bool {
+        self.kinds & (1 << kind as u8) != 0
+    }
+
+    /// Returns whether there are limits, and all of them are sliding windows.
+    #[inline]
+    pub const fn is_windows_only(&self) -> bool {
+        self.kinds == 1 << LimitKind::SlidingWindow as u8
     }
 
     /// Returns `false` for [`Limits::UNLIMITED`] and [`Limits::BLOCKED`], which decide without
@@ -365,21 +699,27 @@ impl Limits {
         }
     }
 
-    /// The permits of the smallest limit. A higher cost can never be granted.
+    /// The highest cost that can be granted: the permits of the smallest limit. Concurrency limits
+    /// do not bound the cost.
     pub fn min_permits(&self) -> u64 {
         self.min_permits
     }
 
-    /// The limit with the fewest permits. A tie goes to the longest window.
+    /// The limit with the fewest permits. A tie goes to the longest window. It is a concurrency
+    /// limit only if there is no other.
     pub fn smallest(&self) -> Limit {
-        let rank = |limit: &Limit| (limit.permits(), std::cmp::Reverse(limit.window_ms()));
+        let rank = |limit: &Limit| {
+            let is_concurrency = limit.algorithm == Algorithm::Concurrency;
+            (is_concurrency, limit.permits(), Reverse(limit.window_ms()))
+        };
         self.all.into_iter().min_by_key(rank).unwrap_or(self.all[0])
     }
 
-    /// The longest of the windows, in milliseconds.
+    /// The longest time for which a grant counts towards any of the limits, in milliseconds. For
+    /// calendar quotas and concurrency limits this is an upper bound.
     pub fn longest_window_ms(&self) -> u64 {
-        let windows = self.as_slice().iter().map(|limit| limit.window_ms());
-        windows.max().unwrap_or(1)
+        let lifetimes = self.as_slice().iter().map(|limit| limit.lifetime_ms());
+        lifetimes.max().unwrap_or(1)
     }
 }
 
@@ -388,8 +728,26 @@ impl From<Limit> for Limits {
         Self {
             all: [limit; MAX_LIMITS],
             len: 1,
-            min_permits: limit.permits(),
+            min_permits: match limit.algorithm {
+                Algorithm::Concurrency => u64::MAX,
+                _ => limit.permits(),
+            },
+            kinds: 1 << limit.kind() as u8,
         }
+    }
+}
+
+/// Limits are serialized as their text.
+impl Serialize for Limits {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.to_string())
+    }
+}
+
+impl<'de> Deserialize<'de> for Limits {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse().map_err(de::Error::custom)
     }
 }
 

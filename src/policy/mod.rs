@@ -1,21 +1,30 @@
 //! Limits and policies.
 //!
-//! A [`Limit`] is a number of permits per window. A [`Policy`] combines up to four of them with
-//! per-key overrides and failure behaviour, and a [`PolicySet`] is the validated content of
-//! `limits.toml`.
+//! A [`Limit`] is a sliding window, a token bucket, a calendar quota or a concurrency limit. A
+//! [`Policy`] combines up to four of them with tiers, per-key overrides and failure behaviour, and
+//! a [`PolicySet`] is the validated content of `limits.toml`.
 
 pub mod address;
+mod calendar;
 pub mod descriptors;
+mod key_override;
 mod limit;
 pub(crate) mod longest_prefix;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use address::{AddressRange, Ipv6Prefix, longest_range};
+pub use calendar::{CalendarPeriod, TimeZone, UnknownTimeZone};
 use descriptors::DescriptorRules;
+pub use key_override::{KeyOverride, OverrideEntry, OverrideLimits};
+pub(crate) use limit::RawLimit;
 #[cfg(feature = "server")]
-pub(crate) use limit::UNITS;
-pub use limit::{BUCKETS_PER_WINDOW, Limit, LimitError, Limits, MAX_LIMITS, MAX_WINDOW_MS};
+pub(crate) use limit::{Algorithm, RefillRate, UNITS};
+pub use limit::{
+    BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT, MAX_LIMITS,
+    MAX_RESERVATION_TTL, MAX_WINDOW_MS,
+};
 use longest_prefix::longest_prefix;
 
 #[cfg(feature = "server")]
@@ -110,6 +119,16 @@ pub struct Policy {
     pub ranges: BTreeMap<AddressRange, Limits>,
     /// Overrides by key prefix.
     pub prefixes: BTreeMap<String, Limits>,
+    /// Named sets of limits, which a [`KeyOverride`] can refer to.
+    pub tiers: BTreeMap<String, Limits>,
+    /// The zone in which the periods of calendar quotas start.
+    pub timezone: TimeZone,
+    /// If set, a denial blocks its key for this long. Further denials do not extend the block.
+    pub block_for: Option<Duration>,
+    /// If set, reservations with a longer time to live are rejected. This bounds how long a
+    /// concurrency limit is quarantined after a loss of counts; the default is
+    /// [`MAX_RESERVATION_TTL`].
+    pub max_ttl: Option<Duration>,
 }
 
 impl Policy {
@@ -123,6 +142,10 @@ impl Policy {
             exact: BTreeMap::new(),
             ranges: BTreeMap::new(),
             prefixes: BTreeMap::new(),
+            tiers: BTreeMap::new(),
+            timezone: TimeZone::UTC,
+            block_for: None,
+            max_ttl: None,
         }
     }
 
@@ -136,6 +159,55 @@ impl Policy {
     pub fn overrides(&self) -> impl Iterator<Item = &Limits> {
         let by_pattern = self.ranges.values().chain(self.prefixes.values());
         self.exact.values().chain(by_pattern)
+    }
+
+    /// The policy's own limits, and those of its overrides and tiers.
+    pub fn all_limits(&self) -> impl Iterator<Item = &Limits> {
+        let others = self.overrides().chain(self.tiers.values());
+        std::iter::once(&self.limits).chain(others)
+    }
+
+    /// Returns the limits of a key that is about to get `value`, or why the override is invalid.
+    #[cfg(feature = "server")]
+    pub(crate) fn validate_override<'a>(
+        &'a self,
+        value: &'a KeyOverride,
+    ) -> Result<&'a Limits, String> {
+        let limits = match &value.limits {
+            OverrideLimits::Limits(limits) => limits,
+            OverrideLimits::Tier(name) => {
+                (self.tiers.get(name)).ok_or_else(|| self.unknown_tier_message(name))?
+            }
+        };
+        let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
+        match value.reset_day {
+            Some(day) if !(1..=31).contains(&day) => {
+                return Err(format!("reset_day must be from 1 to 31, not {day}"));
+            }
+            Some(_) if !limits.as_slice().iter().any(is_monthly) => {
+                return Err(format!(
+                    "reset_day applies only to calendar-month quotas, and `{limits}` has none; \
+                     add one or remove reset_day"
+                ));
+            }
+            _ => {}
+        }
+        if value.expires_in_ms == Some(0) {
+            return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());
+        }
+        Ok(limits)
+    }
+
+    #[cfg(feature = "server")]
+    fn unknown_tier_message(&self, name: &str) -> String {
+        const MAX_LISTED: usize = 20;
+        let name: String = name.chars().take(MAX_POLICY_NAME_BYTES).collect();
+        let tiers = self.tiers.keys().take(MAX_LISTED);
+        let hint = match tiers.map(String::as_str).collect::<Vec<_>>().as_slice() {
+            [] => "define it in the policy's `tier` table in limits.toml".to_owned(),
+            names => format!("its tiers are {}", names.join(", ")),
+        };
+        format!("the policy has no tier named `{name}`; {hint}")
     }
 
     /// Returns the limits for a [grouped](Ipv6Prefix::group) `key`: its exact override, else that

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::client::PolicyKey;
 use super::error::WireError;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
+use crate::policy::{KeyOverride, LimitKind};
 use crate::types::MAX_KNOWN_NODES;
 
 /// Unless noted otherwise, a request returns the [`AdminResponse`] variant of the same name. Any of
@@ -334,21 +335,33 @@ pub struct KeyInspection {
     pub quarantine_ms: u64,
     /// The key under which requests are counted. For an IPv6 address, that is its network.
     pub key: String,
-    /// Whether the policy blocks the key.
+    /// Whether the policy or the key's override blocks the key.
     pub blocked: bool,
+    /// The time left of the block that the policy's `block_for` has imposed, or 0.
+    pub blocked_ms: u64,
+    /// The key's stored override.
+    pub key_override: Option<KeyOverride>,
 }
 
 /// A key's counts under one limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LimitInspection {
-    /// The permits allowed per window.
+    /// The limit, in the syntax of `limits.toml`.
+    pub limit: String,
+    /// Its type.
+    pub kind: LimitKind,
+    /// Its [permits](crate::Limit::permits).
     pub permits: u64,
-    /// The length of the window.
+    /// Its [window](crate::Limit::window).
     pub window_ms: u64,
-    /// The width of a bucket.
+    /// The permits in use.
+    pub used: u64,
+    /// The time until the whole limit is available again.
+    pub reset_after_ms: u64,
+    /// The width of a sliding window's buckets.
     pub bucket_ms: u64,
-    /// The buckets within the window, oldest first: `(start in slot time, permits granted)`.
+    /// A sliding window's live buckets, oldest first: `(start in slot time, permits granted)`.
     pub buckets: Vec<(u64, u64)>,
 }
 

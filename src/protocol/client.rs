@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::bounded;
 use super::error::WireError;
 use super::routes::ReplicaRoutes;
+use crate::policy::{KeyOverride, LimitKind, OverrideEntry, RawLimit};
 use crate::types::{Decision, Grant, SlotTime, Source};
 
 /// The maximum number of checks in one request.
@@ -107,9 +108,49 @@ pub(crate) enum RequestBody<'a> {
         #[serde(borrow)]
         target: PolicyKey<'a>,
     },
+    /// Replaces a key's override under a configured policy, or with `None` removes it. Either lifts
+    /// a block that `block_for` has imposed. Returns [`ResponseBody::Done`] once the change is
+    /// synced. It must not be resent, because a late copy could undo a newer change.
+    SetOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        value: Option<KeyOverride>,
+    },
+    /// Reads a key's override. Returns [`ResponseBody::Overrides`] with one entry or none.
+    GetOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
+    /// Lists the overrides of all policies. Returns [`ResponseBody::Overrides`].
+    ListOverrides {
+        /// 0, or the `next` of the previous page. Its top 12 bits are the slot whose owner answers.
+        cursor: u128,
+    },
+    /// Replaces a key's usage, and ends its quarantine. Returns [`ResponseBody::Done`] once the
+    /// change is synced. It must not be resent, because a late copy would erase newer grants.
+    SetUsage {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        /// One entry per limit of the key. `None` leaves a limit as it is, or makes it fully used
+        /// if it was quarantined. A concurrency limit must have `None`.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        used: Vec<Option<u64>>,
+    },
 }
 
 impl<'a> RequestBody<'a> {
+    /// Whether the request needs the admin role.
+    #[cfg(feature = "server")]
+    pub(crate) const fn is_admin_command(&self) -> bool {
+        matches!(
+            self,
+            Self::SetOverride { .. }
+                | Self::GetOverride { .. }
+                | Self::ListOverrides { .. }
+                | Self::SetUsage { .. }
+        )
+    }
+
     /// The key that a command applies to, or `None` if the request is not a command.
     pub(crate) const fn command_target(&self) -> Option<&PolicyKey<'a>> {
         match self {
@@ -119,9 +160,15 @@ impl<'a> RequestBody<'a> {
             | Self::Rollback { target, .. }
             | Self::Renew { target, .. }
             | Self::Reset { target }
-            | Self::Usage { target } => Some(target),
+            | Self::Usage { target }
+            | Self::SetOverride { target, .. }
+            | Self::GetOverride { target }
+            | Self::SetUsage { target, .. } => Some(target),
             Self::Reserve { check, .. } => Some(&check.target),
-            Self::Check(_) | Self::Peek(_) | Self::ReplicaRoutes { .. } => None,
+            Self::Check(_)
+            | Self::Peek(_)
+            | Self::ReplicaRoutes { .. }
+            | Self::ListOverrides { .. } => None,
         }
     }
 }
@@ -171,9 +218,9 @@ pub(crate) enum PolicyRef<'a> {
     Inline {
         namespace: Namespace,
         name: &'a str,
-        /// One to four `(permits, window_ms)` pairs.
+        /// One to four limits.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
-        limits: Vec<(u64, u64)>,
+        limits: Vec<RawLimit>,
     },
 }
 
@@ -183,7 +230,7 @@ impl<'a> PolicyRef<'a> {
         Self::Inline {
             namespace,
             name,
-            limits: vec![(1, 1)],
+            limits: vec![RawLimit::window(1, 1)],
         }
     }
 
@@ -270,6 +317,13 @@ pub(crate) enum ResponseBody {
     EarlyDecisions(
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<EarlyDecision>,
     ),
+    Overrides {
+        /// A page can be empty even if it is not the last.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        entries: Vec<OverrideEntry>,
+        /// The cursor of the next page, or `None` after the last.
+        next: Option<u128>,
+    },
 }
 
 /// The result of one check of a request that has not finished.
@@ -288,8 +342,9 @@ pub(crate) struct WireUsage {
     /// Exceeds `limit` if that was lowered, or a reservation was settled above its estimate.
     pub(crate) used: u64,
     pub(crate) remaining: u64,
-    /// The time until the window is empty.
+    /// The time until the whole limit is available again.
     pub(crate) reset_after_ms: u64,
+    pub(crate) kind: LimitKind,
 }
 
 #[cfg(feature = "server")]

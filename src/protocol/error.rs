@@ -126,6 +126,18 @@ pub enum WireError {
         /// How long to wait before retrying.
         retry_ms: u64,
     },
+    /// The key has a concurrency limit. Only a reservation can hold one of its permits.
+    #[error(
+        "the key has a concurrency limit, which a plain check cannot hold; reserve instead, and \
+         settle the reservation when the work is done"
+    )]
+    ReservationRequired,
+    /// An override, a usage or a time to live is not valid for its policy.
+    #[error("{reason}")]
+    InvalidArgument {
+        /// What is wrong, and what to do instead.
+        reason: String,
+    },
 }
 
 /// The cause of [`WireError::CountsUnavailable`].
@@ -141,6 +153,9 @@ pub enum Outage {
     /// Counts may have been lost less than one window ago.
     #[error("the key is quarantined because counts were lost")]
     Quarantine,
+    /// The key has a calendar quota, and its owner cannot trust its wall clock.
+    #[error("the owner's wall clock cannot be trusted for calendar quotas; see its log")]
+    UntrustedClock,
 }
 
 impl WireError {

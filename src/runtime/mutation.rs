@@ -89,6 +89,35 @@ pub(crate) enum Mutation {
     DoubleRollback,
     /// The client keeps its cached denials when the policies change.
     DenialsKept,
+    // Limit types and overrides.
+    /// A limit starts with no usage after its type has changed.
+    TypeChangeResetsUsage,
+    /// A token bucket refunds the whole cost, including what has refilled since.
+    RefillRefunded,
+    /// A token bucket starts full after its state was lost.
+    BucketNotQuarantined,
+    /// A calendar quota takes the wall clock to be exact.
+    ClockErrorIgnored,
+    /// A stored period ends earlier after a change of the time zone.
+    PeriodEndMovesEarlier,
+    /// The state of a calendar quota expires before its period ends.
+    QuotaExpiresEarly,
+    /// A calendar quota starts unused after its state was lost.
+    QuotaNotQuarantined,
+    /// A plain check passes a concurrency limit without holding a permit.
+    CheckIgnoresConcurrency,
+    /// A reservation can be renewed after it has expired.
+    ExpiredReservationRenewed,
+    /// A renewal is acknowledged without being committed.
+    RenewalNotCommitted,
+    /// A concurrency limit starts with no holders after its reservations were lost.
+    ConcurrencyNotQuarantined,
+    /// An override is acknowledged before it is synced.
+    OverrideNotSynced,
+    /// A key starts with no usage after its override has changed.
+    OverrideResetsUsage,
+    /// A reset removes the key's override.
+    ResetClearsOverride,
 }
 
 impl Mutation {

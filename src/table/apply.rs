@@ -290,8 +290,11 @@ fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
         .state
         .reservations
         .was_reset_after(quarantine.since, time);
-    let has_expired = quarantine.left_ms(entry.state.layout.longest_window_ms(), time) == 0;
-    is_newer_full_state || is_reset || has_expired
+    let is_superseded = match &entry.state.extended {
+        Some(state) => entry.is_full() && state.restored_at() >= Some(quarantine.since),
+        None => quarantine.left_ms(entry.state.layout.longest_window_ms(), time) == 0,
+    };
+    is_newer_full_state || is_reset || is_superseded
 }
 
 /// Replays one group from the WAL. See [`super::Table::replay`].

@@ -375,21 +375,15 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
     if id.slot() != slot {
         return Err(MalformedBytes);
     }
-    let (layout, buckets) = read_body(reader)?;
-    let (kind, reservations) = match kind {
-        DELTA => (EntryKind::Delta, Reservations::new()),
-        FULL => (EntryKind::Full, read_reservations(reader)?),
-        PATCH => (
-            EntryKind::Patch(read_patch(reader)?.into()),
-            Reservations::new(),
-        ),
+    let mut state = read_body(reader)?;
+    let kind = match kind {
+        DELTA if state.extended.is_none() => EntryKind::Delta,
+        FULL => {
+            state.reservations = read_reservations(reader)?;
+            EntryKind::Full
+        }
+        PATCH => EntryKind::Patch(read_patch(reader)?.into()),
         _ => return Err(MalformedBytes),
-    };
-    let state = DecodedState {
-        layout,
-        buckets,
-        reservations,
-        quarantine: None,
     };
     Ok(CommitEntry { id, kind, state })
 }

@@ -1,128 +1,80 @@
-//! Operations on one key: checks, peeks, reservations, refunds, resets and inspection.
+//! Operations on one key: checks, peeks, reservations, refunds, resets, overrides and inspection.
 
 use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use super::commit::CommitSequencer;
 use super::evictor::Evictor;
 use super::prefetch::prefetch;
+use super::query::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, UpdateError};
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::{LayoutId, WindowLayout};
-use crate::algorithm::reservation::{
-    ReservationEntry, ReservationRequest, Reservations, UnknownReservation,
+use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
+use crate::algorithm::{
+    CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, Verdict, WallClock,
 };
-use crate::algorithm::window::{Bucket, live_buckets};
-use crate::algorithm::{CostAboveLimit, KeyState, LimitUsage, Verdict};
-use crate::policy::Limits;
+use crate::policy::{Limit, LimitKind, Limits, OverrideEntry, OverrideLimits};
+use crate::runtime::Mutation;
 use crate::types::{Grant, ReservationId, SlotTime, StateId};
 
 static EMPTY_STATE: KeyState = KeyState::new();
 
-/// Identifies a key's state and the limits that apply to it.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct KeyQuery<'a> {
-    pub(crate) id: StateId,
-    pub(crate) limits: &'a Limits,
-    /// The layout of `limits`.
-    pub(crate) layout: LayoutId,
-    /// The number of permits requested.
-    pub(crate) cost: u64,
-    /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go
-    /// there.
-    pub(crate) journaled: bool,
-    /// Whether the request supplied `limits`. Reads and resets then leave the key under the windows
-    /// that it was counted with, because a shorter one would expire its counts early.
-    pub(crate) is_inline: bool,
-    /// The eviction generation at which the store was found to have no live row for the key.
-    pub(crate) absent_at: Option<u64>,
-}
-
-/// The result of a check, peek or reservation. Only `Decided` can have counted anything.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CheckOutcome {
-    Decided {
-        verdict: Verdict,
-        /// The slot time of the decision.
-        at: SlotTime,
-        /// The commit that must be durable before a grant is acknowledged. `None` if nothing was
-        /// counted or the change is not journaled.
-        commit_seq: Option<u64>,
+/// Why a key's counts cannot be used.
+enum Unusable {
+    /// The state is not in memory, but may be in the store.
+    NotLoaded {
+        evictions: u64,
     },
-    CostAboveLimit(CostAboveLimit),
-    /// The key's counts were lost, so it is denied until a window has passed.
     Quarantined {
         retry_after_ms: u64,
     },
-    /// The state may have been evicted. Pass its row to [`super::Table::reload_state`] and retry.
-    NotLoaded {
-        /// The stripe's eviction generation.
-        evictions: u64,
-    },
-    /// The key is new, the table is full, and nothing can be evicted right now.
+    UntrustedClock,
     Full,
-    /// The key has [`MAX_RESERVATIONS`](crate::algorithm::reservation::MAX_RESERVATIONS) open
-    /// reservations.
-    TooManyReservations,
-    /// The key's slot is not served by this node.
-    NotServed,
 }
 
-/// A change to a key other than a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeyUpdate {
-    /// Refunds a grant, unless the key has been reset since.
-    Refund(Grant),
-    /// Replaces a reservation's estimate with the actual cost. Zero cancels it.
-    Settle(ReservationId, u64),
-    /// Cancels a reservation, unless it has been returned to another attempt.
-    Rollback(ReservationId),
-    /// Restarts a reservation's time to live.
-    Renew(ReservationId),
-    /// Clears the key's counts, reservations and quarantine.
-    Reset,
-}
-
-/// Why a key could not be updated or read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum UpdateError {
-    /// See [`CheckOutcome::NotLoaded`].
-    #[error("the state must be read from the store first")]
-    NotLoaded { evictions: u64 },
-    #[error("the key's slot is not served by this node")]
-    NotServed,
-    /// See [`CheckOutcome::Quarantined`].
-    #[error("the key's counts were lost")]
-    Quarantined { retry_after_ms: u64 },
-    #[error(transparent)]
-    UnknownReservation(#[from] UnknownReservation),
-}
-
-/// A key's state, as shown to operators.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct KeyDetails {
-    /// The slot time of the inspection.
-    pub(crate) at: SlotTime,
-    /// The live buckets of each limit.
-    pub(crate) buckets: Vec<Vec<Bucket>>,
-    pub(crate) reservations: Vec<ReservationEntry>,
-    /// The time left in quarantine, or 0.
-    pub(crate) quarantine_ms: u64,
-}
-
-/// The state is not in memory, but may be in the store.
-struct NotLoaded {
-    evictions: u64,
-}
-
-impl From<NotLoaded> for CheckOutcome {
-    fn from(NotLoaded { evictions }: NotLoaded) -> Self {
-        Self::NotLoaded { evictions }
+impl From<Unusable> for CheckOutcome {
+    fn from(cause: Unusable) -> Self {
+        match cause {
+            Unusable::NotLoaded { evictions } => Self::NotLoaded { evictions },
+            Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
+            Unusable::UntrustedClock => Self::UntrustedClock,
+            Unusable::Full => Self::Full,
+        }
     }
 }
 
-impl From<NotLoaded> for UpdateError {
-    fn from(NotLoaded { evictions }: NotLoaded) -> Self {
-        Self::NotLoaded { evictions }
+impl From<Unusable> for UpdateError {
+    fn from(cause: Unusable) -> Self {
+        match cause {
+            Unusable::NotLoaded { evictions } => Self::NotLoaded { evictions },
+            Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
+            Unusable::UntrustedClock => Self::UntrustedClock,
+            Unusable::Full => Self::Full,
+        }
+    }
+}
+
+/// The limits that apply to a key now, and what is needed to decide them.
+struct Rules<'a> {
+    /// Those of the query, or of the key's tier.
+    policy_limits: &'a Limits,
+    override_limits: Option<Box<Limits>>,
+    context: Context<'a>,
+}
+
+impl Rules<'_> {
+    #[inline]
+    fn limits(&self) -> &Limits {
+        self.override_limits
+            .as_deref()
+            .unwrap_or(self.policy_limits)
+    }
+
+    #[inline]
+    fn lacks_wall_time(&self) -> bool {
+        self.limits().contains(LimitKind::CalendarQuota) && self.context.calendar.is_none()
     }
 }
 
@@ -134,6 +86,7 @@ pub(super) struct LockedKey<'a> {
     now: SlotTime,
     evictor: &'a Evictor,
     commits: &'a CommitSequencer,
+    wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
 }
 
 impl<'a> LockedKey<'a> {
@@ -143,6 +96,7 @@ impl<'a> LockedKey<'a> {
         stripes: &'a Stripes,
         evictor: &'a Evictor,
         commits: &'a CommitSequencer,
+        wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
         query: &'a KeyQuery<'a>,
         node_now: SlotTime,
     ) -> Option<Self> {
@@ -154,18 +108,27 @@ impl<'a> LockedKey<'a> {
             now,
             evictor,
             commits,
+            wall_clock,
         })
     }
 
-    pub(super) fn check(&mut self) -> CheckOutcome {
+    // Decisions. Their `Err` is an outcome too: any other than `Decided`.
+
+    pub(super) fn check(&mut self) -> Result<CheckOutcome, CheckOutcome> {
         if self.query.is_inline && self.query.cost == 0 {
             // It counts nothing, so it must not change the key's windows either.
             return self.peek();
         }
-        match self.find_or_insert() {
-            Ok(index) => self.check_record(index),
-            Err(outcome) => outcome,
+        let found = self.find()?;
+        let rules = self.rules(found);
+        if rules.limits().contains(LimitKind::Concurrency)
+            && self.query.cost > 0
+            && !Mutation::CheckIgnoresConcurrency.is_active()
+        {
+            return Err(CheckOutcome::ReservationRequired);
         }
+        let index = self.prepare_to_count(found, &rules)?;
+        Ok(self.check_record(index, rules.limits(), rules.context))
     }
 
     /// Decides the check if that touches only the key's home cell. Otherwise prefetches what
@@ -178,193 +141,595 @@ impl<'a> LockedKey<'a> {
             return None;
         };
         let record = &records[index];
+        // Every extended state is on the heap, so a key that gets past this has no override.
         if let Some(addresses) = record.state.prefetch_addresses() {
             addresses.into_iter().for_each(prefetch);
             return None;
         }
-        if record.layout != self.query.layout || self.quarantine_left_ms() > 0 {
+        if record.layout != self.query.layout || !self.stripe.quarantine().is_empty() {
             return None;
         }
-        Some(self.check_record(index))
+        Some(self.check_record(index, self.query.limits, self.now.into()))
     }
 
-    pub(super) fn peek(&mut self) -> CheckOutcome {
-        if let Err(outcome) = self.reject_if_quarantined() {
-            return outcome;
-        }
-        let index = match self.find() {
-            Ok(index) => index,
-            Err(not_loaded) => return not_loaded.into(),
-        };
-        match self
-            .state(index)
-            .peek(self.query.limits, self.query.cost, self.now)
-        {
-            Ok(verdict) => self.decided(verdict, None),
-            Err(error) => CheckOutcome::CostAboveLimit(error),
-        }
+    pub(super) fn peek(&mut self) -> Result<CheckOutcome, CheckOutcome> {
+        let found = self.find()?;
+        let rules = self.rules(found);
+        self.require_counted(found, &rules)?;
+        self.require_usable(found, &rules)?;
+        self.follow_policy_change(found, &rules);
+        let state = self.state(found, &rules);
+        let verdict = state.peek(rules.limits(), self.query.cost, rules.context);
+        let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
+        Ok(match self.blocked_ms(found) {
+            0 => self.decided(verdict, None),
+            blocked_ms => self.decided(verdict.blocked_for(blocked_ms), None),
+        })
     }
 
-    /// Returns the reservation's id unless the request was rejected.
+    /// Returns the reservation's id unless the request was denied.
     pub(super) fn reserve(
         &mut self,
         request: ReservationRequest,
-    ) -> (CheckOutcome, Option<ReservationId>) {
-        let index = match self.find_or_insert() {
-            Ok(index) => index,
-            Err(outcome) => return (outcome, None),
-        };
+    ) -> Result<(CheckOutcome, Option<ReservationId>), CheckOutcome> {
+        let found = self.find()?;
+        let rules = self.rules(found);
+        let index = self.prepare_to_count(found, &rules)?;
         let (now, cost) = (self.now, self.query.cost);
         let repeated = self
             .stripe
             .modify_with_reservations(index, |_, open| open.repeat(request, now));
         if let Some(entry) = repeated {
-            return (self.repeat_grant(index, entry.grant), Some(entry.id));
+            let outcome = self.repeat_grant(index, &rules, entry.grant);
+            return Ok((outcome, Some(entry.id)));
         }
-        if self.stripe.reservations(self.query.id).is_full(now) {
-            return (CheckOutcome::TooManyReservations, None);
+        // A concurrency limit denies the request by itself.
+        if self.stripe.reservations(self.query.id).is_full(now)
+            && !rules.limits().contains(LimitKind::Concurrency)
+        {
+            return Err(CheckOutcome::TooManyReservations);
         }
-        match self.count_if_allowed(index) {
-            Ok(verdict) if verdict.granted => {
-                let grant = Grant { at: now, cost };
-                self.stripe
-                    .modify_with_reservations(index, |_, open| open.open(request, grant));
-                let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
-                (self.decided(verdict, commit_seq), Some(request.id))
-            }
-            Ok(verdict) => (self.decided(verdict, None), None),
-            Err(error) => (CheckOutcome::CostAboveLimit(error), None),
+        let verdict = self.count_if_allowed(index, rules.limits(), rules.context);
+        let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
+        if !verdict.granted {
+            return Ok((self.deny(index, verdict), None));
         }
+        let grant = Grant { at: now, cost };
+        self.stripe
+            .modify_with_reservations(index, |_, open| open.open(request, grant));
+        let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+        Ok((self.decided(verdict, commit_seq), Some(request.id)))
     }
 
     /// Allows a repeated reservation without counting it again. It waits for a new commit, which
     /// cannot become durable before the original's.
-    fn repeat_grant(&mut self, index: RecordIndex, grant: Grant) -> CheckOutcome {
+    fn repeat_grant(
+        &mut self,
+        index: RecordIndex,
+        rules: &Rules<'_>,
+        grant: Grant,
+    ) -> CheckOutcome {
         self.stripe.count_decision(true);
         self.stripe.mark_recent(index);
-        let peeked = self.state(Some(index)).peek(self.query.limits, 0, self.now);
+        let state = &self.stripe.records()[index].state;
+        let peeked = state.peek(rules.limits(), 0, rules.context);
         CheckOutcome::Decided {
-            verdict: peeked.expect("a cost of zero exceeds no limit"),
+            verdict: Verdict {
+                granted: true,
+                retry_after_ms: 0,
+                ..peeked.expect("a cost of zero exceeds no limit")
+            },
             at: grant.at,
             commit_seq: self.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
         }
     }
 
-    /// Returns the number of permits refunded or cleared, and the commit to wait for, if any.
-    pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
-        let now = self.now;
-        let mut refunded = 0;
-        let mut index = self.find()?;
-        // An update names the inline limits of its grant, which later checks may have replaced.
-        // Going back to them could shorten the window and so erase counts.
-        let stored_limits = index
-            .filter(|_| self.query.is_inline)
-            .and_then(|index| self.layout_of(index).to_limits());
-        let limits = stored_limits.as_ref().unwrap_or(self.query.limits);
-        match index {
-            Some(index) if update == KeyUpdate::Reset => {
-                let record = &self.stripe.records()[index];
-                refunded = record.state.live_permits(&self.layout_of(index), now);
-            }
-            Some(index) if stored_limits.is_none() => self.adopt_layout(index),
-            _ => {}
-        }
-        if update == KeyUpdate::Reset && self.stripe.quarantine_mut().remove(self.query.id) {
-            index = index.or_else(|| Some(self.insert_placeholder()));
-        }
-        let Some(index) = index else {
-            return match update {
-                KeyUpdate::Refund(_) | KeyUpdate::Reset => Ok((0, None)),
-                KeyUpdate::Settle(..) | KeyUpdate::Rollback(_) | KeyUpdate::Renew(_) => {
-                    Err(UnknownReservation.into())
-                }
-            };
-        };
-        match update {
-            KeyUpdate::Refund(grant) => {
-                let reservations = self.stripe.reservations(self.query.id);
-                if !reservations.was_reset_after(grant.at, now) {
-                    refunded = self
-                        .stripe
-                        .modify(index, |state| state.refund(limits, grant, now));
-                }
-                if refunded == 0 {
-                    return Ok((0, None));
-                }
-            }
-            KeyUpdate::Settle(id, actual) => {
-                self.stripe.modify_with_reservations(index, |state, open| {
-                    open.settle(state, limits, id, actual, now)
-                })?;
-            }
-            KeyUpdate::Rollback(id) => {
-                self.stripe.modify_with_reservations(index, |state, open| {
-                    open.roll_back(state, limits, id, now)
-                })?;
-            }
-            KeyUpdate::Renew(id) => {
-                self.stripe
-                    .modify_with_reservations(index, |_, open| open.renew(id, now))?;
-            }
-            KeyUpdate::Reset => {
-                let layout = self.layout_of(index);
-                self.stripe
-                    .modify_with_reservations(index, |state, open| open.reset(state, &layout, now));
-            }
-        }
-        let flags = StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK;
-        Ok((refunded, self.record_change(index, flags)))
-    }
-
-    pub(super) fn usage(&mut self) -> Result<Vec<LimitUsage>, UpdateError> {
-        let retry_after_ms = self.quarantine_left_ms();
-        if retry_after_ms > 0 {
-            return Err(UpdateError::Quarantined { retry_after_ms });
-        }
-        let index = self.find()?;
-        Ok(self.state(index).usage(self.query.limits, self.now))
-    }
-
-    pub(super) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
-        let index = self.find()?;
-        let quarantine_ms = self.quarantine_left_ms();
-        let state = self.state(index);
-        let buckets = (self.query.limits.as_slice().iter().enumerate())
-            .map(|(list, &limit)| live_buckets(limit, state.buckets(list), self.now).collect())
-            .collect();
-        let reservations = self.stripe.reservations(self.query.id);
-        Ok(KeyDetails {
-            at: self.now,
-            buckets,
-            reservations: reservations.open_at(self.now).copied().collect(),
-            quarantine_ms,
-        })
-    }
-
     #[inline]
-    fn check_record(&mut self, index: RecordIndex) -> CheckOutcome {
-        match self.count_if_allowed(index) {
-            Ok(verdict) if verdict.granted && self.query.cost > 0 => {
+    fn check_record(
+        &mut self,
+        index: RecordIndex,
+        limits: &Limits,
+        context: Context<'_>,
+    ) -> CheckOutcome {
+        match self.count_if_allowed(index, limits, context) {
+            Ok(verdict) if self.query.cost == 0 => self.decided(verdict, None),
+            Ok(verdict) if verdict.granted => {
                 let commit_seq = self.record_change(index, StateFlags::NONE);
                 self.decided(verdict, commit_seq)
             }
-            Ok(verdict) => self.decided(verdict, None),
+            Ok(verdict) => self.deny(index, verdict),
             Err(error) => CheckOutcome::CostAboveLimit(error),
         }
     }
 
     #[inline]
-    fn count_if_allowed(&mut self, index: RecordIndex) -> Result<Verdict, CostAboveLimit> {
-        let (query, now) = (self.query, self.now);
-        let result = self
-            .stripe
-            .modify(index, |state| state.check(query.limits, query.cost, now));
+    fn count_if_allowed(
+        &mut self,
+        index: RecordIndex,
+        limits: &Limits,
+        context: Context<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let (cost, blocked_ms) = (self.query.cost, self.blocked_ms(Some(index)));
+        let result = self.stripe.modify(index, |state| match blocked_ms {
+            0 => state.check(limits, cost, context),
+            _ => Ok(state.peek(limits, cost, context)?.blocked_for(blocked_ms)),
+        });
         let granted = result.is_ok_and(|verdict| verdict.granted);
         self.stripe.count_decision(granted);
         let verdict = result?;
         self.stripe.mark_recent(index);
         Ok(verdict)
     }
+
+    /// Reports a denial, and blocks the key if its policy asks for that.
+    #[inline]
+    fn deny(&mut self, index: RecordIndex, verdict: Verdict) -> CheckOutcome {
+        match self.query.policy.block_for {
+            Some(duration) if self.blocked_ms(Some(index)) == 0 => {
+                self.start_block(index, verdict, duration)
+            }
+            _ => self.decided(verdict, None),
+        }
+    }
+
+    #[cold]
+    fn start_block(
+        &mut self,
+        index: RecordIndex,
+        verdict: Verdict,
+        duration: Duration,
+    ) -> CheckOutcome {
+        let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let until = self.now.plus_ms(blocked_ms);
+        (self.stripe).modify_extended(index, |state| state.block_until(until));
+        let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+        self.decided(verdict.blocked_for(blocked_ms), commit_seq)
+    }
+
+    /// The time left of the block that `block_for` has imposed. Removing `block_for` from the
+    /// policy lifts it.
+    #[inline]
+    fn blocked_ms(&self, index: Option<RecordIndex>) -> u64 {
+        match self.extended(index) {
+            Some(state) if self.query.policy.block_for.is_some() => {
+                state.blocked_until().ms_since(self.now)
+            }
+            _ => 0,
+        }
+    }
+
+    #[inline]
+    const fn decided(&self, verdict: Verdict, commit_seq: Option<u64>) -> CheckOutcome {
+        CheckOutcome::Decided {
+            verdict,
+            at: self.now,
+            commit_seq,
+        }
+    }
+
+    // Other changes
+
+    /// Returns the number of permits refunded or cleared, and the commit to wait for, if any.
+    pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
+        let found = self.find()?;
+        let rules = self.rules(found);
+        self.follow_policy_change(found, &rules);
+        if update == KeyUpdate::Reset {
+            return Ok(self.reset(found, &rules));
+        }
+        let result = match found {
+            Some(index) => self.update_record(index, update, &rules),
+            None if matches!(update, KeyUpdate::Refund(_)) => Ok((0, None)),
+            None => Err(UnknownReservation),
+        };
+        match result {
+            // An unlimited key opens no reservations, so its callers have none to close.
+            Err(UnknownReservation) if !rules.limits().is_counted() => Ok((0, None)),
+            result => Ok(result?),
+        }
+    }
+
+    fn update_record(
+        &mut self,
+        index: RecordIndex,
+        update: KeyUpdate,
+        rules: &Rules<'_>,
+    ) -> Result<(u64, Option<u64>), UnknownReservation> {
+        // An update names the inline limits of its grant, which later checks may have replaced.
+        // Going back to them could shorten the window and so erase counts.
+        let mut stored_limits = None;
+        if self.stripe.records()[index].layout != self.query.layout
+            && self.extended(Some(index)).is_none()
+        {
+            stored_limits = Some(
+                self.layout_of(index)
+                    .to_limits()
+                    .ok_or(UnknownReservation)?,
+            );
+        }
+        let limits = stored_limits.as_ref().unwrap_or(self.query.limits);
+        let (now, context) = (self.now, rules.context);
+        let mut refunded = 0;
+        self.stripe
+            .modify_with_reservations(index, |state, open| match update {
+                KeyUpdate::Refund(grant) => {
+                    if !open.was_reset_after(grant.at, now) {
+                        refunded = state.refund(limits, grant, context);
+                    }
+                    Ok(())
+                }
+                KeyUpdate::Settle(id, actual) => open.settle(state, limits, id, actual, context),
+                KeyUpdate::Rollback(id) => open.roll_back(state, limits, id, context),
+                KeyUpdate::Renew(id) => open.renew(id, now),
+                KeyUpdate::Reset => unreachable!("a reset needs no record"),
+            })?;
+        Ok(match update {
+            KeyUpdate::Refund(_) if refunded == 0 => (0, None),
+            KeyUpdate::Renew(_) if Mutation::RenewalNotCommitted.is_active() => (0, None),
+            _ => (refunded, self.record_rewrite(index)),
+        })
+    }
+
+    fn reset(&mut self, found: Option<RecordIndex>, rules: &Rules<'_>) -> (u64, Option<u64>) {
+        let now = self.now;
+        let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
+        let index = match found {
+            Some(index) => index,
+            // The reset must be journaled and replicated, and overwrite the quarantine row. Such
+            // keys are too rare to matter for the table's capacity.
+            None if was_quarantined => self.insert(rules),
+            None => return (0, None),
+        };
+        let lost_ms = rules.limits().longest_window_ms() + 1;
+        let lost_until = now.plus_ms(if was_quarantined { lost_ms } else { 0 });
+        let layout = self.layout_of(index);
+        let cleared = self.stripe.modify_with_reservations(index, |state, open| {
+            let cleared = state.live_permits(&layout, &rules.context);
+            open.reset(state, &layout, now, lost_until);
+            cleared
+        });
+        (cleared, self.record_rewrite(index))
+    }
+
+    /// Replaces the usage of the limits that have a value in `used`, and ends the key's quarantine.
+    /// Any other limit that was still quarantined becomes fully used. Returns the commit to wait
+    /// for.
+    pub(super) fn set_usage(&mut self, used: &[Option<u64>]) -> Result<Option<u64>, UpdateError> {
+        let found = self.find()?;
+        let rules = self.rules(found);
+        let limits = rules.limits().as_slice();
+        if used.len() != limits.len() || limits.is_empty() {
+            let limits = limits.len();
+            return Err(UpdateError::LimitCount { limits });
+        }
+        if rules.lacks_wall_time() {
+            return Err(UpdateError::UntrustedClock);
+        }
+        let (mut values, mut longest_quarantine_ms) = (Vec::new(), 0);
+        for (&limit, &value) in limits.iter().zip(used) {
+            if limit.kind() == LimitKind::Concurrency && value.is_some() {
+                return Err(UpdateError::ConcurrencyUsage);
+            }
+            let [own_ms, slot_ms] = self.quarantines_left_ms(found, &[limit], &rules.context);
+            let quarantine_ms = own_ms.max(slot_ms);
+            longest_quarantine_ms = longest_quarantine_ms.max(quarantine_ms);
+            values.push(value.or_else(|| (quarantine_ms > 0).then(|| limit.permits())));
+        }
+
+        let index = self.adopt_or_insert(found, &rules)?;
+        let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
+        let now = self.now;
+        self.stripe.modify_extended(index, |state| {
+            for (limit, value) in values.into_iter().enumerate() {
+                if let Some(used) = value {
+                    state.set_used(limit, used, &rules.context);
+                }
+            }
+            if was_quarantined || longest_quarantine_ms > 0 {
+                state.mark_restored(now, now.plus_ms(longest_quarantine_ms));
+            }
+        });
+        Ok(self.record_rewrite(index))
+    }
+
+    /// Replaces or removes the key's override. Returns the commit to wait for. There is one even if
+    /// nothing changes, because an earlier attempt may not be durable yet.
+    pub(super) fn set_override(
+        &mut self,
+        entry: Option<&OverrideEntry>,
+    ) -> Result<Option<u64>, UpdateError> {
+        let found = self.find()?;
+        let rules = self.rules(found);
+        // A new row would replace the one that records the loss.
+        if self.stripe.quarantine().contains(self.query.id) {
+            let limits = rules.limits().as_slice();
+            let [retry_after_ms, _] = self.quarantines_left_ms(found, limits, &rules.context);
+            if retry_after_ms > 0 {
+                return Err(UpdateError::Quarantined { retry_after_ms });
+            }
+            self.stripe.quarantine_mut().remove(self.query.id);
+        }
+        let index = match found {
+            Some(index) => index,
+            None => self.try_insert(&rules)?,
+        };
+        let (now, entry) = (self.now, entry.cloned());
+        (self.stripe).modify_extended(index, |state| state.set_override(entry, now));
+        // Not at the next check, when the counts may have expired under a shorter window.
+        self.adopt(index, &self.rules(Some(index)));
+        Ok(self.record_rewrite(index))
+    }
+
+    // Reads
+
+    pub(super) fn key_override(&self) -> Result<Option<OverrideEntry>, UpdateError> {
+        let state = self.extended(self.find()?);
+        Ok(state.and_then(|state| state.override_entry(self.now)))
+    }
+
+    pub(super) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
+        let found = self.find()?;
+        let rules = self.rules(found);
+        self.require_usable(found, &rules)?;
+        self.follow_policy_change(found, &rules);
+        Ok(key_usage(&self.state(found, &rules), &rules))
+    }
+
+    pub(super) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
+        let found = self.find()?;
+        let rules = self.rules(found);
+        self.follow_policy_change(found, &rules);
+        let (state, limits) = (self.state(found, &rules), rules.limits());
+        let [own_ms, slot_ms] = self.quarantines_left_ms(found, limits.as_slice(), &rules.context);
+        let reservations = self.stripe.reservations(self.query.id);
+        Ok(KeyDetails {
+            at: self.now,
+            usage: key_usage(&state, &rules),
+            buckets: state.live_buckets(limits, &rules.context),
+            reservations: reservations.open_at(self.now).copied().collect(),
+            key_override: self.key_override()?,
+            blocked_ms: self.blocked_ms(found),
+            quarantine_ms: own_ms.max(slot_ms),
+            slot_quarantine_ms: slot_ms,
+        })
+    }
+
+    // Finding the key and its limits
+
+    /// Finds the key's record. `Ok(None)` means that the key has no live state anywhere.
+    #[inline]
+    fn find(&self) -> Result<Option<RecordIndex>, Unusable> {
+        if let Some(index) = self.stripe.records().find(self.query.id) {
+            return Ok(Some(index));
+        }
+        let evictions = self.stripe.eviction_generation();
+        let known_absent = self.query.absent_at == Some(evictions);
+        if self.stripe.has_evicted(self.query.id.slot()) && !known_absent {
+            return Err(Unusable::NotLoaded { evictions });
+        }
+        Ok(None)
+    }
+
+    #[inline]
+    fn extended(&self, index: Option<RecordIndex>) -> Option<&ExtendedState> {
+        self.stripe.records()[index?].state.extended()
+    }
+
+    fn layout_of(&self, index: RecordIndex) -> WindowLayout {
+        let id = self.stripe.records()[index].layout;
+        self.stripe.layouts().get(id)
+    }
+
+    #[inline]
+    fn rules(&self, index: Option<RecordIndex>) -> Rules<'a> {
+        let mut rules = Rules {
+            policy_limits: self.query.limits,
+            override_limits: None,
+            context: self.now.into(),
+        };
+        let state = self.extended(index);
+        if state.is_some() || !self.query.limits.is_windows_only() {
+            self.extend_rules(&mut rules, state);
+        }
+        rules
+    }
+
+    /// Applies the key's override, and adds the context that its limits need.
+    fn extend_rules(&self, rules: &mut Rules<'a>, state: Option<&ExtendedState>) {
+        let policy = self.query.policy;
+        let stored = state.and_then(|state| state.key_override(self.now));
+        match stored.map(|stored| &stored.limits) {
+            Some(OverrideLimits::Limits(limits)) => rules.override_limits = Some(limits.clone()),
+            Some(OverrideLimits::Tier(name)) => {
+                rules.policy_limits = policy.tiers.get(name).unwrap_or(self.query.limits);
+            }
+            None => {}
+        }
+        if rules.limits().contains(LimitKind::CalendarQuota) {
+            // Read under the lock. A reading from before it could be so old that its period has
+            // ended and been forgotten, and would start again from zero.
+            let wall = self.wall_clock.get().and_then(|clock| clock.read());
+            rules.context.calendar = wall.map(|wall| CalendarTime {
+                wall,
+                zone: &policy.timezone,
+                reset_day: stored.and_then(|stored| stored.reset_day).unwrap_or(1),
+            });
+        }
+        if rules.limits().contains(LimitKind::Concurrency) {
+            rules.context.open = self.stripe.reservations(self.query.id).summary(self.now);
+        }
+    }
+
+    /// Returns the key's record, converted to its limits, or the outcome to return instead.
+    #[inline]
+    fn prepare_to_count(
+        &mut self,
+        found: Option<RecordIndex>,
+        rules: &Rules<'_>,
+    ) -> Result<RecordIndex, CheckOutcome> {
+        self.require_counted(found, rules)?;
+        self.require_usable(found, rules)?;
+        // A request that can never be granted must neither allocate a record nor convert one.
+        if let Err(error) = CostAboveLimit::check(rules.limits(), self.query.cost) {
+            self.stripe.count_decision(false);
+            return Err(CheckOutcome::CostAboveLimit(error));
+        }
+        Ok(self.adopt_or_insert(found, rules)?)
+    }
+
+    /// Fails with the outcome of a key that is unlimited or blocked.
+    #[inline]
+    fn require_counted(
+        &mut self,
+        found: Option<RecordIndex>,
+        rules: &Rules<'_>,
+    ) -> Result<(), CheckOutcome> {
+        if rules.limits().is_counted() {
+            return Ok(());
+        }
+        if let Some(index) = found {
+            self.stripe.mark_recent(index);
+        }
+        if *rules.limits() == Limits::UNLIMITED {
+            return Err(CheckOutcome::Unlimited);
+        }
+        let state = self.extended(found);
+        let expires_in_ms = state.and_then(|state| state.override_left_ms(self.now));
+        Err(CheckOutcome::Blocked { expires_in_ms })
+    }
+
+    /// Fails if the key's counts were lost, or cannot be placed in time.
+    #[inline]
+    fn require_usable(
+        &mut self,
+        found: Option<RecordIndex>,
+        rules: &Rules<'_>,
+    ) -> Result<(), Unusable> {
+        if rules.lacks_wall_time() {
+            return Err(Unusable::UntrustedClock);
+        }
+        if self.stripe.quarantine().is_empty() || !rules.limits().is_counted() {
+            return Ok(());
+        }
+        let limits = rules.limits().as_slice();
+        let [own_ms, slot_ms] = self.quarantines_left_ms(found, limits, &rules.context);
+        if own_ms == 0 {
+            self.stripe.quarantine_mut().remove(self.query.id);
+        }
+        match own_ms.max(slot_ms) {
+            0 => Ok(()),
+            retry_after_ms => Err(Unusable::Quarantined { retry_after_ms }),
+        }
+    }
+
+    /// The time left of the key's own quarantine and of its slot's, under `limits`.
+    fn quarantines_left_ms(
+        &self,
+        found: Option<RecordIndex>,
+        limits: &[Limit],
+        context: &Context<'_>,
+    ) -> [u64; 2] {
+        let (id, policy) = (self.query.id, self.query.policy);
+        let restored_at = self.extended(found).and_then(ExtendedState::restored_at);
+        [id, StateId::first_in_slot(id.slot())].map(|id| {
+            let quarantine = self.stripe.quarantine().get(id);
+            let quarantine = quarantine.filter(|it| restored_at <= Some(it.since));
+            let left_ms = |&limit| Some(quarantine?.left_for(limit, policy, context));
+            limits.iter().filter_map(left_ms).max().unwrap_or(0)
+        })
+    }
+
+    // Converting the key to its limits
+
+    /// A copy of the key's state under its limits, unless it already has those.
+    fn state(&self, found: Option<RecordIndex>, rules: &Rules<'_>) -> Cow<'_, KeyState> {
+        let Some(index) = found else {
+            return Cow::Borrowed(&EMPTY_STATE);
+        };
+        let mut state = Cow::Borrowed(&self.stripe.records()[index].state);
+        if self.needs_conversion(index, rules) {
+            let from = self.layout_of(index);
+            state.to_mut().adopt(&from, rules.limits(), &rules.context);
+        }
+        state
+    }
+
+    /// Converts the record if a configured policy has changed. See [`KeyQuery::is_inline`].
+    fn follow_policy_change(&mut self, found: Option<RecordIndex>, rules: &Rules<'_>) {
+        if let Some(index) = found.filter(|_| !self.query.is_inline) {
+            self.adopt(index, rules);
+        }
+    }
+
+    #[inline]
+    fn adopt_or_insert(
+        &mut self,
+        found: Option<RecordIndex>,
+        rules: &Rules<'_>,
+    ) -> Result<RecordIndex, Unusable> {
+        let Some(index) = found else {
+            return self.try_insert(rules);
+        };
+        self.adopt(index, rules);
+        Ok(index)
+    }
+
+    #[inline]
+    fn needs_conversion(&self, index: RecordIndex, rules: &Rules<'_>) -> bool {
+        let record = &self.stripe.records()[index];
+        let is_current = match record.layout {
+            LayoutId::EXTENDED => record.state.is_extended_for(rules.limits(), self.now),
+            layout => layout == self.query.layout,
+        };
+        !is_current && rules.limits().is_counted()
+    }
+
+    /// Converts the record to the key's limits. Must precede any check of it.
+    #[inline]
+    fn adopt(&mut self, index: RecordIndex, rules: &Rules<'_>) {
+        if self.needs_conversion(index, rules) && !rules.lacks_wall_time() {
+            self.convert(index, rules);
+        }
+    }
+
+    #[cold]
+    fn convert(&mut self, index: RecordIndex, rules: &Rules<'_>) {
+        let limits = rules.limits();
+        // A state ends up compact only if it has no override, so that these are the query's limits.
+        self.stripe
+            .convert(index, self.query.layout, |state, from| {
+                state.adopt(from, limits, &rules.context);
+            });
+        self.stripe
+            .modify_with_reservations(index, |_, open| open.extend_reset_marker(limits));
+        // The WAL needs the full state before any delta with the new bucket width. It needs it even
+        // if nothing is granted, because the counts may now be live for longer; no response waits
+        // for that commit.
+        self.record_rewrite(index);
+    }
+
+    #[inline]
+    fn try_insert(&mut self, rules: &Rules<'_>) -> Result<RecordIndex, Unusable> {
+        if !self
+            .evictor
+            .ensure_capacity(&mut self.stripe, self.query.id)
+        {
+            return Err(Unusable::Full);
+        }
+        Ok(self.insert(rules))
+    }
+
+    /// Inserts an empty record, regardless of the table's capacity.
+    #[inline]
+    fn insert(&mut self, rules: &Rules<'_>) -> RecordIndex {
+        let mut record = StateRecord::empty(self.query.id, self.query.layout);
+        if record.layout == LayoutId::EXTENDED && rules.limits().is_counted() {
+            (record.state).adopt(&WindowLayout::default(), rules.limits(), &rules.context);
+        }
+        self.stripe.insert(record, Reservations::new())
+    }
+
+    // Commits
 
     /// Marks the state as changed. Returns the commit that will contain it, if it is journaled.
     #[inline]
@@ -377,126 +742,20 @@ impl<'a> LockedKey<'a> {
         Some(self.commits.register_change(self.stripe.index()))
     }
 
-    #[inline]
-    const fn decided(&self, verdict: Verdict, commit_seq: Option<u64>) -> CheckOutcome {
-        CheckOutcome::Decided {
-            verdict,
-            at: self.now,
-            commit_seq,
-        }
+    /// Like [`Self::record_change`], for a change that a delta cannot express, and after which the
+    /// stored row could outlive the state.
+    fn record_rewrite(&mut self, index: RecordIndex) -> Option<u64> {
+        self.record_change(index, StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK)
     }
+}
 
-    /// The key's counts under the query's layout.
-    fn state(&self, index: Option<RecordIndex>) -> Cow<'_, KeyState> {
-        let Some(index) = index else {
-            return Cow::Borrowed(&EMPTY_STATE);
-        };
-        let record = &self.stripe.records()[index];
-        let mut state = Cow::Borrowed(&record.state);
-        if record.layout != self.query.layout {
-            let to = self.stripe.layouts().get(self.query.layout);
-            state
-                .to_mut()
-                .change_layout(&self.layout_of(index), &to, self.now);
-        }
-        state
-    }
-
-    fn layout_of(&self, index: RecordIndex) -> WindowLayout {
-        let id = self.stripe.records()[index].layout;
-        self.stripe.layouts().get(id)
-    }
-
-    /// Finds the key's record, and converts it to the query's layout if a configured policy has
-    /// changed. `Ok(None)` means that the key has no live counts anywhere.
-    #[inline]
-    fn find(&mut self) -> Result<Option<RecordIndex>, NotLoaded> {
-        if let Some(index) = self.stripe.records().find(self.query.id) {
-            if !self.query.is_inline {
-                self.adopt_layout(index);
-            }
-            return Ok(Some(index));
-        }
-        let evictions = self.stripe.eviction_generation();
-        let known_absent = self.query.absent_at == Some(evictions);
-        if self.stripe.has_evicted(self.query.id.slot()) && !known_absent {
-            return Err(NotLoaded { evictions });
-        }
-        Ok(None)
-    }
-
-    /// Like [`Self::find`], but creates a missing record, and always converts an existing one.
-    /// Fails with the outcome to return instead.
-    #[inline]
-    fn find_or_insert(&mut self) -> Result<RecordIndex, CheckOutcome> {
-        self.reject_if_quarantined()?;
-        let (query, existing) = (self.query, self.find()?);
-        // A request that can never be granted must neither allocate a record nor convert one.
-        let (cost, limit) = (query.cost, query.limits.min_permits());
-        if cost > limit {
-            self.stripe.count_decision(false);
-            return Err(CheckOutcome::CostAboveLimit(CostAboveLimit { cost, limit }));
-        }
-        if let Some(index) = existing {
-            self.adopt_layout(index);
-            return Ok(index);
-        }
-        if !self.evictor.ensure_capacity(&mut self.stripe, query.id) {
-            return Err(CheckOutcome::Full);
-        }
-        let record = StateRecord::empty(query.id, query.layout);
-        Ok(self.stripe.insert(record, Reservations::new()))
-    }
-
-    /// Converts the record to the query's layout. Must precede any change to its counts.
-    #[inline]
-    fn adopt_layout(&mut self, index: RecordIndex) {
-        if self.stripe.records()[index].layout != self.query.layout {
-            self.change_layout(index);
-        }
-    }
-
-    #[cold]
-    fn change_layout(&mut self, index: RecordIndex) {
-        let Some(layout) = self
-            .stripe
-            .change_layout(index, self.query.layout, self.now)
-        else {
-            return;
-        };
-        self.stripe
-            .modify_with_reservations(index, |_, open| open.extend_reset_marker(&layout));
-        // The WAL needs the full state before any delta with the new bucket width. It needs it even
-        // if nothing is granted, because the counts may now be live for longer; no response waits
-        // for that commit. SHRUNK keeps the stored row, with its old window, from outliving the
-        // state.
-        self.record_change(index, StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK);
-    }
-
-    /// Inserts a non-empty state for a quarantined key, so that its reset is journaled and
-    /// replicated and overwrites the quarantine row. Ignores the table's capacity, since such keys
-    /// are rare.
-    fn insert_placeholder(&mut self) -> RecordIndex {
-        let mut record = StateRecord::empty(self.query.id, self.query.layout);
-        record.state.count(self.query.limits, 1, self.now);
-        self.stripe.insert(record, Reservations::new())
-    }
-
-    #[inline]
-    fn reject_if_quarantined(&mut self) -> Result<(), CheckOutcome> {
-        match self.quarantine_left_ms() {
-            0 => Ok(()),
-            retry_after_ms => Err(CheckOutcome::Quarantined { retry_after_ms }),
-        }
-    }
-
-    #[inline]
-    fn quarantine_left_ms(&mut self) -> u64 {
-        let quarantine = self.stripe.quarantine_mut();
-        if quarantine.is_empty() {
-            return 0;
-        }
-        let window_ms = self.query.limits.longest_window_ms();
-        quarantine.key_left_ms(self.query.id, window_ms, self.now)
+fn key_usage(state: &KeyState, rules: &Rules<'_>) -> KeyUsage {
+    let limits = rules.limits();
+    KeyUsage {
+        limits: match limits.as_slice() {
+            [] => Vec::new(),
+            _ => state.usage(limits, &rules.context),
+        },
+        is_blocked: *limits == Limits::BLOCKED,
     }
 }

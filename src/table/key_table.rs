@@ -1,18 +1,20 @@
 //! [`Table`]: the interface through which the rest of the node uses the key states.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::apply::{GroupOutcome, ReplicaApplier, replay_group};
 use super::checkpoint::{self, CheckpointCursor};
 use super::codec::{Row, quarantine_row};
 use super::commit::{CommitSequencer, TakenCommit};
 use super::commit_record::{SlotGroup, SlotGroups};
-use super::decide::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, LockedKey, UpdateError};
+use super::decide::LockedKey;
 use super::evictor::{Evictor, TableCapacity};
 use super::fuzzy_snapshot::FuzzySnapshot;
 use super::load::{self, PreparedSlot, ReloadOutcome, TableLoadError};
 use super::manifest::InstalledSlot;
 use super::memory::TableMemory;
+use super::overrides;
+use super::query::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, UpdateError};
 use super::row_store::RowStore;
 use super::slot_clocks::SlotClocks;
 use super::slot_states::NotInstalled;
@@ -20,7 +22,8 @@ use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripes::{STRIPE_COUNT, Stripes};
 use crate::algorithm::layout::LayoutRegistry;
 use crate::algorithm::reservation::ReservationRequest;
-use crate::algorithm::{LimitUsage, Quarantine};
+use crate::algorithm::{Quarantine, WallClock};
+use crate::policy::OverrideEntry;
 use crate::runtime::Mutation;
 use crate::types::{
     AtomicSlotSet, Epoch, NodeId, Position, ReservationId, Slot, SlotPosition, SlotSet, SlotTime,
@@ -50,6 +53,7 @@ pub(crate) struct Table {
     evictor: Evictor,
     memory: Arc<TableMemory>,
     clocks: Arc<SlotClocks>,
+    wall_clock: OnceLock<Arc<dyn WallClock>>,
     pub(crate) layouts: Arc<LayoutRegistry>,
     /// The slots whose commits are sent to other nodes. Every change in them is journaled,
     /// regardless of its policy's durability. The set is read under the stripe's lock, so a change
@@ -75,9 +79,16 @@ impl Table {
             evictor: Evictor::new(capacity, memory.clone()),
             memory,
             clocks,
+            wall_clock: OnceLock::new(),
             layouts,
             replicated_slots,
         }
+    }
+
+    /// Provides the clock of calendar quotas, which are unavailable until then. Call it once.
+    pub(crate) fn set_wall_clock(&self, clock: Arc<dyn WallClock>) {
+        let is_first = self.wall_clock.set(clock).is_ok();
+        assert!(is_first, "the table already has a wall clock");
     }
 
     pub(crate) const fn node(&self) -> NodeId {
@@ -108,7 +119,9 @@ impl Table {
     /// Decides a check, and counts its cost if it is granted.
     pub(crate) fn check(&self, now: SlotTime, query: &KeyQuery<'_>) -> CheckOutcome {
         let key = self.lock_key(now, query);
-        key.map_or(CheckOutcome::NotServed, |mut key| key.check())
+        key.map_or(CheckOutcome::NotServed, |mut key| {
+            key.check().unwrap_or_else(|outcome| outcome)
+        })
     }
 
     /// Decides a check if that needs only the cache line loaded by [`Self::prefetch_home`].
@@ -140,7 +153,9 @@ impl Table {
     /// Returns what [`Self::check`] would decide, without counting or inserting anything.
     pub(crate) fn peek(&self, now: SlotTime, query: &KeyQuery<'_>) -> CheckOutcome {
         let key = self.lock_key(now, query);
-        key.map_or(CheckOutcome::NotServed, |mut key| key.peek())
+        key.map_or(CheckOutcome::NotServed, |mut key| {
+            key.peek().unwrap_or_else(|outcome| outcome)
+        })
     }
 
     /// Decides a check, and opens a reservation if it is granted. A request that repeats an open
@@ -154,6 +169,7 @@ impl Table {
         let key = self.lock_key(now, query);
         key.map_or((CheckOutcome::NotServed, None), |mut key| {
             key.reserve(request)
+                .unwrap_or_else(|outcome| (outcome, None))
         })
     }
 
@@ -169,12 +185,56 @@ impl Table {
         key.update(update)
     }
 
-    /// Returns the usage of each of the query's limits.
+    /// Replaces the usage of the limits that have a value in `used`, and ends the key's quarantine.
+    /// Returns the commit to wait for, if the change is journaled.
+    pub(crate) fn set_usage(
+        &self,
+        now: SlotTime,
+        query: &KeyQuery<'_>,
+        used: &[Option<u64>],
+    ) -> Result<Option<u64>, UpdateError> {
+        let mut key = self.lock_key(now, query).ok_or(UpdateError::NotServed)?;
+        key.set_usage(used)
+    }
+
+    /// Replaces or removes a key's override. Returns the commit to wait for, if the change is
+    /// journaled.
+    pub(crate) fn set_override(
+        &self,
+        now: SlotTime,
+        query: &KeyQuery<'_>,
+        entry: Option<&OverrideEntry>,
+    ) -> Result<Option<u64>, UpdateError> {
+        let mut key = self.lock_key(now, query).ok_or(UpdateError::NotServed)?;
+        key.set_override(entry)
+    }
+
+    pub(crate) fn key_override(
+        &self,
+        now: SlotTime,
+        query: &KeyQuery<'_>,
+    ) -> Result<Option<OverrideEntry>, UpdateError> {
+        let key = self.lock_key(now, query).ok_or(UpdateError::NotServed)?;
+        key.key_override()
+    }
+
+    /// Lists the overrides from `first` to the end of its slot, in id order. Returns `None` if the
+    /// slot is not served. Blocks on the store if the slot has evicted states.
+    pub(crate) fn list_overrides<S: RowStore>(
+        &self,
+        now: SlotTime,
+        first: StateId,
+        store: &S,
+    ) -> Result<Option<Vec<(StateId, OverrideEntry)>>, S::Error> {
+        overrides::list(&self.stripes, store, first, now)
+    }
+
+    /// Returns the usage of each of the key's limits.
     pub(crate) fn usage(
         &self,
         now: SlotTime,
         query: &KeyQuery<'_>,
-    ) -> Result<Vec<LimitUsage>, UpdateError> {
+    ) -> Result<KeyUsage, UpdateError> {
         let mut key = self.lock_key(now, query).ok_or(UpdateError::NotServed)?;
         key.usage()
     }
@@ -205,7 +265,14 @@ impl Table {
 
     #[inline]
     fn lock_key<'a>(&'a self, now: SlotTime, query: &'a KeyQuery<'a>) -> Option<LockedKey<'a>> {
-        LockedKey::acquire(&self.stripes, &self.evictor, &self.commits, query, now)
+        LockedKey::acquire(
+            &self.stripes,
+            &self.evictor,
+            &self.commits,
+            &self.wall_clock,
+            query,
+            now,
+        )
     }
 
     // Commits and checkpoints

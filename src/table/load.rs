@@ -70,8 +70,13 @@ impl LoadedRow {
             Some(quarantine) => return Ok(Self::Quarantined(quarantine)),
             None => {}
         }
-        let mut state = KeyState::new();
-        state.set_all(decoded.buckets.lists());
+        let state = match decoded.extended {
+            Some(extended) => {
+                layouts.record_override_window(extended.override_window_ms());
+                extended.into()
+            }
+            None => KeyState::from_buckets(decoded.buckets.lists()),
+        };
         let expires_at = (state.expires_at(&decoded.layout)).max(decoded.reservations.expires_at());
         // Check this before interning: expired rows linger in the store, and may use more layouts
         // than there are ids.

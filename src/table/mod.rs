@@ -5,7 +5,8 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`decide`] | checks, peeks, reservations, refunds and resets of one key |
+//! | [`query`], [`decide`] | checks, peeks, reservations, refunds, resets and overrides of one key |
+//! | [`overrides`] | lists the overrides of a slot |
 //! | [`commit`] | commit sequence numbers; collects changed keys into a commit record |
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
 //! | [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
@@ -42,9 +43,11 @@ mod key_table;
 mod load;
 pub(crate) mod manifest;
 mod memory;
+mod overrides;
 pub(crate) mod positions;
 mod prefetch;
 mod quarantine;
+mod query;
 mod record_map;
 mod row_store;
 pub(crate) mod slot_clocks;
@@ -60,12 +63,12 @@ pub(crate) mod top_keys;
 pub(crate) use apply::GroupOutcome;
 pub(crate) use checkpoint::CheckpointCursor;
 pub(crate) use commit::TakenCommit;
-pub(crate) use decide::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, UpdateError};
 pub(crate) use evictor::TableCapacity;
 pub(crate) use fuzzy_snapshot::FuzzySnapshot;
 pub(crate) use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
+pub(crate) use query::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, UpdateError};
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_states::NotInstalled;
 

@@ -49,17 +49,6 @@ impl QuarantineMap {
         self.entries.retain(|&id, &mut entry| keep(id, entry));
     }
 
-    /// Returns the time left of the key's or its slot's quarantine, whichever ends later. Removes
-    /// the key's own entry if it has ended.
-    pub(super) fn key_left_ms(&mut self, id: StateId, window_ms: u64, now: SlotTime) -> u64 {
-        let own_ms = self.get(id).map(|own| own.left_ms(window_ms, now));
-        if own_ms == Some(0) {
-            self.remove(id);
-        }
-        let slot_ms = self.slot_left_ms(id.slot(), window_ms, now);
-        own_ms.unwrap_or(0).max(slot_ms)
-    }
-
     pub(super) fn slot_left_ms(&self, slot: Slot, window_ms: u64, now: SlotTime) -> u64 {
         let quarantine = self.get(StateId::first_in_slot(slot));
         quarantine.map_or(0, |quarantine| quarantine.left_ms(window_ms, now))

@@ -6,8 +6,8 @@
 
 use std::ops::{BitOr, Index, IndexMut};
 
-use crate::algorithm::KeyState;
 use crate::algorithm::layout::LayoutId;
+use crate::algorithm::{ExtendedState, KeyState};
 use crate::types::StateId;
 
 pub(super) const RECORD_BYTES: usize = size_of::<Option<StateRecord>>();
@@ -66,16 +66,20 @@ impl BitOr for StateFlags {
 pub(super) struct StateRecord {
     pub(super) id: StateId,
     pub(super) state: KeyState,
-    /// The layout under which `state` was counted.
+    /// The layout under which `state` was counted: [`LayoutId::EXTENDED`] exactly if it is extended.
     pub(super) layout: LayoutId,
     pub(super) flags: StateFlags,
 }
 
 impl StateRecord {
-    pub(super) const fn empty(id: StateId, layout: LayoutId) -> Self {
+    #[inline]
+    pub(super) fn empty(id: StateId, layout: LayoutId) -> Self {
         Self {
             id,
-            state: KeyState::new(),
+            state: match layout {
+                LayoutId::EXTENDED => Box::<ExtendedState>::default().into(),
+                _ => KeyState::new(),
+            },
             layout,
             flags: StateFlags::NONE,
         }
@@ -323,7 +327,12 @@ mod tests {
     use crate::types::{SlotTime, SplitMix64};
 
     fn permits(record: &StateRecord) -> u64 {
-        record.state.buckets(0).next().unwrap().permits
+        record
+            .state
+            .buckets_since(0, SlotTime::ZERO)
+            .next()
+            .unwrap()
+            .permits
     }
 
     proptest! {

@@ -12,7 +12,7 @@ use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
 use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use crate::algorithm::reservation::Reservations;
-use crate::algorithm::{KeyState, Quarantine};
+use crate::algorithm::{ExtendedState, KeyState, Quarantine};
 use crate::types::{Slot, SlotTime, StateId};
 
 /// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
@@ -207,20 +207,53 @@ impl Stripe {
         result
     }
 
-    /// Re-buckets a state for `layout`. Returns the new layout, or `None` if it already had it.
-    pub(super) fn change_layout(
+    /// Like [`Self::modify`], for a change that needs the state to be extended.
+    pub(super) fn modify_extended(
         &mut self,
         index: RecordIndex,
-        layout: LayoutId,
-        now: SlotTime,
-    ) -> Option<WindowLayout> {
-        let previous = std::mem::replace(&mut self.records[index].layout, layout);
-        if previous == layout {
-            return None;
+        change: impl FnOnce(&mut ExtendedState),
+    ) {
+        self.convert(index, LayoutId::EXTENDED, |state, layout| {
+            change(state.extend(layout));
+        });
+    }
+
+    /// Like [`Self::modify`], for a change of the state's layout. `change` gets the old layout, and
+    /// must leave the state either extended or with `compact_layout`.
+    pub(super) fn convert(
+        &mut self,
+        index: RecordIndex,
+        compact_layout: LayoutId,
+        change: impl FnOnce(&mut KeyState, &WindowLayout),
+    ) {
+        let from = self.layouts.get(self.records[index].layout);
+        self.modify(index, |state| change(state, &from));
+        let record = &mut self.records[index];
+        record.layout = match record.state.extended() {
+            Some(_) => LayoutId::EXTENDED,
+            None => compact_layout,
+        };
+    }
+
+    /// Gives a state the layout of a delta that is about to be applied to it.
+    ///
+    /// During recovery, the state may come from a row that is newer than the delta. If that row is
+    /// extended, a full entry later in the log restores what is discarded here.
+    #[inline]
+    fn prepare_for_delta(&mut self, index: RecordIndex, layout: LayoutId) {
+        let record = &self.records[index];
+        if record.layout == layout {
+            return;
         }
-        let (from, to) = (self.layouts.get(previous), self.layouts.get(layout));
-        self.modify(index, |state| state.change_layout(&from, &to, now));
-        Some(to)
+        let now = match record.layout {
+            LayoutId::EXTENDED => self.slot_time(record.id.slot()),
+            // The slot's time does not bound when the permits of a newer row were granted.
+            _ => SlotTime::MAX,
+        };
+        let to = self.layouts.get(layout);
+        self.convert(index, layout, |state, from| {
+            state.change_layout(from, &to, now);
+        });
     }
 
     /// Marks a state as changed for checkpoints, and sets `extra_flags`.
@@ -285,7 +318,7 @@ impl Stripe {
             if layout_id != Some(record.layout) {
                 (layout_id, layout) = (Some(record.layout), self.layouts.get(record.layout));
             }
-            if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) {
+            if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) || layout.is_empty() {
                 let time = self.slots.time(slot, self.node_time);
                 match self.reservations.get_mut(&id) {
                     None => writer.write_full(id, &record.state, &layout, &NO_RESERVATIONS),
@@ -309,9 +342,16 @@ impl Stripe {
         let index = self.records.find(entry.id).unwrap_or_else(|| {
             self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
         });
-        if entry.kind != EntryKind::Delta {
+        if entry.kind == EntryKind::Delta {
+            self.prepare_for_delta(index, layout);
+        } else {
+            let extended = entry.state.extended.take();
+            if let Some(state) = &extended {
+                (self.layouts).record_override_window(state.override_window_ms());
+            }
+            self.records[index].layout = layout;
             self.modify_with_reservations(index, |state, reservations| {
-                state.reset();
+                *state = extended.map(KeyState::from).unwrap_or_default();
                 if let EntryKind::Patch(patch) = &entry.kind {
                     reservations.apply(patch);
                 } else {
@@ -319,9 +359,6 @@ impl Stripe {
                 }
             });
         }
-        // During recovery, the state may come from a row that is newer than this commit, so the
-        // slot's time does not bound when its permits were granted.
-        self.change_layout(index, layout, SlotTime::MAX);
         self.modify(index, |state| {
             for (list, &spec) in entry.state.layout.specs().iter().enumerate() {
                 state.merge(list, spec, entry.state.buckets.list(list), now);
@@ -338,7 +375,7 @@ impl Stripe {
         layout: LayoutId,
     ) {
         let now = self.slot_time(update.id.slot());
-        self.change_layout(index, layout, SlotTime::MAX);
+        self.prepare_for_delta(index, layout);
         self.modify(index, |state| {
             state.merge(0, update.spec, &[update.bucket], now);
         });
@@ -400,7 +437,7 @@ impl Stripe {
 
     // Expiry and eviction
 
-    /// When the state's last bucket and last reservation expire.
+    /// When the state and its last reservation have expired.
     pub(super) fn expires_at(&self, record: &StateRecord) -> SlotTime {
         let buckets = record.state.expires_at(&self.layouts.get(record.layout));
         buckets.max(self.reservations(record.id).expires_at())

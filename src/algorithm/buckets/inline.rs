@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::list_bounds::ListBounds;
 use super::bucket::Bucket;
+use super::list_bounds::ListBounds;
 use crate::policy::MAX_LIMITS;
 use crate::types::SlotTime;
 

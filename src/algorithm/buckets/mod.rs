@@ -158,6 +158,20 @@ impl BucketLists {
         removed
     }
 
+    /// Removes up to `permits` from the oldest buckets that start at or after `first`. Returns the
+    /// number removed.
+    pub(super) fn subtract_oldest(&mut self, list: usize, first: SlotTime, permits: u64) -> u64 {
+        let buckets: Vec<_> = self.iter_since(list, first).collect();
+        let mut removed = 0;
+        for bucket in buckets {
+            if removed == permits {
+                break;
+            }
+            removed += self.subtract(list, bucket.start, permits - removed);
+        }
+        removed
+    }
+
     /// Drops the buckets of one list that start before `first`.
     #[inline]
     pub(super) fn drop_before(&mut self, list: usize, first: SlotTime) {

@@ -67,7 +67,7 @@ impl Log {
 /// Runs `steps`. `observe` receives the log before each check, and the check's verdict, cost and
 /// time.
 fn run(limits: &Limits, steps: &[Step], mut observe: impl FnMut(&Log, &Verdict, u64, u64)) -> Log {
-    let (mut state, mut log, mut now) = (KeyState::new(), Log::default(), SlotTime::ZERO);
+    let (mut state, mut log, mut now) = (WindowCounts::new(), Log::default(), SlotTime::ZERO);
     for step in steps {
         match *step {
             Step::Wait(ms) => now = now.plus_ms(ms),
@@ -137,7 +137,7 @@ proptest! {
     fn retry_after_is_exact_to_a_millisecond(
         limits in any_limits(), steps in steps(), cost in 1..100u64, overshoot in 0..100u64,
     ) {
-        let (mut state, mut now) = (KeyState::new(), SlotTime::ZERO);
+        let (mut state, mut now) = (WindowCounts::new(), SlotTime::ZERO);
         for step in steps {
             match step {
                 Step::Wait(ms) => now = now.plus_ms(ms),
@@ -172,8 +172,8 @@ proptest! {
         wait in 0..20_000u64, more in steps(),
     ) {
         let steps: Vec<_> = steps.into_iter().filter(|s| !matches!(s, Step::Refund(_))).collect();
-        let (mut state, mut log, mut now) = (KeyState::new(), Log::default(), SlotTime::ZERO);
-        let play = |state: &mut KeyState, limits: &Limits, log: &mut Log, now: &mut SlotTime, steps: &[Step]| {
+        let (mut state, mut log, mut now) = (WindowCounts::new(), Log::default(), SlotTime::ZERO);
+        let play = |state: &mut WindowCounts, limits: &Limits, log: &mut Log, now: &mut SlotTime, steps: &[Step]| {
             for step in steps {
                 match *step {
                     Step::Wait(ms) => *now = now.plus_ms(ms),
@@ -206,10 +206,10 @@ proptest! {
 }
 
 /// Sends checks at `per_mille` thousandths of the limit's rate. Returns the permits granted in 16
-/// windows, after a warm-up of four, by a [`KeyState`] and by an exact log.
+/// windows, after a warm-up of four, by a [`WindowCounts`] and by an exact log.
 fn granted_at_a_steady_rate(limit: Limit, per_mille: u64) -> (u64, u64) {
     let limits = Limits::from(limit);
-    let (mut state, mut log) = (KeyState::new(), std::collections::VecDeque::new());
+    let (mut state, mut log) = (WindowCounts::new(), std::collections::VecDeque::new());
     let (mut by_state, mut by_log) = (0, 0);
     let window_us = limit.window_ms() * 1000;
     let every_us = window_us * 1000 / (limit.permits() * per_mille);
@@ -256,7 +256,7 @@ fn sustained_overload_gets_98_percent_of_what_an_exact_log_grants() {
 #[test]
 fn a_denial_by_one_limit_costs_the_others_nothing() {
     let limits = Limits::new(vec!["2/s".parse().unwrap(), "100/hour".parse().unwrap()]).unwrap();
-    let (mut state, now) = (KeyState::new(), SlotTime::from_ms(5000));
+    let (mut state, now) = (WindowCounts::new(), SlotTime::from_ms(5000));
     let granted = (0..10)
         .filter(|_| state.check(&limits, 1, now).unwrap().granted)
         .count();
@@ -272,7 +272,7 @@ fn a_denial_by_one_limit_costs_the_others_nothing() {
 #[test]
 fn a_cost_above_the_limit_is_an_error_and_costs_nothing() {
     let limits = Limits::from(Limit::from_millis(10, 1000).unwrap());
-    let mut state = KeyState::new();
+    let mut state = WindowCounts::new();
     for (cost, expected) in [
         (0, Some(true)),
         (11, None),
@@ -292,7 +292,7 @@ fn a_cost_above_the_limit_is_an_error_and_costs_nothing() {
 #[test]
 fn the_largest_limits_do_not_overflow() {
     let limits = Limits::from(Limit::from_millis(u64::MAX, crate::policy::MAX_WINDOW_MS).unwrap());
-    let mut state = KeyState::new();
+    let mut state = WindowCounts::new();
     assert!(
         state
             .check(&limits, u64::MAX, SlotTime::from_ms(1))
@@ -318,7 +318,7 @@ fn a_grant_of_unknown_time_is_refunded_from_the_oldest_buckets() {
         Limit::from_millis(100, 6000).unwrap(),
     ])
     .unwrap();
-    let mut state = KeyState::new();
+    let mut state = WindowCounts::new();
     for (ms, cost) in [(0, 4), (500, 3), (2000, 2), (2100, 1)] {
         state.check(&limits, cost, SlotTime::from_ms(ms)).unwrap();
     }
@@ -328,7 +328,7 @@ fn a_grant_of_unknown_time_is_refunded_from_the_oldest_buckets() {
     };
     let now = SlotTime::from_ms(2100);
     assert_eq!(state.refund(&limits, grant(5), now), 5);
-    let permits = |n, state: &KeyState| -> Vec<u64> {
+    let permits = |n, state: &WindowCounts| -> Vec<u64> {
         let first = window::oldest_live_start(limits.as_slice()[n], now);
         state
             .buckets_since(n, first)
@@ -347,7 +347,7 @@ proptest! {
     #[test]
     fn refunding_a_live_grant_without_its_time_never_over_admits(limits in any_limits(), steps in steps()) {
         let longest_ms = limits.as_slice().iter().map(|limit| limit.window_ms()).max().unwrap();
-        let (mut state, mut log, mut now) = (KeyState::new(), Log::default(), SlotTime::ZERO);
+        let (mut state, mut log, mut now) = (WindowCounts::new(), Log::default(), SlotTime::ZERO);
         for step in steps {
             match step {
                 Step::Wait(ms) => now = now.plus_ms(ms),
@@ -378,7 +378,7 @@ proptest! {
 #[test]
 fn a_refund_applies_only_while_its_bucket_is_live() {
     let limits = Limits::from(Limit::from_millis(10, 1000).unwrap());
-    let mut state = KeyState::new();
+    let mut state = WindowCounts::new();
     state.check(&limits, 4, SlotTime::ZERO).unwrap();
     let grant = Grant {
         at: SlotTime::ZERO,
@@ -405,7 +405,7 @@ proptest! {
     ) {
         let limit = Limit::from_millis(permits, 10_000).unwrap();
         let limits = Limits::from(limit);
-        let (mut now, mut state, mut fast_grants) = (SlotTime::ZERO, KeyState::new(), 0);
+        let (mut now, mut state, mut fast_grants) = (SlotTime::ZERO, WindowCounts::new(), 0);
         for (wait, cost) in steps {
             now = now.plus_ms(wait);
             let mut slow = state.clone();
@@ -416,7 +416,7 @@ proptest! {
             } else {
                 prop_assert_eq!(state.check(&limits, cost, now), expected);
             }
-            let live = |state: &KeyState| -> Vec<_> {
+            let live = |state: &WindowCounts| -> Vec<_> {
                 window::live_buckets(limit, state.buckets(0), now).collect()
             };
             prop_assert_eq!(live(&state), live(&slow));
@@ -430,7 +430,7 @@ proptest! {
         long_pause_at in 0..200usize,
     ) {
         let spec = WindowSpec { window_ms: 60_000, bucket_ms: 1000 };
-        let (mut state, mut now) = (KeyState::new(), SlotTime::from_ms(100_000));
+        let (mut state, mut now) = (WindowCounts::new(), SlotTime::from_ms(100_000));
         let mut model = std::collections::BTreeMap::new();
         for (index, (gap, age, permits)) in updates.into_iter().enumerate() {
             now = now.plus_ms(gap * 1000 + if index == long_pause_at { 100_000 } else { 0 });
@@ -450,7 +450,7 @@ fn the_verdict_names_the_deciding_window_among_limits_of_equal_size() {
     const MINUTE: u64 = 60_000;
     for order in [["100/min", "100/hour"], ["100/hour", "100/min"]] {
         let limits = Limits::new(order.map(|text| text.parse().unwrap()).into()).unwrap();
-        let mut state = KeyState::new();
+        let mut state = WindowCounts::new();
         for (at_ms, cost, granted) in [
             (0, 60, true),
             (2 * MINUTE, 40, true),
@@ -466,7 +466,9 @@ fn the_verdict_names_the_deciding_window_among_limits_of_equal_size() {
     }
 
     let limits = Limits::new(vec!["100/hour".parse().unwrap(), "5/min".parse().unwrap()]).unwrap();
-    let verdict = KeyState::new().check(&limits, 1, SlotTime::ZERO).unwrap();
+    let verdict = WindowCounts::new()
+        .check(&limits, 1, SlotTime::ZERO)
+        .unwrap();
     assert_eq!(
         (verdict.limit, verdict.window_ms, verdict.reset_after_ms),
         (5, MINUTE, MINUTE + 1)

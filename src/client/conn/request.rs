@@ -128,7 +128,7 @@ mod tests {
                 policy: PolicyRef::Inline {
                     namespace: Namespace::Native,
                     name: &name,
-                    limits: vec![(u64::MAX, u64::MAX); 4],
+                    limits: vec![crate::policy::RawLimit::window(u64::MAX, u64::MAX); 4],
                 },
                 key: &key,
             },

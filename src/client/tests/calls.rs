@@ -34,7 +34,7 @@ async fn a_check_is_encoded_and_its_decision_decoded() {
         stream.decide(&frame, |_| Ok(granted(97))).await;
         let frame = stream.frame().await;
         let name = "login";
-        let limits = vec![(20, 60_000)];
+        let limits = vec![crate::Limit::per_minute(20).into()];
         let inline = PolicyRef::Inline {
             namespace: Namespace::Native,
             name,

@@ -35,6 +35,7 @@ use self::retry::RetryLoop;
 use crate::engine::{CheckMode, OnEvicted, PendingDecision};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
+use crate::types::StateId;
 
 /// Answers requests from the local limiter where it can, and from other nodes otherwise. No method
 /// blocks.
@@ -92,17 +93,19 @@ impl RequestRouter {
                 }
             }));
         }
-        let Some(target) = body.command_target() else {
-            let reason = "the request is not a command".to_owned();
-            let error = WireError::Malformed { reason };
-            return CommandResponse::Ready(ResponseBody::Failed(error), None);
-        };
-        match self.limiter.execute(body, OnEvicted::Defer) {
-            Some((response, barrier)) => CommandResponse::Ready(response, barrier),
-            None => {
-                CommandResponse::Deferred(self.retry.start_command(body, target.key, timeout, hop))
-            }
+        if let Some((response, barrier)) = self.limiter.execute(body, OnEvicted::Defer) {
+            return CommandResponse::Ready(response, barrier);
         }
+        let slot = match (body, body.command_target()) {
+            (RequestBody::ListOverrides { cursor }, _) => StateId(*cursor).slot(),
+            (_, Some(target)) => self.limiter.slot_of(target.key),
+            (_, None) => {
+                let reason = "the request is not a command".to_owned();
+                let error = WireError::Malformed { reason };
+                return CommandResponse::Ready(ResponseBody::Failed(error), None);
+            }
+        };
+        CommandResponse::Deferred(self.retry.start_command(body, slot, timeout, hop))
     }
 
     /// Closes the calling thread's connections to other nodes. A worker calls this when it stops.

@@ -164,6 +164,8 @@ impl Request for Command {
     fn side_effect(&self) -> SideEffect {
         match self.body() {
             RequestBody::Usage { .. }
+            | RequestBody::GetOverride { .. }
+            | RequestBody::ListOverrides { .. }
             | RequestBody::Peek(_)
             | RequestBody::ReplicaRoutes { .. } => SideEffect::None,
             RequestBody::Check(_)
@@ -172,7 +174,10 @@ impl Request for Command {
             | RequestBody::Settle { .. }
             | RequestBody::Cancel { .. }
             | RequestBody::Rollback { .. } => SideEffect::Repeatable,
-            RequestBody::Refund { .. } | RequestBody::Reset { .. } => SideEffect::AtMostOnce,
+            RequestBody::Refund { .. }
+            | RequestBody::Reset { .. }
+            | RequestBody::SetOverride { .. }
+            | RequestBody::SetUsage { .. } => SideEffect::AtMostOnce,
         }
     }
 

@@ -142,7 +142,10 @@ impl RetryLoop {
         let mut groups = BTreeMap::<_, Vec<(Destination, Duration, Job<Checks>)>>::new();
         let mut tasks: Vec<BoxedTask<DeferredResults>> = Vec::new();
         for (index, check) in checks.iter().enumerate() {
-            let part = self.part(index, check.request.target.key);
+            let part = Self::part(
+                index,
+                self.local.limiter().slot_of(check.request.target.key),
+            );
             let destination = self.destination(part.slot);
             let deadline = now.plus(with_margin(check.timeout));
             let jobs = groups.entry(self.forwarder.replica_group(part.slot));
@@ -178,12 +181,12 @@ impl RetryLoop {
     pub(super) fn start_command(
         self: &Arc<Self>,
         body: &RequestBody<'_>,
-        key: &str,
+        slot: Slot,
         timeout: Duration,
         hop: Hop,
     ) -> BoxedTask<ResponseBody> {
         let deadline = clock::mono_now().plus(with_margin(timeout));
-        let job = Job::new(Command::new(body), vec![self.part(0, key)], hop, deadline);
+        let job = Job::new(Command::new(body), vec![Self::part(0, slot)], hop, deadline);
         let task = Arc::clone(self).run(job);
         Box::pin(async move {
             let (_, result) = task.await.results.pop().expect("one part is never split");
@@ -191,10 +194,10 @@ impl RetryLoop {
         })
     }
 
-    fn part(&self, index: usize, key: &str) -> Part {
+    const fn part(index: usize, slot: Slot) -> Part {
         Part {
             index,
-            slot: self.local.limiter().slot_of(key),
+            slot,
             in_doubt: false,
             is_retry: false,
         }

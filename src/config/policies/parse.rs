@@ -272,7 +272,9 @@ impl<'a> PolicyParser<'a> {
         let (part, hint) = match &error {
             LimitError::Permits { text }
             | LimitError::Window { text }
-            | LimitError::CalendarUnit { text }
+            | LimitError::CalendarUnit { text, .. }
+            | LimitError::CalendarPeriod { text }
+            | LimitError::Burst { text }
             | LimitError::NotAlone { text } => (text.as_str(), None),
             LimitError::Unit { text } => {
                 let units = UNITS.iter().map(|(name, _)| *name);
@@ -282,7 +284,9 @@ impl<'a> PolicyParser<'a> {
                 "",
                 self.reporter.did_you_mean(text, ["unlimited", "blocked"]),
             ),
-            LimitError::Count { .. } => ("", None),
+            LimitError::Count { .. }
+            | LimitError::Refill { .. }
+            | LimitError::Concurrency { .. } => ("", None),
         };
         let message = if part.is_empty() || part == text {
             error.to_string()

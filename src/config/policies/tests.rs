@@ -455,7 +455,7 @@ prop_compose! {
         durability in select(vec![Durability::None, Durability::Process, Durability::Fsync]),
         shadow: bool,
     ) -> Policy {
-        Policy { limits, on_failure, durability, shadow, exact, ranges, prefixes }
+        Policy { on_failure, durability, shadow, exact, ranges, prefixes, ..Policy::new(limits) }
     }
 }
 

@@ -7,7 +7,7 @@
 //! Each combination of windows takes one of a fixed number of [layouts](crate::algorithm::layout)
 //! for as long as a key has counts under it, which can be a year. When they get scarce, new windows
 //! are [rounded up](round_windows_up) to a grid whose layouts all fit, so that no caller can leave
-//! another without one.
+//! another without one. Policies with other types of limit take no layout.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use quick_cache::sync::Cache;
 use super::policies::{ActivePolicy, PolicyRegistry, truncate_name};
 use super::quarantine::QuarantineManager;
 use crate::algorithm::layout::{LayoutRegistry, WindowLayout};
-use crate::policy::{Limit, Limits, MAX_WINDOW_MS, is_policy_name};
+use crate::policy::{Limit, LimitError, Limits, MAX_WINDOW_MS, RawLimit, is_policy_name};
 use crate::protocol::client::Namespace;
 use crate::protocol::error::WireError;
 
@@ -68,13 +68,13 @@ impl InlinePolicies {
         }
     }
 
-    /// Returns the policy with these `(permits, window_ms)` limits, or with longer windows if
+    /// Returns the policy with these limits, or with longer windows if
     /// layouts are scarce. Blocks for a synced write if its window is far longer than any before.
     pub(super) fn resolve(
         &self,
         namespace: Namespace,
         name: &str,
-        limits: &[(u64, u64)],
+        limits: &[RawLimit],
         registry: &PolicyRegistry,
         layouts: &LayoutRegistry,
     ) -> Result<Arc<ActivePolicy>, WireError> {
@@ -90,15 +90,11 @@ impl InlinePolicies {
                 "a name must have 1 to 64 letters, digits, `-`, `_`, `.` or `:`",
             ));
         }
-        let limits: Option<Vec<Limit>> = limits
-            .iter()
-            .map(|&(permits, window_ms)| Limit::from_millis(permits, window_ms))
-            .collect();
-        let mut limits = limits.and_then(Limits::new).ok_or_else(|| {
-            invalid(
-                "send one to four limits of at least 1 permit, with windows of 1 ms to 366 days",
-            )
-        })?;
+        let count = limits.len();
+        let limits: Result<Vec<Limit>, _> = limits.iter().map(|&raw| raw.try_into()).collect();
+        let mut limits = limits
+            .and_then(|limits| Limits::new(limits).ok_or(LimitError::Count { count }))
+            .map_err(|error| invalid(&error.to_string()))?;
 
         let key = (namespace, registry.hasher().policy(name), limits.clone());
         if let Some(policy) = self.cache.get(&key) {

@@ -30,7 +30,10 @@ fn target<'a>(namespace: Namespace, name: &'a str, limits: &[(u64, u64)]) -> Pol
     let policy = PolicyRef::Inline {
         namespace,
         name,
-        limits: limits.to_vec(),
+        limits: limits
+            .iter()
+            .map(|&(permits, ms)| RawLimit::window(permits, ms))
+            .collect(),
     };
     PolicyKey { policy, key: "key" }
 }

@@ -92,8 +92,7 @@ impl ActivePolicy {
         })
     }
 
-    /// Like [`Policy::limits_for`], but with the layout, which is empty and must not reach the
-    /// table unless the limits are [counted](Limits::is_counted).
+    /// Like [`Policy::limits_for`], but with the layout.
     #[inline]
     pub(crate) fn limits_for(&self, key: &str) -> &ResolvedLimits {
         if self.exact.is_empty() && self.ranges.is_empty() && self.prefixes.is_empty() {
@@ -262,10 +261,9 @@ impl PolicyRegistry {
     }
 }
 
-/// The longest window of any policy or override in `set`.
+/// The longest window of any policy, override or tier in `set`.
 pub(super) fn longest_window_ms(set: &PolicySet) -> u64 {
-    let policies = set.policies.values();
-    let limits = policies.flat_map(|policy| policy.overrides().chain([&policy.limits]));
+    let limits = set.policies.values().flat_map(Policy::all_limits);
     limits.map(Limits::longest_window_ms).max().unwrap_or(0)
 }
 

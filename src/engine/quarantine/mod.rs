@@ -15,11 +15,9 @@ use parking_lot::Mutex;
 
 use super::quorum::CommitQuorum;
 use super::state_store::StateStore;
-use crate::algorithm::{Quarantine, slot_to_real_ms};
-use crate::protocol::error::WireError;
+use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
-use crate::table::KeyQuery;
 use crate::types::{Slot, SlotTime};
 
 /// Metadata key of the longest window that was ever active (ms, little-endian `u64`).
@@ -106,24 +104,6 @@ impl QuarantineManager {
             self.longest_window_ms.store(window_ms, Ordering::Release);
         }
         Ok(())
-    }
-
-    /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
-    /// quarantine, but not that of its slot.
-    pub(super) fn check_reset_allowed(&self, query: &KeyQuery<'_>) -> Result<(), WireError> {
-        let (table, now) = (self.states.table(), self.states.now());
-        let window_ms = query.limits.longest_window_ms();
-        let remaining_ms = table.slot_quarantine_left_ms(query.id.slot(), window_ms, now);
-        if remaining_ms == 0 {
-            return Ok(());
-        }
-        let remaining_s = slot_to_real_ms(remaining_ms).div_ceil(1000);
-        Err(WireError::CommandRefused {
-            reason: format!(
-                "the key's slot may have lost counts and is quarantined; the key stays denied for \
-                 {remaining_s} s more"
-            ),
-        })
     }
 
     /// Ends the slot quarantines that have lasted for `window_ms`. Blocks.

@@ -12,10 +12,12 @@ use crate::engine::test_util::{
 use crate::engine::{
     CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted,
 };
+use crate::policy::RawLimit;
 use crate::policy::{Durability, MAX_WINDOW_MS, OnFailure, PolicySet};
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
+use crate::protocol::error::WireError;
 use crate::table::codec::quarantine_row;
 use crate::types::{SLOT_COUNT, StateId};
 
@@ -39,7 +41,7 @@ fn check_hourly(engine: &Engine, key: &str) -> CheckResult {
     let policy = PolicyRef::Inline {
         namespace: Namespace::Native,
         name: "hourly",
-        limits: vec![(1, 3_600_000)],
+        limits: vec![RawLimit::window(1, 3_600_000)],
     };
     let target = PolicyKey { policy, key };
     let mut decisions = Vec::new();
@@ -126,7 +128,7 @@ async fn growing_inline_windows_cause_only_a_few_writes() {
         let policy = PolicyRef::Inline {
             namespace: Namespace::Native,
             name: "own",
-            limits: vec![(1, minutes * 60_000)],
+            limits: vec![RawLimit::window(1, minutes * 60_000)],
         };
         engine.find_policy(&policy).unwrap();
         engine.quarantine().longest_window_ms()

@@ -199,7 +199,10 @@ fn target((policy, key, limits): &AnyTarget) -> PolicyKey<'_> {
         Some(limits) => PolicyRef::Inline {
             namespace: Namespace::Native,
             name: policy,
-            limits: limits.clone(),
+            limits: limits
+                .iter()
+                .map(|&(permits, ms)| crate::policy::RawLimit::window(permits, ms))
+                .collect(),
         },
     };
     PolicyKey { policy, key }

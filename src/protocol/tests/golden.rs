@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::{assert_golden, hex};
+use crate::policy::{LimitKind, RawLimit};
 use crate::protocol::admin::{
     AdminRequest, AdminResponse, HotKey, HotKeys, KeyInspection, LimitInspection, NodeCommand,
     NodeStatus, PolicySummary,
@@ -30,7 +31,7 @@ fn inline_target() -> PolicyKey<'static> {
         policy: PolicyRef::Inline {
             namespace: Namespace::Redis,
             name: "c",
-            limits: vec![(100, 60_000), (1, 2)],
+            limits: vec![RawLimit::window(100, 60_000), RawLimit::window(1, 2)],
         },
         key: "ü",
     }
@@ -187,6 +188,7 @@ fn response_encodings_are_stable() {
                 used: 3,
                 remaining: 97,
                 reset_after_ms: 5,
+                kind: LimitKind::SlidingWindow,
             }]),
             "0b000000c801060164e0d403036105",
         ),
@@ -305,6 +307,10 @@ fn admin_response_encodings_are_stable() {
         limits: vec![LimitInspection {
             permits: 100,
             window_ms: 60_000,
+            limit: "100/min".to_owned(),
+            kind: LimitKind::SlidingWindow,
+            used: 3,
+            reset_after_ms: 5,
             bucket_ms: 1000,
             buckets: vec![(0, 1), (1000, 2)],
         }],
@@ -312,6 +318,8 @@ fn admin_response_encodings_are_stable() {
         quarantine_ms: 4,
         key: "k".to_owned(),
         blocked: false,
+        blocked_ms: 0,
+        key_override: None,
     };
     let summary = PolicySummary {
         name: "api".to_owned(),

@@ -7,6 +7,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::engine::{CheckMode, CheckResult};
+use crate::policy::RawLimit;
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody,
 };
@@ -120,7 +121,7 @@ impl GrpcCheck {
             } => PolicyRef::Inline {
                 namespace: *namespace,
                 name,
-                limits: vec![(*permits, *window_ms)],
+                limits: vec![RawLimit::window(*permits, *window_ms)],
             },
         };
         PolicyKey {
@@ -207,10 +208,12 @@ pub(super) fn to_status(error: &WireError) -> Status {
         | WireError::CostAboveLimit { .. }
         | WireError::Malformed { .. }
         | WireError::InvalidInlineLimit { .. }
+        | WireError::InvalidArgument { .. }
         | WireError::BatchTooLarge { .. } => Code::InvalidArgument,
         WireError::UnknownPolicy { .. } | WireError::UnknownReservation => Code::NotFound,
         WireError::InlineLimitsDisabled
         | WireError::VersionMismatch { .. }
+        | WireError::ReservationRequired
         | WireError::CommandRefused { .. } => Code::FailedPrecondition,
         WireError::Overloaded { .. } | WireError::TooManyReservations { .. } => {
             Code::ResourceExhausted

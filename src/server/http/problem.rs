@@ -156,7 +156,10 @@ impl From<&WireError> for Problem {
             | WireError::CountsUnavailable { .. }
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
-            WireError::Malformed { .. } | WireError::RoleRefused { .. } => Self::BadRequest,
+            WireError::Malformed { .. }
+            | WireError::RoleRefused { .. }
+            | WireError::ReservationRequired
+            | WireError::InvalidArgument { .. } => Self::BadRequest,
         }
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::problem::{ApiError, Problem};
 use crate::policy::Limits;
+use crate::policy::RawLimit;
 use crate::protocol::object::Object;
 use crate::server::per_host::{PerHostQuota, QuotaPermit};
 
@@ -135,22 +136,23 @@ impl<'a> QueryParams<'a> {
         Ok(params)
     }
 
-    pub(super) fn inline_limits(&self) -> Result<Option<Vec<(u64, u64)>>, ApiError> {
+    pub(super) fn inline_limits(&self) -> Result<Option<Vec<RawLimit>>, ApiError> {
         self.limit.as_deref().map(parse_limits).transpose()
     }
 }
 
-/// Parses inline limits into `(permits, window_ms)` pairs.
-pub(super) fn parse_limits(texts: &[impl Borrow<str>]) -> Result<Vec<(u64, u64)>, ApiError> {
+/// Parses inline limits.
+pub(super) fn parse_limits(texts: &[impl Borrow<str>]) -> Result<Vec<RawLimit>, ApiError> {
     let limits = texts.join(";").parse::<Limits>().map_err(|error| {
         // The error quotes the input.
         let error = error.to_string();
         let error = truncate(&error, 4 * MAX_QUOTED_CHARS);
         Problem::InvalidLimit.with_detail(format!("invalid `limit`: {error}"))
     })?;
-    let limits = limits.as_slice().iter();
     Ok(limits
-        .map(|limit| (limit.permits(), limit.window_ms()))
+        .as_slice()
+        .iter()
+        .map(|&limit| limit.into())
         .collect())
 }
 

@@ -155,7 +155,7 @@ impl RequestBatch {
         let id = request.id;
         let in_flight = pending.in_flight() + self.in_flight;
         let result = self
-            .authorize_namespaces(
+            .authorize(
                 &request,
                 &batch.checks[checks_before..],
                 &batch.peeks[peeks_before..],
@@ -170,23 +170,23 @@ impl RequestBatch {
         Ok(())
     }
 
-    /// Only nodes, which forward requests, and operators may use the inline policies of other
-    /// frontends.
-    fn authorize_namespaces(
+    /// Only nodes, which forward requests, and operators may manage overrides, set usage, or use the
+    /// inline policies of other frontends.
+    fn authorize(
         &self,
         request: &BatchedRequest<'_>,
         checks: &[CheckRequest<'_>],
         peeks: &[CheckRequest<'_>],
     ) -> Result<(), WireError> {
-        let command = match &request.body {
-            BatchedBody::Command(body) => body.command_target(),
-            _ => None,
+        let (command, is_admin_command) = match &request.body {
+            BatchedBody::Command(body) => (body.command_target(), body.is_admin_command()),
+            _ => (None, false),
         };
         let targets = checks.iter().chain(peeks).map(|check| &check.target);
         let is_foreign = targets.chain(command).any(|target| {
             matches!(target.policy, PolicyRef::Inline { namespace, .. } if namespace != Namespace::Native)
         });
-        if is_foreign
+        if (is_foreign || is_admin_command)
             && !matches!(
                 self.remote,
                 RemoteIdentity::Authenticated(Role::Node | Role::Admin)

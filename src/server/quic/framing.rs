@@ -92,6 +92,7 @@ fn without_text(error: &WireError) -> WireError {
         WireError::UnknownPolicy { name: text }
         | WireError::Malformed { reason: text }
         | WireError::CommandRefused { reason: text }
+        | WireError::InvalidArgument { reason: text }
         | WireError::RoleRefused { needed: text } => text.clear(),
         WireError::InvalidInlineLimit { name, reason } => {
             name.clear();
@@ -108,6 +109,7 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::InlineLimitsDisabled
         | WireError::TooManyReservations { .. }
         | WireError::UnknownReservation
+        | WireError::ReservationRequired
         | WireError::BatchTooLarge { .. }
         | WireError::NotOwner { .. }
         | WireError::CountsUnavailable { .. }

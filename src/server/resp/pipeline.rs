@@ -3,6 +3,7 @@
 use super::codec::{Arguments, ParseError, Parser, write_array, write_error, write_integer};
 use super::session::{RespCommand, RespError, RespSession};
 use crate::engine::CheckResult;
+use crate::policy::RawLimit;
 use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision};
 use crate::protocol::error::WireError;
 use crate::types::{ceil_seconds, validate_key};
@@ -269,6 +270,8 @@ const fn error_prefix(error: &WireError) -> &'static str {
         | WireError::Malformed { .. }
         | WireError::TooManyReservations { .. }
         | WireError::UnknownReservation
+        | WireError::ReservationRequired
+        | WireError::InvalidArgument { .. }
         | WireError::BatchTooLarge { .. }
         | WireError::CommandRefused { .. } => "ERR",
     }
@@ -328,7 +331,7 @@ impl Throttle {
         PolicyRef::Inline {
             namespace: Namespace::Redis,
             name: THROTTLE_POLICY,
-            limits: vec![(self.permits, self.window_ms)],
+            limits: vec![RawLimit::window(self.permits, self.window_ms)],
         }
     }
 }

@@ -113,6 +113,7 @@ impl Harness {
         let id = state_of(change);
         let query = KeyQuery {
             id,
+            policy: &crate::Policy::new(self.limits.clone()),
             limits: &self.limits,
             layout: self.layout,
             cost: 1,

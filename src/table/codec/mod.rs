@@ -8,6 +8,7 @@
 //! body           = limit count (1), then for each limit:
 //!                    window_ms (varint) bucket_ms (varint) bucket count (varint),
 //!                    then for each bucket: start_ms / bucket_ms (varint) permits (varint)
+//!                | 0 (1), then an extended state, which `algorithm` encodes
 //! reservations   = has reset marker (1) [reset_at_ms (varint) expires_at_ms (varint)]
 //!                  count (varint), then for each:
 //!                    id (8) flags (1: shared, 2: has key) [idempotency key (8)]
@@ -27,8 +28,8 @@ use crate::algorithm::reservation::{
     MAX_RESERVATIONS, ReservationEntry, ReservationPatch, Reservations, ResetMarker,
 };
 use crate::algorithm::window::Bucket;
-use crate::algorithm::{KeyState, Quarantine};
-use crate::policy::{MAX_LIMITS, MAX_WINDOW_MS};
+use crate::algorithm::{ExtendedState, KeyState, Quarantine};
+use crate::policy::MAX_LIMITS;
 use crate::types::{
     ByteReader, Grant, MalformedBytes, ReservationId, SlotTime, StateId, put_varint,
 };
@@ -41,8 +42,8 @@ const CHECKSUM_BYTES: usize = 4;
 /// Maximum number of buckets per limit.
 const MAX_BUCKETS: u64 = 255;
 
-/// An upper bound on the size of a row or a commit entry: 4 × 255 buckets and the most
-/// reservations, with the widest integers.
+/// An upper bound on the size of a row or a commit entry: 4 × 255 buckets, an override and the
+/// most reservations, with the widest integers.
 pub(crate) const MAX_ROW_BYTES: usize = (32 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 * 10);
 
 /// The flags of a reservation.
@@ -76,6 +77,8 @@ impl From<MalformedBytes> for CodecError {
 pub(crate) struct DecodedState {
     pub(crate) layout: WindowLayout,
     pub(crate) buckets: DecodedBuckets,
+    /// Set exactly if the layout of a key's state is empty.
+    pub(crate) extended: Option<Box<ExtendedState>>,
     pub(crate) reservations: Reservations,
     /// Set for a quarantine row, in which case the other fields are empty.
     pub(crate) quarantine: Option<Quarantine>,
@@ -152,7 +155,7 @@ pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecE
         let since = SlotTime::from_ms(reader.u64()?);
         decoded.quarantine = Some(Quarantine { since, until });
     } else {
-        (decoded.layout, decoded.buckets) = read_body(&mut reader)?;
+        decoded = read_body(&mut reader)?;
         decoded.reservations = read_reservations(&mut reader)?;
     }
     reader.finish()?;
@@ -191,6 +194,9 @@ pub(super) fn put_body(
 ) {
     let specs = layout.specs();
     out.push(u8::try_from(specs.len()).expect("a layout has at most four limits"));
+    if let Some(extended) = state.extended() {
+        extended.encode(out);
+    }
     for (list, spec) in specs.iter().enumerate() {
         let buckets = state.buckets_since(list, since.minus_ms(spec.bucket_ms - 1));
         put_varint(out, spec.window_ms);
@@ -241,11 +247,15 @@ fn put_entries<'a>(
     }
 }
 
-pub(super) fn read_body(
-    reader: &mut ByteReader<'_>,
-) -> Result<(WindowLayout, DecodedBuckets), MalformedBytes> {
+pub(super) fn read_body(reader: &mut ByteReader<'_>) -> Result<DecodedState, MalformedBytes> {
     let limit_count = usize::from(reader.u8()?);
-    if !(1..=MAX_LIMITS).contains(&limit_count) {
+    if limit_count == 0 {
+        return Ok(DecodedState {
+            extended: Some(Box::new(ExtendedState::decode(reader)?)),
+            ..DecodedState::default()
+        });
+    }
+    if limit_count > MAX_LIMITS {
         return Err(MalformedBytes);
     }
     let mut specs = [WindowSpec::default(); MAX_LIMITS];
@@ -265,18 +275,15 @@ pub(super) fn read_body(
             buckets.push(list, bucket);
         }
     }
-    Ok((WindowLayout::from_specs(specs), buckets))
+    Ok(DecodedState {
+        layout: WindowLayout::from_specs(specs),
+        buckets,
+        ..DecodedState::default()
+    })
 }
 
 pub(super) fn read_spec(reader: &mut ByteReader<'_>) -> Result<WindowSpec, MalformedBytes> {
-    let (window_ms, bucket_ms) = (reader.varint()?, reader.varint()?);
-    if !(1..=MAX_WINDOW_MS).contains(&window_ms) || !(1..=window_ms).contains(&bucket_ms) {
-        return Err(MalformedBytes);
-    }
-    Ok(WindowSpec {
-        window_ms,
-        bucket_ms,
-    })
+    WindowSpec::new(reader.varint()?, reader.varint()?).ok_or(MalformedBytes)
 }
 
 pub(super) fn read_bucket(

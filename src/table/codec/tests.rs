@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::policy::MAX_WINDOW_MS;
 use crate::policy::{Limit, Limits};
 use crate::table::commit_record;
 use crate::table::commit_record::{
@@ -238,7 +239,7 @@ proptest! {
         let row = encode_row(ID, &state, &layout, &Reservations::default());
         let decoded = decode_row(ID, &row).unwrap();
         prop_assert_eq!(decoded.layout, layout);
-        let buckets: Vec<_> = state.buckets(0).collect();
+        let buckets: Vec<_> = state.buckets_since(0, SlotTime::ZERO).collect();
         prop_assert_eq!(decoded.buckets.list(0), &buckets[..]);
         prop_assert_eq!(expires_at(&row).unwrap(), state.expires_at(&layout));
     }

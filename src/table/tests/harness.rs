@@ -1,12 +1,12 @@
 //! A table with an in-memory store and WAL, driven the way a node drives it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use proptest::prelude::*;
 
 use crate::algorithm::layout::WindowLayout;
-use crate::policy::{Limit, Limits};
+use crate::policy::{Limit, Limits, Policy};
 use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::StagedSnapshot;
@@ -65,8 +65,10 @@ pub(super) const fn is_granted(outcome: CheckOutcome) -> bool {
 
 /// A journaled query for one permit.
 pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQuery<'a> {
+    static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy::new(Limits::UNLIMITED));
     KeyQuery {
         id,
+        policy: &POLICY,
         limits,
         layout: table
             .layouts

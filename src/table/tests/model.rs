@@ -77,12 +77,12 @@ impl Model {
             }
             Step::Settle { actual, .. } => {
                 let id = ReservationId(last_id.saturating_sub(actual % 3));
-                let expected = reservations.settle(state, &limits, id, actual, now);
+                let expected = reservations.settle(state, &limits, id, actual, now.into());
                 let result = node.update(key, KeyUpdate::Settle(id, actual));
                 assert_eq!(result.is_ok(), expected.is_ok());
             }
             Step::Reset { .. } => {
-                reservations.reset(state, &WindowLayout::from_limits(&limits), now);
+                reservations.reset(state, &WindowLayout::from_limits(&limits), now, now);
                 node.update(key, KeyUpdate::Reset).unwrap();
             }
             _ => panic!("{step:?} is not an operation on a key"),

@@ -381,7 +381,7 @@ fn a_replica_expires_buckets_and_states_by_the_owners_clock() {
         owner.apply(Step::Wait(40));
         let stripe = replica.table.stripes().lock(SLOT);
         let record = stripe.records().get(state_id(2)).unwrap();
-        assert!(record.state.buckets(0).count() <= 62);
+        assert!(record.state.buckets_since(0, SlotTime::ZERO).count() <= 62);
     }
     replica.checkpoint();
     assert_eq!(replica.table.sweep(SlotTime::ZERO), 0);

@@ -334,6 +334,6 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
         node.checkpoint();
         assert_eq!(node.table.sweep(ms(60_000)), 0, "request {index}");
         let usage = node.table.usage(ms(60_000), &inline(&node.table, &long, 0));
-        assert_eq!(usage.unwrap()[0].used, 3, "request {index}");
+        assert_eq!(usage.unwrap().limits[0].used, 3, "request {index}");
     }
 }

@@ -85,7 +85,7 @@ async fn a_slow_commit_times_out() {
         cost: 3,
     };
     let retry = &one.backend.router.retry;
-    let task = retry.start_command(&refund, "10:a", timeout, Hop::Client);
+    let task = retry.start_command(&refund, Slot::new(10).unwrap(), timeout, Hop::Client);
     assert_eq!(task.await, ResponseBody::Failed(WireError::ResponseLost));
     assert_eq!(
         *one.limiter.late_errors.lock(),

@@ -11,6 +11,7 @@ use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::api::MAX_ATOMIC_CHECKS;
 use crate::engine::CheckMode;
 use crate::policy::Limits;
+use crate::policy::RawLimit;
 use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use crate::protocol::http::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, KeyField, SingleCheckBody,
@@ -33,7 +34,7 @@ pub(in crate::server::http) struct SingleCheck {
     policy: String,
     key: String,
     cost: u64,
-    inline: Option<Vec<(u64, u64)>>,
+    inline: Option<Vec<RawLimit>>,
     timeout: Duration,
 }
 

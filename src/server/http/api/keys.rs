@@ -7,6 +7,7 @@ use axum::body::Body;
 use http::StatusCode;
 
 use super::{ApiRequest, ApiResult, policy_ref};
+use crate::policy::RawLimit;
 use crate::protocol::client::{PolicyKey, RequestBody};
 use crate::protocol::http::UsageBody;
 use crate::server::auth::{AccessError, Caller};
@@ -21,7 +22,7 @@ use crate::server::http::response::json;
 struct KeyRequest<'a> {
     policy: Cow<'a, str>,
     key: Cow<'a, str>,
-    inline: Option<Vec<(u64, u64)>>,
+    inline: Option<Vec<RawLimit>>,
     timeout: Duration,
 }
 

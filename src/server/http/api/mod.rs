@@ -21,6 +21,7 @@ use super::key_source::{HeaderLookup, KeySource};
 use super::problem::ApiError;
 use super::request::{BodyReader, BufferedBody, HttpLimits, Param, QueryParams, require_json};
 use super::response::ResponseRenderer;
+use crate::policy::RawLimit;
 use crate::protocol::client::{Namespace, PolicyRef};
 use crate::server::auth::{Authenticator, Caller};
 use crate::server::dispatch::Dispatcher;
@@ -136,7 +137,7 @@ impl ApiRequest {
 }
 
 /// Refers to the configured policy `name`, or with `limits` to the inline policy of that name.
-fn policy_ref(name: &str, limits: Option<Vec<(u64, u64)>>) -> PolicyRef<'_> {
+fn policy_ref(name: &str, limits: Option<Vec<RawLimit>>) -> PolicyRef<'_> {
     match limits {
         None => PolicyRef::Named(name),
         Some(limits) => PolicyRef::Inline {

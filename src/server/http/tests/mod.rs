@@ -83,7 +83,7 @@ impl MetricsSource for FixedMetrics {
                 blocked: 1,
                 shadow_denied: 3,
                 degraded: 2,
-                degraded_by_reason: [(1, 0), (4, 8), (16, 32), (64, 128)]
+                degraded_by_reason: [(1, 0), (4, 8), (16, 32), (64, 128), (256, 512)]
                     .map(|(allowed, denied)| DegradedCounts { allowed, denied }),
             }],
             policies_version: 1_800_000_000,

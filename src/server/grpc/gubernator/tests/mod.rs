@@ -18,6 +18,7 @@ use super::GubernatorService;
 use super::messages::*;
 use crate::engine::CheckMode;
 use crate::engine::clock::mono_now;
+use crate::policy::RawLimit;
 use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
 use crate::protocol::error::WireError;
 use crate::server::auth::Authenticator;
@@ -233,7 +234,7 @@ async fn resets_and_refunds_reach_neither_other_frontends_nor_configured_policie
     let inline = |namespace, name| PolicyRef::Inline {
         namespace,
         name,
-        limits: vec![(1, 3_600_000)],
+        limits: vec![RawLimit::window(1, 3_600_000)],
     };
     let victims = [
         PolicyRef::Named("own"),
