@@ -21,7 +21,7 @@
 //! | [`table`] | lock-striped hash table of key states |
 //! | [`config`], [`api`] | configuration files; atomic checks, reservations and errors |
 //! | [`transport`], [`protocol`] | QUIC endpoints and TLS; wire messages |
-//! | [`algorithm`] | the sliding window and the slot clock |
+//! | [`algorithm`] | the four types of limit, and the slot clock |
 //! | [`policy`], [`routing`] | limits, rules and address ranges; key hash, ring and slot map |
 //! | [`telemetry`], [`runtime`], [`types`] | logging; threads and the simulator's hooks; shared value types |
 //!

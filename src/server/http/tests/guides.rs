@@ -56,3 +56,13 @@ fn protecting_a_login() {
 fn token_budgets_for_an_llm() {
     assert_guide_works(include_str!("../../../docs/guides/llm-tokens.md"));
 }
+
+#[test]
+fn building_an_llm_gateway() {
+    assert_guide_works(include_str!("../../../docs/guides/llm-gateway.md"));
+}
+
+#[test]
+fn plans_overrides_and_blocks() {
+    assert_guide_works(include_str!("../../../docs/guides/overrides.md"));
+}
