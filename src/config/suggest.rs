@@ -4,12 +4,13 @@
 const MAX_WORD_CHARS: usize = 80;
 
 /// Returns the word in `known` that is closest to `given`, if it is close enough for a typo: one
-/// edit, or one per three characters.
+/// edit, or one per three characters. Case is ignored.
 pub(super) fn closest<'k>(
     given: &str,
     known: impl IntoIterator<Item = &'k str>,
 ) -> Option<&'k str> {
-    let given = given.to_lowercase().replace('-', "_");
+    let normalize = |word: &str| word.to_lowercase().replace('-', "_");
+    let given = normalize(given);
     let length = given.chars().count();
     if length == 0 || length > MAX_WORD_CHARS {
         return None;
@@ -17,7 +18,7 @@ pub(super) fn closest<'k>(
     let max_edits = (length / 3).max(1);
     known
         .into_iter()
-        .map(|word| (strsim::damerau_levenshtein(&given, word), word))
+        .map(|word| (strsim::damerau_levenshtein(&given, &normalize(word)), word))
         .filter(|&(edits, word)| edits <= max_edits && edits < word.chars().count())
         .min_by_key(|&(edits, _)| edits)
         .map(|(_, word)| word)

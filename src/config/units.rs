@@ -142,7 +142,7 @@ mod tests {
             suggestion,
         };
         assert_eq!(parse_bytes("64mib"), Err(unknown("mib", Some("MiB"))));
-        assert_eq!(parse_bytes("64MibB"), Err(unknown("MibB", None)));
+        assert_eq!(parse_bytes("64MibB"), Err(unknown("MibB", Some("MiB"))));
         assert_eq!(parse_duration("5secs"), Err(unknown("secs", Some("sec"))));
         let huge = "99999999TiB";
         assert_eq!(parse_bytes(huge), Err(UnitError::TooLarge(huge.into())));

@@ -7,6 +7,7 @@ mod overrides;
 mod parse;
 mod pattern;
 mod reader;
+mod redundancy;
 mod render;
 #[cfg(test)]
 mod tests;

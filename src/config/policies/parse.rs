@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
+use std::time::Duration;
 
 use toml::de::DeValue;
 
 use super::overrides::OverrideTarget;
 use super::reader::{TomlField, TomlTable};
+use super::redundancy::redundant_limits;
 use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::config::source::{Reporter, SourceFile, Span};
 use crate::policy::address::Ipv6Prefix;
@@ -15,13 +17,19 @@ use crate::policy::descriptors::{
     ValueMatch,
 };
 use crate::policy::{
-    Durability, Limit, LimitError, Limits, MAX_LIMITS, MAX_POLICY_NAME_BYTES, OnFailure, Policy,
-    PolicySet, UNITS, is_policy_name,
+    CalendarPeriod, Durability, Limit, LimitError, LimitKind, Limits, MAX_LIMITS,
+    MAX_POLICY_NAME_BYTES, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OnFailure, Policy, PolicySet,
+    TimeZone, UNITS, is_policy_name,
 };
 use crate::types::HeaderStyle;
 
 /// The upper bound of `max_policies`. Each policy takes memory and has its own metrics.
 const MAX_POLICIES: usize = 65_536;
+
+/// Tiers are plans, which many keys share. A key with limits of its own needs only an override.
+const MAX_TIERS: usize = 256;
+
+const MAX_BLOCK_FOR: Duration = Duration::from_millis(MAX_WINDOW_MS);
 
 pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] = &[
     "max_policies",
@@ -36,6 +44,10 @@ const POLICY_KEYS: &[&str] = &[
     "on_failure",
     "durability",
     "shadow",
+    "timezone",
+    "block_for",
+    "max_ttl",
+    "tier",
     "override",
 ];
 const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
@@ -56,6 +68,7 @@ pub(in crate::config) fn parse(source: &SourceFile) -> Result<Validated<PolicySe
     let mut parser = PolicyParser {
         reporter,
         policy_names: BTreeSet::new(),
+        concurrency_policies: BTreeSet::new(),
         ipv6_prefix: Ipv6Prefix::default(),
     };
     let set = parser.policy_set(&TomlTable::root(root.get_ref()));
@@ -77,6 +90,8 @@ struct PolicyParser<'a> {
     reporter: Reporter<'a>,
     /// Includes invalid policies, so that rules which refer to them cause no further errors.
     policy_names: BTreeSet<&'a str>,
+    /// The policies with a concurrency limit, also in a tier or an override.
+    concurrency_policies: BTreeSet<&'a str>,
     ipv6_prefix: Ipv6Prefix,
 }
 
@@ -117,18 +132,26 @@ impl<'a> PolicyParser<'a> {
                 let hint = "raise `max_policies` at the top level";
                 self.reporter.error(&key.span(), message, Some(hint));
             }
-            if !is_policy_name(name) {
-                let hint = format!(
-                    "use 1 to {MAX_POLICY_NAME_BYTES} ASCII letters, digits, `-`, `_`, `.` or `:`"
-                );
-                let message = format!("invalid policy name `{name}`");
-                self.reporter.error(&key.span(), message, Some(&hint));
-            }
+            self.check_name("policy", name, &key.span());
             if let Some(table) = field.table(&mut self.reporter, policies)
                 && let Some(policy) = self.policy(&table)
             {
+                if (policy.all_limits()).any(|limits| limits.contains(LimitKind::Concurrency)) {
+                    self.concurrency_policies.insert(name);
+                }
                 set.policies.insert(name.to_owned(), policy);
             }
+        }
+    }
+
+    /// Checks the name of a policy or a tier.
+    fn check_name(&mut self, noun: &str, name: &str, span: &Span) {
+        if !is_policy_name(name) {
+            let hint = format!(
+                "use 1 to {MAX_POLICY_NAME_BYTES} ASCII letters, digits, `-`, `_`, `.` or `:`"
+            );
+            let message = format!("invalid {noun} name `{}`", truncate(name));
+            self.reporter.error(span, message, Some(&hint));
         }
     }
 
@@ -144,6 +167,14 @@ impl<'a> PolicyParser<'a> {
             field.one_of(&mut self.reporter, &variants, Durability::as_str)
         });
         let shadow = self.flag(table, "shadow");
+        let timezone = table
+            .get("timezone")
+            .and_then(|field| self.timezone(&field));
+        let mut duration = |key, max| table.get(key)?.duration(&mut self.reporter, max);
+        let block_for = duration("block_for", MAX_BLOCK_FOR);
+        let max_ttl = duration("max_ttl", MAX_RESERVATION_TTL);
+        let tiers = self.subtable(table, "tier");
+        let tiers = tiers.map_or_else(BTreeMap::new, |table| self.tiers(&table));
         let overrides = self.subtable(table, "override");
         let overrides = overrides.map_or_else(BTreeMap::new, |table| self.overrides(&table));
 
@@ -151,6 +182,10 @@ impl<'a> PolicyParser<'a> {
         policy.on_failure = on_failure.unwrap_or_default();
         policy.durability = durability.unwrap_or_default();
         policy.shadow = shadow;
+        policy.timezone = timezone.unwrap_or_default();
+        policy.block_for = block_for;
+        policy.max_ttl = max_ttl;
+        policy.tiers = tiers;
         for (target, limits) in overrides {
             match target {
                 OverrideTarget::Key(key) => policy.exact.insert(key, limits),
@@ -184,6 +219,46 @@ impl<'a> PolicyParser<'a> {
             return None;
         }
         self.limits(&list)
+    }
+
+    fn timezone(&mut self, field: &TomlField<'a>) -> Option<TimeZone> {
+        let text = field.string(&mut self.reporter)?;
+        let error = match text.parse::<TimeZone>() {
+            Ok(zone) => return Some(zone),
+            Err(error) => error,
+        };
+        let names = TimeZone::names();
+        let city = format!("/{}", text.to_lowercase().replace(' ', "_"));
+        let hint = match names
+            .iter()
+            .find(|name| name.to_lowercase().ends_with(&city))
+        {
+            Some(name) => Some(format!("did you mean `{name}`?")),
+            None => (self.reporter).did_you_mean(text, names.iter().map(String::as_str)),
+        };
+        self.reporter.error(&field.span, error, hint.as_deref());
+        None
+    }
+
+    fn tiers(&mut self, table: &TomlTable<'a>) -> BTreeMap<String, Limits> {
+        let mut tiers = BTreeMap::new();
+        for (index, (key, field)) in table.entries().into_iter().enumerate() {
+            let name = field.key;
+            self.check_name("tier", name, &key.span());
+            if index == MAX_TIERS {
+                let message = format!("[{}] has more than {MAX_TIERS} tiers", table.name);
+                let hint = "for limits that only one key has, set an override instead";
+                self.reporter.error(&key.span(), message, Some(hint));
+            }
+            if field.value.is_table() {
+                let hint = "write `NAME = [\"600/min\", …]`, and quote a name that contains dots";
+                let expected = "a limit or an array of limits";
+                field.wrong_type(&mut self.reporter, expected, Some(hint));
+            } else if let Some(limits) = self.limits(&field) {
+                tiers.insert(name.to_owned(), limits);
+            }
+        }
+        tiers
     }
 
     fn overrides(&mut self, table: &TomlTable<'a>) -> BTreeMap<OverrideTarget, Limits> {
@@ -273,17 +348,20 @@ impl<'a> PolicyParser<'a> {
             LimitError::Permits { text }
             | LimitError::Window { text }
             | LimitError::CalendarUnit { text, .. }
-            | LimitError::CalendarPeriod { text }
             | LimitError::Burst { text }
             | LimitError::NotAlone { text } => (text.as_str(), None),
-            LimitError::Unit { text } => {
-                let units = UNITS.iter().map(|(name, _)| *name);
-                (text.as_str(), self.reporter.did_you_mean(text, units))
+            LimitError::Unit { text } | LimitError::CalendarPeriod { text } => {
+                let periods = CalendarPeriod::ALL.map(|it| format!("calendar-{}", it.as_str()));
+                let units = UNITS.iter().map(|&(name, _)| name);
+                let known = units.chain(periods.iter().map(String::as_str));
+                (text.as_str(), self.reporter.did_you_mean(text, known))
             }
-            LimitError::Syntax { .. } => (
-                "",
-                self.reporter.did_you_mean(text, ["unlimited", "blocked"]),
-            ),
+            LimitError::Syntax { text } => {
+                let number = text.split(' ').next().unwrap_or_default();
+                let concurrent = format!("{number} concurrent");
+                let known = ["unlimited", "blocked", concurrent.as_str()];
+                ("", self.reporter.did_you_mean(text, known))
+            }
             LimitError::Count { .. }
             | LimitError::Refill { .. }
             | LimitError::Concurrency { .. } => ("", None),
@@ -444,6 +522,13 @@ impl<'a> PolicyParser<'a> {
                 .as_deref()
                 .unwrap_or("define it as [policy.NAME]");
             self.reporter.error(&field.span, message, Some(hint));
+        } else if self.concurrency_policies.contains(name) {
+            let message = format!(
+                "policy `{name}` has a concurrency limit, which needs reservations, but Envoy \
+                 only checks"
+            );
+            let hint = "use a policy with no concurrency limit, also in its tiers and overrides";
+            self.reporter.error(&field.span, message, Some(hint));
         }
         Some(name)
     }
@@ -528,56 +613,11 @@ impl<'a> PolicyParser<'a> {
     }
 }
 
-/// Finds the limits that can never deny a request. Returns the index of each, with the index of the
-/// stricter limit that implies it. Of two equal limits, the later one is redundant.
-fn redundant_limits(limits: &[Limit]) -> Vec<(usize, usize)> {
-    let implied_by = |index: usize| {
-        (0..limits.len()).find(|&other| {
-            let is_candidate = other < index || limits[other] != limits[index];
-            is_candidate && implies(limits[other], limits[index])
-        })
-    };
-    (0..limits.len())
-        .filter_map(|index| Some((index, implied_by(index)?)))
-        .collect()
-}
-
-/// Returns whether traffic that respects `stricter` always respects `limit`.
-fn implies(stricter: Limit, limit: Limit) -> bool {
-    let windows = limit.window_ms().div_ceil(stricter.window_ms());
-    u128::from(stricter.permits()) * u128::from(windows) <= u128::from(limit.permits())
-}
-
 /// Shortens text from the file for use in a message.
 fn truncate(text: &str) -> String {
     const MAX_CHARS: usize = 40;
     match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_limits_that_a_stricter_one_implies() {
-        for (texts, expected) in [
-            (["10/s", "1000/hour"], None),
-            (["5/min", "20/hour"], None),
-            (["10/min", "20/min"], Some((1, 0))),
-            (["20/min", "10/min"], Some((0, 1))),
-            (["10/min", "10/min"], Some((1, 0))),
-            (["10/s", "600/min"], Some((1, 0))),
-            (["10/s", "599/min"], None),
-            (["10/s", "5/min"], Some((0, 1))),
-            (["2/3s", "8/10s"], Some((1, 0))),
-            (["2/3s", "7/10s"], None),
-            (["18446744073709551615/ms", "1/day"], Some((0, 1))),
-        ] {
-            let limits: [Limit; 2] = texts.map(|text| text.parse().unwrap());
-            assert_eq!(redundant_limits(&limits), expected.as_slice(), "{texts:?}");
-        }
     }
 }

@@ -4,6 +4,7 @@
 //! and find further errors. The result of such a run is discarded.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
@@ -11,6 +12,7 @@ use toml_writer::ToTomlKey;
 
 use crate::config::source::{Reporter, Span, TableKeys};
 use crate::config::suggest;
+use crate::config::units::{UnitError, format_duration, parse_duration};
 
 /// A TOML table and its position.
 #[derive(Debug, Clone)]
@@ -228,6 +230,35 @@ impl<'a> TomlField<'a> {
             reporter.error(&self.span, message, None);
         }
         value
+    }
+
+    /// Returns a duration from 1 ms to `max`.
+    pub(super) fn duration(&self, reporter: &mut Reporter<'_>, max: Duration) -> Option<Duration> {
+        const EXAMPLE: &str = "write a duration such as \"30s\" or \"10min\"";
+        let key = self.key;
+        let Some(text) = self.value.as_str() else {
+            self.wrong_type(reporter, "a string", Some(EXAMPLE));
+            return None;
+        };
+        let (message, hint) = match parse_duration(text) {
+            Ok(duration) if !duration.is_zero() && duration <= max => return Some(duration),
+            Ok(_) | Err(UnitError::TooLarge(_)) => (
+                format!("`{key}` must be from 1ms to {}", format_duration(max)),
+                format!("choose a value in this range, or remove `{key}`"),
+            ),
+            Err(error) => (
+                format!("invalid `{key}`: {error}"),
+                match error {
+                    UnitError::UnknownUnit {
+                        suggestion: Some(unit),
+                        ..
+                    } => format!("did you mean `{unit}`?"),
+                    _ => EXAMPLE.to_owned(),
+                },
+            ),
+        };
+        reporter.error(&self.span, message, Some(&hint));
+        None
     }
 
     /// Returns the variant whose `name` equals the value.

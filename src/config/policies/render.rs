@@ -5,10 +5,12 @@ use std::fmt::{self, Display, Formatter};
 use toml_writer::{ToTomlKey, ToTomlValue, TomlStringBuilder};
 
 use super::pattern::KeyPattern;
+use crate::config::units::format_duration;
 use crate::policy::descriptors::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
-use crate::policy::{Limits, Policy, PolicySet};
+use crate::policy::{Limits, Policy, PolicySet, TimeZone};
 
-/// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly.
+/// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
+/// except those of `timezone`, `block_for` and `max_ttl`, which most policies have no use for.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
 }
@@ -46,6 +48,20 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     writeln!(f, "on_failure = {}", quote(policy.on_failure.as_str()))?;
     writeln!(f, "durability = {}", quote(policy.durability.as_str()))?;
     writeln!(f, "shadow = {}", policy.shadow)?;
+    if policy.timezone != TimeZone::UTC {
+        writeln!(f, "timezone = {}", quote(&policy.timezone))?;
+    }
+    for (key, duration) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
+        if let Some(duration) = duration {
+            writeln!(f, "{key} = {}", quote(format_duration(duration)))?;
+        }
+    }
+    if !policy.tiers.is_empty() {
+        writeln!(f, "\n[policy.{name}.tier]")?;
+    }
+    for (tier, limits) in &policy.tiers {
+        writeln!(f, "{} = {}", tier.to_toml_key(), limits_value(limits))?;
+    }
     if policy.overrides().next().is_some() {
         writeln!(f, "\n[policy.{name}.override]")?;
     }

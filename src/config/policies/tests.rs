@@ -1,4 +1,5 @@
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
@@ -10,7 +11,10 @@ use crate::config::diagnostic::summarize;
 use crate::policy::descriptors::{
     DescriptorRule, DomainRules, EntryMatch, KeyTemplate, RuleAction, ValueMatch,
 };
-use crate::policy::{Durability, Limit, Limits, MAX_LIMITS, MAX_WINDOW_MS, OnFailure, Policy};
+use crate::policy::{
+    CalendarPeriod, Durability, Limit, Limits, MAX_CONCURRENT, MAX_LIMITS, MAX_WINDOW_MS,
+    OnFailure, Policy, TimeZone,
+};
 use crate::types::HeaderStyle;
 
 fn parse_text(text: &str) -> Result<Validated<PolicySet>, ConfigError> {
@@ -47,6 +51,12 @@ fn parses_every_policy_key() {
         on_failure = "allow"
         durability = "fsync"
         shadow = true
+        timezone = "europe/berlin"
+        block_for = "10min"
+        max_ttl = "90s"
+        [policy.api.tier]
+        free = "10/s burst 50"
+        pro = ["500/calendar-month", "8 concurrent"]
         [policy.api.override]
         "key:partner-7" = "5000/min"
         "ip:10.*" = ["9/s", "9/min"]
@@ -58,6 +68,12 @@ fn parses_every_policy_key() {
     api.on_failure = OnFailure::Allow;
     api.durability = Durability::Fsync;
     api.shadow = true;
+    api.timezone = "Europe/Berlin".parse().unwrap();
+    api.block_for = Some(Duration::from_secs(600));
+    api.max_ttl = Some(Duration::from_secs(90));
+    api.tiers.insert("free".into(), limits("10/s burst 50"));
+    api.tiers
+        .insert("pro".into(), limits("500/calendar-month,8 concurrent"));
     api.exact.insert("key:partner-7".into(), limits("5000/min"));
     api.exact.insert("five*".into(), limits("5/s"));
     api.prefixes.insert("ip:10.".into(), limits("9/s,9/min"));
@@ -131,7 +147,7 @@ fn reports_syntax_errors_and_unknown_keys() {
     assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nmax_policies = 3\non-failure = \"deny\"\ncolour = 1", &[
         "3:1: error: unknown key `max_policies` in [policy.a] | `max_policies` belongs at the top level",
         "4:1: error: unknown key `on-failure` in [policy.a] | did you mean `on_failure`?",
-        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, override",
+        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, timezone, block_for, max_ttl, tier, override",
     ]);
 }
 
@@ -165,7 +181,7 @@ fn reports_invalid_and_redundant_limits() {
     assert_diagnostics("policy.a.limit = \"100/mim\"", &["1:23: error: invalid limit `100/mim`: ... | did you mean `min`?"]);
     assert_diagnostics("policy.a.limit = \"0/min\"", &["1:19: error: invalid limit `0/min`: ..."]);
     assert_diagnostics("policy.a.limit = \"1/400d\"", &["1:21: error: invalid limit `1/400d`: ..."]);
-    assert_diagnostics("policy.a.limit = \"100 a min\"", &["1:18: error: ...\"5/30s\""]);
+    assert_diagnostics("policy.a.limit = \"100 a min\"", &["1:18: error: ...\"8 concurrent\""]);
     assert_diagnostics("policy.a.shadow = true", &["1:8: error: missing `limit` in [policy.a] | add `limit = \"100/min\"`"]);
     assert_diagnostics("[policy.a]\n\n[policy.a.override]\nk = \"1/s\"", &["1:1: error: missing `limit` in [policy.a]..."]);
     assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nlimits = [\"2/x\"]", &[
@@ -211,6 +227,73 @@ fn reports_invalid_names_and_overrides() {
     assert_diagnostics(&overrides(&format!("{} = \"1/s\"", "k".repeat(257))), &[
         "4:1: error: invalid override: the pattern is 257 bytes long; the maximum is 256",
     ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_mistakes_in_each_type_of_limit() {
+    for (limit, expected) in [
+        ("9/month", "1:21: error: invalid limit `9/month`: `month` has no fixed length; write 30day..."),
+        ("9/calender-month", "1:21: error: ... | did you mean `calendar-month`?"),
+        ("9/calendar-weak", "1:21: error: ... | did you mean `calendar-week`?"),
+        ("8 concurent", "1:18: error: ... | did you mean `8 concurrent`?"),
+        ("99999 concurrent", "1:18: error: a concurrency limit can be at most 16384, not 99999"),
+        ("8 concurrent burst 9", "1:19: error: ...cannot have a burst; only a rate can, as in \"10/s burst 50\""),
+        ("1/s burst 0", "1:29: error: invalid limit `1/s burst 0`: ..."),
+        ("1/day burst 400", "1:18: error: a burst of 400 takes more than 366 days to refill..."),
+        ("4 concurrent, 8 concurrent", "1:18: warning: `8 concurrent` has no effect..."),
+    ] {
+        assert_diagnostics(&format!("policy.a.limit = '{limit}'"), &[expected]);
+    }
+    assert_diagnostics("policy.a.limits = ['9/s', '5/s burst 20', '99/calendar-day', '4 concurrent']", &[]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_invalid_zones_durations_and_tiers() {
+    let policy = |lines: &str| format!("[policy.a]\nlimit = '1/s'\n{lines}");
+    for (line, expected) in [
+        ("timezone = 'Europe/Berln'", "3:12: error: `Europe/Berln` is not a time zone... | did you mean `Europe/Berlin`?"),
+        ("timezone = 'New York'", "3:12: error: ... | did you mean `America/New_York`?"),
+        ("timezone = '+02:00'", "3:12: error: `+02:00` is not a time zone..."),
+        ("block_for = 600", "3:13: error: `block_for` must be a string, not an integer | write a duration..."),
+        ("block_for = '10mim'", "3:13: error: invalid `block_for`: unknown unit `mim` | did you mean `min`?"),
+        ("block_for = '0s'", "3:13: error: `block_for` must be from 1ms to 366day..."),
+        ("max_ttl = '25h'", "3:11: error: `max_ttl` must be from 1ms to 1day..."),
+        ("tiers.pro = '2/s'", "3:1: error: unknown key `tiers` in [policy.a] | did you mean `tier`?"),
+        ("tier.'a b' = '2/s'", "3:6: error: invalid tier name `a b` | use 1 to 64..."),
+        ("tier.pro = '2/x'", "3:15: error: invalid limit `2/x`..."),
+        ("tier.pro = { limit = '2/s' }", "3:12: error: `pro` must be a limit or an array of limits, not a table | write..."),
+    ] {
+        assert_diagnostics(&policy(line), &[expected]);
+    }
+    // An override that is set at run time may have a calendar quota.
+    assert_diagnostics(&policy("timezone = 'Asia/Tokyo'"), &[]);
+    let tiers = |count| (0..count).map(|n| format!("tier.t{n} = '2/s'")).collect::<Vec<_>>().join("\n");
+    assert_diagnostics(&policy(&tiers(256)), &[]);
+    assert_diagnostics(&policy(&tiers(258)), &["259:6: error: [policy.a.tier] has more than 256 tiers..."]);
+}
+
+#[test]
+fn an_envoy_rule_cannot_use_a_policy_with_a_concurrency_limit() {
+    let rule = "[[envoy]]\ndomain = 'd'\n[[envoy.rule]]\nmatch = [{ key = 'k' }]\npolicy = 'a'";
+    for policy in [
+        "limit = '2 concurrent'",
+        "limit = '1/s', tier.pro = '2 concurrent'",
+        "limit = '1/s', override.k = '2 concurrent'",
+    ] {
+        let expected = "6:10: error: policy `a` has a concurrency limit...";
+        assert_diagnostics(&format!("policy.a = {{ {policy} }}\n{rule}"), &[expected]);
+    }
+}
+
+#[test]
+fn every_time_zone_round_trips() {
+    for name in TimeZone::names() {
+        let text = format!("policy.a = {{ limit = '1/s', timezone = '{name}' }}");
+        let set = parse_text(&text).unwrap().value;
+        assert_eq!(parse_text(&render_policies(&set)).unwrap().value, set);
+    }
 }
 
 #[test]
@@ -432,11 +515,25 @@ fn reports_invalid_envoy_rules() {
     ]);
 }
 
-fn any_limits() -> impl Strategy<Value = Limits> {
-    let limit = (1..u64::MAX, 1..=MAX_WINDOW_MS)
-        .prop_map(|(permits, window_ms)| Limit::from_millis(permits, window_ms).unwrap());
+fn any_duration(max_ms: u64) -> impl Strategy<Value = Duration> {
+    (1..=max_ms).prop_map(Duration::from_millis)
+}
+
+fn any_limit() -> impl Strategy<Value = Limit> {
     prop_oneof![
-        4 => vec(limit, 1..=MAX_LIMITS).prop_map(|limits| Limits::new(limits).unwrap()),
+        (1..u64::MAX, any_duration(MAX_WINDOW_MS))
+            .prop_map(|(permits, window)| Limit::new(permits, window).unwrap()),
+        (1..u64::MAX, any_duration(3_600_000), 1..8000_u64)
+            .prop_map(|(rate, period, burst)| Limit::token_bucket(rate, period, burst).unwrap()),
+        (1..u64::MAX, select(CalendarPeriod::ALL.to_vec()))
+            .prop_map(|(permits, period)| Limit::calendar(permits, period).unwrap()),
+        (1..=MAX_CONCURRENT).prop_map(|permits| Limit::concurrent(permits).unwrap()),
+    ]
+}
+
+fn any_limits() -> impl Strategy<Value = Limits> {
+    prop_oneof![
+        4 => vec(any_limit(), 1..=MAX_LIMITS).prop_map(|limits| Limits::new(limits).unwrap()),
         1 => select(vec![Limits::UNLIMITED, Limits::BLOCKED]),
     ]
 }
@@ -454,8 +551,18 @@ prop_compose! {
         on_failure in select(vec![OnFailure::Deny, OnFailure::Allow]),
         durability in select(vec![Durability::None, Durability::Process, Durability::Fsync]),
         shadow: bool,
+        tiers in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_limits(), 0..3),
+        zone in select(vec!["UTC", "Etc/UTC", "Europe/Berlin", "Etc/GMT+5"]),
+        (block_for, max_ttl) in (
+            prop::option::of(any_duration(MAX_WINDOW_MS)),
+            prop::option::of(any_duration(86_400_000)),
+        ),
     ) -> Policy {
-        Policy { on_failure, durability, shadow, exact, ranges, prefixes, ..Policy::new(limits) }
+        let timezone = zone.parse().unwrap();
+        Policy {
+            limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers, timezone,
+            block_for, max_ttl,
+        }
     }
 }
 
