@@ -101,13 +101,16 @@ mod types;
 
 pub use api::{
     AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, ConnectError,
-    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, KeyCall, MAX_ATOMIC_CHECKS, RateLimiter,
-    Reservation, ReserveCall, Reserved, SettleError, Usage, WaitCall,
+    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, KeyCall, MAX_ATOMIC_CHECKS, OverrideCursor,
+    OverridePage, ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError,
+    Usage, WaitCall,
 };
 pub use client::{Client, ClientBuilder, OnUnavailable, RetryPolicy};
 #[cfg(feature = "server")]
 pub use engine::{EngineError, Limiter, LimiterOptions};
-pub use policy::{KeyOverride, Limit, LimitKind, Limits, OverrideEntry, Policy, PolicySet};
+pub use policy::{
+    KeyOverride, Limit, LimitKind, Limits, OverrideEntry, OverrideLimits, Policy, PolicySet,
+};
 pub use protocol::error::{Outage, WireError};
 pub use transport::Role;
 pub use transport::tls::Credentials;

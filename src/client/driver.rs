@@ -22,7 +22,7 @@ use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
 };
-use crate::types::Decision;
+use crate::types::{Decision, KeyHash, Slot};
 
 /// The number of frames of one batch that may be outstanding at one node. It keeps the node busy
 /// while bounding the memory of a very long batch.
@@ -99,14 +99,14 @@ impl CallDriver {
         }
     }
 
-    /// Executes a command on one key.
+    /// Executes a command on one key, or lists overrides.
     pub(super) async fn execute(
         &self,
         body: &RequestBody<'_>,
         options: CallOptions,
     ) -> Result<ResponseBody, Error> {
         let route = body.command_target().and_then(|target| self.route(target));
-        let timeout = options.timeout;
+        let (slot, timeout) = (route.map(|route| route.slot), options.timeout);
         match body {
             RequestBody::Reserve {
                 check,
@@ -125,7 +125,7 @@ impl CallDriver {
                     });
                 }
                 let response = self
-                    .command(check_class(options), route, body, timeout)
+                    .command(check_class(options), slot, body, timeout)
                     .await?;
                 if let (ResponseBody::Reserved { decision, .. }, Some(id)) = (&response, id) {
                     let decision = decision.decision(check.cost);
@@ -135,16 +135,20 @@ impl CallDriver {
             }
             RequestBody::Usage { .. }
             | RequestBody::Renew { .. }
-            | RequestBody::GetOverride { .. }
-            | RequestBody::ListOverrides { .. } => {
-                self.command(RequestClass::Repeatable, route, body, timeout)
+            | RequestBody::GetOverride { .. } => {
+                self.command(RequestClass::Repeatable, slot, body, timeout)
                     .await
             }
-            // The others may return permits.
+            RequestBody::ListOverrides { cursor } => {
+                let slot = Some(KeyHash(*cursor).slot());
+                self.command(RequestClass::Repeatable, slot, body, timeout)
+                    .await
+            }
+            // The others may return permits or raise a limit, and are sent at most once.
             _ => {
                 let _invalidation =
                     route.map(|route| DenialInvalidation::begin(self, route.denial_id));
-                self.command(RequestClass::Refund, route, body, timeout)
+                self.command(RequestClass::Refund, slot, body, timeout)
                     .await
             }
         }
@@ -153,12 +157,12 @@ impl CallDriver {
     async fn command(
         &self,
         class: RequestClass,
-        route: Option<KeyRoute>,
+        slot: Option<Slot>,
         body: &RequestBody<'_>,
         timeout: Duration,
     ) -> Result<ResponseBody, Error> {
         let request = EncodedRequest::command(body)?;
-        let retry = RetryState::new(class, route.map(|route| route.slot), self.now(), timeout);
+        let retry = RetryState::new(class, slot, self.now(), timeout);
         let enqueue = |params: &SendParams| self.enqueue(Payload::Request(&request), params);
         match self.send(retry, enqueue).await? {
             Reply::Body(body) => Ok(body),

@@ -54,12 +54,13 @@ use self::driver::CallDriver;
 use self::options::CallOptions;
 use crate::api::{
     self, AtomicDecision, BoxFuture, CheckCall, CheckOptions, DenialHints, KeyBackend, KeyCall,
-    RateLimiter, ReserveCall, Usage, WaitCall,
+    OverrideCursor, OverridePage, RateLimiter, ReserveCall, Usage, WaitCall,
 };
 #[doc(no_inline)]
 pub use crate::api::{Check, ConnectError, Error};
 #[cfg(feature = "server")]
 use crate::api::{Reservation, TokenKey};
+use crate::policy::KeyOverride;
 pub use crate::policy::{Limit, LimitError, Limits};
 pub use crate::protocol::admin::{
     ActivePolicies, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner, LimitInspection,
@@ -395,8 +396,8 @@ impl Client {
         KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
     }
 
-    /// Clears the counts of `key` under `policy`. This requires a client certificate, even on nodes
-    /// that accept checks without one.
+    /// Clears the counts of `key` under `policy`, and lifts a `block_for` block. The key keeps its
+    /// override. This requires a client certificate, even on nodes that accept checks without one.
     ///
     /// For an inline policy, pass its full name: `native/NAME` for this client's own. Those of
     /// other frontends, such as `redis/throttle`, require an admin certificate.
@@ -407,6 +408,112 @@ impl Client {
     /// a [`Client::peek`].
     pub fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, ()> {
         KeyCall::reset(self, self.options.timeout, Check::new(policy, key))
+    }
+
+    /// Gives `key` its own limits under a configured policy, replacing any earlier override and
+    /// lifting a `block_for` block. The key keeps its usage. This requires an admin certificate.
+    ///
+    /// When the call returns, the override is synced to disk and no node decides by the old limits.
+    /// Other clients may repeat a cached denial for up to a second more. Because of the sync, the
+    /// timeout is at least 5 s.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use distributed_rate_limiter::{Client, Error, KeyOverride};
+    /// # async fn example(admin: Client) -> Result<(), Error> {
+    /// admin.set_override("api", "user-7", KeyOverride::tier("pro")).await?;
+    ///
+    /// let block = KeyOverride::blocked().expires_in(Duration::from_secs(3600));
+    /// admin.set_override("api", "user-8", block).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails with [`InvalidArgument`](crate::WireError::InvalidArgument), and changes nothing, if
+    /// the override does not suit the policy, as with an unknown tier.
+    ///
+    /// The request is sent at most once, because a late copy could undo a newer change. If
+    /// [`Error::maybe_counted`] is true, or the future is dropped, it may have been applied.
+    pub async fn set_override(
+        &self,
+        policy: &str,
+        key: &str,
+        value: KeyOverride,
+    ) -> Result<(), Error> {
+        api::set_override(self, policy, key, Some(value), self.options.timeout).await
+    }
+
+    /// Returns the key's stored override, with the time that is left until it expires. This
+    /// requires an admin certificate.
+    ///
+    /// # Errors
+    /// The same as for [`Client::usage`].
+    pub async fn get_override(
+        &self,
+        policy: &str,
+        key: &str,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::get_override(self, policy, key, self.options.timeout).await
+    }
+
+    /// Deletes the key's stored override, if it has one. Otherwise like [`Client::set_override`].
+    ///
+    /// # Errors
+    /// The same as for [`Client::set_override`].
+    pub async fn delete_override(&self, policy: &str, key: &str) -> Result<(), Error> {
+        api::set_override(self, policy, key, None, self.options.timeout).await
+    }
+
+    /// Returns one page of the stored overrides of all policies; `None` asks for the first. This
+    /// requires an admin certificate. The timeout is at least 5 s.
+    ///
+    /// The pages are not a snapshot, but an override that exists throughout is listed exactly once.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn example(admin: Client) -> Result<(), Error> {
+    /// let mut cursor = None;
+    /// loop {
+    ///     let page = admin.list_overrides(cursor).await?;
+    ///     for entry in page.entries {
+    ///         println!("{} {}: {:?}", entry.policy, entry.key, entry.value);
+    ///     }
+    ///     cursor = page.next;
+    ///     if cursor.is_none() {
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the page's slot is unavailable. It is safe to retry with the same cursor.
+    pub async fn list_overrides(
+        &self,
+        cursor: Option<OverrideCursor>,
+    ) -> Result<OverridePage, Error> {
+        api::list_overrides(self, cursor, self.options.timeout).await
+    }
+
+    /// Replaces the key's usage and ends its quarantine, for example to restore a monthly quota
+    /// from billing records. This requires an admin certificate. The timeout is at least 5 s.
+    ///
+    /// `used` has one entry per limit, in the order of [`Client::usage`]. `None` leaves a limit as
+    /// it is, or makes it fully used if it was quarantined. A concurrency limit must have `None`.
+    ///
+    /// # Errors
+    /// Fails with [`InvalidArgument`](crate::WireError::InvalidArgument), and changes nothing, if
+    /// `used` does not match the key's limits.
+    ///
+    /// The request is sent at most once, because a late copy would erase newer grants. If
+    /// [`Error::maybe_counted`] is true, or the future is dropped, it may have been applied.
+    pub async fn set_usage(
+        &self,
+        policy: &str,
+        key: &str,
+        used: &[Option<u64>],
+    ) -> Result<(), Error> {
+        api::set_usage(self, policy, key, used, self.options.timeout).await
     }
 
     /// Closes the client and all of its clones.

@@ -14,10 +14,10 @@ use super::{
 };
 use crate::api::{
     self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
-    KeyBackend, KeyCall, RateLimiter, ReserveCall, Usage, WaitCall,
+    KeyBackend, KeyCall, OverrideCursor, OverridePage, RateLimiter, ReserveCall, Usage, WaitCall,
 };
 use crate::config::{AfterPowerLoss, StorageConfig};
-use crate::policy::PolicySet;
+use crate::policy::{KeyOverride, PolicySet};
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
@@ -236,6 +236,66 @@ impl Limiter {
     /// denied.
     pub fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, ()> {
         KeyCall::reset(self, NO_TIMEOUT, Check::new(policy, key))
+    }
+
+    /// Gives `key` its own limits, and resolves once they are synced to disk. See
+    /// [`Client::set_override`](crate::Client::set_override).
+    ///
+    /// # Errors
+    /// [`WireError::InvalidArgument`] if the override does not suit the policy.
+    pub async fn set_override(
+        &self,
+        policy: &str,
+        key: &str,
+        value: KeyOverride,
+    ) -> Result<(), Error> {
+        api::set_override(self, policy, key, Some(value), NO_TIMEOUT).await
+    }
+
+    /// Returns the key's stored override, with the time that is left until it expires.
+    ///
+    /// # Errors
+    /// If the policy is unknown, the key is invalid or the storage has failed.
+    pub async fn get_override(
+        &self,
+        policy: &str,
+        key: &str,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::get_override(self, policy, key, NO_TIMEOUT).await
+    }
+
+    /// Deletes the key's stored override, if it has one, and lifts a `block_for` block.
+    ///
+    /// # Errors
+    /// If the key is invalid or the storage has failed.
+    pub async fn delete_override(&self, policy: &str, key: &str) -> Result<(), Error> {
+        api::set_override(self, policy, key, None, NO_TIMEOUT).await
+    }
+
+    /// Returns one page of the stored overrides, blocking its thread during the scan. See
+    /// [`Client::list_overrides`](crate::Client::list_overrides).
+    ///
+    /// # Errors
+    /// If the storage has failed.
+    pub async fn list_overrides(
+        &self,
+        cursor: Option<OverrideCursor>,
+    ) -> Result<OverridePage, Error> {
+        api::list_overrides(self, cursor, NO_TIMEOUT).await
+    }
+
+    /// Replaces the key's usage of each limit, and ends its quarantine. See
+    /// [`Client::set_usage`](crate::Client::set_usage).
+    ///
+    /// # Errors
+    /// [`WireError::InvalidArgument`] if `used` does not match the key's limits.
+    pub async fn set_usage(
+        &self,
+        policy: &str,
+        key: &str,
+        used: &[Option<u64>],
+    ) -> Result<(), Error> {
+        api::set_usage(self, policy, key, used, NO_TIMEOUT).await
     }
 
     /// Replaces the policies. Counts belong to policy names, so they carry over.

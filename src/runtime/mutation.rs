@@ -89,6 +89,10 @@ pub(crate) enum Mutation {
     DoubleRollback,
     /// The client keeps its cached denials when the policies change.
     DenialsKept,
+    /// The client serves a cached denial until its retry time, however long that is.
+    DenialsCachedUntilRetry,
+    /// The holder of a reservation measures its time to live from the response, not the request.
+    TtlMeasuredFromResponse,
     // Limit types and overrides.
     /// A limit starts with no usage after its type has changed.
     TypeChangeResetsUsage,

@@ -44,6 +44,11 @@ impl EncodedRequest {
     /// Encodes any request other than checks and peeks, for which there is [`EncodedChecks`].
     pub(crate) fn command(body: &RequestBody<'_>) -> Result<Self, Error> {
         let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
+        // The node would close the stream, and with it the requests of other callers.
+        if body.len() > MAX_BATCH_BYTES {
+            let reason = format!("it is longer than {MAX_BATCH_BYTES} bytes");
+            return Err(WireError::Malformed { reason }.into());
+        }
         Ok(Self {
             body: body.into(),
             checks: 1,
