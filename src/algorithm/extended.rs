@@ -190,7 +190,8 @@ impl ExtendedState {
         if cost == 0 {
             return;
         }
-        for counter in &mut self.counters {
+        let counted = Mutation::OnlyFirstLimitCounts.replace(MAX_LIMITS, 1);
+        for counter in self.counters.iter_mut().take(counted) {
             counter.get_mut().count(cost, context);
         }
         self.retired.retain(|it| it.expires_at() > context.now);
@@ -280,6 +281,7 @@ impl ExtendedState {
         self.blocked_until = SlotTime::ZERO;
         self.key_override = entry.map(|mut entry| {
             let expires_in_ms = entry.value.expires_in_ms.take();
+            let expires_in_ms = Mutation::OverrideNeverExpires.replace(expires_in_ms, None);
             let expires_at = expires_in_ms.map_or(SlotTime::MAX, |ms| now.plus_ms(ms));
             Box::new(StoredOverride { entry, expires_at })
         });
@@ -489,10 +491,12 @@ impl AnyCounter {
                 *self = Self::Window(SlidingWindow::new(new, &buckets));
             }
             (old, new) => {
-                let mut used = source.get().used(context);
-                if !old.is_same_type(new) {
-                    used = Mutation::TypeChangeResetsUsage.replace(used.min(permits), 0);
-                }
+                let used = source.get().used(context);
+                let used = if old.is_same_type(new) {
+                    Mutation::RateChangeResetsUsage.replace(used, 0)
+                } else {
+                    Mutation::TypeChangeResetsUsage.replace(used.min(permits), 0)
+                };
                 if used > 0 {
                     self.get_mut().count(used, context);
                 }

@@ -182,7 +182,7 @@ impl Reservations {
 
     /// Opens a reservation for a `grant` that has just been counted, and drops expired entries.
     pub(crate) fn open(&mut self, request: ReservationRequest, grant: Grant) {
-        self.drop_expired(grant.at);
+        self.drop_expired(Mutation::ExpiredReservationRenewed.replace(grant.at, SlotTime::ZERO));
         self.put(ReservationEntry {
             id: request.id,
             idempotency_key: request.idempotency_key,
@@ -219,6 +219,11 @@ impl Reservations {
         id: ReservationId,
         now: SlotTime,
     ) -> Result<(), UnknownReservation> {
+        if Mutation::RenewalExtendsOthers.is_active() {
+            for entry in self.open_at(now).copied().collect::<Vec<_>>() {
+                self.restart(entry, now);
+            }
+        }
         let open_at = Mutation::ExpiredReservationRenewed.replace(now, SlotTime::ZERO);
         self.get(id, open_at).map(|entry| self.restart(entry, now))
     }

@@ -87,6 +87,9 @@ impl Counter for TokenBucket {
         // A reservation can be settled for any amount, but no state may be kept for ever.
         let latest = self.ticks_at(now.plus_ms(MAX_WINDOW_MS));
         self.full_at = latest.min(self.full_at.saturating_add(self.ticks_for(cost)));
+        if Mutation::ArrivalTimeRounded.is_active() {
+            self.full_at -= self.full_at % self.ticks_per_ms();
+        }
     }
 
     /// A grant of unknown time is taken to have just been made.

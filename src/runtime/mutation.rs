@@ -94,8 +94,14 @@ pub(crate) enum Mutation {
     /// The holder of a reservation measures its time to live from the response, not the request.
     TtlMeasuredFromResponse,
     // Limit types and overrides.
+    /// A grant is counted only under the first limit of its policy.
+    OnlyFirstLimitCounts,
+    /// A token bucket starts full after its rate has changed.
+    RateChangeResetsUsage,
     /// A limit starts with no usage after its type has changed.
     TypeChangeResetsUsage,
+    /// A token bucket rounds its arrival time down to a millisecond.
+    ArrivalTimeRounded,
     /// A token bucket refunds the whole cost, including what has refilled since.
     RefillRefunded,
     /// A token bucket starts full after its state was lost.
@@ -108,16 +114,32 @@ pub(crate) enum Mutation {
     QuotaExpiresEarly,
     /// A calendar quota starts unused after its state was lost.
     QuotaNotQuarantined,
+    /// Setting the usage of one limit ends the quarantine of the key's other limits.
+    SetUsageFreesOtherLimits,
     /// A plain check passes a concurrency limit without holding a permit.
     CheckIgnoresConcurrency,
-    /// A reservation can be renewed after it has expired.
+    /// A renewal extends all reservations of its key.
+    RenewalExtendsOthers,
+    /// A reservation is kept, and can be renewed, after it has expired.
     ExpiredReservationRenewed,
+    /// A reservation is acknowledged before it is committed.
+    ReservationNotCommitted,
     /// A renewal is acknowledged without being committed.
     RenewalNotCommitted,
     /// A concurrency limit starts with no holders after its reservations were lost.
     ConcurrencyNotQuarantined,
     /// An override is acknowledged before it is synced.
     OverrideNotSynced,
+    /// An override is forgotten when its key is evicted.
+    EvictedOverrideDropped,
+    /// A snapshot omits the keys that have an override.
+    OverrideNotTransferred,
+    /// An override in the policy file takes precedence over a stored one.
+    FileBeatsOverride,
+    /// An override outlasts its expiry.
+    OverrideNeverExpires,
+    /// A block that `block_for` imposes is not committed.
+    BlockNotCommitted,
     /// A key starts with no usage after its override has changed.
     OverrideResetsUsage,
     /// A reset removes the key's override.

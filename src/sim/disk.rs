@@ -20,6 +20,7 @@ pub(super) struct Disk {
     /// The time of the oldest write that is not synced.
     unsynced_since: Option<Millis>,
     fails_install: bool,
+    loses_all_unsynced: bool,
 }
 
 impl Disk {
@@ -30,6 +31,7 @@ impl Disk {
             boot_counter: 0,
             unsynced_since: None,
             fails_install: false,
+            loses_all_unsynced: false,
         }
     }
 
@@ -74,6 +76,11 @@ impl Disk {
         self.fails_install = true;
     }
 
+    /// Makes power losses lose every unsynced write, rather than a random number of them.
+    pub(super) const fn lose_all_unsynced(&mut self) {
+        self.loses_all_unsynced = true;
+    }
+
     pub(super) fn on_access(&mut self, access: DiskAccess) {
         match access {
             DiskAccess::Write(StoreOp::ReplaceSlots) if self.fails_install => {
@@ -93,7 +100,11 @@ impl Disk {
 
     /// Loses some of the unsynced writes. Returns the period in which those were made.
     pub(super) fn lose_power(&mut self) -> RangeInclusive<Millis> {
-        self.store = Arc::new(self.store.power_loss(rand::random()));
+        self.store = Arc::new(if self.loses_all_unsynced {
+            self.store.power_loss_keeping(|_| 0)
+        } else {
+            self.store.power_loss(rand::random())
+        });
         self.fails_install = false;
         self.unsynced_since.take().unwrap_or_else(now)..=now()
     }

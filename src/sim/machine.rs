@@ -16,10 +16,10 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
 use super::disk::Disk;
-use super::invariants::{ConsensusChecker, History, ReplicationChecker};
+use super::invariants::{ConsensusChecker, History, LimitHistory, ReplicationChecker};
 use super::network::{MachineId, Network};
 use super::recorder;
-use super::time::{Millis, now};
+use super::time::{MIDNIGHT, Millis, now};
 use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use crate::engine::Engine;
 use crate::engine::slots::SlotSource;
@@ -30,8 +30,8 @@ use crate::types::MonoTime;
 /// The bound on the error of every wall clock.
 pub(super) const MAX_CLOCK_ERROR: Millis = 100;
 
-/// Unix time at the start of the run: 2030-01-01.
-const START_OF_RUN: Millis = 1_893_456_000_000;
+/// Unix time at the start of the run.
+const START_OF_RUN: Millis = 1_893_456_000_000 - MIDNIGHT;
 
 /// How much a monotonic clock may run fast or slow, in parts per million. The slot clock tolerates
 /// 500.
@@ -44,6 +44,7 @@ pub(super) struct Environment {
     pub(super) consensus: RefCell<ConsensusChecker>,
     pub(super) replication: RefCell<ReplicationChecker>,
     pub(super) history: RefCell<History>,
+    pub(super) limit_history: RefCell<LimitHistory>,
     pub(super) breakpoint: RefCell<Breakpoint>,
     /// The points that any node has reached so far.
     pub(super) points: RefCell<BTreeSet<String>>,
@@ -95,7 +96,7 @@ pub(super) struct Machine {
     booted_at: Cell<Millis>,
     /// The rate of the monotonic clock.
     nanos_per_milli: u64,
-    /// What the wall clock would have shown at the start of the run, without its error.
+    /// What the wall clock would have shown at the start of the run, with the lowest error.
     wall_base: Cell<Millis>,
     /// Between 0 and twice [`MAX_CLOCK_ERROR`].
     wall_error: Cell<Millis>,
@@ -111,7 +112,7 @@ impl Machine {
             boots: Cell::new(0),
             booted_at: Cell::new(now()),
             nanos_per_milli: 1_000_000 - MAX_DRIFT_PPM + random_range(0..=2 * MAX_DRIFT_PPM),
-            wall_base: Cell::new(START_OF_RUN),
+            wall_base: Cell::new(START_OF_RUN - MAX_CLOCK_ERROR),
             wall_error: Cell::new(MAX_CLOCK_ERROR),
         })
     }
@@ -146,7 +147,13 @@ impl Machine {
         if random_bool(0.3) {
             self.wall_base
                 .set(self.wall_base.get() - random_range(0..100_000));
+            self.environment.history.borrow_mut().record_wrong_clock();
         }
+    }
+
+    /// Steps the wall clock forwards. Unlike a random step, this excuses no excess of a quota.
+    pub(super) fn advance_wall_clock(&self, span: Millis) {
+        self.wall_base.set(self.wall_base.get() + span);
     }
 
     fn reach(&self, point: String) {

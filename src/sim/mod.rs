@@ -11,9 +11,11 @@
 //! | [`network`], [`disk`], [`machine`] | the simulated hardware, and the process that runs on it |
 //! | [`world`] | the cluster: starts, stops and steps the machines |
 //! | [`workload`] | clients that check, refund and reserve, and record a history |
+//! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
 //! | [`nemesis`] | random faults and operator commands |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
 //! | [`scripts`] | sequences of faults that random runs rarely produce |
+//! | [`limit_scripts`] | requests and faults that test one rule of a limit type at a time |
 //! | [`invariants`] | what must hold in every run |
 //! | [`recorder`] | the violations and the coverage of one run |
 //!
@@ -23,6 +25,8 @@
 mod availability;
 mod disk;
 mod invariants;
+mod limit_scripts;
+mod limit_workload;
 mod machine;
 mod nemesis;
 mod network;

@@ -11,8 +11,8 @@ use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
 use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now};
-use super::workload;
 use super::world::{CLIENT_MACHINE, World};
+use super::{limit_workload, workload};
 use crate::config::AfterPowerLoss;
 use crate::protocol::admin::NodeCommand;
 use crate::types::NodeId;
@@ -24,7 +24,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 20] = [
+const REQUIRED_COVERAGE: [&str; 26] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -36,6 +36,12 @@ const REQUIRED_COVERAGE: [&str; 20] = [
     "settle: done",
     "cancel: done",
     "atomic check: rolled back",
+    "quota: granted",
+    "mixed: granted",
+    "login: denied",
+    "holder: abandoned",
+    "holder: lost",
+    "override: done",
     "disk Write(PutStates)",
     "disk Write(DropJournal)",
     "crash at disk Write(Append)",
@@ -103,11 +109,11 @@ pub(super) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
 }
 
 /// Runs a cluster under `faults`. If there are none, the seed selects some.
-pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault]) {
+pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], has_limit_types: bool) {
     let quarantines = random_bool(0.3);
     let max_keys = if random_bool(0.3) { 16 } else { 100_000 };
     let checkpoint_interval = Duration::from_secs(random_range(1..=8));
-    let mut world = World::start(nodes, &workload::policy_file(), move |options| {
+    let mut world = World::start(nodes, &policy_file(has_limit_types), move |options| {
         options.cluster.replicas = replicas;
         options.cluster.repair_after = Duration::from_secs(10);
         options.drain_timeout = Duration::from_secs(5);
@@ -148,12 +154,14 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault]) {
         "starting the workload"
     );
     let is_running = workload::start(&world);
+    let limit_traffic = has_limit_types.then(|| limit_workload::start(&world));
     let mut nemesis = Nemesis {
         world: &mut world,
         faults,
         quality,
         replicas,
         quarantines,
+        has_limit_types,
         repairs: BTreeMap::new(),
         lost_node: None,
     };
@@ -163,7 +171,22 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault]) {
     world.run_for(2 * SECOND);
     is_running.set(false);
     world.settle();
+    if let Some(is_running) = limit_traffic {
+        // Denials are checked only from now on.
+        (world.environment().history.borrow_mut()).record_stability(true);
+        world.run_for(2 * SECOND);
+        is_running.set(false);
+        limit_workload::check_liveness(&mut world);
+    }
     workload::check_liveness(&mut world);
+}
+
+fn policy_file(has_limit_types: bool) -> String {
+    let mut text = workload::policy_file();
+    if has_limit_types {
+        text.push_str(&limit_workload::policy_file(&limit_workload::POLICIES));
+    }
+    text
 }
 
 struct Nemesis<'a> {
@@ -173,6 +196,7 @@ struct Nemesis<'a> {
     quality: LinkQuality,
     replicas: u8,
     quarantines: bool,
+    has_limit_types: bool,
     /// By due time.
     repairs: BTreeMap<Millis, Vec<Repair>>,
     /// At most one node is lost per run: losing a quorum for good loses counts by design.
@@ -181,6 +205,7 @@ struct Nemesis<'a> {
 
 impl Nemesis<'_> {
     fn inject_faults(&mut self) {
+        (self.world.environment().history.borrow_mut()).record_stability(false);
         let end = now() + FAULT_PERIOD;
         let max_gap = choose(&[300, 1000, 2000]);
         while now() < end && !recorder::has_violation() {
@@ -327,12 +352,13 @@ impl Nemesis<'_> {
                 self.world
                     .command(victim, NodeCommand::Replicas(self.replicas));
             }
-            Fault::PolicyChange => self.world.admin(victim, async |admin| {
-                admin
-                    .apply_policies(&workload::policy_file())
-                    .await
-                    .map(drop)
-            }),
+            Fault::PolicyChange => {
+                let has_limit_types = self.has_limit_types;
+                self.world.admin(victim, async move |admin| {
+                    let file = policy_file(has_limit_types);
+                    admin.apply_policies(&file).await.map(drop)
+                });
+            }
             Fault::Inspection => self.world.admin(victim, async |admin| {
                 admin.status().await?;
                 admin.ring().await?;

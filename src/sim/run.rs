@@ -8,6 +8,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
 use super::availability::{self, NodeFailure};
+use super::limit_scripts::LimitScript;
 use super::nemesis::{self, Fault};
 use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
@@ -58,9 +59,15 @@ pub struct Plan {
     /// Inject only these faults [default: some of them, by seed]
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// Also use the other types of limit, overrides and blocks [default: with odd seeds]
+    #[arg(long)]
+    limit_types: Option<bool>,
     /// Inject this sequence of faults instead of random ones [default: 3 nodes, 3 replicas]
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults"])]
     script: Option<Script>,
+    /// Run this sequence of requests and faults, on 3 nodes with 1 replica
+    #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "nodes", "replicas"])]
+    limit_script: Option<LimitScript>,
     /// Disable this safeguard; some seeds should then fail
     #[arg(long, value_enum)]
     mutation: Option<Mutation>,
@@ -88,6 +95,9 @@ impl Plan {
         if let Some(script) = self.script {
             return script.run(self.nodes.unwrap_or(3), self.replicas.unwrap_or(3));
         }
+        if let Some(script) = self.limit_script {
+            return script.run();
+        }
         match self.scenario {
             Scenario::Random => {
                 let nodes = self.nodes.unwrap_or(3 + (seed % 5) as u8);
@@ -96,6 +106,7 @@ impl Plan {
                     nodes,
                     self.replicas.unwrap_or(default_replicas),
                     &self.faults,
+                    self.limit_types.unwrap_or(seed % 2 == 1),
                 );
             }
             Scenario::Kill => availability::node_failure(NodeFailure::Killed),
@@ -114,8 +125,11 @@ impl Plan {
 
     /// What many runs of this plan should have exercised, but `coverage` lacks.
     pub fn missing_coverage(&self, coverage: &Coverage) -> Vec<String> {
-        let is_unrestricted =
-            self.faults.is_empty() && self.script.is_none() && self.mutation.is_none();
+        let is_unrestricted = self.faults.is_empty()
+            && self.limit_types != Some(false)
+            && self.script.is_none()
+            && self.limit_script.is_none()
+            && self.mutation.is_none();
         if self.scenario == Scenario::Random && is_unrestricted {
             nemesis::missing_coverage(coverage)
         } else {

@@ -7,6 +7,10 @@ pub(super) type Millis = u64;
 
 pub(super) const SECOND: Millis = 1000;
 
+/// When the year 2030 begins in UTC, and with it a period of every calendar quota. Random faults
+/// start before this time and end after it.
+pub(super) const MIDNIGHT: Millis = 10 * SECOND;
+
 thread_local! {
     static NOW: Cell<Millis> = const { Cell::new(0) };
 }

@@ -109,9 +109,7 @@ pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
 /// grants and quarantines have expired.
 pub(super) fn check_liveness(world: &mut World) {
     let (builder, environment) = (world.client(), Rc::clone(world.environment()));
-    let is_done = Rc::new(Cell::new(false));
-    let set_done = Rc::clone(&is_done);
-    world.spawn(async move {
+    world.run_task(async move {
         let client = builder.timeout(Duration::from_secs(5)).connect_lazy();
         let client = client.expect("the options are valid");
         let caller = Caller {
@@ -137,12 +135,10 @@ pub(super) fn check_liveness(world: &mut World) {
             });
             sleep(if waiting.is_empty() { 0 } else { SECOND }).await;
         }
-        set_done.set(true);
     });
-    world.run_until(60 * SECOND, |_| is_done.get());
 }
 
-fn key(number: u32) -> String {
+pub(super) fn key(number: u32) -> String {
     format!("key-{number}")
 }
 
@@ -285,7 +281,7 @@ impl Caller {
     }
 }
 
-fn count_result<T, E>(request: &str, result: &Result<T, E>) {
+pub(super) fn count_result<T, E>(request: &str, result: &Result<T, E>) {
     let outcome = if result.is_ok() { "done" } else { "failed" };
     recorder::count(&format!("{request}: {outcome}"));
 }

@@ -1,6 +1,6 @@
 //! A cluster and its clients.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -33,6 +33,8 @@ pub(super) const CLIENT_MACHINE: MachineId = 0;
 /// How long a cluster without faults may take to move all slots to their targets.
 const SETTLE_TIMEOUT: Millis = 120 * SECOND;
 
+const TASK_TIMEOUT: Millis = 60 * SECOND;
+
 pub(super) struct World {
     environment: Rc<Environment>,
     authority: CertificateAuthority,
@@ -41,6 +43,7 @@ pub(super) struct World {
     servers: BTreeMap<MachineId, Server>,
     client_machine: Rc<Machine>,
     client_process: Process,
+    are_clients_paused: bool,
     admin_credentials: Credentials,
 }
 
@@ -86,6 +89,7 @@ impl World {
             servers: BTreeMap::new(),
             client_process: Process::start(&client_machine),
             client_machine,
+            are_clients_paused: false,
         };
         for _ in 0..nodes {
             world.add_node();
@@ -161,7 +165,9 @@ impl World {
     }
 
     fn step(&mut self) {
-        self.client_process.take_turn();
+        if !self.are_clients_paused {
+            self.client_process.take_turn();
+        }
         for server in self.servers.values_mut() {
             let Some(node) = &mut server.process else {
                 continue;
@@ -288,6 +294,26 @@ impl World {
     /// Runs a task on the clients' machine.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.client_process.spawn(task);
+    }
+
+    /// Runs a task on the clients' machine, and waits until it has finished.
+    pub(super) fn run_task(&mut self, task: impl Future<Output = ()> + 'static) {
+        let is_done = Rc::new(Cell::new(false));
+        let set_done = Rc::clone(&is_done);
+        self.spawn(async move {
+            task.await;
+            set_done.set(true);
+        });
+        if !self.run_until(TASK_TIMEOUT, |_| is_done.get()) && !recorder::has_violation() {
+            recorder::violation("liveness", "a client's task has not finished");
+        }
+    }
+
+    /// Runs only the nodes.
+    pub(super) fn pause_clients_for(&mut self, span: Millis) {
+        self.are_clients_paused = true;
+        self.run_for(span);
+        self.are_clients_paused = false;
     }
 
     /// A client that has all current nodes as seeds.

@@ -198,6 +198,7 @@ impl<'a> LockedKey<'a> {
         self.stripe
             .modify_with_reservations(index, |_, open| open.open(request, grant));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+        let commit_seq = Mutation::ReservationNotCommitted.replace(commit_seq, None);
         Ok((self.decided(verdict, commit_seq), Some(request.id)))
     }
 
@@ -282,6 +283,9 @@ impl<'a> LockedKey<'a> {
         let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let until = self.now.plus_ms(blocked_ms);
         (self.stripe).modify_extended(index, |state| state.block_until(until));
+        if Mutation::BlockNotCommitted.is_active() {
+            return self.decided(verdict.blocked_for(blocked_ms), None);
+        }
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
         self.decided(verdict.blocked_for(blocked_ms), commit_seq)
     }
@@ -413,7 +417,8 @@ impl<'a> LockedKey<'a> {
             let [own_ms, slot_ms] = self.quarantines_left_ms(found, &[limit], &rules.context);
             let quarantine_ms = own_ms.max(slot_ms);
             longest_quarantine_ms = longest_quarantine_ms.max(quarantine_ms);
-            values.push(value.or_else(|| (quarantine_ms > 0).then(|| limit.permits())));
+            let is_lost = quarantine_ms > 0 && !Mutation::SetUsageFreesOtherLimits.is_active();
+            values.push(value.or_else(|| is_lost.then(|| limit.permits())));
         }
 
         let index = self.adopt_or_insert(found, &rules)?;
@@ -538,6 +543,9 @@ impl<'a> LockedKey<'a> {
     fn extend_rules(&self, rules: &mut Rules<'a>, state: Option<&ExtendedState>) {
         let policy = self.query.policy;
         let stored = state.and_then(|state| state.key_override(self.now));
+        let is_ignored =
+            Mutation::FileBeatsOverride.is_active() && *self.query.limits != policy.limits;
+        let stored = stored.filter(|_| !is_ignored);
         match stored.map(|stored| &stored.limits) {
             Some(OverrideLimits::Limits(limits)) => rules.override_limits = Some(limits.clone()),
             Some(OverrideLimits::Tier(name)) => {

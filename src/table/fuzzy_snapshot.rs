@@ -18,7 +18,7 @@ use super::staging::{MAX_CHUNK_BYTES, SlotDigest};
 use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
 use super::stripes::{Stripes, next_stripe, slots_in_stripe};
 use crate::runtime::Mutation;
-use crate::types::{Slot, SlotSet, StateId};
+use crate::types::{Slot, SlotSet, SlotTime, StateId};
 
 /// The progress of a fuzzy snapshot.
 #[derive(Debug)]
@@ -196,6 +196,12 @@ impl FuzzySnapshot {
     }
 
     fn send(&mut self, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
+        // Only an override lasts for ever.
+        if Mutation::OverrideNotTransferred.is_active()
+            && is_live_at(&row, SlotTime::MAX.minus_ms(1))
+        {
+            return;
+        }
         self.digests.entry(id.slot()).or_default().add(id, &row);
         rows.push((id, row));
     }

@@ -9,6 +9,7 @@ use super::stripes::Stripes;
 use crate::algorithm::layout::{LayoutPins, LayoutRegistry, TooManyLayouts};
 use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{KeyState, Quarantine};
+use crate::runtime::Mutation;
 use crate::types::{Slot, SlotTime, StateId};
 
 /// Why a row or a commit entry could not be loaded.
@@ -164,6 +165,10 @@ pub(super) fn reload_evicted(
     let Some(LoadedRow::Live(state)) = loaded.transpose()? else {
         return Ok(ReloadOutcome::Absent);
     };
+    // Only an override lasts for ever.
+    if Mutation::EvictedOverrideDropped.is_active() && state.expires_at == SlotTime::MAX {
+        return Ok(ReloadOutcome::Absent);
+    }
     if !evictor.ensure_capacity(&mut stripe, id) {
         return Ok(ReloadOutcome::TableFull);
     }

@@ -49,6 +49,37 @@ const MUTATIONS: &[(&str, &str, &[&str])] = &[
     ("negative-downtime-credited", "--nodes 3 --replicas 1 --faults wall-clock-step,power-loss", &["I6", "I2"]),
     ("double-rollback", "--nodes 3 --replicas 1 --faults inspection", &["I2"]),
     ("denials-kept", "--script raised-limit", &["a raised limit"]),
+
+    // Limit types and overrides.
+    ("only-first-limit-counts", "--limit-script buckets", &["L1"]),
+    ("rate-change-resets-usage", "--limit-script buckets", &["L1"]),
+    ("type-change-resets-usage", "--limit-script buckets", &["L1"]),
+    ("arrival-time-rounded", "--limit-script buckets", &["L1"]),
+    ("refill-refunded", "--limit-script buckets", &["L1"]),
+    ("bucket-not-quarantined", "--limit-script lost-counts", &["L1"]),
+    ("clock-error-ignored", "--limit-script midnight", &["L2"]),
+    ("period-end-moves-earlier", "--limit-script midnight", &["L2"]),
+    ("quota-expires-early", "--limit-script midnight", &["L2"]),
+    ("clock-step-ignored", "--limit-script stepped-clocks", &["L2"]),
+    ("clock-skew-ignored", "--limit-script skewed-clock", &["L2"]),
+    ("quota-not-quarantined", "--limit-script lost-counts", &["L2"]),
+    ("set-usage-frees-other-limits", "--limit-script lost-counts", &["L2"]),
+    ("check-ignores-concurrency", "--limit-script abandoned-permit", &["L3"]),
+    ("renewal-extends-others", "--limit-script abandoned-permit", &["an abandoned permit"]),
+    ("expired-reservation-renewed", "--limit-script abandoned-permit", &["L3"]),
+    ("ttl-measured-from-response", "--limit-script paused-holder", &["L3"]),
+    ("reservation-not-committed", "--limit-script killed-owner", &["L3"]),
+    ("renewal-not-committed", "--limit-script killed-owner", &["L3"]),
+    ("concurrency-not-quarantined", "--limit-script lost-counts", &["L3"]),
+    ("override-not-synced", "--limit-script stored-override", &["L4"]),
+    ("evicted-override-dropped", "--limit-script stored-override", &["L4"]),
+    ("override-not-transferred", "--limit-script stored-override", &["L4"]),
+    ("file-beats-override", "--limit-script changed-override", &["L4"]),
+    ("override-never-expires", "--limit-script changed-override", &["an override expires"]),
+    ("override-resets-usage", "--limit-script changed-override", &["L5"]),
+    ("reset-clears-override", "--limit-script changed-override", &["L4"]),
+    ("denials-cached-until-retry", "--limit-script changed-override", &["L4"]),
+    ("block-not-committed", "--limit-script killed-owner", &["L6"]),
 ];
 
 /// Each mutation is caught by about one seed in three, or more often.
@@ -88,7 +119,8 @@ fn a_seed_replays_exactly_with_or_without_a_trace() {
 #[test]
 fn every_mutation_is_caught() {
     for (name, arguments, invariants) in MUTATIONS {
-        let search = format!("--seeds {MAX_SEEDS_PER_MUTATION} --jobs 1");
+        // With the other types of limit, their invariants could break before the expected one.
+        let search = format!("--seeds {MAX_SEEDS_PER_MUTATION} --jobs 1 --limit-types false");
         let (_, output) = simulate(&format!("--mutation {name} {arguments} {search}"));
         let is_broken = |invariant| output.contains(&format!("violation of {invariant}"));
         assert!(invariants.iter().any(is_broken), "{name}: {output}");
@@ -98,7 +130,7 @@ fn every_mutation_is_caught() {
 #[test]
 fn scripts_pass_without_a_mutation() {
     let plans: BTreeSet<_> = MUTATIONS.iter().map(|row| row.1).collect();
-    for arguments in plans.iter().filter(|plan| plan.contains("--script")) {
+    for arguments in plans.iter().filter(|plan| plan.contains("script ")) {
         assert_passes(&format!("{arguments} --seed 0"));
     }
 }

@@ -57,6 +57,10 @@ pub(in crate::sim) struct History {
     was_unreplicated: bool,
     /// Whether nodes quarantine what a power loss may have lost, so that no limit may be exceeded.
     quarantines: bool,
+    /// Whether a random fault has put a wall clock beyond its error bound.
+    has_wrong_clock: bool,
+    /// Until this time, a node may not know that it has lost its slots.
+    unstable_until: Millis,
 }
 
 impl History {
@@ -99,6 +103,27 @@ impl History {
         self.last_slot_lost = Some(now());
     }
 
+    pub(super) fn was_slot_lost_since(&self, time: Millis) -> bool {
+        self.last_slot_lost >= Some(time)
+    }
+
+    pub(in crate::sim) const fn record_wrong_clock(&mut self) {
+        self.has_wrong_clock = true;
+    }
+
+    pub(in crate::sim) const fn has_wrong_clock(&self) -> bool {
+        self.has_wrong_clock
+    }
+
+    /// Call this before random faults start, and once the cluster has recovered from them.
+    pub(in crate::sim) fn record_stability(&mut self, is_stable: bool) {
+        self.unstable_until = if is_stable { now() } else { Millis::MAX };
+    }
+
+    pub(super) const fn is_stable_since(&self, time: Millis) -> bool {
+        self.unstable_until <= time
+    }
+
     pub(in crate::sim) fn record_exit(&mut self) {
         self.last_exit = Some(now());
     }
@@ -135,14 +160,27 @@ impl History {
         live
     }
 
-    /// Whether the faults exceeded what the grant's durability promises to survive.
     fn may_be_lost(&self, grant: &GrantRecord) -> bool {
-        match grant.policy.durability {
-            Durability::None => self.was_replicated || self.last_exit >= Some(grant.requested),
+        self.may_have_lost(
+            grant.policy.durability,
+            grant.requested..=grant.acknowledged,
+        )
+    }
+
+    /// Whether the faults exceeded what `durability` promises for a change made during `made`.
+    pub(super) fn may_have_lost(
+        &self,
+        durability: Durability,
+        made: RangeInclusive<Millis>,
+    ) -> bool {
+        let (earliest, latest) = made.into_inner();
+        match durability {
+            Durability::None => self.was_replicated || self.last_exit >= Some(earliest),
             Durability::Process if !self.quarantines => {
-                let losses = self.lost_writes.iter().filter(|(_, period)| {
-                    *period.start() <= grant.acknowledged && grant.requested <= *period.end()
-                });
+                let losses = self
+                    .lost_writes
+                    .iter()
+                    .filter(|(_, period)| *period.start() <= latest && earliest <= *period.end());
                 let machines: BTreeSet<_> = losses.map(|(machine, _)| machine).collect();
                 machines.len() >= if self.was_unreplicated { 1 } else { 2 }
             }

@@ -1,7 +1,7 @@
 //! What must hold in every run.
 //!
-//! [`history`] checks the responses that clients received. [`consensus`] and [`replication`] check
-//! the messages, disks and tables of the nodes:
+//! [`history`] and [`limits`] check the responses that clients received. [`consensus`] and
+//! [`replication`] check the messages, disks and tables of the nodes:
 //!
 //! - **I1** Acknowledged, unrefunded grants are at most the limit in every window of real time.
 //! - **I2** A grant counts every earlier acknowledged, unrefunded grant in its window, whichever
@@ -12,6 +12,14 @@
 //! - **I5** A replica that has applied a slot's latest commit counts every acknowledged, unrefunded
 //!   grant in the window.
 //! - **I6** Between two acknowledged grants, the slot clock advances by at most the real time.
+//! - **L1** In any interval, a token bucket grants at most its burst and what refills meanwhile.
+//! - **L2** A calendar quota grants at most its limit in each period of real time.
+//! - **L3** No more clients than a concurrency limit allows rely on a permit at once. A client does
+//!   so from the response until it releases the permit or is told of its loss.
+//! - **L4** A decision applies the last acknowledged override, or one that is concurrent with it or
+//!   in doubt. A cached denial may be one second behind.
+//! - **L5** A grant counts those that were made under earlier overrides.
+//! - **L6** Nothing is granted during a block that a denial has announced.
 //! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
 //!   its owner promises a higher ballot.
 //! - **O3**, **R1** A replica acknowledges only commits that are in its WAL, and none that it has
@@ -28,8 +36,10 @@
 
 mod consensus;
 mod history;
+mod limits;
 mod replication;
 
 pub(super) use self::consensus::ConsensusChecker;
 pub(super) use self::history::{GrantId, GrantRecord, History, PolicySpec};
+pub(super) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
 pub(super) use self::replication::ReplicationChecker;

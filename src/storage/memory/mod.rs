@@ -123,9 +123,16 @@ impl MemoryStore {
     #[cfg(any(test, feature = "simulator"))]
     #[must_use]
     pub(crate) fn power_loss(&self, seed: u64) -> Self {
+        self.power_loss_keeping(|unsynced| StdRng::seed_from_u64(seed).random_range(0..=unsynced))
+    }
+
+    /// Like [`Self::power_loss`], but `choose` says how many of the unsynced writes survive.
+    #[cfg(any(test, feature = "simulator"))]
+    #[must_use]
+    pub(crate) fn power_loss_keeping(&self, choose: impl FnOnce(usize) -> usize) -> Self {
         let mut disk = self.disk.lock();
         disk.closed = true;
-        let surviving = StdRng::seed_from_u64(seed).random_range(0..=disk.unsynced.len());
+        let surviving = choose(disk.unsynced.len());
         let mut image = disk.synced.clone();
         for write in disk.unsynced.iter().take(surviving) {
             image.apply(write.clone());

@@ -1,0 +1,300 @@
+//! Checks what clients see of each type of limit, and of overrides and blocks (L1 to L6).
+//!
+//! As in [`super::history`], a grant counts towards an interval only if the whole time from its
+//! request to its response lies within it.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use super::History;
+use crate::policy::Durability;
+use crate::sim::recorder::violation;
+use crate::sim::time::{MIDNIGHT, Millis, SECOND, now};
+use crate::{Decision, Source};
+
+/// How long a client may serve a denial from its cache.
+const DENIAL_CACHE_TTL: Millis = SECOND;
+
+/// A `retry_after` is converted from the slot clock, and rounded up by less than this.
+const RETRY_ROUNDING: Millis = 5;
+
+/// A policy with durability `process`, and what it guarantees for each key.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::sim) struct LimitSpec {
+    pub(in crate::sim) name: &'static str,
+    /// The contents of its table in the policy file.
+    pub(in crate::sim) fields: &'static str,
+    pub(in crate::sim) guarantees: &'static [Guarantee],
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(in crate::sim) enum Guarantee {
+    /// I1.
+    Window { limit: u64, window: Millis },
+    /// L1.
+    Bucket { burst: u64, per_second: u64 },
+    /// L2, in a zone that is `utc_offset` ahead of UTC.
+    Quota {
+        limit: u64,
+        period: Millis,
+        utc_offset: Millis,
+    },
+    /// L3.
+    Concurrency { limit: u64 },
+    /// L4 and L5. The policy and all overrides are sliding windows of the same length.
+    Overrides { default: u64, window: Millis },
+    /// L6.
+    Block { duration: Millis },
+}
+
+/// The history of each key of the [`LimitSpec`]s.
+#[derive(Debug, Default)]
+pub(in crate::sim) struct LimitHistory {
+    keys: BTreeMap<(&'static str, String), KeyHistory>,
+}
+
+impl LimitHistory {
+    pub(in crate::sim) fn key(&mut self, policy: LimitSpec, key: &str) -> &mut KeyHistory {
+        let entry = self.keys.entry((policy.name, key.to_owned()));
+        entry.or_insert_with(|| KeyHistory {
+            name: format!("{}/{key}", policy.name),
+            guarantees: policy.guarantees,
+            ..KeyHistory::default()
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+pub(in crate::sim) struct KeyHistory {
+    name: String,
+    guarantees: &'static [Guarantee],
+    grants: Vec<Grant>,
+    overrides: Vec<OverrideChange>,
+    /// From the arrival of each denial to the end of the block that it has announced.
+    blocks: Vec<RangeInclusive<Millis>>,
+    /// Whether an admin may have lowered the usage. No limit holds after that.
+    was_reset: bool,
+}
+
+#[derive(Debug)]
+struct Grant {
+    requested: Millis,
+    acknowledged: Millis,
+    cost: u64,
+    /// The permits that the client has asked to get back.
+    refunded: u64,
+    /// Whether the client relies on the grant's permit of a concurrency limit.
+    is_held: bool,
+}
+
+impl Grant {
+    fn is_within(&self, interval: &RangeInclusive<Millis>) -> bool {
+        interval.contains(&self.requested) && interval.contains(&self.acknowledged)
+    }
+}
+
+#[derive(Debug)]
+struct OverrideChange {
+    requested: Millis,
+    /// `None` while it is in doubt. It may then take effect at any time.
+    acknowledged: Option<Millis>,
+    /// `None` for a deletion, and 0 for a block.
+    limit: Option<u64>,
+    expires_in: Option<Millis>,
+}
+
+impl KeyHistory {
+    /// Checks a decision that has just arrived. Returns the index of the grant, if it is one. Its
+    /// permit counts as held until [`Self::record_release`].
+    pub(in crate::sim) fn record_decision(
+        &mut self,
+        requested: Millis,
+        cost: u64,
+        decision: &Decision,
+        faults: &History,
+    ) -> Option<usize> {
+        tracing::debug!("{cost} of {} at {requested} ms: {decision:?}", self.name);
+        if !decision.allowed {
+            // A denial needs no quorum, so an owner that has been replaced can still send one.
+            if faults.is_stable_since(requested) {
+                self.check_denial(requested, decision, faults);
+            }
+            return None;
+        }
+        self.grants.push(Grant {
+            requested,
+            acknowledged: now(),
+            cost,
+            refunded: 0,
+            is_held: true,
+        });
+        for &guarantee in self.guarantees {
+            if let Guarantee::Overrides { default, .. } = guarantee {
+                self.check_override(requested, decision.limit, default, faults);
+            }
+            if !self.was_reset {
+                self.check_grant(guarantee, decision.limit, faults);
+            }
+        }
+        Some(self.grants.len() - 1)
+    }
+
+    /// Call this before the refund is sent: it may take effect even if it fails.
+    pub(in crate::sim) fn record_refund(&mut self, grant: usize, permits: u64) {
+        self.grants[grant].refunded = permits;
+    }
+
+    pub(in crate::sim) fn record_release(&mut self, grant: usize) {
+        self.grants[grant].is_held = false;
+    }
+
+    /// The holder of `grant` relies on it again, because a renewal has succeeded.
+    pub(in crate::sim) fn record_renewal(&mut self, grant: usize, faults: &History) {
+        self.grants[grant].is_held = true;
+        for &guarantee in self.guarantees {
+            if let Guarantee::Concurrency { limit } = guarantee {
+                self.check_holders(limit, faults);
+            }
+        }
+    }
+
+    pub(in crate::sim) const fn record_reset(&mut self) {
+        self.was_reset = true;
+    }
+
+    /// Call this before the change is sent. Returns its index.
+    pub(in crate::sim) fn record_override(
+        &mut self,
+        limit: Option<u64>,
+        expires_in: Option<Millis>,
+    ) -> usize {
+        self.overrides.push(OverrideChange {
+            requested: now(),
+            acknowledged: None,
+            limit,
+            expires_in,
+        });
+        self.overrides.len() - 1
+    }
+
+    pub(in crate::sim) fn record_override_acknowledged(&mut self, change: usize) {
+        self.overrides[change].acknowledged = Some(now());
+    }
+
+    fn check_denial(&mut self, requested: Millis, denial: &Decision, faults: &History) {
+        for &guarantee in self.guarantees {
+            match (guarantee, denial.source) {
+                (Guarantee::Overrides { default, .. }, Source::Cached) => {
+                    let earliest = requested.saturating_sub(DENIAL_CACHE_TTL + 1);
+                    self.check_override(earliest, denial.limit, default, faults);
+                }
+                (Guarantee::Overrides { default, .. }, _) => {
+                    self.check_override(requested, denial.limit, default, faults);
+                }
+                (Guarantee::Block { duration }, Source::Owner | Source::Proxied) => {
+                    let left = Millis::try_from(denial.retry_after.as_millis());
+                    let until = requested + left.unwrap_or(duration).min(duration);
+                    self.blocks.push(now()..=until - RETRY_ROUNDING);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Checks the newest grant, which was made under a limit of `stated_limit`.
+    fn check_grant(&self, guarantee: Guarantee, stated_limit: u64, faults: &History) {
+        let grant = self.grants.last().expect("it has just been added");
+        // Times are rounded down to the millisecond.
+        let window_start = |window: Millis| (now() + 2).saturating_sub(window);
+        let check = |invariant, during: RangeInclusive<Millis>, limit| {
+            let permits = self.permits_during(&during, faults);
+            if permits > limit {
+                let details = format!("{permits} permits, not {limit}, during {during:?} ms");
+                violation(invariant, format!("{}: {details}", self.name));
+            }
+        };
+        match guarantee {
+            Guarantee::Window { limit, window } => {
+                check("I1: the limit holds", window_start(window)..=now(), limit);
+            }
+            Guarantee::Bucket { burst, per_second } => {
+                for start in self.grants.iter().map(|first| first.requested) {
+                    let limit = burst + per_second * (now() - start + 2) / SECOND;
+                    check("L1: a token bucket holds", start..=now(), limit);
+                }
+            }
+            Guarantee::Quota { .. } if faults.has_wrong_clock() => {}
+            Guarantee::Quota {
+                limit,
+                period,
+                utc_offset,
+            } => {
+                let elapsed = (now() + utc_offset + period - MIDNIGHT) % period;
+                let start = now().saturating_sub(elapsed);
+                check("L2: a calendar quota holds", start..=now(), limit);
+            }
+            Guarantee::Concurrency { limit } => self.check_holders(limit, faults),
+            Guarantee::Overrides { window, .. } => {
+                // Grants that overlap this one may have been made later, under a higher limit.
+                let before = window_start(window)..=grant.requested;
+                let left = stated_limit.saturating_sub(grant.cost);
+                check("L5: an override keeps the usage", before, left);
+            }
+            Guarantee::Block { .. } => {
+                if let Some(block) = self.blocks.iter().find(|block| grant.is_within(block)) {
+                    let details = format!("{}: {grant:?} during {block:?} ms", self.name);
+                    violation("L6: a block lasts", details);
+                }
+            }
+        }
+    }
+
+    /// The least that the key can have been granted, and not refunded, during `interval`.
+    fn permits_during(&self, interval: &RangeInclusive<Millis>, faults: &History) -> u64 {
+        let (mut permits, mut stray_refunds) = (0, 0);
+        for grant in &self.grants {
+            if faults.may_have_lost(Durability::Process, grant.requested..=grant.acknowledged) {
+                // A refund of a grant that was lost takes the permits from other grants.
+                stray_refunds += grant.refunded;
+            } else if grant.is_within(interval) {
+                permits += grant.cost - grant.refunded;
+            }
+        }
+        permits.saturating_sub(stray_refunds)
+    }
+
+    fn check_holders(&self, limit: u64, faults: &History) {
+        // A holder also depends on its renewals, which the client makes unseen.
+        let is_safe = |it: &Grant| !faults.may_have_lost(Durability::Process, it.requested..=now());
+        let holders = self.grants.iter().filter(|it| it.is_held && is_safe(it));
+        let holders: Vec<_> = holders.collect();
+        if holders.len() as u64 > limit {
+            let details = format!("{} is held by {holders:?}", self.name);
+            violation("L3: a concurrency limit holds", details);
+        }
+    }
+
+    /// Checks that some override, or else the `default`, can have given the key this `limit`
+    /// between `since` and now.
+    fn check_override(&self, since: Millis, limit: u64, default: u64, faults: &History) {
+        let is_done_by = |change: &OverrideChange, time| {
+            (change.acknowledged).is_some_and(|acknowledged| acknowledged <= time)
+        };
+        let done = self.overrides.iter().filter(|it| is_done_by(it, since));
+        let latest = done.map(|change| change.requested).max();
+        let is_replaced = |change: &OverrideChange| latest.is_some_and(|at| is_done_by(change, at));
+        let gives_limit = |change: &OverrideChange| {
+            let may_be_gone = change.limit.is_none()
+                || (change.expires_in).is_some_and(|span| change.requested + span <= now())
+                || faults.was_slot_lost_since(change.requested);
+            change.limit == Some(limit) || (may_be_gone && limit == default)
+        };
+        let candidates = self.overrides.iter().filter(|it| !is_replaced(it));
+        let candidates: Vec<_> = candidates.collect();
+        let is_original = latest.is_none() && limit == default;
+        if !is_original && !candidates.iter().copied().any(gives_limit) {
+            let details = format!("{} has a limit of {limit} after {candidates:?}", self.name);
+            violation("L4: an acknowledged override applies", details);
+        }
+    }
+}

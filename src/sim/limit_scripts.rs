@@ -1,0 +1,396 @@
+//! Short sequences of requests and faults for the rules of the limit types and of overrides. Each
+//! step takes a key to its limit, does what one rule is about, and then asks for more.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use futures_util::future::join_all;
+
+use super::invariants::{Guarantee, LimitSpec};
+use super::limit_workload::{
+    self, BUCKET, CONCURRENT, LOGIN, LimitCaller, MIXED, MORPHING, MORPHS, PLAN, QUOTA,
+    override_with, per_calendar_minute,
+};
+use super::machine::{Crash, MAX_CLOCK_ERROR};
+use super::network::MachineId;
+use super::recorder::violation;
+use super::time::{MIDNIGHT, Millis, SECOND, now, sleep};
+use super::world::{CLIENT_MACHINE, World};
+use crate::config::AfterPowerLoss;
+use crate::policy::KeyOverride;
+use crate::protocol::admin::NodeCommand;
+
+/// A key has the same owner under every policy.
+const KEY: &str = "key-0";
+
+const MINUTE: Millis = 60 * SECOND;
+
+/// Refills several permits in a millisecond.
+const FAST: LimitSpec = LimitSpec {
+    name: "fast",
+    fields: r#"limit = "2000/s burst 4""#,
+    guarantees: &[Guarantee::Bucket {
+        burst: 4,
+        per_second: 2000,
+    }],
+};
+
+/// Its day ends 23 hours after [`MIDNIGHT`].
+const DAILY: LimitSpec = LimitSpec {
+    name: "daily",
+    fields: "limit = \"4/calendar-day\"\ntimezone = \"Europe/Berlin\"",
+    guarantees: &[Guarantee::Quota {
+        limit: 4,
+        period: 24 * 60 * MINUTE,
+        utc_offset: 60 * MINUTE,
+    }],
+};
+
+const TWO_QUOTAS: LimitSpec = LimitSpec {
+    name: "two-quotas",
+    fields: r#"limits = ["100/calendar-month", "4/calendar-minute"]"#,
+    guarantees: &[per_calendar_minute(4)],
+};
+
+const EXCLUSIVE: LimitSpec = LimitSpec {
+    name: "exclusive",
+    fields: "limit = \"1 concurrent\"\nmax_ttl = \"3s\"",
+    guarantees: &[Guarantee::Concurrency { limit: 1 }],
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum LimitScript {
+    /// Token buckets are refunded, mixed with other limits, and changed
+    Buckets,
+    /// A period ends while clocks are slightly ahead, after a hand-off and a change of zone
+    Midnight,
+    /// All wall clocks step into the next period
+    SteppedClocks,
+    /// An owner restarts with its wall clock in the next period
+    SkewedClock,
+    /// A power loss takes the counts of each type of limit, and an admin sets a key's usage
+    LostCounts,
+    /// One of two holders stops renewing its permit, and tries again when that has expired
+    AbandonedPermit,
+    /// A holder is paused while its permit is on the way, and then cannot renew it
+    PausedHolder,
+    /// An owner is killed after a renewal, a block and a reservation
+    KilledOwner,
+    /// An override is raised, expires, and outlasts a reset
+    ChangedOverride,
+    /// An override goes through a power loss, an eviction and a hand-off
+    StoredOverride,
+}
+
+impl LimitScript {
+    pub(super) fn run(self) {
+        let quarantines = self == Self::LostCounts;
+        let world = &mut World::start(3, &policy_file(), move |options| {
+            options.cluster.replicas = 1;
+            if quarantines {
+                options.after_power_loss = AfterPowerLoss::Quarantine;
+            }
+            if self == Self::StoredOverride {
+                options.max_keys = 16;
+                options.storage.checkpoint_interval = Duration::from_secs(1);
+            }
+        });
+        let history = &world.environment().history;
+        history.borrow_mut().record_replicas(1, quarantines);
+        match self {
+            Self::Buckets => buckets(world),
+            Self::Midnight => midnight(world),
+            Self::SteppedClocks => stepped_clocks(world),
+            Self::SkewedClock => skewed_clock(world),
+            Self::LostCounts => lost_counts(world),
+            Self::AbandonedPermit => abandoned_permit(world),
+            Self::PausedHolder => paused_holder(world),
+            Self::KilledOwner => killed_owner(world),
+            Self::ChangedOverride => changed_override(world),
+            Self::StoredOverride => stored_override(world),
+        }
+    }
+}
+
+fn buckets(world: &mut World) {
+    with_client(world, async |caller| {
+        let first = caller.check(BUCKET, KEY, 4).await;
+        sleep(1600).await;
+        use_up(caller, BUCKET).await;
+        let first = first.expect("the bucket was full");
+        caller.refund(BUCKET, KEY, first).await;
+        try_for_more(caller, BUCKET).await;
+
+        join_all((0..40).map(|_| caller.check(FAST, KEY, 1))).await;
+
+        for _ in 0..10 {
+            if let Some(permit) = caller.reserve(MIXED, KEY, 1, SECOND).await {
+                caller.hold(MIXED, KEY, &permit, 0).await;
+            }
+        }
+
+        use_up(caller, MORPHING).await;
+        for limits in MORPHS {
+            let value = Some(override_with(limits));
+            caller.set_override(MORPHING, KEY, value).await;
+            try_for_more(caller, MORPHING).await;
+        }
+    });
+}
+
+fn midnight(world: &mut World) {
+    for id in world.machines() {
+        world.machine(id).advance_wall_clock(MAX_CLOCK_ERROR);
+    }
+    with_client(world, async |caller| {
+        use_up(caller, QUOTA).await;
+        expect_grant(caller, DAILY, "script").await;
+    });
+    world.admin(1, async |admin| {
+        let file = policy_file().replace("Europe/Berlin", "UTC");
+        admin.apply_policies(&file).await.map(drop)
+    });
+    // A hand-off drops the states that have expired.
+    world.run_for((MIDNIGHT - 2 * SECOND).saturating_sub(now()));
+    drain_owner(world);
+    with_client(world, async |caller| {
+        use_up(caller, DAILY).await;
+        sleep((MIDNIGHT - MAX_CLOCK_ERROR / 2).saturating_sub(now())).await;
+        try_for_more(caller, QUOTA).await;
+        sleep(2 * MAX_CLOCK_ERROR).await;
+        expect_grant(caller, QUOTA, "a new period starts unused").await;
+        try_for_more(caller, DAILY).await;
+    });
+}
+
+/// The clocks still agree with each other, so only the step gives them away.
+fn stepped_clocks(world: &mut World) {
+    with_client(world, async |caller| use_up(caller, QUOTA).await);
+    for id in world.machines() {
+        world.machine(id).advance_wall_clock(MINUTE);
+    }
+    with_client(world, async |caller| try_for_more(caller, QUOTA).await);
+}
+
+/// The new process sees no step, so only its peers give the clock away.
+fn skewed_clock(world: &mut World) {
+    with_client(world, async |caller| use_up(caller, QUOTA).await);
+    world.machine(owner(world)).advance_wall_clock(MINUTE);
+    restart_owner(world, Crash::Kill);
+    world.run_for(3 * SECOND);
+    with_client(world, async |caller| try_for_more(caller, QUOTA).await);
+}
+
+fn lost_counts(world: &mut World) {
+    const COUNTED: [LimitSpec; 3] = [BUCKET, QUOTA, TWO_QUOTAS];
+    with_client(world, async |caller| {
+        for policy in COUNTED {
+            use_up(caller, policy).await;
+        }
+        start_holder(caller, EXCLUSIVE, 3 * SECOND).await;
+    });
+    disconnect_clients(world);
+    restart_owner(world, Crash::PowerLoss);
+    with_client(world, async |caller| {
+        let result = caller
+            .client
+            .set_usage(TWO_QUOTAS.name, KEY, &[Some(4), None]);
+        result.await.expect("a quarantined key's usage can be set");
+        for policy in COUNTED {
+            try_for_more(caller, policy).await;
+        }
+        caller.reserve(EXCLUSIVE, KEY, 1, SECOND).await;
+    });
+}
+
+fn abandoned_permit(world: &mut World) {
+    with_client(world, async |caller| {
+        try_for_more(caller, EXCLUSIVE).await;
+
+        start_holder(caller, CONCURRENT, SECOND).await;
+        let permit = caller.reserve(CONCURRENT, KEY, 1, SECOND).await;
+        let permit = permit.expect("a permit is free");
+        caller.hold(CONCURRENT, KEY, &permit, 0).await;
+        let grant = permit.grant;
+        let token = caller.abandon(permit).expect("the client is connected");
+        sleep(SECOND + 10).await;
+        let next = caller.reserve(CONCURRENT, KEY, 1, SECOND).await;
+        if next.is_none() {
+            violation("an abandoned permit returns", "its time to live has passed");
+        }
+        caller.resume(CONCURRENT, KEY, &token, grant).await;
+    });
+}
+
+fn paused_holder(world: &mut World) {
+    let has_asked = Rc::new(Cell::new(false));
+    let set_asked = Rc::clone(&has_asked);
+    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    world.spawn(async move {
+        let caller = LimitCaller::new(builder.timeout(Duration::from_secs(5)), environment);
+        // Connects to the owner.
+        for _ in 0..2 {
+            sleep(100).await;
+            caller.client.peek(EXCLUSIVE.name, KEY).await.ok();
+        }
+        set_asked.set(true);
+        start_holder(&caller, EXCLUSIVE, 2 * SECOND).await;
+    });
+    world.run_until(5 * SECOND, |_| has_asked.get());
+    world.pause_clients_for(SECOND / 2);
+    // The response arrives, but nothing more is sent.
+    for is_cut in [true, false] {
+        for id in world.machines() {
+            world.network().set_cut(CLIENT_MACHINE, id, is_cut);
+        }
+        world.run_for(if is_cut { 10 } else { 0 });
+    }
+    disconnect_clients(world);
+    with_client(world, async |caller| {
+        sleep(1600).await;
+        start_holder(caller, EXCLUSIVE, SECOND).await;
+    });
+}
+
+fn killed_owner(world: &mut World) {
+    with_client(world, async |caller| {
+        start_holder(caller, EXCLUSIVE, 3 * SECOND).await;
+        sleep(2 * SECOND).await;
+        use_up(caller, LOGIN).await;
+        // By now, only renewals keep the permit, and only the block denies the login.
+        sleep(1100).await;
+        for _ in 0..2 {
+            start_holder(caller, CONCURRENT, 3 * SECOND).await;
+        }
+    });
+    disconnect_clients(world);
+    restart_owner(world, Crash::Kill);
+    with_client(world, async |caller| {
+        for policy in [EXCLUSIVE, CONCURRENT] {
+            caller.reserve(policy, KEY, 1, SECOND).await;
+        }
+        try_for_more(caller, LOGIN).await;
+    });
+}
+
+fn changed_override(world: &mut World) {
+    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    with_client(world, async |admin| {
+        // Another client, because a client's own changes clear its cache.
+        let caching = &LimitCaller::new(builder, environment);
+        caching.client.peek(PLAN.name, KEY).await.ok();
+        sleep(100).await;
+        use_up(caching, PLAN).await;
+        let pro = Some(KeyOverride::tier("pro"));
+        admin.set_override(PLAN, KEY, pro).await;
+        sleep(SECOND + 10).await;
+        use_up(caching, PLAN).await;
+
+        admin.reset(PLAN, KEY).await;
+        expect_grant(admin, PLAN, "script").await;
+
+        let block = KeyOverride::blocked().expires_in(Duration::from_millis(100));
+        admin.set_override(PLAN, KEY, Some(block)).await;
+        try_for_more(admin, PLAN).await;
+        sleep(110).await;
+        expect_grant(admin, PLAN, "an override expires").await;
+    });
+}
+
+fn stored_override(world: &mut World) {
+    let expect_override = async |caller: &LimitCaller| expect_grant(caller, PLAN, "script").await;
+    with_client(world, async |caller| {
+        let value = Some(override_with("9/4s"));
+        caller.set_override(PLAN, KEY, value).await;
+    });
+    restart_owner(world, Crash::PowerLoss);
+    with_client(world, expect_override);
+    with_client(world, async |caller| {
+        // Only a key that a checkpoint has saved can be evicted.
+        sleep(1100).await;
+        for round in 0..10 {
+            let keys = (0..40).map(|number| format!("other-{round}-{number}"));
+            let keys: Vec<_> = keys.collect();
+            join_all(keys.iter().map(|key| caller.check(QUOTA, key, 1))).await;
+            sleep(100).await;
+        }
+    });
+    with_client(world, expect_override);
+    drain_owner(world);
+    with_client(world, expect_override);
+}
+
+fn policy_file() -> String {
+    let own = [FAST, DAILY, TWO_QUOTAS, EXCLUSIVE];
+    limit_workload::policy_file(&[&limit_workload::POLICIES[..], &own].concat())
+}
+
+/// Runs `work` with a new client, which has no denial cache and waits for a restarting owner.
+fn with_client(world: &mut World, work: impl AsyncFnOnce(&LimitCaller) + 'static) {
+    let builder = world.client().timeout(Duration::from_secs(5));
+    let environment = Rc::clone(world.environment());
+    world.run_task(async move {
+        work(&LimitCaller::new(builder.denial_cache(0), environment)).await;
+    });
+}
+
+async fn expect_grant(caller: &LimitCaller, policy: LimitSpec, invariant: &str) {
+    if caller.check(policy, KEY, 1).await.is_none() {
+        violation(invariant, format!("{} is not granted", policy.name));
+    }
+}
+
+/// Takes at least one permit, and all that are left.
+async fn use_up(caller: &LimitCaller, policy: LimitSpec) {
+    expect_grant(caller, policy, "script").await;
+    try_for_more(caller, policy).await;
+}
+
+async fn try_for_more(caller: &LimitCaller, policy: LimitSpec) {
+    while caller.check(policy, KEY, 1).await.is_some() {}
+}
+
+/// Takes a permit, and holds it in the background for as long as it can be renewed.
+async fn start_holder(caller: &LimitCaller, policy: LimitSpec, ttl: Millis) {
+    let Some(permit) = caller.reserve(policy, KEY, 1, ttl).await else {
+        return violation("script", format!("{} has no free permit", policy.name));
+    };
+    let caller = caller.clone();
+    tokio::task::spawn_local(async move { caller.hold(policy, KEY, &permit, MINUTE).await });
+}
+
+/// Cuts off the existing clients for good, so that their holders learn nothing from the nodes.
+fn disconnect_clients(world: &World) {
+    world.network().close_sockets(CLIENT_MACHINE);
+}
+
+fn owner(world: &World) -> MachineId {
+    let owner = world.chosen(world.slot_of(KEY)).map(|config| config.owner);
+    let mut machines = world.machines().into_iter();
+    let machine = machines.find(|&id| world.node_id(id) == owner);
+    machine.expect("the cluster has settled")
+}
+
+/// A power loss takes everything that was not synced.
+fn restart_owner(world: &mut World, crash: Crash) {
+    let id = owner(world);
+    world.machine(id).disk().borrow_mut().lose_all_unsynced();
+    world.crash(id, crash);
+    world.run_for(1);
+    world.start_node(id);
+    let slot = world.slot_of(KEY);
+    let is_served = |world: &World| world.node(id).is_some_and(|node| node.0.serves(slot));
+    if !world.run_until(SECOND, is_served) {
+        violation("script", "the owner has not restarted in time");
+    }
+}
+
+fn drain_owner(world: &mut World) {
+    let id = owner(world);
+    world.command(id, NodeCommand::Drain);
+    if !world.run_until(1500, |world| owner(world) != id) {
+        violation("script", "the slot has not moved in time");
+    }
+}

@@ -1,0 +1,424 @@
+//! A client that uses token buckets, calendar quotas, concurrency limits, overrides and blocks, and
+//! records what it sees.
+
+use std::cell::{Cell, RefMut};
+use std::fmt::Write as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rand::seq::IndexedRandom;
+use rand::{random_bool, random_range};
+
+use super::invariants::{Guarantee, KeyHistory, LimitSpec};
+use super::machine::Environment;
+use super::recorder;
+use super::time::{Millis, SECOND, now, sleep};
+use super::workload::{count_result, key};
+use super::world::World;
+use crate::api::Reservation;
+use crate::client::{ClientBuilder, Routing};
+use crate::policy::{KeyOverride, OverrideLimits};
+use crate::{Client, Decision, Error};
+
+pub(super) const BUCKET: LimitSpec = LimitSpec {
+    name: "bucket",
+    fields: r#"limit = "2/s burst 4""#,
+    guarantees: &[Guarantee::Bucket {
+        burst: 4,
+        per_second: 2,
+    }],
+};
+
+/// Overrides change its type and its rate. See [`MORPHS`].
+pub(super) const MORPHING: LimitSpec = LimitSpec {
+    name: "morphing",
+    fields: r#"limit = "4/4s""#,
+    guarantees: &[Guarantee::Bucket {
+        burst: 4,
+        per_second: 1,
+    }],
+};
+
+/// Limits that grant no more than [`MORPHING`] guarantees.
+pub(super) const MORPHS: [&str; 3] = ["1/s burst 4", "1/2s burst 4", "4/4s"];
+
+pub(super) const QUOTA: LimitSpec = LimitSpec {
+    name: "quota",
+    fields: r#"limit = "12/calendar-minute""#,
+    guarantees: &[per_calendar_minute(12)],
+};
+
+pub(super) const CONCURRENT: LimitSpec = LimitSpec {
+    name: "concurrent",
+    fields: "limit = \"2 concurrent\"\nmax_ttl = \"3s\"",
+    guarantees: &[Guarantee::Concurrency { limit: 2 }],
+};
+
+pub(super) const MIXED: LimitSpec = LimitSpec {
+    name: "mixed",
+    fields: r#"limits = ["3 concurrent", "2/s burst 4", "6/2s", "15/calendar-minute"]
+max_ttl = "3s""#,
+    guarantees: &[
+        Guarantee::Concurrency { limit: 3 },
+        BUCKET.guarantees[0],
+        Guarantee::Window {
+            limit: 6,
+            window: 2 * SECOND,
+        },
+        per_calendar_minute(15),
+    ],
+};
+
+/// Its overrides differ in their limits, so a decision reveals which one it has applied.
+pub(super) const PLAN: LimitSpec = LimitSpec {
+    name: "plan",
+    fields: r#"limit = "3/4s"
+tier = { pro = "5/4s" }
+override = { "key-*" = "4/4s" }"#,
+    guarantees: &[Guarantee::Overrides {
+        default: 4,
+        window: 4 * SECOND,
+    }],
+};
+
+const PRO_LIMIT: u64 = 5;
+
+pub(super) const LOGIN: LimitSpec = LimitSpec {
+    name: "login",
+    fields: "limit = \"2/s\"\nblock_for = \"3s\"",
+    guarantees: &[
+        Guarantee::Window {
+            limit: 2,
+            window: SECOND,
+        },
+        Guarantee::Block {
+            duration: 3 * SECOND,
+        },
+    ],
+};
+
+pub(super) const POLICIES: [LimitSpec; 7] =
+    [BUCKET, MORPHING, QUOTA, CONCURRENT, MIXED, PLAN, LOGIN];
+
+/// The longest that a key takes to recover: the time to refill the slowest of [`MORPHS`].
+const MAX_RECOVERY: Millis = 8 * SECOND;
+
+/// The number of keys per policy. They are few, so that each reaches its limits.
+const KEYS: u32 = 3;
+
+pub(super) const fn per_calendar_minute(limit: u64) -> Guarantee {
+    Guarantee::Quota {
+        limit,
+        period: 60 * SECOND,
+        utc_offset: 0,
+    }
+}
+
+pub(super) fn policy_file(policies: &[LimitSpec]) -> String {
+    let mut text = String::new();
+    for LimitSpec { name, fields, .. } in policies {
+        writeln!(text, "[policy.{name}]\n{fields}").expect("writing to a string cannot fail");
+    }
+    text
+}
+
+/// Starts a client that runs until the returned flag is cleared.
+pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
+    let is_running = Rc::new(Cell::new(true));
+    let routing = choose(&[Routing::Owners, Routing::NonOwners]);
+    let builder = world.client().routing(routing);
+    let (environment, keeps_running) = (Rc::clone(world.environment()), Rc::clone(&is_running));
+    world.spawn(async move {
+        let caller = LimitCaller::new(builder, environment);
+        while keeps_running.get() {
+            let is_in_burst = caller.environment.is_in_burst();
+            if random_bool(if is_in_burst { 0.5 } else { 0.08 }) {
+                let caller = caller.clone();
+                tokio::task::spawn_local(async move { caller.random_request().await });
+            }
+            sleep(2).await;
+        }
+    });
+    is_running
+}
+
+/// Checks that a healthy, idle cluster grants every key again. It does not wait for the end of a
+/// calendar period, but sets the usage as an admin would.
+pub(super) fn check_liveness(world: &mut World) {
+    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    world.run_task(async move {
+        let caller = LimitCaller::new(builder.timeout(Duration::from_secs(5)), environment);
+        let keys = |policy| (0..KEYS).map(move |number| (policy, key(number)));
+        let keys: Vec<_> = POLICIES.into_iter().flat_map(keys).collect();
+        join_all(
+            keys.iter()
+                .map(|(policy, key)| caller.await_recovery(*policy, key)),
+        )
+        .await;
+    });
+}
+
+fn choose<T: Copy>(items: &[T]) -> T {
+    *items.choose(&mut rand::rng()).expect("not empty")
+}
+
+/// An override with its own `limits`.
+pub(super) fn override_with(limits: &str) -> KeyOverride {
+    KeyOverride::limits(limits.parse().expect("the limits are valid"))
+}
+
+/// A client that checks each decision against the history of its key.
+#[derive(Clone)]
+pub(super) struct LimitCaller {
+    pub(super) client: Client,
+    environment: Rc<Environment>,
+}
+
+/// A reservation that its holder relies on, and the index of its grant.
+pub(super) struct Permit {
+    pub(super) reservation: Reservation,
+    pub(super) grant: usize,
+}
+
+impl LimitCaller {
+    /// Must be called on the clients' machine.
+    pub(super) fn new(builder: ClientBuilder, environment: Rc<Environment>) -> Self {
+        Self {
+            client: builder.connect_lazy().expect("the options are valid"),
+            environment,
+        }
+    }
+
+    async fn random_request(&self) {
+        let (key, cost) = (&key(random_range(0..KEYS)), random_range(1..=2));
+        match random_range(0..100) {
+            0..30 => {
+                let policy = choose(&[BUCKET, MORPHING, QUOTA]);
+                let grant = self.check(policy, key, cost).await;
+                if let Some(grant) = grant.filter(|_| random_bool(0.2)) {
+                    sleep(random_range(0..SECOND)).await;
+                    self.refund(policy, key, grant).await;
+                }
+            }
+            30..65 => {
+                let policy = choose(&[BUCKET, QUOTA, CONCURRENT, CONCURRENT, MIXED, MIXED]);
+                self.random_work(policy, key, cost).await;
+            }
+            65..90 => drop(self.check(choose(&[PLAN, PLAN, LOGIN]), key, 1).await),
+            90..93 => {
+                let value = Some(override_with(choose(&MORPHS))).filter(|_| random_bool(0.8));
+                self.set_override(MORPHING, key, value).await;
+            }
+            93..99 => self.set_override(PLAN, key, random_plan()).await,
+            // Only one key, because its usage can no longer be checked.
+            _ => self.reset(PLAN, "key-0").await,
+        }
+    }
+
+    /// Holds a reservation, often for long enough to renew it, and then settles or abandons it.
+    async fn random_work(&self, policy: LimitSpec, key: &str, estimate: u64) {
+        let ttl = choose(&[600, 2 * SECOND]);
+        let Some(permit) = self.reserve(policy, key, estimate, ttl).await else {
+            return;
+        };
+        let duration = random_range(0..2 * SECOND);
+        self.hold(policy, key, &permit, duration).await;
+        if random_bool(0.2) {
+            recorder::count("holder: abandoned");
+            return drop(self.abandon(permit));
+        }
+        let actual = random_range(0..=estimate + 1);
+        (self.history(policy, key)).record_refund(permit.grant, estimate.saturating_sub(actual));
+        count_result("settle", &permit.reservation.settle(actual).await);
+    }
+
+    async fn await_recovery(&self, policy: LimitSpec, key: &str) {
+        let is_quota = |guarantee: &Guarantee| matches!(guarantee, Guarantee::Quota { .. });
+        let quota = policy.guarantees.iter().position(is_quota);
+        if quota.is_some() && self.environment.history.borrow().has_wrong_clock() {
+            return;
+        }
+        // The last holders take two seconds, and their permits may take two more to expire.
+        let deadline = now() + 4 * SECOND + MAX_RECOVERY;
+        for attempt in 0.. {
+            if let Some(permit) = self.reserve(policy, key, 1, SECOND).await {
+                return self.hold(policy, key, &permit, 0).await;
+            }
+            if now() > deadline {
+                let result = self.client.peek(policy.name, key).await;
+                let details = format!("{}/{key}: {result:?}", policy.name);
+                return recorder::violation("liveness", details);
+            }
+            if attempt == 0 && policy.name == PLAN.name {
+                self.set_override(PLAN, key, None).await;
+            }
+            if attempt == 0 && quota.is_some() {
+                let limits = policy.guarantees.iter();
+                let used: Vec<_> = limits.map(|it| is_quota(it).then_some(0)).collect();
+                self.history(policy, key).record_reset();
+                count_result(
+                    "set usage",
+                    &self.client.set_usage(policy.name, key, &used).await,
+                );
+            }
+            sleep(SECOND / 2).await;
+        }
+    }
+
+    /// Returns the grant, and its index in the key's history.
+    pub(super) async fn check(
+        &self,
+        policy: LimitSpec,
+        key: &str,
+        cost: u64,
+    ) -> Option<(crate::Grant, usize)> {
+        let requested = now();
+        let result = self.client.check(policy.name, key).cost(cost).await;
+        let index = self.record(policy, key, cost, requested, result.as_ref())?;
+        Some((result.ok()?.grant?, index))
+    }
+
+    pub(super) async fn refund(
+        &self,
+        policy: LimitSpec,
+        key: &str,
+        (grant, index): (crate::Grant, usize),
+    ) {
+        self.history(policy, key).record_refund(index, grant.cost);
+        count_result("refund", &self.client.refund(policy.name, key, grant).await);
+    }
+
+    /// The permit counts as held until [`Self::hold`] returns.
+    pub(super) async fn reserve(
+        &self,
+        policy: LimitSpec,
+        key: &str,
+        estimate: u64,
+        ttl: Millis,
+    ) -> Option<Permit> {
+        let requested = now();
+        let call = self.client.reserve(policy.name, key, estimate);
+        let mut result = call.ttl(Duration::from_millis(ttl)).await;
+        let reservation = result.as_mut().ok().and_then(|it| it.reservation.take());
+        // The response may have taken longer than the time to live.
+        if let Some(reservation) = &reservation
+            && is_lost_within(reservation, 1).await
+        {
+            return None;
+        }
+        let decision = result.as_ref().map(|reserved| &reserved.decision);
+        let grant = self.record(policy, key, estimate, requested, decision)?;
+        reservation.map(|reservation| Permit { reservation, grant })
+    }
+
+    /// Relies on `permit` for `duration`, or until the client reports its loss.
+    pub(super) async fn hold(
+        &self,
+        policy: LimitSpec,
+        key: &str,
+        permit: &Permit,
+        duration: Millis,
+    ) {
+        if is_lost_within(&permit.reservation, duration).await {
+            recorder::count("holder: lost");
+        }
+        self.history(policy, key).record_release(permit.grant);
+    }
+
+    /// Stops renewing a reservation but leaves it open, as a crash would. Returns its token.
+    pub(super) fn abandon(&self, permit: Permit) -> Option<String> {
+        self.client.reservation_token(permit.reservation)
+    }
+
+    /// Renews an abandoned reservation. If that succeeds, its holder relies on it again.
+    pub(super) async fn resume(&self, policy: LimitSpec, key: &str, token: &str, grant: usize) {
+        let reservation = self.client.reservation_from_token(token);
+        if reservation
+            .expect("the token is valid")
+            .renew()
+            .await
+            .is_ok()
+        {
+            let faults = self.environment.history.borrow();
+            self.history(policy, key).record_renewal(grant, &faults);
+        }
+    }
+
+    /// Sets an override, or with `None` deletes it.
+    pub(super) async fn set_override(
+        &self,
+        policy: LimitSpec,
+        key: &str,
+        value: Option<KeyOverride>,
+    ) {
+        let limit = value.as_ref().map(|value| match &value.limits {
+            OverrideLimits::Limits(limits) => {
+                limits.as_slice().first().map_or(0, |it| it.permits())
+            }
+            OverrideLimits::Tier(_) => PRO_LIMIT,
+        });
+        let expires_in = value.as_ref().and_then(|value| value.expires_in_ms);
+        let change = self.history(policy, key).record_override(limit, expires_in);
+        let result = match value {
+            Some(value) => self.client.set_override(policy.name, key, value).await,
+            None => self.client.delete_override(policy.name, key).await,
+        };
+        count_result("override", &result);
+        if result.is_ok() {
+            (self.history(policy, key)).record_override_acknowledged(change);
+        }
+    }
+
+    pub(super) async fn reset(&self, policy: LimitSpec, key: &str) {
+        self.history(policy, key).record_reset();
+        count_result("reset", &self.client.reset(policy.name, key).await);
+    }
+
+    fn record(
+        &self,
+        policy: LimitSpec,
+        key: &str,
+        cost: u64,
+        requested: Millis,
+        result: Result<&Decision, &Error>,
+    ) -> Option<usize> {
+        let outcome = match result {
+            Ok(decision) if decision.allowed => "granted",
+            Ok(_) => "denied",
+            Err(error) => {
+                tracing::debug!("{}/{key}: {error}", policy.name);
+                "failed"
+            }
+        };
+        recorder::count(&format!("{}: {outcome}", policy.name));
+        let decision = result.ok().filter(|decision| !decision.is_degraded())?;
+        let faults = self.environment.history.borrow();
+        (self.history(policy, key)).record_decision(requested, cost, decision, &faults)
+    }
+
+    fn history(&self, policy: LimitSpec, key: &str) -> RefMut<'_, KeyHistory> {
+        let history = self.environment.limit_history.borrow_mut();
+        RefMut::map(history, |history| history.key(policy, key))
+    }
+}
+
+fn random_plan() -> Option<KeyOverride> {
+    let value = match random_range(0..6) {
+        0 => return None,
+        1 => KeyOverride::blocked(),
+        2 => KeyOverride::tier("pro"),
+        _ => override_with(&format!("{}/4s", random_range(PRO_LIMIT + 1..30))),
+    };
+    Some(if random_bool(0.2) {
+        value.expires_in(Duration::from_secs(1))
+    } else {
+        value
+    })
+}
+
+async fn is_lost_within(reservation: &Reservation, span: Millis) -> bool {
+    let span = Duration::from_millis(span);
+    let loss = tokio::time::timeout(span, reservation.renewal_failed());
+    loss.await.is_ok()
+}
