@@ -63,9 +63,9 @@ use crate::api::{Reservation, TokenKey};
 use crate::policy::KeyOverride;
 pub use crate::policy::{Limit, LimitError, Limits};
 pub use crate::protocol::admin::{
-    ActivePolicies, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner, LimitInspection,
-    NodeCommand, NodeLoad, NodeState, NodeStatus, PolicySummary, RingNode, RingStatus,
-    StorageHealth,
+    ActivePolicies, ClockHealth, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner,
+    LimitInspection, NodeCommand, NodeLoad, NodeState, NodeStatus, PolicySummary, RingNode,
+    RingStatus, StorageHealth,
 };
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};

@@ -23,8 +23,8 @@ pub fn mono_now() -> MonoTime {
     MonoTime::from_ns(seconds * 1_000_000_000 + ns)
 }
 
-/// Unix time in milliseconds. It can jump, so it is used only to estimate the downtime of a reboot
-/// and to order policy sets.
+/// Unix time in milliseconds. It can jump, so it is used only for calendar quotas, to estimate the
+/// downtime of a reboot and to order policy sets.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place that reads the wall clock"
@@ -37,6 +37,41 @@ pub(crate) fn wall_now_ms() -> u64 {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Reads `CLOCK_BOOTTIME`, which runs exactly like the wall clock, including slewing and suspend,
+/// except that it never steps.
+fn boot_now_ms() -> u64 {
+    if let Some(host) = simulation::host() {
+        return host.boot_now_ms();
+    }
+    let now = clock_gettime(ClockId::Boottime);
+    u64::try_from(now.tv_sec * 1000 + now.tv_nsec / 1_000_000).unwrap_or(0)
+}
+
+/// The wall clock and the boot clock at the same moment.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClockReading {
+    pub(crate) wall_ms: u64,
+    pub(crate) boot_ms: u64,
+}
+
+impl ClockReading {
+    /// The wall clock minus the boot clock. Only a step of the wall clock changes it.
+    pub(crate) const fn offset_ms(self) -> i64 {
+        self.wall_ms.wrapping_sub(self.boot_ms).cast_signed()
+    }
+}
+
+/// Reads both clocks. Tries again if the thread was preempted in between, which would look like a
+/// step.
+pub(crate) fn wall_and_boot_now() -> ClockReading {
+    loop {
+        let (boot_ms, wall_ms) = (boot_now_ms(), wall_now_ms());
+        if boot_now_ms() <= boot_ms + 1 {
+            return ClockReading { wall_ms, boot_ms };
+        }
+    }
 }
 
 /// The kernel's boot ID. Empty if it is unreadable, which is treated as a reboot.

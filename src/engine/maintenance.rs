@@ -1,4 +1,4 @@
-//! The maintenance thread: sweeps expired states and runs the [`Checkpointer`].
+//! The maintenance thread: sweeps expired states, watches the wall clock and runs the [`Checkpointer`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +61,7 @@ async fn run(engine: &Engine, config: &StorageConfig) {
             Wakeup::Evict => true,
             Wakeup::Stop => return,
         };
+        engine.wall_clock().tick();
         let sweep = eviction_requested || tick.is_multiple_of(TICKS_PER_SWEEP);
         if sweep {
             table.sweep(states.now());

@@ -79,12 +79,13 @@ pub(crate) use self::startup::{
 };
 use self::state_store::StateStore;
 use self::wal_source::WalSource;
+pub(crate) use self::wall_clock::ClockReport;
 use self::wall_clock::WallClockMonitor;
 use crate::algorithm::{LimitUsage, slot_to_real_ms};
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::{
-    Durability, KeyOverride, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, Policy,
-    PolicySet,
+    Durability, KeyOverride, LimitKind, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry,
+    Policy, PolicySet,
 };
 use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use crate::protocol::client::{
@@ -126,6 +127,7 @@ pub(crate) struct Engine {
     slots: SlotManager,
     states: Arc<StateStore>,
     quarantine: Arc<QuarantineManager>,
+    wall_clock: Arc<WallClockMonitor>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
     hot_keys: HotKeySampler,
@@ -185,7 +187,9 @@ impl Engine {
         let quarantine = Arc::new(quarantine);
         let counters = Arc::new(EngineCounters::default());
         let wall_clock = Arc::new(WallClockMonitor::new(options.max_clock_error));
-        states.table().set_wall_clock(wall_clock);
+        states
+            .table()
+            .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
         let engine = Self {
             policies: PolicyRegistry::new(KeyHasher::new(&recovered.info.key_secret)),
             inline: InlinePolicies::new(Arc::clone(&quarantine)),
@@ -195,6 +199,7 @@ impl Engine {
             slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
             states,
             quarantine,
+            wall_clock,
             quorum,
             counters,
             hot_keys: HotKeySampler::default(),
@@ -775,6 +780,9 @@ impl Engine {
         self.policies.replace(set, &self.table().layouts)?;
         self.ipv6_prefix
             .store(set.ipv6_prefix.bits(), Ordering::Relaxed);
+        let mut limits = set.policies.values().flat_map(Policy::all_limits);
+        let has_quota = limits.any(|limits| limits.contains(LimitKind::CalendarQuota));
+        self.wall_clock.set_needed(has_quota);
         let (slots, remaining_ms) = self.table().quarantined_slots(self.now(), longest_ms);
         if slots > 0 {
             tracing::warn!(
@@ -933,6 +941,7 @@ impl Engine {
             &self.states,
             &self.policies.current(),
             &self.quarantine,
+            self.wall_clock.health(),
             &self.counters,
         )
     }
@@ -975,6 +984,10 @@ impl Engine {
 
     pub(crate) fn quarantine(&self) -> &QuarantineManager {
         &self.quarantine
+    }
+
+    pub(crate) fn wall_clock(&self) -> &WallClockMonitor {
+        &self.wall_clock
     }
 
     pub(crate) fn counters(&self) -> &EngineCounters {

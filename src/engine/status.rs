@@ -9,7 +9,7 @@ use super::state_store::StateStore;
 use crate::algorithm::slot_to_real_ms;
 use crate::policy::Durability;
 use crate::protocol::admin::{
-    KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
+    ClockHealth, KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
 };
 use crate::table::{self, KeyQuery};
 use crate::transport::error_chain;
@@ -69,6 +69,7 @@ pub(super) fn node_status(
     states: &StateStore,
     policies: &PolicySnapshot,
     quarantine: &QuarantineManager,
+    clock: ClockHealth,
     counters: &EngineCounters,
 ) -> NodeStatus {
     let (table, committer, now) = (states.table(), states.committer(), states.now());
@@ -108,6 +109,7 @@ pub(super) fn node_status(
         policies_max: policies.max_policies() as u64,
         durability: [Durability::None, Durability::Process, Durability::Fsync].map(policies_with),
         disk_is_slow: !states.fail_stop().is_tripped() && committer.disk_is_slow(),
+        clock,
         ..NodeStatus::default()
     }
 }

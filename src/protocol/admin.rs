@@ -468,6 +468,48 @@ pub struct NodeStatus {
     /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests
     /// that wait for it may fail.
     pub disk_is_slow: bool,
+    /// Whether the wall clock makes calendar quotas unavailable on this node.
+    pub clock: ClockHealth,
+}
+
+/// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ClockHealth {
+    /// The clock is trusted, or it is off and no calendar quota is in use.
+    #[default]
+    Ok,
+    /// `clock.max_error` is `"off"`, but a calendar quota is in use.
+    Off,
+    /// The clock has stepped by more than twice `clock.max_error`.
+    Stepped,
+    /// The clock differs from those of most peers by more than twice `clock.max_error`.
+    Skewed,
+}
+
+impl ClockHealth {
+    /// What is wrong and what to do about it, or `None` for [`Self::Ok`].
+    pub const fn problem(self) -> Option<&'static str> {
+        match self {
+            Self::Ok => None,
+            Self::Off => Some(
+                "calendar quotas are unavailable, because clock.max_error is \"off\"; set it to the \
+                 maximum error of the wall clock, and restart the node",
+            ),
+            Self::Stepped => Some(
+                "calendar quotas are unavailable, because the wall clock has stepped by more than \
+                 twice clock.max_error; correct the clock. If the new time is right, restart to \
+                 accept it, or in a cluster wait until most nodes agree with it",
+            ),
+            Self::Skewed => Some(
+                "calendar quotas are unavailable, because the wall clock differs from those of \
+                 most reachable peers by more than twice clock.max_error; check the time on all \
+                 nodes. If no majority agrees, as in a cluster of two, correct clocks are \
+                 distrusted too",
+            ),
+        }
+    }
 }
 
 /// The health of a node's storage. In JSON and in `Display` it is `ok` or the description.

@@ -108,6 +108,10 @@ pub(crate) enum Mutation {
     BucketNotQuarantined,
     /// A calendar quota takes the wall clock to be exact.
     ClockErrorIgnored,
+    /// The wall clock is still trusted after a step.
+    ClockStepIgnored,
+    /// The wall clock is still trusted although most peers disagree with it.
+    ClockSkewIgnored,
     /// A stored period ends earlier after a change of the time zone.
     PeriodEndMovesEarlier,
     /// The state of a calendar quota expires before its period ends.

@@ -30,6 +30,9 @@ pub(crate) trait Host {
     /// Unix time in milliseconds.
     fn wall_now_ms(&self) -> u64;
 
+    /// The time since boot. It runs at the rate of the wall clock, but never steps.
+    fn boot_now_ms(&self) -> u64;
+
     /// Changes whenever the machine has lost power.
     fn boot_id(&self) -> String;
 

@@ -190,6 +190,10 @@ impl Host for Machine {
         self.wall_base.get() + self.wall_error.get() + now()
     }
 
+    fn boot_now_ms(&self) -> u64 {
+        now() - self.booted_at.get()
+    }
+
     fn boot_id(&self) -> String {
         format!("{:032x}", self.boots.get())
     }

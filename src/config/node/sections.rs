@@ -119,13 +119,16 @@ impl Default for StorageConfig {
     }
 }
 
-/// `[clock]`: how far the wall clock is trusted to measure downtime across a reboot.
+/// `[clock]`: how far the wall clock is trusted, for calendar quotas and to measure downtime across
+/// a reboot.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ClockConfig {
     /// Maximum error of the wall clock, 0 s to 1 day. After a reboot, counts age by the measured
-    /// downtime minus twice this. With `None` (`"off"`) they do not age. Default: 5 s.
+    /// downtime minus twice this. Calendar quotas are unavailable while the clock has stepped, or
+    /// differs from most peers, by more than twice this. With `None` (`"off"`) counts do not age
+    /// across a reboot, and calendar quotas are always unavailable. Default: 5 s.
     #[serde(deserialize_with = "values::duration_or_off::<_, 0, DAY>")]
     pub max_error: Option<Duration>,
 }

@@ -340,8 +340,8 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),
-            "3c0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
-             0165222301720124012526270101772800",
+            "3d0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
+             016522230172012401252627010177280003",
         ),
         (
             AdminResponse::Failed(WireError::Unavailable),
@@ -419,5 +419,6 @@ fn status() -> NodeStatus {
         without_majority: 39,
         acknowledgements_refused: vec![("w".to_owned(), 40)],
         disk_is_slow: false,
+        clock: crate::protocol::admin::ClockHealth::Skewed,
     }
 }

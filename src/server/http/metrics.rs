@@ -114,6 +114,8 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
         "Time since the node started serving.")?;
     out.seconds("ratelimit_time_seconds", node.wall_ms,
         "The node's wall clock, as a Unix timestamp.")?;
+    out.gauge("ratelimit_clock_untrusted", status.clock.problem().is_some().into(),
+        "1 if calendar quotas are unavailable, because the wall clock has stepped, disagrees with most peers or is off.")?;
     out.gauges("ratelimit_certificate_expiry_timestamp_seconds", expiries,
         "Expiry of the node, CA and HTTPS certificates, as Unix timestamps.")
 }

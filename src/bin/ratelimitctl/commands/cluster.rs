@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use distributed_rate_limiter::client::{Admin, NodeCommand, RingReplicas};
+use distributed_rate_limiter::client::{Admin, ClockHealth, NodeCommand, RingReplicas};
 use distributed_rate_limiter::config::parse_duration;
 use distributed_rate_limiter::node::clock::mono_now;
 use serde::Serialize;
@@ -168,6 +168,7 @@ struct NodeHealth {
     /// The number of slots that the loss of this node would stop.
     stops: u64,
     disk_is_slow: bool,
+    clock: ClockHealth,
 }
 
 impl FaultTolerance {
@@ -192,6 +193,7 @@ impl FaultTolerance {
                     .copied()
                     .unwrap_or(0),
                 disk_is_slow: status.is_some_and(|status| status.disk_is_slow),
+                clock: status.map(|status| status.clock).unwrap_or_default(),
             }
         };
         let node_ids = cluster.reports.iter().map(|r| r.ring.remaining_node_ids());
@@ -226,6 +228,9 @@ impl Render for FaultTolerance {
                 page.line(&format!(
                     "{address}: the disk is slow; requests that wait for it may fail"
                 ));
+            }
+            if let Some(problem) = node.clock.problem() {
+                page.line(&format!("{address}: {problem}"));
             }
         }
         if let Some(count) = self.new_nodes_possible.filter(|&n| n < LOW_NODE_IDS) {
@@ -489,6 +494,20 @@ mod tests {
         assert_eq!(json["under_replicated"], 1024);
         assert_eq!(json["nodes"][1]["stops"], 1024);
         assert_eq!(json["nodes"][3]["unreachable"], "timeout");
+    }
+
+    #[test]
+    fn status_names_the_node_whose_clock_is_not_trusted() {
+        let mut replies = replicated(3);
+        status_mut(&mut replies[1]).clock = ClockHealth::Stepped;
+        let status = FaultTolerance::new(&replies);
+        let text = status.to_plain_text(None);
+        assert!(
+            text.contains("10.0.0.2:7400: calendar quotas are"),
+            "{text}"
+        );
+        let json = serde_json::to_value(&status).unwrap();
+        assert_eq!(json["nodes"][1]["clock"], "stepped");
     }
 
     #[test]

@@ -92,6 +92,12 @@ impl StatusOutput {
         if !status.evicted_from_cluster.is_empty() {
             fields.push(("evicted", red(&status.evicted_from_cluster)));
         }
+        fields.extend(
+            status
+                .clock
+                .problem()
+                .map(|problem| ("clock", red(problem))),
+        );
         fields.extend([("quarantine", quarantine), ("policy file", policy_file)]);
         fields
     }

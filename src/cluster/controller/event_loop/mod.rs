@@ -46,7 +46,8 @@ use crate::types::{
 /// The interval of housekeeping, and the longest time between two ticks of the state machines.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often peers are sent digests of the roster, the policies and the cluster settings.
+/// How often peers are sent digests of the roster, the policies and the cluster settings, and the
+/// time.
 const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Scheduler yields before a sync, so that messages which have already arrived can share it. The
@@ -339,6 +340,9 @@ impl Controller {
             self.broadcast(&PeerFrame::RosterDigest(self.members.roster().digest()));
             self.broadcast(&self.policies_frame());
             self.broadcast(&self.settings_frame());
+            for peer in self.members.connected().clone() {
+                self.send_clock(peer);
+            }
         }
     }
 
@@ -417,6 +421,8 @@ impl Controller {
 
     async fn on_connected(&mut self, member: MemberId) {
         let peer = member.node;
+        // Before any consensus message, so that the clocks are compared before slots move.
+        self.send_clock(peer);
         self.streams.connect(&member);
         self.handle.forwarder.mark_reachable(peer);
         self.members.on_connected(peer);
@@ -433,6 +439,7 @@ impl Controller {
 
     async fn on_disconnected(&mut self, peer: NodeId) {
         self.streams.disconnect(peer);
+        self.engine.wall_clock().on_disconnected(peer);
         self.members.on_disconnected(peer);
         self.view_changed = true;
         if !self.members.expects_disconnect(peer) {
@@ -478,6 +485,12 @@ impl Controller {
                         .try_fetch((version, hash), clock::mono_now())
                 {
                     self.spawn_policy_fetch(from);
+                }
+            }
+            PeerFrame::Clock(report) => {
+                self.engine.wall_clock().on_report(from, report);
+                if report.lag_ms.is_none() {
+                    self.send_clock(from);
                 }
             }
         }
@@ -533,6 +546,12 @@ impl Controller {
         self.members.broadcast(frame, &mut self.network);
     }
 
+    fn send_clock(&mut self, peer: NodeId) {
+        if let Some(report) = self.engine.wall_clock().report_for(peer) {
+            self.network.send(peer, &PeerFrame::Clock(report));
+        }
+    }
+
     fn policies_frame(&self) -> PeerFrame {
         let active = self.handle.active_policies();
         PeerFrame::Policies {
@@ -576,6 +595,8 @@ impl Controller {
     /// Persists the roster, and then updates everything that depends on it.
     async fn on_roster_changed(&mut self) {
         self.view_changed = true;
+        let peer_count = self.members.others().count();
+        self.engine.wall_clock().set_peer_count(peer_count);
         let roster = self.members.roster();
         if self
             .engine

@@ -7,6 +7,7 @@ mod policies;
 mod protocol_violations;
 mod roster_relay;
 mod shutdown;
+mod wall_clock;
 
 use super::ClusterOptions;
 use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};

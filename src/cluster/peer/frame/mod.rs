@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::consensus::ConsensusMessage;
 use crate::cluster::gossip::roster::RosterEntry;
+use crate::engine::ClockReport;
 use crate::protocol::bounded;
 
 /// Maximum entries per [`PeerFrame::Roster`]. This many maximum-size entries fit in a frame.
@@ -34,6 +35,8 @@ pub(crate) enum PeerFrame {
         version: u64,
         replicas: u8,
     },
+    /// The sender's clocks. It travels with the digests. The first one is answered at once.
+    Clock(ClockReport),
 }
 
 /// Splits a consensus message into one or more frames.

@@ -9,6 +9,7 @@ use super::{PeerFrame, consensus_frames, roster_frames};
 use crate::cluster::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
+use crate::engine::ClockReport;
 use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
 use crate::types::{
     BootCounter, Epoch, MAX_REPLICAS, MAX_WEIGHT, NodeId, Position, Replicas, Slot, SlotConfig,
@@ -128,6 +129,12 @@ fn gossip_frames_match_golden_vectors() {
     let (version, hash, replicas) = (3, 300, 1);
     assert_golden(&PeerFrame::Policies { version, hash }, "040000000303ac02");
     assert_golden(&PeerFrame::Settings { version, replicas }, "03000000040301");
+    let report = ClockReport {
+        boot_ms: 300,
+        offset_ms: 2,
+        lag_ms: Some(-1),
+    };
+    assert_golden(&PeerFrame::Clock(report), "0600000005ac02040101");
 }
 
 #[test]

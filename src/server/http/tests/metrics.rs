@@ -224,6 +224,7 @@ async fn denial_reasons_and_commit_latencies_are_exported() {
     }
     assert_eq!(metric("ratelimit_unsaved_keys", &[]), 77.0);
     assert_eq!(metric("ratelimit_disk_slow", &[]), 1.0);
+    assert_eq!(metric("ratelimit_clock_untrusted", &[]), 0.0);
     for (name, count, sum) in [
         ("ratelimit_commit_duration_seconds", 2.0, 0.000_03),
         ("ratelimit_commit_write_duration_seconds", 3.0, 0.000_02),

@@ -1,0 +1,171 @@
+//! The wall clock as calendar quotas see it: readable only while it can be trusted.
+//!
+//! [`ClockTrust`] makes the decision. [`WallClockMonitor`] feeds it from the system's clocks, and
+//! publishes its result so that a check can notice a step by itself, without taking a lock.
+
+mod trust;
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+pub(crate) use self::trust::ClockReport;
+use self::trust::{ClockTrust, has_stepped};
+use super::clock::{self, ClockReading};
+use crate::algorithm::{WallClock, WallTime};
+use crate::protocol::admin::ClockHealth;
+use crate::types::NodeId;
+
+/// The published baseline while the clock is [`ClockHealth::Skewed`].
+const SKEWED: i64 = i64::MIN;
+
+/// Watches this node's wall clock.
+#[derive(Debug)]
+pub(crate) struct WallClockMonitor {
+    /// `None` if the operator does not trust the wall clock at all.
+    max_error_ms: Option<u64>,
+    trust: Mutex<ClockTrust>,
+    /// A copy of [`ClockTrust::baseline_ms`], or [`SKEWED`].
+    baseline_ms: AtomicI64,
+    /// Whether a configured policy has a calendar quota, or one has been unavailable since the
+    /// policies were loaded.
+    is_needed: AtomicBool,
+    log: Mutex<HealthLog>,
+}
+
+impl WallClockMonitor {
+    pub(super) fn new(max_error: Option<Duration>) -> Self {
+        let max_error_ms = max_error.and_then(|error| error.as_millis().try_into().ok());
+        let trust = ClockTrust::new(max_error_ms.unwrap_or(0), clock::wall_and_boot_now());
+        Self {
+            max_error_ms,
+            baseline_ms: AtomicI64::new(trust.baseline_ms()),
+            trust: Mutex::new(trust),
+            is_needed: AtomicBool::new(false),
+            log: Mutex::default(),
+        }
+    }
+
+    /// Records whether a configured policy has a calendar quota.
+    pub(super) fn set_needed(&self, is_needed: bool) {
+        self.is_needed.store(is_needed, Ordering::Relaxed);
+    }
+
+    pub(super) fn health(&self) -> ClockHealth {
+        match self.max_error_ms {
+            Some(_) => self.update(|_, _| ()),
+            None if self.is_needed.load(Ordering::Relaxed) => ClockHealth::Off,
+            None => ClockHealth::Ok,
+        }
+    }
+
+    /// Logs any change of the clock's health. Call it about once a second.
+    pub(super) fn tick(&self) {
+        let (health, is_needed) = (self.health(), self.is_needed.load(Ordering::Relaxed));
+        match self.log.lock().next_entry(health, is_needed) {
+            Some(LogEntry::Error(problem)) => tracing::error!("{problem}"),
+            Some(LogEntry::Warning(problem)) => {
+                tracing::warn!("{problem} (no calendar quota is in use at present)");
+            }
+            Some(LogEntry::Recovered) => {
+                tracing::info!("the wall clock no longer makes any calendar quota unavailable");
+            }
+            None => {}
+        }
+    }
+
+    /// The report to send to `peer`. A clock that is off has no say about other clocks.
+    pub(crate) fn report_for(&self, peer: NodeId) -> Option<ClockReport> {
+        let report = || {
+            self.trust
+                .lock()
+                .report_for(peer, clock::wall_and_boot_now())
+        };
+        self.max_error_ms.is_some().then(report)
+    }
+
+    pub(crate) fn on_report(&self, peer: NodeId, report: ClockReport) {
+        self.update(|trust, now| trust.on_report(peer, report, now));
+    }
+
+    pub(crate) fn on_disconnected(&self, peer: NodeId) {
+        self.update(|trust, _| trust.on_disconnected(peer));
+    }
+
+    /// Sets the number of other members in the cluster, whether or not they are reachable.
+    pub(crate) fn set_peer_count(&self, count: usize) {
+        self.update(|trust, _| trust.set_peer_count(count));
+    }
+
+    /// Applies `change`, evaluates the clock and publishes the result.
+    fn update(&self, change: impl FnOnce(&mut ClockTrust, ClockReading)) -> ClockHealth {
+        let mut trust = self.trust.lock();
+        let now = clock::wall_and_boot_now();
+        change(&mut trust, now);
+        let health = trust.evaluate(now);
+        let baseline_ms = match health {
+            ClockHealth::Skewed => SKEWED,
+            _ => trust.baseline_ms(),
+        };
+        self.baseline_ms.store(baseline_ms, Ordering::Relaxed);
+        health
+    }
+
+    fn trusted_time(&self, now: ClockReading) -> Option<WallTime> {
+        let max_error_ms = self.max_error_ms?;
+        let baseline_ms = self.baseline_ms.load(Ordering::Relaxed);
+        let is_trusted = baseline_ms != SKEWED && !has_stepped(now, baseline_ms, max_error_ms);
+        is_trusted.then_some(WallTime {
+            unix_ms: now.wall_ms,
+            max_error_ms,
+        })
+    }
+}
+
+impl WallClock for WallClockMonitor {
+    fn read(&self) -> Option<WallTime> {
+        let time = self.trusted_time(clock::wall_and_boot_now());
+        if time.is_none() {
+            // Inline limits and stored overrides can have calendar quotas too.
+            self.set_needed(true);
+        }
+        time
+    }
+}
+
+/// Decides what to log. A node that has no use for its wall clock warns at most once.
+#[derive(Debug, Default)]
+struct HealthLog {
+    /// The last health that was logged as an error or a recovery.
+    logged: ClockHealth,
+    has_warned: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum LogEntry {
+    Error(&'static str),
+    Warning(&'static str),
+    Recovered,
+}
+
+impl HealthLog {
+    fn next_entry(&mut self, health: ClockHealth, is_needed: bool) -> Option<LogEntry> {
+        if health == self.logged {
+            return None;
+        }
+        match health.problem() {
+            Some(problem) if !is_needed => {
+                let is_first = !std::mem::replace(&mut self.has_warned, true);
+                is_first.then_some(LogEntry::Warning(problem))
+            }
+            problem => {
+                self.logged = health;
+                Some(problem.map_or(LogEntry::Recovered, LogEntry::Error))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,179 @@
+//! Decides whether the wall clock can be trusted. Reads no clocks itself.
+//!
+//! **Steps.** The wall clock and the boot clock are slewed alike and both run during a suspend, so
+//! the *offset* between them changes only when the wall clock steps. A clock that stays within `e`
+//! of the true time can step by `2e`. If the offset is further than that from its *baseline*, the
+//! clock is not trusted until it steps back or a majority confirms it.
+//!
+//! **Peers.** As in NTP's symmetric mode (RFC 5905), two nodes bound the difference between their
+//! clocks from both sides. A delayed report widens the bounds but never moves them, so it cannot
+//! cause a false alarm. The nodes measure their boot clocks, so a step invalidates no measurement.
+//!
+//! | this node's clock | result |
+//! |---|---|
+//! | agrees with a majority of the cluster, counting itself and at least one peer | trusted |
+//! | is certainly more than `2e` from most of the connected peers | not trusted |
+//! | neither | unchanged, so that losing its connections does not make a wrong clock trusted |
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::engine::clock::ClockReading;
+use crate::protocol::admin::ClockHealth;
+use crate::runtime::Mutation;
+use crate::types::NodeId;
+
+/// Covers the rounding of the readings that go into one comparison.
+const ROUNDING_MS: u64 = 10;
+
+/// How fast the baseline follows the offset, so that the small steps with which some hosts correct
+/// their drift do not add up.
+const MAX_DRIFT_MS_PER_SECOND: u64 = 1;
+
+/// A measurement with a longer round trip is too vague to confirm a clock.
+const MAX_ROUND_TRIP_MS: i64 = 500;
+
+/// What a node tells a peer about its clocks. The order of fields is part of the wire format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClockReport {
+    pub(crate) boot_ms: u64,
+    /// The sender's wall clock minus its boot clock.
+    pub(crate) offset_ms: i64,
+    /// The sender's boot clock when it received the peer's last report, minus that report's
+    /// `boot_ms`. `None` if there has been none on this connection.
+    pub(crate) lag_ms: Option<i64>,
+}
+
+/// A peer's last report.
+#[derive(Debug, Clone, Copy)]
+struct PeerClock {
+    report: ClockReport,
+    /// See [`ClockReport::lag_ms`].
+    lag_ms: i64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Vote {
+    Agrees,
+    Disagrees,
+    Inconclusive,
+}
+
+impl PeerClock {
+    /// Compares the peer's wall clock with this node's. `None` until both directions are measured.
+    fn vote(&self, offset_ms: i64, tolerance_ms: u64) -> Option<Vote> {
+        let peer_lag_ms = self.report.lag_ms?;
+        // No report arrives before it was sent, which bounds how far the peer is ahead.
+        let difference_ms = self.report.offset_ms.saturating_sub(offset_ms);
+        let min_ahead_ms = difference_ms.saturating_sub(self.lag_ms);
+        let max_ahead_ms = difference_ms.saturating_add(peer_lag_ms);
+        let min_skew_ms = min_ahead_ms.max(max_ahead_ms.saturating_neg());
+        Some(if min_skew_ms.max(0).unsigned_abs() > tolerance_ms {
+            Vote::Disagrees
+        } else if self.lag_ms.saturating_add(peer_lag_ms) <= MAX_ROUND_TRIP_MS {
+            Vote::Agrees
+        } else {
+            Vote::Inconclusive
+        })
+    }
+}
+
+/// The evidence about one node's wall clock.
+#[derive(Debug)]
+pub(super) struct ClockTrust {
+    max_error_ms: u64,
+    baseline_ms: i64,
+    /// The boot clock at the last evaluation.
+    evaluated_at_s: u64,
+    is_skewed: bool,
+    peer_count: usize,
+    connected: BTreeMap<NodeId, PeerClock>,
+}
+
+impl ClockTrust {
+    /// Starts by trusting the clock as it is `now`.
+    pub(super) const fn new(max_error_ms: u64, now: ClockReading) -> Self {
+        Self {
+            max_error_ms,
+            baseline_ms: now.offset_ms(),
+            evaluated_at_s: now.boot_ms / 1000,
+            is_skewed: false,
+            peer_count: 0,
+            connected: BTreeMap::new(),
+        }
+    }
+
+    /// The offset against which steps are measured.
+    pub(super) const fn baseline_ms(&self) -> i64 {
+        self.baseline_ms
+    }
+
+    pub(super) const fn set_peer_count(&mut self, count: usize) {
+        self.peer_count = count;
+    }
+
+    pub(super) fn report_for(&self, peer: NodeId, now: ClockReading) -> ClockReport {
+        ClockReport {
+            boot_ms: now.boot_ms,
+            offset_ms: now.offset_ms(),
+            lag_ms: self.connected.get(&peer).map(|peer| peer.lag_ms),
+        }
+    }
+
+    pub(super) fn on_report(&mut self, peer: NodeId, report: ClockReport, now: ClockReading) {
+        let lag_ms = now.boot_ms.wrapping_sub(report.boot_ms).cast_signed();
+        self.connected.insert(peer, PeerClock { report, lag_ms });
+    }
+
+    /// Forgets the peer's clocks, because it may come back with another boot clock.
+    pub(super) fn on_disconnected(&mut self, peer: NodeId) {
+        self.connected.remove(&peer);
+    }
+
+    /// Weighs the evidence, and returns the clock's health.
+    pub(super) fn evaluate(&mut self, now: ClockReading) -> ClockHealth {
+        let (offset_ms, now_s) = (now.offset_ms(), now.boot_ms / 1000);
+        let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.evaluated_at_s, now_s));
+        let vote = |peer: &PeerClock| peer.vote(offset_ms, tolerance_ms(self.max_error_ms));
+        let votes: Vec<_> = self.connected.values().filter_map(vote).collect();
+        let count = |wanted| votes.iter().filter(|&&vote| vote == wanted).count();
+        let (agreeing, disagreeing) = (count(Vote::Agrees), count(Vote::Disagrees));
+        let cluster_size = self.peer_count.max(votes.len()) + 1;
+        let has_majority = agreeing + 1 > cluster_size / 2;
+
+        if has_majority && agreeing > 0 {
+            self.baseline_ms = offset_ms;
+        } else if has_stepped(now, self.baseline_ms, self.max_error_ms) {
+            // The peers' objections are not recorded, so that stepping back is enough.
+            return ClockHealth::Stepped;
+        } else {
+            let drift_ms = elapsed_s * MAX_DRIFT_MS_PER_SECOND;
+            self.baseline_ms = offset_ms.clamp(
+                self.baseline_ms.saturating_sub_unsigned(drift_ms),
+                self.baseline_ms.saturating_add_unsigned(drift_ms),
+            );
+        }
+        if has_majority {
+            self.is_skewed = false;
+        } else if disagreeing > votes.len() / 2 {
+            self.is_skewed = !Mutation::ClockSkewIgnored.is_active();
+        }
+        if self.is_skewed {
+            ClockHealth::Skewed
+        } else {
+            ClockHealth::Ok
+        }
+    }
+}
+
+/// Whether the wall clock has stepped further than a clock within `max_error_ms` can.
+pub(super) fn has_stepped(now: ClockReading, baseline_ms: i64, max_error_ms: u64) -> bool {
+    now.offset_ms().abs_diff(baseline_ms) > tolerance_ms(max_error_ms)
+        && !Mutation::ClockStepIgnored.is_active()
+}
+
+/// How far apart two clocks can appear to be if both are within `max_error_ms` of the true time.
+const fn tolerance_ms(max_error_ms: u64) -> u64 {
+    max_error_ms.saturating_mul(2).saturating_add(ROUNDING_MS)
+}
