@@ -14,6 +14,9 @@ pub(crate) struct Quarantine {
     pub(crate) since: SlotTime,
     /// When all of them would have expired. The quarantine ends then, even for a longer window.
     pub(crate) until: SlotTime,
+    /// Whether a slot may have lost its stored overrides too, and no operator has acknowledged
+    /// that. Overrides do not heal, so this outlasts `until`. It affects no decision.
+    pub(crate) overrides_lost: bool,
 }
 
 impl Quarantine {
@@ -25,7 +28,26 @@ impl Quarantine {
     /// A loss of counts whose windows were at most `window_ms` long.
     pub(crate) const fn with_window(since: SlotTime, window_ms: u64) -> Self {
         let until = since.plus_ms(window_ms).plus_ms(1);
-        Self { since, until }
+        Self {
+            since,
+            until,
+            overrides_lost: false,
+        }
+    }
+
+    /// See [`Self::overrides_lost`].
+    pub(crate) const fn with_overrides_lost(mut self, overrides_lost: bool) -> Self {
+        self.overrides_lost = overrides_lost;
+        self
+    }
+
+    /// When the loss can be forgotten.
+    pub(crate) const fn expires_at(self) -> SlotTime {
+        if self.overrides_lost {
+            SlotTime::MAX
+        } else {
+            self.until
+        }
     }
 
     /// The time left, or 0, for a key whose longest window is `window_ms`.
@@ -62,6 +84,7 @@ impl Quarantine {
         Self {
             since: self.since.max(other.since),
             until: self.until.max(other.until),
+            overrides_lost: self.overrides_lost || other.overrides_lost,
         }
     }
 }

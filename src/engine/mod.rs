@@ -210,6 +210,10 @@ impl Engine {
         if let NodeRole::Standalone = options.role {
             let info = &engine.info;
             engine.slots.serve_standalone(info.node, info.boot_counter);
+            // An embedded limiter has no way to show or clear the alert. The repair has logged it.
+            if engine.table().lost_slots() > 0 {
+                engine.quarantine.acknowledge_loss()?;
+            }
         }
         Ok((Arc::new(engine), recovered.quorum))
     }
@@ -788,9 +792,10 @@ impl Engine {
             tracing::warn!(
                 slots,
                 remaining_s = slot_to_real_ms(remaining_ms).div_ceil(1000),
-                "slots lost their counts: each of their keys is quarantined for one window \
-                 after the loss; if all windows were shorter at the time, \
-                 `ratelimitctl cluster end-quarantine` ends this sooner"
+                "slots lost their counts: since then, each of their keys is quarantined {}; if all \
+                 of these were shorter at the time, `ratelimitctl cluster end-quarantine` ends \
+                 this sooner",
+                quarantine::DURATION
             );
         }
         Ok(())

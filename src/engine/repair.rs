@@ -9,6 +9,7 @@
 
 use super::error::EngineError;
 use super::incomplete::{HeldSlots, RowGap, gap_touches};
+use super::quarantine::DURATION;
 use super::wal_source::WalSource;
 use super::{clock, quarantine};
 use crate::config::AfterPowerLoss;
@@ -56,7 +57,8 @@ impl<'a> Repair<'a> {
         window_ms: u64,
     ) -> Result<(), EngineError> {
         if let Some(reason) = full_quarantine_reason(report, after_power_loss) {
-            self.quarantine_all(&reason, window_ms)?;
+            // Overrides are synced, so a power loss alone takes none.
+            self.quarantine_all(&reason, window_ms, report.lost_commits.is_some())?;
         }
         self.repair_rows(report)?;
         if report.lost_commits.is_some() {
@@ -66,7 +68,12 @@ impl<'a> Repair<'a> {
     }
 
     /// Quarantines every slot of which this node has the only copy.
-    fn quarantine_all(&self, reason: &str, window_ms: u64) -> Result<(), EngineError> {
+    fn quarantine_all(
+        &self,
+        reason: &str,
+        window_ms: u64,
+        overrides_lost: bool,
+    ) -> Result<(), EngineError> {
         let slots = self.held.unreplicated();
         // A node that shares the slots with others may have counts under windows it never used.
         let window_ms = if slots.len() == Slot::count() {
@@ -75,26 +82,37 @@ impl<'a> Repair<'a> {
             MAX_WINDOW_MS
         };
         self.store
-            .put_states(&self.quarantine_slots(slots, window_ms))?;
+            .put_states(&self.quarantine_slots(slots, window_ms, overrides_lost))?;
         self.store.sync()?;
         tracing::error!(
             reason,
             slots = slots.len(),
-            "counts may have been lost; every key that no other node holds is quarantined for one window"
+            overrides_lost,
+            "counts may have been lost; every key that no other node holds is quarantined {DURATION}"
         );
         Ok(())
     }
 
     /// Quarantines `slots` in the table and returns the rows that persist this.
-    fn quarantine_slots(&self, slots: &SlotSet, window_ms: u64) -> Vec<StateRow> {
-        let quarantine = |slot| self.table().quarantine_slot(slot, window_ms, self.now);
+    fn quarantine_slots(
+        &self,
+        slots: &SlotSet,
+        window_ms: u64,
+        overrides_lost: bool,
+    ) -> Vec<StateRow> {
+        let table = self.table();
+        let quarantine = |slot| {
+            let row = table.quarantine_slot(slot, window_ms, self.now);
+            let marked = overrides_lost.then(|| table.mark_overrides_lost(slot));
+            marked.flatten().unwrap_or(row)
+        };
         slots.iter().map(quarantine).collect()
     }
 
     fn repair_rows(&self, report: &RecoveryReport) -> Result<(), EngineError> {
         let mut rows: Vec<StateRow> = Vec::new();
         for &id in &report.bad_rows {
-            tracing::error!(state = %id, "stored key state is corrupt; the key is quarantined for one window");
+            tracing::error!(state = %id, "stored key state is corrupt; the key has lost any stored override, and is quarantined {DURATION}");
             let quarantine = self.table().quarantine(id, self.now);
             rows.push((id, quarantine_row(id, quarantine)));
         }
@@ -128,9 +146,9 @@ impl<'a> Repair<'a> {
             first = slots.iter().next().map(|slot| slot.to_string()),
             last = slots.iter().last().map(|slot| slot.to_string()),
             slots = slots.len(),
-            "some stored key states are unreadable; all keys in these slots are quarantined for one window"
+            "some stored key states are unreadable; these slots may have lost stored overrides, and all their keys are quarantined {DURATION}"
         );
-        self.quarantine_slots(&slots, MAX_WINDOW_MS)
+        self.quarantine_slots(&slots, MAX_WINDOW_MS, true)
     }
 
     /// Checkpoints everything that was recovered, so that the WAL is no longer needed.

@@ -159,7 +159,8 @@ impl SlotManager {
             SlotSource::Rows(rows) => Some(rows),
             SlotSource::Lost => {
                 let id = StateId::first_in_slot(slot);
-                Some(vec![(id, quarantine_row(id, Quarantine::new(clock)))])
+                let quarantine = Quarantine::new(clock).with_overrides_lost(true);
+                Some(vec![(id, quarantine_row(id, quarantine))])
             }
         };
         let position = Position { epoch, index };

@@ -165,7 +165,7 @@ impl StateStore {
                 return Err(StateUnavailable::StorageFailed);
             }
         };
-        tracing::error!(state = %id, error = %corruption, "stored key state is corrupt; the key is quarantined for one window");
+        tracing::error!(state = %id, error = %corruption, "stored key state is corrupt; the key has lost any stored override, and is quarantined until its counts would have lapsed, or an admin resets it or sets its usage");
         // Overwrite the corrupt row, or it would quarantine the key again later. If this fails, the
         // fail-stop latch logs it.
         let quarantine = |rows: &mut Vec<StateRow>| {

@@ -110,6 +110,7 @@ pub(super) fn node_status(
         durability: [Durability::None, Durability::Process, Durability::Fsync].map(policies_with),
         disk_is_slow: !states.fail_stop().is_tripped() && committer.disk_is_slow(),
         clock,
+        lost_slots: table.lost_slots(),
         ..NodeStatus::default()
     }
 }

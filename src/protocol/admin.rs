@@ -83,8 +83,11 @@ pub enum NodeCommand {
     /// Sets the cluster's replication factor, 1 or 3. It takes effect once there are enough nodes.
     Replicas(u8),
     /// The node ends all slot quarantines that have lasted this many milliseconds. This is safe
-    /// only if no policy had a longer window when the counts were lost.
+    /// only if no window, refill time, calendar period or time to live was longer when the counts
+    /// were lost.
     EndQuarantines(u64),
+    /// The node clears [`NodeStatus::lost_slots`]. This ends no quarantine.
+    AcknowledgeLoss,
 }
 
 /// One node's view of the cluster.
@@ -470,6 +473,9 @@ pub struct NodeStatus {
     pub disk_is_slow: bool,
     /// Whether the wall clock makes calendar quotas unavailable on this node.
     pub clock: ClockHealth,
+    /// Served slots that have lost data, and with it any stored overrides. They count until
+    /// [`NodeCommand::AcknowledgeLoss`].
+    pub lost_slots: u64,
 }
 
 /// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.

@@ -644,6 +644,25 @@ impl Table {
         (id, quarantine_row(id, merged))
     }
 
+    /// Records that a quarantined slot may have lost its overrides too. Returns the row for the
+    /// caller to store, unless that was already recorded.
+    pub(crate) fn mark_overrides_lost(&self, slot: Slot) -> Option<Row> {
+        let mut stripe = self.stripes.lock(slot);
+        let quarantines = stripe.quarantine_mut();
+        quarantines.update_slot(slot, |quarantine| quarantine.with_overrides_lost(true))
+    }
+
+    /// The number of served slots that may have lost their overrides.
+    pub(crate) fn lost_slots(&self) -> u64 {
+        let per_stripe = self.stripes.lock_each().map(|stripe| {
+            let lost = stripe.quarantine().iter().filter(|(id, quarantine)| {
+                quarantine.overrides_lost && stripe.slots().is_served(id.slot())
+            });
+            lost.count() as u64
+        });
+        per_stripe.sum()
+    }
+
     /// The time left, or 0, of the quarantine of a whole slot, for a window of `window_ms`.
     pub(crate) fn slot_quarantine_left_ms(&self, slot: Slot, window_ms: u64, now: SlotTime) -> u64 {
         let stripe = self.stripes.lock(slot);
@@ -673,23 +692,24 @@ impl Table {
         per_stripe.sum()
     }
 
-    /// Moves the end of each slot's quarantine to `until(quarantine, slot time)`. Returns the rows
-    /// that changed, for the caller to store.
-    pub(crate) fn set_quarantine_ends(
+    /// Replaces each slot's quarantine with `change(quarantine, slot time)`. Returns the rows that
+    /// changed, for the caller to store.
+    pub(crate) fn update_slot_quarantines(
         &self,
         now: SlotTime,
-        until: impl Fn(Quarantine, SlotTime) -> SlotTime,
+        change: impl Fn(Quarantine, SlotTime) -> Quarantine,
     ) -> Vec<Row> {
         let changed = Slot::all().filter_map(|slot| {
             let mut stripe = self.stripes.lock(slot);
             let slot_now = stripe.slots().time(slot, now);
             let quarantines = stripe.quarantine_mut();
-            quarantines.set_slot_end(slot, |quarantine| until(quarantine, slot_now))
+            quarantines.update_slot(slot, |quarantine| change(quarantine, slot_now))
         });
         changed.collect()
     }
 
-    /// Removes the quarantines that have ended for every possible window.
+    /// Removes the quarantines that have ended for every possible window, unless they record lost
+    /// overrides.
     pub(crate) fn purge_expired_quarantines(&self, now: SlotTime) {
         for mut stripe in self.stripes.lock_each() {
             stripe.purge_expired_quarantines(now);

@@ -67,7 +67,7 @@ impl LoadedRow {
     ) -> Result<Self, TableLoadError> {
         let decoded = decode_row(id, row)?;
         match decoded.quarantine {
-            Some(quarantine) if quarantine.until <= now => return Ok(Self::Expired),
+            Some(quarantine) if quarantine.expires_at() <= now => return Ok(Self::Expired),
             Some(quarantine) => return Ok(Self::Quarantined(quarantine)),
             None => {}
         }

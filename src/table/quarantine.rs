@@ -54,16 +54,16 @@ impl QuarantineMap {
         quarantine.map_or(0, |quarantine| quarantine.left_ms(window_ms, now))
     }
 
-    /// Moves the end of a slot's quarantine to `until`. Returns its new row if that is a change.
-    pub(super) fn set_slot_end(
+    /// Applies `change` to a slot's quarantine, if any. Returns its new row if that is different.
+    pub(super) fn update_slot(
         &mut self,
         slot: Slot,
-        until: impl FnOnce(Quarantine) -> SlotTime,
+        change: impl FnOnce(Quarantine) -> Quarantine,
     ) -> Option<Row> {
         let id = StateId::first_in_slot(slot);
         let entry = self.entries.get_mut(&id)?;
         let previous = *entry;
-        entry.until = until(previous);
+        *entry = change(previous);
         (*entry != previous).then(|| (id, quarantine_row(id, *entry)))
     }
 

@@ -477,8 +477,9 @@ impl Stripe {
     /// Removes the quarantines that have ended for even the longest possible window.
     pub(super) fn purge_expired_quarantines(&mut self, node_now: SlotTime) {
         let node_now = self.advance(node_now);
-        self.quarantine
-            .retain(|id, quarantine| self.slots.time(id.slot(), node_now) < quarantine.until);
+        self.quarantine.retain(|id, quarantine| {
+            self.slots.time(id.slot(), node_now) < quarantine.expires_at()
+        });
     }
 
     /// Removes everything about a slot except its records, and returns their ids so that the caller

@@ -165,6 +165,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
     );
     let load = admin.ring().await.unwrap().load;
     assert_eq!(load.degraded, status.degraded, "one count for all views");
+    assert_eq!(status.lost_slots, 4096, "overrides may be lost too");
     let granted = loop {
         match checked(client.check("soon", "any").await) {
             Ok(decision) => {
@@ -213,6 +214,8 @@ async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
     assert!(served.count() > KEYS / 2, "the other slots serve");
     let status = sandbox.admin(&node).await.status().await.unwrap();
     assert!(status.degraded > 0 && status.quarantine_ms == 0 && status.quarantined_keys > 0);
+    assert!(status.lost_slots > 0, "{status:?}");
+    assert!(node.log().wait_for("acknowledge-loss").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

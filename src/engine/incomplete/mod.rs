@@ -59,7 +59,7 @@ impl IncompleteSlots {
                 slots = invalid,
                 "replicated slots may have lost counts on this node and will be restored from other \
                  replicas; if another replica lost power or data too, a slot may restart empty once \
-                 all replicas are back, and its keys are then quarantined for one window"
+                 all replicas are back, without its stored overrides and with its keys quarantined"
             );
         }
     }

@@ -7,6 +7,9 @@
 //! ends for good after the longest one. That includes inline policies, which are forgotten on
 //! restart, so the longest window is persisted before the first grant under it. Each key is denied
 //! only for its own window, so overestimating it is harmless.
+//!
+//! Lost counts heal with time, but lost overrides do not. If a slot may have lost those too, its
+//! row says so and is kept, as an alert, until an operator acknowledges the loss.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +22,11 @@ use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
 use crate::types::{Slot, SlotTime};
+
+/// Completes a log message that ends with "quarantined".
+pub(super) const DURATION: &str = "for one window (a token bucket until it would have refilled, a \
+    concurrency limit for max_ttl, and a calendar quota until its period ends), unless an admin \
+    sets the key's usage with `ratelimitctl usage`";
 
 /// Metadata key of the longest window that was ever active (ms, little-endian `u64`).
 const LONGEST_WINDOW_KEY: &str = "longest_window_ms";
@@ -126,14 +134,34 @@ impl QuarantineManager {
         self.states.sync()
     }
 
-    /// Moves the end of each slot's quarantine, and writes the changed rows without syncing them.
+    /// Clears the alert about lost overrides. Ends no quarantine. Blocks.
+    pub(crate) fn acknowledge_loss(&self) -> Result<(), StorageFailed> {
+        self.update(self.states.now(), |quarantine, _| {
+            quarantine.with_overrides_lost(false)
+        })?;
+        self.states.sync()
+    }
+
+    /// Moves the end of each slot's quarantine to `until(quarantine, slot time)`.
     fn set_ends(
         &self,
         now: SlotTime,
         until: impl Fn(Quarantine, SlotTime) -> SlotTime,
     ) -> Result<(), StorageFailed> {
+        self.update(now, |quarantine, slot_now| Quarantine {
+            until: until(quarantine, slot_now),
+            ..quarantine
+        })
+    }
+
+    /// Changes each slot's quarantine, and writes the changed rows without syncing them.
+    fn update(
+        &self,
+        now: SlotTime,
+        change: impl Fn(Quarantine, SlotTime) -> Quarantine,
+    ) -> Result<(), StorageFailed> {
         let (table, source) = (self.states.table(), self.states.committer().source());
-        let collect = |rows: &mut Vec<_>| rows.extend(table.set_quarantine_ends(now, until));
+        let collect = |rows: &mut Vec<_>| rows.extend(table.update_slot_quarantines(now, change));
         self.states.row_writer().save(source, collect).map(drop)
     }
 

@@ -174,6 +174,40 @@ async fn a_lost_slot_denies_its_keys() {
 }
 
 #[tokio::test]
+async fn the_alert_about_lost_slots_outlasts_their_quarantine_a_restart_and_a_hand_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path(), Durability::Process);
+    engine.slots().freeze(&all()).await.unwrap();
+    install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
+    let later = engine.now().plus_ms(1);
+    engine.quarantine().end_older_than(0, later).unwrap();
+    engine.table().purge_expired_quarantines(later);
+    drop(engine);
+    let engine = open(dir.path(), Durability::Process);
+    assert_eq!(engine.status().lost_slots, 0, "only owners report a slot");
+    let rows = rows_of(&engine);
+    install_and_serve(&engine, 8, |slot| {
+        (SlotSource::Rows(rows[&slot].clone()), SlotTime::from_ms(5))
+    });
+    let status = engine.status();
+    assert_eq!((status.lost_slots, status.quarantined_keys), (4096, 0));
+}
+
+#[tokio::test]
+async fn acknowledging_a_loss_durably_clears_the_alert_but_ends_no_quarantine() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path(), Durability::Process);
+    engine.slots().freeze(&all()).await.unwrap();
+    install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
+    engine.quarantine().acknowledge_loss().unwrap();
+    drop(engine);
+    let engine = open(dir.path(), Durability::Process);
+    install_and_serve(&engine, 8, |_| (SlotSource::Local, SlotTime::from_ms(5)));
+    let status = engine.status();
+    assert_eq!((status.lost_slots, status.quarantined_keys), (0, 4096));
+}
+
+#[tokio::test]
 async fn a_quarantine_of_all_slots_moves_with_each_slot() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
@@ -218,6 +252,7 @@ async fn complete_slots_are_served_by_a_node_that_lost_its_own_counts() {
         let slot = new.slot_of(&format!("key-{n}"));
         assert_eq!(allowed, Ok(is_moved(slot)), "slot {slot}");
     }
+    assert_eq!(new.status().lost_slots, 0, "a power loss takes no override");
 }
 
 #[tokio::test]

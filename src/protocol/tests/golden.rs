@@ -288,6 +288,10 @@ fn admin_request_encodings_are_stable() {
             AdminRequest::Node(NodeCommand::EndQuarantines(5)),
             "03000000050605",
         ),
+        (
+            AdminRequest::Node(NodeCommand::AcknowledgeLoss),
+            "020000000507",
+        ),
         (AdminRequest::Hot, "0100000009"),
         (
             AdminRequest::PolicyReplace((4, 300), "a"),
@@ -340,8 +344,8 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),
-            "3d0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
-             016522230172012401252627010177280003",
+            "3e0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
+             01652223017201240125262701017728000329",
         ),
         (
             AdminResponse::Failed(WireError::Unavailable),
@@ -420,5 +424,6 @@ fn status() -> NodeStatus {
         acknowledgements_refused: vec![("w".to_owned(), 40)],
         disk_is_slow: false,
         clock: crate::protocol::admin::ClockHealth::Skewed,
+        lost_slots: 41,
     }
 }

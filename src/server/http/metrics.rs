@@ -205,6 +205,8 @@ fn write_memory(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result 
     out.counter("ratelimit_evictions", status.evictions, "Key states evicted to disk.")?;
     out.gauge("ratelimit_quarantined_keys", status.quarantined_keys,
         "Quarantined keys. A quarantined slot counts as one.")?;
+    out.gauge("ratelimit_slots_lost", status.lost_slots,
+        "Served slots that lost data, including any stored overrides. Import those again, then run `ratelimitctl cluster acknowledge-loss`.")?;
     out.seconds("ratelimit_quarantine_seconds", status.quarantine_ms,
         "Remaining time of the quarantine, if it covers all of the node's slots.")
 }

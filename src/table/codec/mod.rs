@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! row            = crc32 (4) version 1 (1) expires_at_ms (8) body reservations
-//! quarantine row = crc32 (4) version 2 (1) expires_at_ms (8) since_ms (8)
+//! quarantine row = crc32 (4) version 2 (1) expires_at_ms (8) since_ms (8) until_ms (8)
+//!                  overrides lost (1)
 //! body           = limit count (1), then for each limit:
 //!                    window_ms (varint) bucket_ms (varint) bucket count (varint),
 //!                    then for each bucket: start_ms / bucket_ms (varint) permits (varint)
@@ -135,8 +136,10 @@ pub(crate) fn encode_row(
 
 /// Encodes the row which records that the counts of `id` were lost.
 pub(crate) fn quarantine_row(id: StateId, quarantine: Quarantine) -> Vec<u8> {
-    build_row(id, QUARANTINE_VERSION, quarantine.until, |row| {
+    build_row(id, QUARANTINE_VERSION, quarantine.expires_at(), |row| {
         row.extend_from_slice(&quarantine.since.as_ms().to_le_bytes());
+        row.extend_from_slice(&quarantine.until.as_ms().to_le_bytes());
+        row.push(quarantine.overrides_lost.into());
     })
 }
 
@@ -149,11 +152,14 @@ pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecE
     if version != ROW_VERSION && version != QUARANTINE_VERSION {
         return Err(CodecError::Version(version));
     }
-    let until = SlotTime::from_ms(reader.u64()?);
+    let _expires_at_ms = reader.u64()?;
     let mut decoded = DecodedState::default();
     if version == QUARANTINE_VERSION {
-        let since = SlotTime::from_ms(reader.u64()?);
-        decoded.quarantine = Some(Quarantine { since, until });
+        decoded.quarantine = Some(Quarantine {
+            since: SlotTime::from_ms(reader.u64()?),
+            until: SlotTime::from_ms(reader.u64()?),
+            overrides_lost: reader.u8()? != 0,
+        });
     } else {
         decoded = read_body(&mut reader)?;
         decoded.reservations = read_reservations(&mut reader)?;

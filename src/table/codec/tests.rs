@@ -68,12 +68,20 @@ fn row_format_is_stable() {
 fn quarantine_row_format_is_stable() {
     let quarantine = Quarantine::new(SlotTime::from_ms(2000));
     let row = quarantine_row(ID, quarantine);
-    assert_eq!(hex(&row), "55ddc08502d18fd75c07000000d007000000000000");
+    assert_eq!(
+        hex(&row),
+        "e182dbef02d18fd75c07000000d007000000000000d18fd75c0700000000"
+    );
     let decoded = decode_row(ID, &row).unwrap();
     assert_eq!(decoded.quarantine, Some(quarantine));
     let expiry = SlotTime::from_ms(2001).plus_ms(MAX_WINDOW_MS);
     assert_eq!(expires_at(&row), Some(expiry));
     assert!(decode_row(StateId::first_in_slot(ID.slot()), &row).is_err());
+
+    let lost = quarantine.with_overrides_lost(true);
+    let row = quarantine_row(ID, lost);
+    assert_eq!(decode_row(ID, &row).unwrap().quarantine, Some(lost));
+    assert_eq!(expires_at(&row), Some(SlotTime::MAX));
 }
 
 #[test]

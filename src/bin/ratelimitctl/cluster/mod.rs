@@ -17,4 +17,4 @@ pub(crate) use client::ClusterClient;
 pub(crate) use report::{NodeReply, UnreachableNode, find_member, has_departed};
 pub(crate) use slots::{SlotAssignment, SlotMove, SlotRange};
 pub(crate) use snapshot::{ClusterSnapshot, NodeSummary};
-pub(crate) use warnings::warnings;
+pub(crate) use warnings::{lost_slots_warning, warnings};

@@ -54,6 +54,17 @@ fn failed_storage(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     cluster.nodes.iter().filter_map(warn).collect()
 }
 
+/// The alert about slots whose loss nobody has acknowledged, if there are any.
+pub(crate) fn lost_slots_warning(count: u64) -> Option<String> {
+    (count > 0).then(|| {
+        format!(
+            "{} lost data, including any stored overrides; restore those from an export with \
+             `override import`, then clear this alert with `cluster acknowledge-loss`",
+            plural(count, "slot")
+        )
+    })
+}
+
 fn unowned_slots(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     match cluster.slots.unowned() {
         0 => Vec::new(),

@@ -9,7 +9,7 @@ use distributed_rate_limiter::node::clock::mono_now;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary};
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary, lost_slots_warning};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, duration, escape, millis, number, plural};
@@ -25,6 +25,7 @@ Examples:
   ratelimitctl cluster status && sudo reboot
   ratelimitctl cluster set replicas 3
   ratelimitctl cluster end-quarantine 1h
+  ratelimitctl cluster acknowledge-loss
 
 Requires an admin certificate.";
 
@@ -51,12 +52,15 @@ enum ClusterCommand {
     /// End quarantines that have lasted at least WINDOW
     ///
     /// When a slot's counts are lost, for example because its only replica was removed, its keys
-    /// are denied until one window of their policy has passed since the loss. This includes
-    /// policies added or lengthened later, because the cluster does not know which windows were
-    /// active then.
+    /// are denied until one window of their policy has passed since the loss. For a token bucket
+    /// that is the time to refill it, for a concurrency limit `max_ttl`, and for a calendar quota
+    /// the rest of its period. This includes limits added or lengthened later, because the cluster
+    /// does not know which were active then.
     ///
-    /// Pass the longest window that was active at the time of the loss, and every node ends the
-    /// quarantines that are older. This never exceeds a limit, unless WINDOW is too short.
+    /// Pass the longest of these times at the moment of the loss, including those of stored
+    /// overrides, and every node ends the quarantines that are older. This never exceeds a limit,
+    /// unless WINDOW is too short: calendar quotas would then start again from zero. To restore a
+    /// key before its period ends, set its usage with `usage` instead.
     ///
     /// Exits with 1 if any keys are still quarantined.
     EndQuarantine {
@@ -64,6 +68,13 @@ enum ClusterCommand {
         #[arg(value_parser = parse_duration)]
         window: Duration,
     },
+    /// Clear the alert about slots that lost their stored overrides
+    ///
+    /// A slot that loses its data loses the overrides and blocks of its keys. Restore them with
+    /// `override import` first. This command only clears the alert, and ends no quarantine.
+    ///
+    /// Exits with 1 if any node could not be reached.
+    AcknowledgeLoss,
 }
 
 #[derive(Debug, Subcommand)]
@@ -137,6 +148,17 @@ impl ClusterArgs {
                 output.print(&result)?;
                 Ok(Exit::success_if(result.is_complete()))
             }
+            ClusterCommand::AcknowledgeLoss => {
+                let command = NodeCommand::AcknowledgeLoss;
+                let acknowledge = async |cluster: &mut ClusterClient<'_>| {
+                    let send = async |admin: &Admin| admin.node_command(command).await;
+                    cluster.broadcast(send).await
+                };
+                let acks = ClusterClient::scope(connector, acknowledge).await?;
+                let result = AcknowledgeLossOutput::new(acks);
+                output.print(&result)?;
+                Ok(Exit::success_if(result.missed.is_empty()))
+            }
         }
     }
 }
@@ -154,6 +176,8 @@ struct FaultTolerance {
     under_replicated: u64,
     unserved: u64,
     without_majority: u64,
+    /// Slots that lost data, until `acknowledge-loss`.
+    lost_slots: u64,
     /// How many more distinct nodes can ever join.
     new_nodes_possible: Option<u64>,
     nodes: Vec<NodeHealth>,
@@ -196,6 +220,7 @@ impl FaultTolerance {
                 clock: status.map(|status| status.clock).unwrap_or_default(),
             }
         };
+        let statuses = cluster.reports.iter().filter_map(|r| r.status.as_ref());
         let node_ids = cluster.reports.iter().map(|r| r.ring.remaining_node_ids());
         Self {
             may_lose_one: redundancy.tolerates_node_loss(),
@@ -207,6 +232,7 @@ impl FaultTolerance {
             under_replicated: redundancy.under_replicated,
             unserved: redundancy.unserved,
             without_majority: redundancy.without_quorum,
+            lost_slots: statuses.map(|status| status.lost_slots).sum(),
             new_nodes_possible: node_ids.min(),
             nodes: cluster.nodes.iter().map(health).collect(),
         }
@@ -218,6 +244,9 @@ impl Render for FaultTolerance {
         page.styled_line(if self.may_lose_one { GREEN } else { RED }, &self.summary);
         if let Some(warning) = &self.broken_links {
             page.line(warning);
+        }
+        if let Some(warning) = lost_slots_warning(self.lost_slots) {
+            page.styled_line(RED, &warning);
         }
         for node in &self.nodes {
             let address = &node.address;
@@ -434,29 +463,65 @@ impl Render for EndQuarantineOutput {
         page.line(&format!(
             "ended quarantines older than {window} on {done} of {total} nodes"
         ));
-        for MissedNode { address, reason } in &self.missed {
-            page.line(&format!(
-                "failed on {}: {}",
-                escape(address),
-                escape(reason)
-            ));
-        }
-        if !self.missed.is_empty() {
-            page.line("run this again when those nodes are reachable or have been removed");
-        }
+        render_missed(&self.missed, page);
         for node in &self.remaining {
             let scope = match node.quarantine_ms {
                 0 => format!("{} keys or slots", number(node.quarantined_keys)),
-                ms => format!("all keys for another {}", duration(ms)),
+                ms => format!("all keys for up to {}", duration(ms)),
             };
             page.line(&format!("{} still denies {scope}", escape(&node.address)));
         }
         if !self.remaining.is_empty() {
             page.line(&format!(
                 "run this again when those quarantines are {window} old; the quarantine of a \
-                 single key expires by itself or ends with `reset`"
+                 single key expires by itself or ends with `reset`, and `usage` can set any key's \
+                 usage"
             ));
         }
+    }
+}
+
+fn render_missed(missed: &[MissedNode], page: &mut Page) {
+    for MissedNode { address, reason } in missed {
+        page.line(&format!(
+            "failed on {}: {}",
+            escape(address),
+            escape(reason)
+        ));
+    }
+    if !missed.is_empty() {
+        page.line("run this again when those nodes are reachable or have been removed");
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct AcknowledgeLossOutput {
+    /// The number of nodes that executed the command.
+    nodes: usize,
+    missed: Vec<MissedNode>,
+}
+
+impl AcknowledgeLossOutput {
+    fn new(acks: Vec<NodeReply<()>>) -> Self {
+        let nodes = acks.iter().filter(|ack| ack.result.is_ok()).count();
+        let missed = acks.into_iter().filter_map(|ack| {
+            Some(MissedNode {
+                reason: ack.result.err()?,
+                address: ack.address,
+            })
+        });
+        Self {
+            nodes,
+            missed: missed.collect(),
+        }
+    }
+}
+
+impl Render for AcknowledgeLossOutput {
+    fn render(&self, page: &mut Page) {
+        let (done, total) = (self.nodes, self.nodes + self.missed.len());
+        page.line(&format!("cleared the alert on {done} of {total} nodes"));
+        render_missed(&self.missed, page);
     }
 }
 
@@ -597,11 +662,27 @@ mod tests {
     }
 
     #[test]
+    fn status_adds_up_the_lost_slots_of_all_nodes() {
+        let mut replies = replicated(3);
+        status_mut(&mut replies[0]).lost_slots = 2;
+        status_mut(&mut replies[2]).lost_slots = 3;
+        let text = FaultTolerance::new(&replies).to_plain_text(None);
+        assert!(text.contains("5 slots lost data"), "{text}");
+    }
+
+    #[test]
+    fn acknowledge_loss_lists_nodes_that_fail() {
+        let text = AcknowledgeLossOutput::new(vec![ack(1), failed_reply(2)]).to_plain_text(None);
+        let expected = "on 1 of 2 nodes\nfailed on 10.0.0.99:7400: timeout\nrun this again";
+        assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
     fn end_quarantine_lists_younger_quarantines() {
         for (keys, ms, expected) in [
             (0, 0, "ended quarantines older than 1 h on 1 of 1 nodes"),
             (12, 0, "still denies 12 keys or slots\nrun this again"),
-            (1, 60_000, "still denies all keys for another 1 min"),
+            (1, 60_000, "still denies all keys for up to 1 min"),
         ] {
             let mut after = healthy(1);
             let status = status_mut(&mut after[0]);

@@ -8,7 +8,7 @@ use distributed_rate_limiter::client::{
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{SlotAssignment, find_member, has_departed};
+use crate::cluster::{SlotAssignment, find_member, has_departed, lost_slots_warning};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{
@@ -28,6 +28,10 @@ Shows the first endpoint that responds. To see all nodes, use `ring`. Counters s
 the node starts.
 
 Requires an admin certificate.";
+
+/// Explains a quarantine, whose remaining time is only an upper bound.
+const QUARANTINE_HINT: &str = "each for one window, concurrency limits for max_ttl, and calendar \
+    quotas until their period ends, unless `usage` sets a key's usage";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -75,8 +79,14 @@ impl StatusOutput {
         };
         let quarantine = match (status.quarantine_ms, status.quarantined_keys) {
             (0, 0) => "none".to_owned(),
-            (0, keys) => red(&format!("{} keys or slots", number(keys))),
-            (ms, _) => red(&format!("all keys, for another {}", duration(ms))),
+            (0, keys) => red(&format!(
+                "{} keys or slots: {QUARANTINE_HINT}",
+                number(keys)
+            )),
+            (ms, _) => red(&format!(
+                "all keys, for up to {}: {QUARANTINE_HINT}",
+                duration(ms)
+            )),
         };
         let policy_file = if !status.policy_file_error.is_empty() {
             let error = status.policy_file_error.replace('\n', " ");
@@ -98,6 +108,8 @@ impl StatusOutput {
                 .problem()
                 .map(|problem| ("clock", red(problem))),
         );
+        let lost_slots = lost_slots_warning(status.lost_slots);
+        fields.extend(lost_slots.map(|warning| ("data loss", red(&warning))));
         fields.extend([("quarantine", quarantine), ("policy file", policy_file)]);
         fields
     }
@@ -338,7 +350,7 @@ impl ReplicaSection {
 
 #[cfg(test)]
 mod tests {
-    use distributed_rate_limiter::client::{NodeState, ReplicaGroup, ReplicaLink};
+    use distributed_rate_limiter::client::{ClockHealth, NodeState, ReplicaGroup, ReplicaLink};
 
     use super::*;
     use crate::cluster::fixtures::{node_id, ring};
@@ -369,6 +381,16 @@ mod tests {
         let screen = fit_to_screen(&text, Some(80), 24);
         for expected in ["the disk hangs", "7 keys", "policy file  invalid"] {
             assert!(screen.contains(expected), "{expected} is not in {screen}");
+        }
+    }
+
+    #[test]
+    fn an_untrusted_clock_and_lost_slots_are_shown() {
+        let mut status = NodeStatus::default();
+        (status.clock, status.lost_slots) = (ClockHealth::Skewed, 2);
+        let text = output(status, None).to_plain_text(None);
+        for expected in ["calendar quotas are unavailable", "2 slots lost data"] {
+            assert!(text.contains(expected), "{text}");
         }
     }
 

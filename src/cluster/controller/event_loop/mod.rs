@@ -136,6 +136,8 @@ pub(super) struct Controller {
     drain_reply: Option<oneshot::Sender<bool>>,
     /// Whether the published [`ClusterView`] is out of date.
     view_changed: bool,
+    /// Whether this node served lost slots when it last looked.
+    had_lost_slots: bool,
 }
 
 impl Controller {
@@ -229,6 +231,7 @@ impl Controller {
             lifecycle: Lifecycle::Member,
             drain_reply: None,
             view_changed: true,
+            had_lost_slots: false,
         })
     }
 
@@ -343,6 +346,22 @@ impl Controller {
             for peer in self.members.connected().clone() {
                 self.send_clock(peer);
             }
+            self.log_lost_slots();
+        }
+    }
+
+    /// Warns when this node begins to serve slots whose loss nobody has acknowledged.
+    fn log_lost_slots(&mut self) {
+        let slots = self.engine.table().lost_slots();
+        if !std::mem::replace(&mut self.had_lost_slots, slots > 0) && slots > 0 {
+            tracing::warn!(
+                slots,
+                "slots lost data, including any stored overrides; restore those from an export with \
+                 `ratelimitctl override import`, then clear this alert with `ratelimitctl cluster \
+                 acknowledge-loss`. Calendar quotas in these slots are unavailable until their period \
+                 ends, unless you set a key's usage with `ratelimitctl usage`, and concurrency limits \
+                 for max_ttl"
+            );
         }
     }
 
@@ -820,6 +839,10 @@ impl Controller {
                 self.engine
                     .quarantine()
                     .end_older_than(window_ms, self.engine.now())?;
+            }
+            NodeCommand::AcknowledgeLoss => {
+                tracing::info!("operator cleared the alert about lost overrides");
+                self.engine.quarantine().acknowledge_loss()?;
             }
         }
         Ok(())

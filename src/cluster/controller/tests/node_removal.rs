@@ -98,6 +98,11 @@ async fn slots_are_not_force_recovered_while_a_member_is_unreachable() {
         let end = NodeCommand::EndQuarantines(0);
         fixture.admin.node_command(end).await.unwrap();
     }
+    // The alert outlasts the quarantine.
+    assert!(fixture.admin.status().await.unwrap().lost_slots > 0);
+    let acknowledge = NodeCommand::AcknowledgeLoss;
+    fixture.admin.node_command(acknowledge).await.unwrap();
+    assert_eq!(fixture.admin.status().await.unwrap().lost_slots, 0);
     fixture.stop().await;
 }
 

@@ -78,7 +78,8 @@ enum NodeSubcommand {
     ///
     /// Slots that are replicated on other nodes lose nothing. Slots that only this node held
     /// restart empty on other nodes. To avoid exceeding a limit, their keys are quarantined for one
-    /// window: they are denied, or decided by the policy's `on_failure`.
+    /// window, and calendar quotas until their period ends: they are denied, or decided by the
+    /// policy's `on_failure`. The stored overrides of those keys are lost.
     ///
     /// Use this only for a node that will never return; for a running node, use `leave`. A node
     /// that responds, or that another node sees as alive, is not removed. If a removed node does

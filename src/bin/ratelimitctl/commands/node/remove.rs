@@ -82,11 +82,12 @@ impl<'a> Removal<'a> {
             // ring does not show which.
             (_, true) => format!(
                 "It still owns {slots}. Those with enough other replicas keep their counts. The \
-                 rest restart empty, and their keys are quarantined for one window."
+                 rest restart empty, without their stored overrides, and their keys are \
+                 quarantined for one window or calendar period."
             ),
             (_, false) => format!(
-                "Its counts are lost: its {slots} restart empty on other nodes, and their keys \
-                 are quarantined for one window."
+                "Its counts are lost: its {slots} restart empty on other nodes, without their \
+                 stored overrides, and their keys are quarantined for one window or calendar period."
             ),
         }
     }
