@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// maxDenialAge bounds how long a reset or a refund by another client goes unnoticed.
+// maxDenialAge bounds how long a reset, a refund or an override by another client goes unnoticed.
 const maxDenialAge = time.Second
 
 // denialCache remembers denials by request body, so an entry answers only the same policies,
@@ -44,10 +44,13 @@ func (c *denialCache) get(body []byte, now time.Time) (result Result, generation
 	return result, c.generation, true
 }
 
-// put remembers result if it is a denial that was based on counts.
+// put remembers result if it is a denial that was based on counts, other than by a concurrency
+// limit. That has no window: any holder may release its permit at any moment.
 func (c *denialCache) put(body []byte, result Result, sent time.Time, generation uint64) {
-	isUncounted := func(d Decision) bool { return d.Source == SourceDegraded || d.Source == SourceBlocked }
-	if result.Allowed || c.capacity <= 0 || slices.ContainsFunc(result.Decisions, isUncounted) {
+	isUncacheable := func(d Decision) bool {
+		return d.Source == SourceDegraded || d.Source == SourceBlocked || (!d.Allowed && d.Window == 0)
+	}
+	if result.Allowed || c.capacity <= 0 || slices.ContainsFunc(result.Decisions, isUncacheable) {
 		return
 	}
 	result.Decisions = slices.Clone(result.Decisions)

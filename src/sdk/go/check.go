@@ -46,8 +46,8 @@ const (
 type Decision struct {
 	Policy       string
 	Allowed      bool
-	Limit        uint64 // permits per Window
-	Window       time.Duration
+	Limit        uint64        // permits per Window, a token bucket's burst, or concurrent reservations
+	Window       time.Duration // for a token bucket, the time to refill it; for a concurrency limit, 0
 	Remaining    uint64
 	ResetAfter   time.Duration // until the window is empty
 	RetryAfter   time.Duration // until a denied check can succeed
@@ -71,9 +71,20 @@ func (r Result) DeniedByOutage() bool {
 	})
 }
 
-// Usage is how much of one limit a key has used.
+// A LimitType says how a limit counts.
+type LimitType string
+
+const (
+	SlidingWindow LimitType = "sliding_window" // such as "100/min"
+	TokenBucket   LimitType = "token_bucket"   // such as "10/s burst 50"
+	CalendarQuota LimitType = "calendar_quota" // such as "10000/calendar-month"
+	Concurrency   LimitType = "concurrency"    // such as "8 concurrent"
+)
+
+// Usage is how much of one limit a key has used. Limit and Window are as in a [Decision].
 type Usage struct {
-	Limit      uint64 // permits per Window
+	Type       LimitType
+	Limit      uint64
 	Window     time.Duration
 	Used       uint64
 	Remaining  uint64

@@ -8,7 +8,9 @@ package ratelimit
 import (
 	"context"
 	"crypto/tls"
+	"encoding/json"
 	"errors"
+	"math"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -177,10 +179,31 @@ func (c *Client) Usage(ctx context.Context, policy, key string, limits ...string
 // Reset clears a key's counts. It needs an admin token. To address an inline policy, pass its
 // limits.
 func (c *Client) Reset(ctx context.Context, policy, key string, limits ...string) error {
+	return c.changeKey(ctx, keyRequest(http.MethodDelete, policy, key, limits))
+}
+
+// KeepUsage makes [Client.SetUsage] leave a limit as it is.
+const KeepUsage uint64 = math.MaxUint64
+
+// SetUsage replaces a key's usage, with one value for each of its limits. That of a concurrency
+// limit must be [KeepUsage]. It needs an admin token.
+func (c *Client) SetUsage(ctx context.Context, policy, key string, used ...uint64) error {
+	values := make([]*uint64, len(used))
+	for i, value := range used {
+		if value != KeepUsage {
+			values[i] = &value
+		}
+	}
+	request := keyRequest(http.MethodPut, policy, key, nil)
+	request.body, _ = json.Marshal(map[string][]*uint64{"used": values}) // integers always encode
+	return c.changeKey(ctx, request)
+}
+
+// changeKey sends an admin's change, which may make cached denials obsolete.
+func (c *Client) changeKey(ctx context.Context, r request) error {
 	defer c.denials.clear()
-	request := keyRequest(http.MethodDelete, policy, key, limits)
-	request.atMostOnce, request.noContent = true, true
-	_, err := c.transport.call(ctx, request)
+	r.atMostOnce, r.noContent = true, true
+	_, err := c.transport.call(ctx, r)
 	return err
 }
 

@@ -6,7 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
+	"strings"
 	"testing"
+	"time"
 
 	"distributed-rate-limiter/ratelimit"
 	"distributed-rate-limiter/ratelimit/internal/testcluster"
@@ -33,6 +36,13 @@ type step struct {
 	Op, ID, As, Reservation, Error string
 	Checks                         []tableCheck
 	Costs                          []uint64
+	Limits                         []string
+	Tier                           string
+	Used                           []*uint64
+	MS                             int64
+	TTL                            int64 `json:"ttl_ms"`
+	ExpiresIn                      int64 `json:"expires_in_ms"`
+	ResetDay                       int   `json:"reset_day"`
 	Expect                         object
 }
 
@@ -68,31 +78,32 @@ func (s step) run(ctx context.Context, client *ratelimit.Client, reservations ma
 	for _, c := range s.Checks {
 		checks = append(checks, ratelimit.NewCheck(c.Policy, c.Key, c.options()...))
 	}
+	expiresIn := time.Duration(s.ExpiresIn) * time.Millisecond
 	switch s.Op {
 	case "check":
 		decision, err := client.Check(ctx, s.Policy, s.Key, s.options()...)
 		return decisionObject(decision), err
 	case "check_all":
 		result, err := client.CheckAll(ctx, checks...)
-		var decisions []any
-		for _, d := range result.Decisions {
-			decisions = append(decisions, decisionObject(d))
-		}
-		return object{"allowed": result.Allowed, "decisions": decisions}, err
+		return resultObject(result), err
 	case "usage":
 		usage, err := client.Usage(ctx, s.Policy, s.Key, s.Limit...)
 		var limits []any
 		for _, u := range usage {
-			limits = append(limits, object{"limit": u.Limit, "window_ms": u.Window.Milliseconds(), "used": u.Used, "remaining": u.Remaining})
+			limits = append(limits, object{"type": u.Type, "limit": u.Limit, "window_ms": u.Window.Milliseconds(), "used": u.Used, "remaining": u.Remaining})
 		}
 		return object{"limits": limits}, err
 	case "reserve":
-		reservation, err := client.Reserve(ctx, checks, ratelimit.ID(s.ID))
+		options := []ratelimit.ReserveOption{ratelimit.ID(s.ID)}
+		if s.TTL > 0 {
+			options = append(options, ratelimit.TTL(time.Duration(s.TTL)*time.Millisecond))
+		}
+		reservation, err := client.Reserve(ctx, checks, options...)
 		if err != nil {
 			return nil, err
 		}
 		reservations[s.As] = reservation
-		return object{"allowed": reservation.Allowed}, nil
+		return resultObject(reservation.Result), nil
 	case "settle":
 		return nil, reservations[s.Reservation].Settle(ctx, s.Costs...)
 	case "renew":
@@ -101,8 +112,66 @@ func (s step) run(ctx context.Context, client *ratelimit.Client, reservations ma
 		return nil, reservations[s.Reservation].Cancel(ctx)
 	case "reset":
 		return nil, client.Reset(ctx, s.Policy, s.Key, s.Limit...)
+	case "set_usage":
+		used := slices.Repeat([]uint64{ratelimit.KeepUsage}, len(s.Used))
+		for i, value := range s.Used {
+			if value != nil {
+				used[i] = *value
+			}
+		}
+		return nil, client.SetUsage(ctx, s.Policy, s.Key, used...)
+	case "set_override":
+		return nil, client.SetOverride(ctx, ratelimit.Override{
+			Policy: s.Policy, Key: s.Key, Limits: s.Limits, Tier: s.Tier, ExpiresIn: expiresIn, ResetDay: s.ResetDay,
+		})
+	case "block":
+		return nil, client.Block(ctx, s.Policy, s.Key, expiresIn)
+	case "get_override":
+		override, ok, err := client.Override(ctx, s.Policy, s.Key)
+		if !ok {
+			return nil, err
+		}
+		return object{"override": overrideObject(override)}, err
+	case "delete_override":
+		return nil, client.DeleteOverride(ctx, s.Policy, s.Key)
+	case "list_overrides":
+		var overrides []any
+		for override, err := range client.Overrides(ctx, s.Policy) {
+			if err != nil {
+				return nil, err
+			}
+			overrides = append(overrides, overrideObject(override))
+		}
+		key := func(override any) string { return override.(object)["key"].(string) }
+		slices.SortFunc(overrides, func(a, b any) int { return strings.Compare(key(a), key(b)) })
+		return object{"overrides": overrides}, nil
+	case "sleep":
+		time.Sleep(time.Duration(s.MS) * time.Millisecond)
+		return nil, nil
 	}
 	return nil, fmt.Errorf("unknown op %q", s.Op)
+}
+
+func overrideObject(o ratelimit.Override) object {
+	fields := object{"policy": o.Policy, "key": o.Key, "expires": o.ExpiresIn > 0}
+	if o.Limits != nil {
+		fields["limits"] = o.Limits
+	}
+	if o.Tier != "" {
+		fields["tier"] = o.Tier
+	}
+	if o.ResetDay != 0 {
+		fields["reset_day"] = o.ResetDay
+	}
+	return fields
+}
+
+func resultObject(result ratelimit.Result) object {
+	var decisions []any
+	for _, d := range result.Decisions {
+		decisions = append(decisions, decisionObject(d))
+	}
+	return object{"allowed": result.Allowed, "decisions": decisions}
 }
 
 func decisionObject(d ratelimit.Decision) object {
@@ -116,14 +185,18 @@ func decisionObject(d ratelimit.Decision) object {
 func isSubset(want, got any) bool {
 	switch want := want.(type) {
 	case object:
+		got, _ := got.(object)
 		for name, value := range want {
-			if !isSubset(value, got.(object)[name]) {
+			if !isSubset(value, got[name]) {
 				return false
 			}
 		}
 		return true
 	case []any:
-		got := got.([]any)
+		got, ok := got.([]any)
+		if !ok {
+			break // a list of strings is compared as text
+		}
 		for i := range min(len(want), len(got)) {
 			if !isSubset(want[i], got[i]) {
 				return false

@@ -12,6 +12,8 @@ var (
 	// ErrUnavailable is an outage: no node was reachable, or none could decide in time.
 	ErrUnavailable = errors.New("rate limiter unavailable")
 	// ErrInvalidRequest covers an unknown policy, an oversized key, a cost above the limit and so on.
+	// The code "reservation-required" means that the key has a concurrency limit, and
+	// "invalid-argument" that an override, a usage or a time to live does not suit the policy.
 	ErrInvalidRequest = errors.New("invalid request")
 	// ErrUnauthorized means that a token or a certificate was missing or rejected.
 	ErrUnauthorized = errors.New("unauthorized")
@@ -27,7 +29,7 @@ var (
 // kinds above or, if the call was cancelled, the context's error.
 type Error struct {
 	// Code is the HTTP API's problem code, such as "unknown-policy", or one of the client's own:
-	// "unreachable", "tls-failed", "protocol-error", "key-not-utf8" and "cancelled".
+	// "unreachable", "tls-failed", "protocol-error", "key-not-utf8", "reservation-expired" and "cancelled".
 	Code string
 	// Detail says what happened.
 	Detail string

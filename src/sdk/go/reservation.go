@@ -19,15 +19,17 @@ type reserveConfig struct {
 // A ReserveOption changes a call of [Client.Reserve].
 type ReserveOption func(*reserveConfig)
 
-// TTL sets how long a reservation stays open without renewal: a minute by default, a day at most.
+// TTL sets how long a reservation stays open without renewal: a minute by default, and at most a
+// day or the policy's max_ttl.
 func TTL(ttl time.Duration) ReserveOption { return func(c *reserveConfig) { c.ttl = ttl } }
 
 // ID names a reservation: while it is open, reserving the same checks with the same ID returns it
 // again and counts nothing more. The default is random.
 func ID(id string) ReserveOption { return func(c *reserveConfig) { c.id = id } }
 
-// A Reservation holds estimated costs until the real ones are known. It renews itself until it
-// is settled, cancelled or closed, so always defer [Reservation.Close].
+// A Reservation holds estimated costs until the real ones are known, and one permit of each
+// concurrency limit. It renews itself until it is settled, cancelled or closed, so always defer
+// [Reservation.Close].
 //
 // If it was denied, or allowed by a fallback, it holds nothing and its methods do nothing. It is
 // safe for concurrent use.
@@ -62,6 +64,7 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 	if err := ctx.Err(); err != nil {
 		return nil, contextError(err, false)
 	}
+	sent := time.Now()
 	resp, err := c.transport.call(ctx, request{method: http.MethodPost, path: "/v1/reservations", body: body})
 	if err != nil {
 		result, err := c.degrade(checks, err)
@@ -84,36 +87,48 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 	}
 	r.renewalErrors = make(chan error, 1)
 	ctx, r.stopRenewing = context.WithCancel(context.Background())
-	go r.keepOpen(ctx, cfg.ttl/3)
+	go r.keepOpen(ctx, sent, cfg.ttl.Truncate(time.Millisecond))
 	return r, nil
 }
 
-func (r *Reservation) keepOpen(ctx context.Context, interval time.Duration) {
-	ticker := time.NewTicker(interval)
-	defer ticker.Stop()
+// keepOpen renews until ctx ends or the reservation is lost. The time to live counts from before a
+// request was sent, so the holder gives up before the node does.
+func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Duration) {
+	lifetime := ttl - ttl/10 // the rest allows for a late timer
+	deadline := sent.Add(lifetime)
 	for {
-		select {
-		case <-ctx.Done():
+		sleep(ctx, min(time.Until(sent.Add(ttl/3)), time.Until(deadline)))
+		sent = time.Now()
+		renewCtx, cancel := context.WithDeadline(ctx, deadline)
+		err := r.Renew(renewCtx)
+		cancel()
+		switch {
+		case ctx.Err() != nil:
 			return
-		case <-ticker.C:
-		}
-		err := r.Renew(ctx)
-		if err == nil || ctx.Err() != nil {
+		case err == nil:
+			deadline = sent.Add(lifetime)
 			continue
+		case time.Until(deadline) <= 0:
+			err = &Error{
+				Code:   "reservation-expired",
+				Detail: "the reservation was not renewed within its time to live; stop its work",
+				kind:   ErrUnknownReservation,
+			}
 		}
 		select {
 		case <-r.renewalErrors: // replaced by the newer error
 		default:
 		}
 		r.renewalErrors <- err
-		if !errors.Is(err, ErrUnavailable) {
+		if errors.Is(err, ErrUnknownReservation) {
 			return
 		}
 	}
 }
 
-// RenewalErrors delivers the latest failure to renew. After [ErrUnavailable] renewal continues;
-// after [ErrUnknownReservation] the reservation is lost. The channel is never closed.
+// RenewalErrors delivers the latest failure to renew. [ErrUnknownReservation] means that the
+// reservation and its concurrency permits are lost, and arrives before the time to live runs out.
+// After any other error renewal continues. The channel is never closed.
 func (r *Reservation) RenewalErrors() <-chan error { return r.renewalErrors }
 
 // Renew restarts the time to live. This happens automatically after each third of it.

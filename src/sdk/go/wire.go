@@ -121,6 +121,7 @@ func decodeResult(r *response, checks int) (result Result, reservation string, f
 func decodeUsage(r *response) ([]Usage, error) {
 	var body struct {
 		Limits []struct {
+			Type       LimitType    `json:"type"`
 			Limit      uint64       `json:"limit"`
 			Window     milliseconds `json:"window_ms"`
 			Used       uint64       `json:"used"`
@@ -133,7 +134,7 @@ func decodeUsage(r *response) ([]Usage, error) {
 	}
 	usage := make([]Usage, len(body.Limits))
 	for i, l := range body.Limits {
-		usage[i] = Usage{l.Limit, l.Window.duration(), l.Used, l.Remaining, l.ResetAfter.duration()}
+		usage[i] = Usage{l.Type, l.Limit, l.Window.duration(), l.Used, l.Remaining, l.ResetAfter.duration()}
 	}
 	return usage, nil
 }

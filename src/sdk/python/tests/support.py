@@ -48,6 +48,8 @@ class Blocking:
 
         def call(*args: Any, **kwargs: Any) -> Any:
             async def run() -> Any:
+                if inspect.isasyncgenfunction(attribute):
+                    return [item async for item in attribute(*args, **kwargs)]
                 return await attribute(*args, **kwargs)
 
             result = asyncio.run_coroutine_threadsafe(run(), self._loop).result()

@@ -1,5 +1,6 @@
 import dataclasses
 import json
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,6 +10,7 @@ from support import ROOT
 from distributed_rate_limiter import (
     Check,
     Client,
+    Override,
     RateLimiterError,
     RateLimitExceededError,
     Reservation,
@@ -27,14 +29,30 @@ def case(request: pytest.FixtureRequest, client: Client) -> Iterator[Any]:
                 client.reset(check["policy"], check["key"], limit=check.get("limit"))
 
 
+def describe(override: Override) -> dict[str, Any]:
+    return {**dataclasses.asdict(override), "expires": override.expires_in is not None}
+
+
 def run(client: Client, step: Any, reservations: dict[str, Reservation]) -> Any:
-    options = {name: step[name] for name in ("cost", "limit", "id") if name in step}
+    names = ("cost", "limit", "id", "limits", "tier", "reset_day", "used")
+    options = {name: step[name] for name in names if name in step}
+    options |= {
+        name: step[f"{name}_ms"] / 1000 for name in ("ttl", "expires_in") if f"{name}_ms" in step
+    }
     checks = [Check(**check) for check in step.get("checks", ())]
     match step["op"]:
-        case "check" | "reset":
+        case "check" | "reset" | "set_usage" | "set_override" | "block" | "delete_override":
             return getattr(client, step["op"])(step["policy"], step["key"], **options)
         case "usage":
             return {"limits": client.usage(step["policy"], step["key"], **options)}
+        case "get_override":
+            override = client.get_override(step["policy"], step["key"])
+            return {"override": override and describe(override)}
+        case "list_overrides":
+            overrides = sorted(client.list_overrides(step.get("policy")), key=lambda o: o.key)
+            return {"overrides": [describe(override) for override in overrides]}
+        case "sleep":
+            return time.sleep(step["ms"] / 1000)
         case "check_all":
             return client.check_all(checks)
         case "reserve":

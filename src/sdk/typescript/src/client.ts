@@ -2,13 +2,22 @@ import { createTransport } from "#transport";
 import { Batcher } from "./batcher.js";
 import { DenialCache } from "./denial-cache.js";
 import { Endpoints, type Operation } from "./endpoints.js";
-import { ProtocolError, UnavailableError, UnknownReservationError } from "./errors.js";
+import {
+  InvalidRequestError,
+  ProtocolError,
+  UnavailableError,
+  UnknownReservationError,
+} from "./errors.js";
 import { createTransport as createFetchTransport } from "./fetch-transport.js";
 import {
   decodeBody,
   decodeGroup,
+  decodeOverride,
+  decodeOverridePage,
   decodeUsage,
   encodeBody,
+  encodeOverride,
+  encodeUsage,
   expectStatus,
   field,
   normalizeChecks,
@@ -16,7 +25,15 @@ import {
 import { Reservation } from "./reservation.js";
 import { sleep } from "./timers.js";
 import type { HttpRequest, HttpResponse, TlsOptions } from "./transport.js";
-import type { CallOptions, Check, Decision, GroupDecision, Usage } from "./types.js";
+import type {
+  CallOptions,
+  Check,
+  Decision,
+  GroupDecision,
+  Override,
+  OverrideEntry,
+  Usage,
+} from "./types.js";
 
 const DEFAULT_TTL_MS = 60_000;
 const DEGRADED_RETRY_AFTER_MS = 1000;
@@ -42,6 +59,12 @@ export interface ClientOptions {
 
 export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
+export type BlockOptions = CallOptions & Pick<Override, "expiresInMs">;
+
+export interface ListOptions extends CallOptions {
+  /** Lists only the overrides of this policy. */
+  policy?: string;
+}
 
 export interface WaitOptions extends CheckOptions {
   /** The longest time to wait for permits. By default there is no limit. */
@@ -49,7 +72,10 @@ export interface WaitOptions extends CheckOptions {
 }
 
 export interface ReserveOptions extends CallOptions {
-  /** How long the reservation stays open without renewal. Defaults to a minute; at most a day. */
+  /**
+   * How long the reservation stays open without renewal. Defaults to a minute; at most a day,
+   * or the policy's `max_ttl`.
+   */
   ttlMs?: number;
   /** Repeating a request with the same id returns the same open reservation. Random by default. */
   id?: string;
@@ -129,7 +155,10 @@ export class Client implements Disposable {
     }
   }
 
-  /** Counts an estimated cost, to be replaced by the real one. Test the result's `allowed`. */
+  /**
+   * Counts an estimated cost, to be replaced by the real one, and holds one permit of each
+   * concurrency limit. Test the result's `allowed`.
+   */
   reserve(
     policy: string,
     key: string,
@@ -143,6 +172,7 @@ export class Client implements Disposable {
     const { ttlMs = DEFAULT_TTL_MS, id = crypto.randomUUID(), autoRenew = true, signal } = options;
     const estimated = normalizeChecks(checks);
     const body = encodeBody({ checks: estimated, ttl_ms: ttlMs, id });
+    const sentAt = performance.now();
     const decode = (response: HttpResponse) => {
       const result = decodeBody(response, 201);
       const group = decodeGroup(result, checks.length);
@@ -150,7 +180,9 @@ export class Client implements Disposable {
       const path = `/v1/reservations/${encodeURIComponent(field(result, "reservation", "string"))}`;
       return new Reservation(group, {
         estimates: estimated.map((check) => check.cost),
-        renewEveryMs: autoRenew ? ttlMs / 3 : undefined,
+        ttlMs,
+        sentAt,
+        autoRenew,
         settle: (costs, signal) =>
           this.#release(
             { method: "POST", path: `${path}/settle`, body: JSON.stringify({ costs }) },
@@ -179,8 +211,73 @@ export class Client implements Disposable {
 
   /** Clears a key's counts. Needs an admin token. */
   async reset(policy: string, key: string, { limit, signal }: KeyOptions = {}): Promise<void> {
-    const request: HttpRequest = { method: "DELETE", path: keyPath(policy, key, limit) };
-    await this.#change(request, { decode: expectNoContent, atMostOnce: true, signal });
+    await this.#changeKey({ method: "DELETE", path: keyPath(policy, key, limit) }, signal);
+  }
+
+  /**
+   * Replaces the usage of each of a key's limits. `null` leaves a limit as it is, and is required
+   * for a concurrency limit. Needs an admin token.
+   */
+  async setUsage(
+    policy: string,
+    key: string,
+    used: readonly (number | null)[],
+    { signal }: CallOptions = {},
+  ): Promise<void> {
+    const body = encodeUsage(policy, used);
+    await this.#changeKey({ method: "PUT", path: keyPath(policy, key), body }, signal);
+  }
+
+  /** Replaces a key's override. The key keeps its usage. Needs an admin token. */
+  async setOverride(
+    policy: string,
+    key: string,
+    override: Override,
+    { signal }: CallOptions = {},
+  ): Promise<void> {
+    const body = encodeOverride(policy, override);
+    await this.#changeKey({ method: "PUT", path: overridePath(policy, key), body }, signal);
+  }
+
+  /** Replaces a key's override with one that denies everything. Needs an admin token. */
+  block(policy: string, key: string, { expiresInMs, signal }: BlockOptions = {}): Promise<void> {
+    return this.setOverride(policy, key, { limits: "blocked", expiresInMs }, { signal });
+  }
+
+  /** Returns a key's override, if it has one. Needs an admin token. */
+  async getOverride(
+    policy: string,
+    key: string,
+    { signal }: CallOptions = {},
+  ): Promise<OverrideEntry | undefined> {
+    const decode = (response: HttpResponse) => decodeOverride(decodeBody(response, 200));
+    try {
+      return await this.#run(
+        { method: "GET", path: overridePath(policy, key) },
+        { decode, signal },
+      );
+    } catch (error) {
+      if (error instanceof InvalidRequestError && error.code === "no-override") return undefined;
+      throw error;
+    }
+  }
+
+  /** Removes a key's override or block, if it has one. Needs an admin token. */
+  async deleteOverride(policy: string, key: string, { signal }: CallOptions = {}): Promise<void> {
+    await this.#changeKey({ method: "DELETE", path: overridePath(policy, key) }, signal);
+  }
+
+  /** Yields the overrides in no order. The timeout applies to each page. Needs an admin token. */
+  async *listOverrides({ policy, signal }: ListOptions = {}): AsyncGenerator<OverrideEntry, void> {
+    const decode = (response: HttpResponse) => decodeOverridePage(decodeBody(response, 200));
+    const query = new URLSearchParams(policy === undefined ? {} : { policy });
+    for (;;) {
+      const path = query.toString() ? `/v1/overrides?${query}` : "/v1/overrides";
+      const { entries, next } = await this.#run({ method: "GET", path }, { decode, signal });
+      yield* entries;
+      if (next === null) return;
+      query.set("cursor", next);
+    }
   }
 
   /** Reads the policy file. Needs an admin token. */
@@ -217,6 +314,11 @@ export class Client implements Disposable {
   /** Runs a request that may make cached denials obsolete. */
   #change<T>(request: HttpRequest, operation: Omit<Operation<T>, "request">): Promise<T> {
     return this.#run(request, operation).finally(() => this.#denials.clear());
+  }
+
+  /** Resending such a request could undo somebody else's later change. */
+  #changeKey(request: HttpRequest, signal?: AbortSignal): Promise<void> {
+    return this.#change(request, { decode: expectNoContent, atMostOnce: true, signal });
   }
 
   /** Settles or cancels a reservation. */
@@ -260,6 +362,10 @@ function keyPath(policy: string, key: string, limits: Check["limit"] = []): stri
   const query = new URLSearchParams({ key });
   for (const limit of [limits].flat()) query.append("limit", limit);
   return `/v1/keys/${encodeURIComponent(policy)}?${query}`;
+}
+
+function overridePath(policy: string, key: string): string {
+  return `/v1/overrides/${encodeURIComponent(policy)}?${new URLSearchParams({ key })}`;
 }
 
 function expectNoContent(response: HttpResponse): void {

@@ -1,6 +1,6 @@
 import type { Decision, GroupDecision } from "./types.js";
 
-/** Bounds how long a reset or refund by another client goes unnoticed. */
+/** Bounds how long a reset, refund or override by another client goes unnoticed. */
 const MAX_AGE_MS = 1000;
 
 /** Remembers denials by request body, so that a client over its limit costs no round trips. */
@@ -33,7 +33,7 @@ export class DenialCache {
   /** Stores `group` if it is a denial by a limit, and was requested since the last `clear`. */
   add(request: string, group: GroupDecision, requestedAt: number): void {
     if (group.allowed || this.#capacity <= 0 || requestedAt <= this.#clearedAt) return;
-    if (!group.decisions.every((decision) => decision.allowed || isCounted(decision))) return;
+    if (!group.decisions.every(isCacheable)) return;
     this.#entries.delete(request);
     for (const oldest of this.#entries.keys()) {
       if (this.#entries.size < this.#capacity) break;
@@ -48,6 +48,11 @@ export class DenialCache {
     this.#entries.clear();
     this.#clearedAt = performance.now();
   }
+}
+
+/** A concurrency limit has no window: any holder may release its permit at any moment. */
+function isCacheable(decision: Decision): boolean {
+  return decision.allowed || (isCounted(decision) && decision.windowMs > 0);
 }
 
 /** Whether a decision is based on the key's counts. */

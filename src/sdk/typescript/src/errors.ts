@@ -8,7 +8,7 @@ export class RateLimiterError extends Error {
   override name = "RateLimiterError";
   /**
    * A code from the HTTP reference, such as `unknown-policy`, or one of the client's own:
-   * `unreachable`, `tls-failed`, `protocol-error` and `closed`.
+   * `unreachable`, `tls-failed`, `protocol-error`, `reservation-expired` and `closed`.
    */
   readonly code: string;
   /** Whether the request may have changed any counts. If not, a retry cannot count twice. */
@@ -28,7 +28,11 @@ export class UnavailableError extends RateLimiterError {
   readonly statusCode = 503;
 }
 
-/** The request cannot succeed as it is: for example, its policy is unknown or its key too long. */
+/**
+ * The request cannot succeed as it is: for example, its policy is unknown or its key too long. The
+ * code `reservation-required` means that the key has a concurrency limit, and `invalid-argument`
+ * that an override, a usage or a time to live does not suit the policy.
+ */
 export class InvalidRequestError extends RateLimiterError {
   override name = "InvalidRequestError";
 }

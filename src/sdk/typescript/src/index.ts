@@ -1,7 +1,9 @@
 export type {
+  BlockOptions,
   CheckOptions,
   ClientOptions,
   KeyOptions,
+  ListOptions,
   PolicyFile,
   ReserveOptions,
   WaitOptions,

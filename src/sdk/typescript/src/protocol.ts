@@ -11,7 +11,16 @@ import {
   UnknownReservationError,
 } from "./errors.js";
 import type { HttpResponse } from "./transport.js";
-import type { Check, Decision, GroupDecision, Source, Usage } from "./types.js";
+import type {
+  Check,
+  Decision,
+  GroupDecision,
+  LimitType,
+  Override,
+  OverrideEntry,
+  Source,
+  Usage,
+} from "./types.js";
 
 export const MAX_KEY_BYTES = 256;
 const MAX_BODY_BYTES = 64 * 1024;
@@ -104,8 +113,8 @@ export function isLongerThan(text: string, maxBytes: number): boolean {
 }
 
 /**
- * Returns the body of a check or a reservation. A node may close the connection on an oversized
- * request, which would look like an outage and pass under `onUnavailable: "allow"`.
+ * Returns the body of a request. A node may close the connection on an oversized
+ * one, which would look like an outage and pass under `onUnavailable: "allow"`.
  */
 export function encodeBody(fields: Json): string {
   const body = JSON.stringify(fields);
@@ -116,14 +125,17 @@ export function encodeBody(fields: Json): string {
   return body;
 }
 
+/** JSON has no NaN or infinity, and the node would take the resulting `null` for a default. */
+function requireWhole(value: number, name: string, policy: string): void {
+  if (Number.isSafeInteger(value) && value >= 0) return;
+  const message = `${name} for policy "${policy}" must be a whole number, but is ${value}`;
+  throw new InvalidRequestError(message, { code: "bad-request" });
+}
+
 /** Returns checks in a canonical form, without any other properties that the objects have. */
 export function normalizeChecks(checks: readonly Check[]): (Check & { cost: number })[] {
-  // JSON has no NaN or infinity, and the node would take the resulting `null` for a cost of 1.
   return checks.map(({ policy, key, cost = 1, limit }) => {
-    if (!Number.isSafeInteger(cost) || cost < 0) {
-      const message = `the cost for policy "${policy}" must be a whole number, but is ${cost}`;
-      throw new InvalidRequestError(message, { code: "bad-request" });
-    }
+    requireWhole(cost, "the cost", policy);
     if (isLongerThan(key ?? "", MAX_KEY_BYTES)) {
       const message = `the key for policy "${policy}" has more than ${MAX_KEY_BYTES} bytes; hash it`;
       throw new InvalidRequestError(message, { code: "key-too-long" });
@@ -131,6 +143,18 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
     // Without a key, the node would derive one from this client's request.
     return { policy, key: key ?? "", cost, limit };
   });
+}
+
+export function encodeOverride(policy: string, override: Override): string {
+  const { limits, tier, expiresInMs, resetDay } = override;
+  if (expiresInMs !== undefined) requireWhole(expiresInMs, "expiresInMs", policy);
+  if (resetDay !== undefined) requireWhole(resetDay, "resetDay", policy);
+  return encodeBody({ limits, tier, expires_in_ms: expiresInMs, reset_day: resetDay });
+}
+
+export function encodeUsage(policy: string, used: readonly (number | null)[]): string {
+  for (const value of used) if (value !== null) requireWhole(value, "the usage", policy);
+  return encodeBody({ used });
 }
 
 export function decodeGroup(body: Json, checkCount: number): GroupDecision {
@@ -162,10 +186,30 @@ function decodeDecision(body: Json): Decision {
 
 export function decodeUsage(body: Json): Usage[] {
   return objects(body, "limits").map((usage) => ({
+    type: field(usage, "type", "string") as LimitType,
     limit: field(usage, "limit", "number"),
     windowMs: field(usage, "window_ms", "number"),
     used: field(usage, "used", "number"),
     remaining: field(usage, "remaining", "number"),
     resetAfterMs: field(usage, "reset_after_ms", "number"),
   }));
+}
+
+export function decodeOverride(body: Json): OverrideEntry {
+  return {
+    policy: field(body, "policy", "string"),
+    key: field(body, "key", "string"),
+    ...(Array.isArray(body.limits)
+      ? { limits: body.limits.map(String) }
+      : { tier: field(body, "tier", "string") }),
+    ...("expires_in_ms" in body && { expiresInMs: field(body, "expires_in_ms", "number") }),
+    ...("reset_day" in body && { resetDay: field(body, "reset_day", "number") }),
+  };
+}
+
+export function decodeOverridePage(body: Json): { entries: OverrideEntry[]; next: string | null } {
+  return {
+    entries: objects(body, "overrides").map(decodeOverride),
+    next: body.next_cursor === null ? null : field(body, "next_cursor", "string"),
+  };
 }

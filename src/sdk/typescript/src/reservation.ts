@@ -1,11 +1,17 @@
 import { UnavailableError, UnknownReservationError } from "./errors.js";
+import { backgroundTimer, type Timer } from "./timers.js";
 import type { CallOptions, Decision, GroupDecision } from "./types.js";
+
+/** The part of a time to live that a holder relies on. The rest allows for a late timer. */
+const TTL_SHARE = 0.9;
 
 /** The requests that apply to an open reservation. */
 export interface Lease {
   readonly estimates: readonly number[];
-  /** `undefined` disables renewal. */
-  readonly renewEveryMs: number | undefined;
+  readonly ttlMs: number;
+  /** The `performance.now()` from before the reservation was requested. */
+  readonly sentAt: number;
+  readonly autoRenew: boolean;
   settle(costs: readonly number[], signal?: AbortSignal): Promise<void>;
   cancel(signal?: AbortSignal): Promise<void>;
   renew(signal?: AbortSignal): Promise<void>;
@@ -23,9 +29,13 @@ export class Reservation implements GroupDecision, AsyncDisposable {
   readonly retryAfterMs: number;
   readonly decisions: readonly Decision[];
   readonly #lease: Lease | undefined;
-  readonly #renewalFailed = new AbortController();
+  readonly #lost = new AbortController();
   readonly #ended = new AbortController();
-  #timer: ReturnType<typeof setInterval> | undefined;
+  /** When the latest request that the node confirmed was sent. The node counts from later. */
+  #confirmedAt: number;
+  #lastFailure: unknown;
+  #renewalTimer: Timer | undefined;
+  #deadlineTimer: Timer | undefined;
 
   /** Use `Client.reserve` or `Client.reserveAll`. */
   constructor(group: GroupDecision, lease?: Lease) {
@@ -33,16 +43,20 @@ export class Reservation implements GroupDecision, AsyncDisposable {
     this.retryAfterMs = group.retryAfterMs;
     this.decisions = group.decisions;
     this.#lease = lease;
-    if (lease?.renewEveryMs) {
-      this.#timer = setInterval(() => this.#renewInBackground(), lease.renewEveryMs);
-      // Renewal must not keep the process alive. Only some runtimes have `unref`.
-      this.#timer.unref?.();
+    this.#confirmedAt = lease?.sentAt ?? 0;
+    if (lease?.autoRenew) {
+      this.#scheduleRenewal(lease, lease.sentAt);
+      this.#watchDeadline();
     }
   }
 
-  /** Aborts if a renewal fails, with the error as its reason. Pass it to the reserved work. */
+  /**
+   * Aborts with an `UnknownReservationError` if the reservation and its concurrency permits are
+   * lost, and before its time to live runs out without a renewal. Pass it to the reserved work.
+   */
   get signal(): AbortSignal {
-    return this.#renewalFailed.signal;
+    this.#watchDeadline();
+    return this.#lost.signal;
   }
 
   /**
@@ -62,7 +76,16 @@ export class Reservation implements GroupDecision, AsyncDisposable {
 
   /** Restarts the time to live. This is only needed with `autoRenew: false`. */
   async renew(options: CallOptions = {}): Promise<void> {
-    await this.#lease?.renew(options.signal);
+    const sentAt = performance.now();
+    try {
+      await this.#lease?.renew(options.signal);
+      this.#confirmedAt = Math.max(this.#confirmedAt, sentAt);
+      this.#lastFailure = undefined;
+    } catch (error) {
+      this.#lastFailure = error;
+      if (error instanceof UnknownReservationError) this.#lose(error);
+      throw error;
+    }
   }
 
   /** Settles at the estimates, unless `settle` or `cancel` has been called. */
@@ -83,15 +106,39 @@ export class Reservation implements GroupDecision, AsyncDisposable {
   }
 
   #end(): void {
-    clearInterval(this.#timer);
+    this.#stopTimers();
     this.#ended.abort();
   }
 
-  #renewInBackground(): void {
-    this.renew({ signal: this.#ended.signal }).catch((error: unknown) => {
-      if (this.#ended.signal.aborted) return;
-      if (!(error instanceof UnavailableError)) clearInterval(this.#timer);
-      this.#renewalFailed.abort(error);
+  #lose(error: UnknownReservationError): void {
+    this.#stopTimers();
+    if (!this.#ended.signal.aborted) this.#lost.abort(error);
+  }
+
+  #stopTimers(): void {
+    clearTimeout(this.#renewalTimer);
+    clearTimeout(this.#deadlineTimer);
+  }
+
+  /** Renews a third of the time to live after the previous attempt began, even if that hangs. */
+  #scheduleRenewal(lease: Lease, previousAt: number): void {
+    this.#renewalTimer = backgroundTimer(previousAt + lease.ttlMs / 3, () => {
+      this.#scheduleRenewal(lease, performance.now());
+      // A failure matters only if it leads to a loss, which `signal` reports.
+      this.renew({ signal: this.#ended.signal }).catch(() => {});
     });
+  }
+
+  #watchDeadline(): void {
+    if (!this.#lease || this.#ended.signal.aborted || this.#lost.signal.aborted) return;
+    const deadline = this.#confirmedAt + this.#lease.ttlMs * TTL_SHARE;
+    if (performance.now() < deadline) {
+      clearTimeout(this.#deadlineTimer);
+      this.#deadlineTimer = backgroundTimer(deadline, () => this.#watchDeadline());
+    } else {
+      const message = "the reservation was not renewed within its time to live; stop its work";
+      const details = { code: "reservation-expired", cause: this.#lastFailure };
+      this.#lose(new UnknownReservationError(message, details));
+    }
   }
 }

@@ -17,3 +17,12 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
     signal?.addEventListener("abort", abort, { once: true });
   });
 }
+
+export type Timer = ReturnType<typeof setTimeout>;
+
+/** Calls `callback` at a `performance.now()` time, without keeping the process alive until then. */
+export function backgroundTimer(at: number, callback: () => void): Timer {
+  const timer = setTimeout(callback, Math.max(0, at - performance.now()));
+  timer.unref?.(); // Only some runtimes have this.
+  return timer;
+}

@@ -24,6 +24,7 @@ export interface Decision {
   readonly policy: string;
   readonly allowed: boolean;
   readonly limit: number;
+  /** For a token bucket, the time to refill it. For a concurrency limit, 0. */
   readonly windowMs: number;
   readonly remaining: number;
   /** The time until the window is empty. */
@@ -52,14 +53,31 @@ export interface GroupDecision {
   readonly decisions: readonly Decision[];
 }
 
+export type LimitType = "sliding_window" | "token_bucket" | "calendar_quota" | "concurrency";
+
 /** How much of one limit a key has used. */
 export interface Usage {
+  readonly type: LimitType;
   readonly limit: number;
   readonly windowMs: number;
   readonly used: number;
   readonly remaining: number;
   readonly resetAfterMs: number;
 }
+
+/** Limits for one key, which take precedence over the policy file: its own, or those of a tier. */
+export type Override = (
+  | { limits: string | readonly string[]; tier?: never }
+  | { tier: string; limits?: never }
+) & {
+  /** The time until the override is removed. By default it stays until it is deleted. */
+  expiresInMs?: number;
+  /** The day, 1 to 31, on which the key's `calendar-month` quotas reset. */
+  resetDay?: number;
+};
+
+/** A stored override. Its `expiresInMs` is the time that was left when it was read. */
+export type OverrideEntry = Override & { policy: string; key: string; limits?: readonly string[] };
 
 export interface CallOptions {
   /**

@@ -14,7 +14,7 @@ from ._errors import (
 )
 from ._middleware import Rule, Verdict
 from ._sync import Client, Reservation
-from ._types import Check, Decision, NamedLimit, Policies, Result, Usage
+from ._types import Check, Decision, NamedLimit, Override, Policies, Result, Usage
 
 __all__ = [
     "AsyncClient",
@@ -25,6 +25,7 @@ __all__ = [
     "InvalidRequestError",
     "NamedLimit",
     "Options",
+    "Override",
     "Policies",
     "PoliciesChangedError",
     "ProtocolError",

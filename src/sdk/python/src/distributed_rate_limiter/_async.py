@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Generator, Iterable
+from collections.abc import AsyncIterator, Generator, Iterable, Sequence
 from time import monotonic
 from typing import Any, Self, TypeAlias, TypeVar, Unpack
 
@@ -26,7 +26,7 @@ from ._http import (
     Response,
     ResponseParser,
 )
-from ._types import Check, CheckLike, Decision, InlineLimit, Policies, Result, Usage
+from ._types import Check, CheckLike, Decision, InlineLimit, Override, Policies, Result, Usage
 
 T = TypeVar("T")
 _Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -99,6 +99,45 @@ class AsyncClient:
         """Clears the key's counts. Needs an admin token."""
         await self._run(self._core.reset(policy, key, limit))
 
+    async def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> None:
+        """Like `Client.set_usage`."""
+        await self._run(self._core.set_usage(policy, key, used))
+
+    async def set_override(
+        self,
+        policy: str,
+        key: str,
+        *,
+        limits: str | Sequence[str] | None = None,
+        tier: str | None = None,
+        expires_in: float | None = None,
+        reset_day: int | None = None,
+    ) -> None:
+        """Like `Client.set_override`."""
+        await self._run(self._core.set_override(policy, key, limits, tier, expires_in, reset_day))
+
+    async def block(self, policy: str, key: str, *, expires_in: float | None = None) -> None:
+        """Replaces the key's override with one that denies everything. Needs an admin token."""
+        await self.set_override(policy, key, limits="blocked", expires_in=expires_in)
+
+    async def get_override(self, policy: str, key: str) -> Override | None:
+        """Returns the key's override, if it has one. Needs an admin token."""
+        return await self._run(self._core.get_override(policy, key))
+
+    async def delete_override(self, policy: str, key: str) -> None:
+        """Removes the key's override or block, if it has one. Needs an admin token."""
+        await self._run(self._core.delete_override(policy, key))
+
+    async def list_overrides(self, policy: str | None = None) -> AsyncIterator[Override]:
+        """Yields the overrides of one policy or of all, in no order. Needs an admin token."""
+        cursor = None
+        while True:
+            page, cursor = await self._run(self._core.list_overrides(policy, cursor))
+            for override in page:
+                yield override
+            if cursor is None:
+                return
+
     async def get_policies(self) -> Policies:
         """Returns the policy file. Needs an admin token."""
         return await self._run(self._core.get_policies())
@@ -153,7 +192,10 @@ class AsyncReservation:
 
     @property
     def renewal_error(self) -> RateLimiterError | None:
-        """Why the latest automatic renewal failed, if it did."""
+        """Why the latest automatic renewal failed, if it did.
+
+        An `UnknownReservationError` is final: the reservation and its concurrency permits are lost.
+        """
         return self._state.renewal_error
 
     async def settle(self, *costs: int) -> None:
@@ -178,10 +220,12 @@ class AsyncReservation:
         await self._run(self._state.leave_scope())
 
     async def _keep_alive(self) -> None:
-        while True:
-            await asyncio.sleep(self._state.renewal_interval)
-            if not await self._run(self._state.keep_alive(self._on_error)):
-                return
+        async with asyncio.TaskGroup() as renewals:
+            while True:
+                await asyncio.sleep(self._state.time_to_tick())
+                if not self._state.tick(self._on_error):
+                    return
+                renewals.create_task(self._run(self._state.keep_alive(self._on_error)))
 
 
 class _PendingReservation:

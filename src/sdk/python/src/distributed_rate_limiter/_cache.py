@@ -3,10 +3,10 @@ from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
 
-from ._types import Result
+from ._types import Decision, Result
 
 MAX_AGE = 1.0
-"""Bounds how long a reset or a refund by another client goes unnoticed."""
+"""Bounds how long a reset, a refund or an override by another client goes unnoticed."""
 
 
 class DenialCache:
@@ -17,18 +17,19 @@ class DenialCache:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._entries: OrderedDict[bytes, tuple[float, Result]] = OrderedDict()
+        self._entries: OrderedDict[bytes, tuple[float, float, Result]] = OrderedDict()
         self._cleared_at = 0.0
 
     def get(self, request: bytes) -> Result | None:
         entry = self._entries.get(request)
         if entry is None:
             return None
-        sent_at, result = entry
-        age = monotonic() - sent_at
-        if sent_at <= self._cleared_at or age >= min(result.retry_after, MAX_AGE):
+        sent_at, received_at, result = entry
+        now = monotonic()
+        if sent_at <= self._cleared_at or now - sent_at >= min(result.retry_after, MAX_AGE):
             self._entries.pop(request, None)
             return None
+        age = now - received_at  # So that a caller who waits for the retry time is not early.
         decisions = tuple(
             replace(
                 decision,
@@ -41,9 +42,9 @@ class DenialCache:
         return Result(False, result.retry_after - age, decisions)
 
     def put(self, request: bytes, result: Result, sent_at: float) -> None:
-        if result.allowed or not all(d.allowed or d.has_counts for d in result.decisions):
+        if result.allowed or not all(map(_is_cacheable, result.decisions)):
             return
-        self._entries[request] = (sent_at, result)
+        self._entries[request] = (sent_at, monotonic(), result)
         if len(self._entries) > self._size:
             with suppress(KeyError):
                 self._entries.popitem(last=False)
@@ -51,3 +52,8 @@ class DenialCache:
     def clear(self) -> None:
         """Invalidates all denials, including those of requests that are still in flight."""
         self._cleared_at = monotonic()
+
+
+def _is_cacheable(decision: Decision) -> bool:
+    # A concurrency limit has no window: any holder may release its permit at any moment.
+    return decision.allowed or (decision.has_counts and decision.window > 0)

@@ -28,7 +28,17 @@ from ._errors import (
     UnknownReservationError,
 )
 from ._http import JSON, AttemptFailed, Endpoint, Request, Response
-from ._types import Check, CheckLike, Decision, InlineLimit, NamedLimit, Policies, Result, Usage
+from ._types import (
+    Check,
+    CheckLike,
+    Decision,
+    InlineLimit,
+    NamedLimit,
+    Override,
+    Policies,
+    Result,
+    Usage,
+)
 
 T = TypeVar("T")
 Outcome: TypeAlias = Response | AttemptFailed | ProtocolError
@@ -37,6 +47,8 @@ OnUnavailable: TypeAlias = Literal["raise", "allow", "deny"]
 RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
 
 DEFAULT_TTL = 60.0
+TTL_SHARE = 0.9
+"""The part of a time to live that a holder relies on. The rest allows for a late timer."""
 DEGRADED_RETRY_AFTER = 1.0
 RETRY_PAUSE = 0.1
 MAX_KEY_SIZE = 256
@@ -118,6 +130,7 @@ class Core:
             "id": secrets.token_hex(16) if id is None else id,  # Makes resending safe.
         }
         request = Request("POST", "/v1/reservations", _encode_body(fields), JSON)
+        sent_at = monotonic()
         try:
             result, token = yield from self.call(
                 request, lambda r: (_parse_result(r, len(estimates)), r.json.get("reservation"))
@@ -126,17 +139,58 @@ class Core:
             result, token = self._degrade(estimates, error), None
         if not result.allowed:
             raise RateLimitExceededError(result)
-        return ReservationState(self, token, result, [check.cost for check in estimates], ttl)
+        costs = [check.cost for check in estimates]
+        return ReservationState(self, token, result, costs, ttl, sent_at)
 
     def usage(self, policy: str, key: str, limit: InlineLimit) -> Operation[list[Usage]]:
         return self.call(Request("GET", _key_target(policy, key, limit)), _parse_usage)
 
     def reset(self, policy: str, key: str, limit: InlineLimit) -> Operation[None]:
-        request = Request("DELETE", _key_target(policy, key, limit), resendable=False)
+        return self._change("DELETE", _key_target(policy, key, limit))
+
+    def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> Operation[None]:
+        return self._change("PUT", _key_target(policy, key, None), {"used": list(used)})
+
+    def set_override(
+        self,
+        policy: str,
+        key: str,
+        limits: str | Sequence[str] | None,
+        tier: str | None,
+        expires_in: float | None,
+        reset_day: int | None,
+    ) -> Operation[None]:
+        fields = {
+            "limits": limits,
+            "tier": tier,
+            "expires_in_ms": None if expires_in is None else ceil(expires_in * 1000),
+            "reset_day": reset_day,
+        }
+        present = {name: value for name, value in fields.items() if value is not None}
+        return self._change("PUT", _override_target(policy, key), present)
+
+    def get_override(self, policy: str, key: str) -> Operation[Override | None]:
+        request = Request("GET", _override_target(policy, key))
         try:
-            yield from self.call(request, _expect_no_content)
-        finally:
-            self.denials.clear()
+            return (yield from self.call(request, lambda r: _parse_override(r.json)))
+        except InvalidRequestError as error:
+            if error.code != "no-override":
+                raise
+            return None
+
+    def delete_override(self, policy: str, key: str) -> Operation[None]:
+        return self._change("DELETE", _override_target(policy, key))
+
+    def list_overrides(
+        self, policy: str | None, cursor: str | None
+    ) -> Operation[tuple[list[Override], str | None]]:
+        """Returns one page, which may be empty, and the cursor of the next if there is one."""
+        fields = {"policy": policy, "cursor": cursor}
+        query = urlencode({name: value for name, value in fields.items() if value is not None})
+        return self.call(
+            Request("GET", f"/v1/overrides?{query}" if query else "/v1/overrides"),
+            lambda r: ([*map(_parse_override, r.json["overrides"])], r.json["next_cursor"]),
+        )
 
     def get_policies(self) -> Operation[Policies]:
         request = Request("GET", "/v1/policies")
@@ -196,6 +250,15 @@ class Core:
                 yield pause
             now = monotonic()
 
+    def _change(self, method: str, target: str, fields: object = None) -> Operation[None]:
+        """Changes a key. Resending the request could undo somebody else's later change."""
+        body, headers = (b"", "") if fields is None else (_encode_body(fields), JSON)
+        request = Request(method, target, body, headers, resendable=False)
+        try:
+            yield from self.call(request, _expect_no_content)
+        finally:
+            self.denials.clear()
+
     def _degrade(self, checks: Sequence[Check], error: UnavailableError) -> Result:
         if self._on_unavailable == "raise":
             raise error
@@ -207,18 +270,35 @@ class Core:
 
 
 class ReservationState:
-    """An allowed reservation. It has no token if a fallback allowed it."""
+    """An allowed reservation. It has no token if a fallback allowed it.
+
+    Its time to live counts from before the request that the node last confirmed was sent, so the
+    holder gives it up before the node does.
+    """
 
     def __init__(
-        self, core: Core, token: str | None, result: Result, estimates: list[int], ttl: float
+        self,
+        core: Core,
+        token: str | None,
+        result: Result,
+        estimates: list[int],
+        ttl: float,
+        sent_at: float,
     ) -> None:
         self.result = result
-        self.renewal_interval = ttl / 3
-        self.renewal_error: RateLimiterError | None = None
         self._core = core
         self._path = token and f"/v1/reservations/{quote(str(token), safe='')}"
         self._estimates = estimates
+        self._ttl = ttl
+        self._confirmed_at = sent_at
+        self._attempted_at = sent_at
         self._closed = False
+        self._failure: RateLimiterError | None = None
+        self._loss: UnknownReservationError | None = None
+
+    @property
+    def renewal_error(self) -> RateLimiterError | None:
+        return self._loss or self._failure
 
     def settle(self, costs: Sequence[int]) -> Operation[None]:
         if len(costs) != len(self._estimates):
@@ -231,22 +311,37 @@ class ReservationState:
 
     def renew(self) -> Operation[None]:
         if self._path:
+            sent_at = monotonic()
             yield from self._core.call(Request("POST", f"{self._path}/renew"), _expect_no_content)
+            self._confirmed_at = max(self._confirmed_at, sent_at)
 
-    def keep_alive(self, on_error: RenewalErrorHandler | None) -> Operation[bool]:
-        """Renews once, reports any failure, and returns whether to go on renewing."""
+    def time_to_tick(self) -> float:
+        """Returns the time until the next renewal or the deadline, whichever is first."""
+        return max(0, min(self._attempted_at + self._ttl / 3, self._deadline()) - monotonic())
+
+    def tick(self, on_error: RenewalErrorHandler | None) -> bool:
+        """Reports a missed deadline, and returns whether to start `keep_alive` and tick again.
+
+        The caller must not wait for `keep_alive`, which could hang beyond the deadline.
+        """
+        if not self._path:
+            return False
+        self._attempted_at = monotonic()
+        if self._attempted_at >= self._deadline():
+            message = "the reservation was not renewed within its time to live; stop its work"
+            self._report(UnknownReservationError(message, "reservation-expired"), on_error)
+        return not (self._closed or self._loss)
+
+    def keep_alive(self, on_error: RenewalErrorHandler | None) -> Operation[None]:
+        """Renews once, and reports any failure."""
+        sent_at = monotonic()
         try:
-            if not self._closed:
-                yield from self.renew()
-            self.renewal_error = None
+            yield from self.renew()
         except RateLimiterError as error:
-            if not self._closed:
-                self.renewal_error = error
-                logger.warning("could not renew a reservation: %s", error)
-                if on_error:
-                    on_error(error)
-            return not isinstance(error, UnknownReservationError)
-        return not self._closed
+            if sent_at >= self._confirmed_at:  # Otherwise a later renewal has succeeded.
+                self._report(error, on_error)
+        else:
+            self._failure = None
 
     def leave_scope(self) -> Operation[None]:
         if self._closed:
@@ -256,6 +351,20 @@ class ReservationState:
         except RateLimiterError as error:
             # Raising would discard the result, or hide the exception, of the scope's body.
             logger.warning("could not settle a reservation at its estimate: %s", error)
+
+    def _deadline(self) -> float:
+        return self._confirmed_at + self._ttl * TTL_SHARE
+
+    def _report(self, error: RateLimiterError, on_error: RenewalErrorHandler | None) -> None:
+        if self._closed or self._loss:
+            return
+        if isinstance(error, UnknownReservationError):
+            self._loss = error
+        else:
+            self._failure = error
+        logger.warning("could not renew a reservation: %s", error)
+        if on_error:
+            on_error(error)
 
     def _close(self, request: Request) -> Operation[None]:
         self._closed = True
@@ -300,6 +409,10 @@ def _encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:
 def _key_target(policy: str, key: str, limit: InlineLimit) -> str:
     query = urlencode({"key": key, "limit": limit or ()}, doseq=True)
     return f"/v1/keys/{quote(policy, safe='')}?{query}"
+
+
+def _override_target(policy: str, key: str) -> str:
+    return f"/v1/overrides/{quote(policy, safe='')}?{urlencode({'key': key})}"
 
 
 def _interpret(endpoint: Endpoint, outcome: Outcome, parse: Callable[[Response], T]) -> T:
@@ -380,6 +493,7 @@ def _parse_decision(body: Any) -> Decision:
 def _parse_usage(response: Response) -> list[Usage]:
     return [
         Usage(
+            item["type"],
             item["limit"],
             item["window_ms"] / 1000,
             item["used"],
@@ -388,6 +502,17 @@ def _parse_usage(response: Response) -> list[Usage]:
         )
         for item in response.json["limits"]
     ]
+
+
+def _parse_override(body: Any) -> Override:
+    return Override(
+        body["policy"],
+        body["key"],
+        tuple(body["limits"]) if "limits" in body else None,
+        body.get("tier"),
+        body["expires_in_ms"] / 1000 if "expires_in_ms" in body else None,
+        body.get("reset_day"),
+    )
 
 
 def _expect_no_content(response: Response) -> None:

@@ -23,7 +23,11 @@ class UnavailableError(RateLimiterError):
 
 
 class InvalidRequestError(RateLimiterError):
-    """The request cannot succeed: an unknown policy, an oversized key, too high a cost."""
+    """The request cannot succeed: an unknown policy, an oversized key, too high a cost.
+
+    The code "reservation-required" means that the key has a concurrency limit, and
+    "invalid-argument" that an override, a usage or a time to live does not suit the policy.
+    """
 
 
 class UnauthorizedError(RateLimiterError):
@@ -31,7 +35,10 @@ class UnauthorizedError(RateLimiterError):
 
 
 class UnknownReservationError(RateLimiterError):
-    """The reservation was already settled or cancelled, or has expired."""
+    """The reservation was already settled or cancelled, or has expired.
+
+    The code is "reservation-expired" if the client gave it up because no renewal succeeded in time.
+    """
 
 
 class PoliciesChangedError(RateLimiterError):

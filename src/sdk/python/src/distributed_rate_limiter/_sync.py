@@ -5,7 +5,7 @@ import socket
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Self, TypeVar, Unpack
 
@@ -29,7 +29,7 @@ from ._http import (
     Response,
     ResponseParser,
 )
-from ._types import Check, CheckLike, Decision, InlineLimit, Policies, Result, Usage
+from ._types import Check, CheckLike, Decision, InlineLimit, Override, Policies, Result, Usage
 
 T = TypeVar("T")
 
@@ -73,7 +73,11 @@ class Client:
         """Counts an estimated cost, or raises `RateLimitExceededError`.
 
         The reservation stays open for `ttl` seconds after its last renewal. While it is open, a
-        call with the same `id` returns it again.
+        call with the same `id` returns it again. It holds one permit of each concurrency limit.
+
+        Inside a `with` block, `on_renewal_error` is called from another thread for each failed
+        renewal. It gets an `UnknownReservationError` if the reservation is lost, and before the
+        time to live runs out.
         """
         checks = [Check(policy, key, cost, limit)]
         return self.reserve_all(checks, ttl=ttl, id=id, on_renewal_error=on_renewal_error)
@@ -96,6 +100,51 @@ class Client:
     def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:
         """Clears the key's counts. Needs an admin token."""
         self._run(self._core.reset(policy, key, limit))
+
+    def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> None:
+        """Replaces the usage of each of the key's limits. Needs an admin token.
+
+        `None` leaves a limit as it is, and is required for a concurrency limit.
+        """
+        self._run(self._core.set_usage(policy, key, used))
+
+    def set_override(
+        self,
+        policy: str,
+        key: str,
+        *,
+        limits: str | Sequence[str] | None = None,
+        tier: str | None = None,
+        expires_in: float | None = None,
+        reset_day: int | None = None,
+    ) -> None:
+        """Gives the key its own `limits`, or those of a `tier`. Needs an admin token.
+
+        This replaces any earlier override, and the key keeps its usage. `expires_in` is in seconds.
+        `reset_day` is the day, 1 to 31, on which the key's calendar-month quotas reset.
+        """
+        self._run(self._core.set_override(policy, key, limits, tier, expires_in, reset_day))
+
+    def block(self, policy: str, key: str, *, expires_in: float | None = None) -> None:
+        """Replaces the key's override with one that denies everything. Needs an admin token."""
+        self.set_override(policy, key, limits="blocked", expires_in=expires_in)
+
+    def get_override(self, policy: str, key: str) -> Override | None:
+        """Returns the key's override, if it has one. Needs an admin token."""
+        return self._run(self._core.get_override(policy, key))
+
+    def delete_override(self, policy: str, key: str) -> None:
+        """Removes the key's override or block, if it has one. Needs an admin token."""
+        self._run(self._core.delete_override(policy, key))
+
+    def list_overrides(self, policy: str | None = None) -> Iterator[Override]:
+        """Yields the overrides of one policy or of all, in no order. Needs an admin token."""
+        cursor = None
+        while True:
+            page, cursor = self._run(self._core.list_overrides(policy, cursor))
+            yield from page
+            if cursor is None:
+                return
 
     def get_policies(self) -> Policies:
         """Returns the policy file. Needs an admin token."""
@@ -160,7 +209,10 @@ class Reservation:
 
     @property
     def renewal_error(self) -> RateLimiterError | None:
-        """Why the latest automatic renewal failed, if it did."""
+        """Why the latest automatic renewal failed, if it did.
+
+        An `UnknownReservationError` is final: the reservation and its concurrency permits are lost.
+        """
         return self._state.renewal_error
 
     def settle(self, *costs: int) -> None:
@@ -184,9 +236,10 @@ class Reservation:
         self._run(self._state.leave_scope())
 
     def _keep_alive(self) -> None:
-        while not self._left_scope.wait(self._state.renewal_interval):
-            if not self._run(self._state.keep_alive(self._on_error)):
-                return
+        state = self._state
+        while not self._left_scope.wait(state.time_to_tick()) and state.tick(self._on_error):
+            renewal = state.keep_alive(self._on_error)
+            threading.Thread(target=self._run, args=[renewal], name="renewal", daemon=True).start()
 
 
 class _Waiter:

@@ -6,6 +6,7 @@ from math import ceil
 from typing import Literal, NamedTuple, TypeAlias
 
 Source: TypeAlias = Literal["owner", "proxied", "cached", "degraded", "unlimited", "blocked"]
+LimitType: TypeAlias = Literal["sliding_window", "token_bucket", "calendar_quota", "concurrency"]
 InlineLimit: TypeAlias = str | Sequence[str] | None
 
 # The largest integer in a structured header field (RFC 9651).
@@ -43,6 +44,7 @@ class Decision:
     """"degraded" means that the counts were unavailable and a fallback decided."""
     limit: int = 0
     window: float = 0
+    """For a token bucket, the time to refill it. For a concurrency limit, 0."""
     remaining: int = 0
     reset_after: float = 0
     """The time until the window is empty."""
@@ -93,11 +95,25 @@ class Result:
 class Usage:
     """How much of one limit a key has used."""
 
+    type: LimitType
     limit: int
     window: float
     used: int
     remaining: int
     reset_after: float
+
+
+@dataclass(frozen=True, slots=True)
+class Override:
+    """Limits that are stored with one key. It has either `limits` or a `tier`."""
+
+    policy: str
+    key: str
+    limits: tuple[str, ...] | None = None
+    tier: str | None = None
+    expires_in: float | None = None
+    """The time that was left when it was read, if it expires."""
+    reset_day: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

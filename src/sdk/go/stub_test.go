@@ -1,0 +1,130 @@
+package ratelimit
+
+// These tests need a controlled clock, or responses that a node does not give on demand.
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// A stub returns the body of a response, which is 204 if that is empty.
+type stub func(*http.Request) string
+
+func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
+	status, body := http.StatusOK, s(r)
+	if err := r.Context().Err(); err != nil {
+		return nil, err
+	}
+	if body == "" {
+		status = http.StatusNoContent
+	}
+	return &http.Response{StatusCode: status, Body: io.NopCloser(strings.NewReader(body))}, nil
+}
+
+func stubClient(t *testing.T, respond stub) *Client {
+	client, err := New([]string{"http://node"}, WithTimeout(time.Hour))
+	if err != nil {
+		t.Fatal(err)
+	}
+	client.transport.http.RegisterProtocol("http", respond)
+	return client
+}
+
+func stubDenial(window time.Duration) stub {
+	return func(*http.Request) string {
+		return fmt.Sprintf(`{"allowed": false, "retry_after_ms": 30000, "decisions": [
+			{"policy": "p", "source": "owner", "limit": 2, "window_ms": %d, "retry_after_ms": 30000}]}`, window.Milliseconds())
+	}
+}
+
+func TestLossIsReportedInTimeWhileARenewalHangs(t *testing.T) {
+	// The seconds at which each request is sent, and then the loss reported, by successful renewals.
+	for renewals, want := range [][]float64{{0, 10, 27}, {0, 10, 20, 37}} {
+		synctest.Test(t, func(t *testing.T) {
+			start := time.Now()
+			var got []float64
+			client := stubClient(t, func(r *http.Request) string {
+				got = append(got, time.Since(start).Seconds())
+				time.Sleep(2 * time.Second)
+				if len(got) == 1 {
+					return `{"allowed": true, "reservation": "token", "decisions": [{"source": "owner"}]}`
+				}
+				if len(got) > 1+renewals {
+					<-r.Context().Done()
+				}
+				return ""
+			})
+			r, err := client.Reserve(t.Context(), []Check{NewCheck("p", "k")}, TTL(30*time.Second))
+			if err != nil {
+				t.Fatal(err)
+			}
+			err = <-r.RenewalErrors()
+			got = append(got, time.Since(start).Seconds())
+			if !errors.Is(err, ErrUnknownReservation) || !slices.Equal(got, want) {
+				t.Errorf("got %v at %v, want a loss at %v", err, got, want)
+			}
+		})
+	}
+}
+
+func TestDenialIsCachedForASecondAndKeepsItsRetryTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := stubClient(t, stubDenial(time.Minute))
+		for i, want := range []int64{30_000, 29_500, 30_000} {
+			if d, err := client.Check(t.Context(), "p", "k"); d.RetryAfter.Milliseconds() != want {
+				t.Errorf("check %d: got %+v, %v; want a retry after %d ms", i, d, err, want)
+			}
+			time.Sleep(500 * time.Millisecond)
+		}
+	})
+}
+
+func TestConcurrencyDenialHasNoWindowAndIsNotCached(t *testing.T) {
+	client, header := stubClient(t, stubDenial(0)), http.Header{}
+	result, err := client.CheckAll(t.Context(), NewCheck("p", "k"))
+	result.SetHeaders(header)
+	if err != nil || header.Get("RateLimit-Policy") != `"p";q=2` || len(client.denials.entries) > 0 {
+		t.Errorf("got %v, %v, and cached %v", header, err, client.denials.entries)
+	}
+}
+
+func TestListingContinuesAfterAnEmptyPage(t *testing.T) {
+	client := stubClient(t, func(r *http.Request) string {
+		if strings.HasSuffix(r.URL.RawQuery, "&cursor=second&policy=p") {
+			return `{"overrides": [{"policy": "p", "key": "k", "tier": "pro", "expires_in_ms": 2000}], "next_cursor": null}`
+		}
+		return `{"overrides": [], "next_cursor": "second"}`
+	})
+	var got []Override
+	for override, err := range client.Overrides(t.Context(), "p") {
+		if err != nil {
+			t.Fatal(err)
+		}
+		got = append(got, override)
+	}
+	if want := []Override{{Policy: "p", Key: "k", Tier: "pro", ExpiresIn: 2 * time.Second}}; !reflect.DeepEqual(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestShortBlockDoesNotBecomePermanent(t *testing.T) {
+	var body []byte
+	client := stubClient(t, func(r *http.Request) string {
+		body, _ = io.ReadAll(r.Body)
+		return ""
+	})
+	if err := client.Block(t.Context(), "p", "k", -time.Microsecond); !errors.Is(err, ErrInvalidRequest) {
+		t.Errorf("a negative duration gave %v", err)
+	}
+	if err := client.Block(t.Context(), "p", "k", time.Microsecond); string(body) != `{"limits":["blocked"],"expires_in_ms":1}` {
+		t.Errorf("sent %s, and got %v", body, err)
+	}
+}

@@ -1,0 +1,134 @@
+"""Behaviour that needs a controlled clock, or responses that a node does not give on demand."""
+
+import json
+import socket
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeAlias, TypeVar
+
+import pytest
+from support import TIMEOUT, eventually, listen, read_message
+
+import distributed_rate_limiter as drl
+from distributed_rate_limiter._core import Core, Operation
+from distributed_rate_limiter._http import Response
+
+T = TypeVar("T")
+Connect: TypeAlias = Callable[..., drl.Client]
+
+
+@dataclass
+class Clock:
+    now: float = 100
+
+    def answer(self, operation: Operation[T], response: Response, *, delay: float) -> T:
+        """Runs an operation whose only request is answered after `delay` seconds."""
+        next(operation)
+        self.now += delay
+        with pytest.raises(StopIteration) as stop:
+            operation.send(response)
+        result: T = stop.value.value
+        return result
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    for module in ("_core", "_cache"):
+        monkeypatch.setattr(f"distributed_rate_limiter.{module}.monotonic", lambda: clock.now)
+    return clock
+
+
+def result(allowed: bool, window_ms: int = 0) -> dict[str, Any]:
+    outcome = {"allowed": allowed, "retry_after_ms": 0 if allowed else 30_000}
+    counts = {"limit": 2, "window_ms": window_ms, "remaining": 0, "reset_after_ms": 60_000}
+    decision = {"policy": "p", "source": "owner", "shadow_denied": False, **outcome, **counts}
+    return {**outcome, "decisions": [decision]}
+
+
+RESERVED = {**result(True), "reservation": "token"}
+
+
+def stub(respond: Callable[[bytes], object]) -> Callable[[socket.socket], None]:
+    """Answers each request with the JSON that `respond` returns, or with 204 for None."""
+
+    def handle(connection: socket.socket) -> None:
+        while request := read_message(connection):
+            fields = respond(request)
+            status, body = (204, "") if fields is None else (200, json.dumps(fields))
+            head = f"HTTP/1.1 {status} OK\r\nContent-Length: {len(body)}\r\n\r\n"
+            connection.sendall((head + body).encode())
+
+    return handle
+
+
+def test_the_time_to_live_counts_from_before_each_request(clock: Clock) -> None:
+    errors: list[drl.RateLimiterError] = []
+    reserve = Core("http://node").reserve([("p", "k")], 30, None)
+    state = clock.answer(reserve, Response(201, RESERVED), delay=2)
+    assert state.time_to_tick() == 8
+    clock.now = 110
+    assert state.tick(errors.append)
+    clock.answer(state.keep_alive(errors.append), Response(204, None), delay=2)
+    ticks = []
+    while not errors:
+        clock.now += state.time_to_tick()
+        ticks.append((clock.now, state.tick(errors.append)))
+    assert ticks == [(120, True), (130, True), (137, False)]
+    # A late success does not undo the loss.
+    clock.answer(state.keep_alive(errors.append), Response(204, None), delay=0)
+    assert errors == [state.renewal_error]
+
+
+def test_a_loss_is_reported_while_the_renewal_hangs(connect: Connect) -> None:
+    release = threading.Event()
+
+    def respond(request: bytes) -> object:
+        if b"/renew" in request:
+            release.wait(2 * TIMEOUT)
+        return RESERVED if request.startswith(b"POST /v1/reservations?") else None
+
+    errors: list[drl.RateLimiterError] = []
+    with listen(stub(respond)) as url:
+        client = connect([url], timeout=3600)
+        with client.reserve("p", "k", ttl=0.6, on_renewal_error=errors.append) as reservation:
+            eventually(lambda: errors)
+            assert isinstance(reservation.renewal_error, drl.UnknownReservationError)
+            assert [error.code for error in errors] == ["reservation-expired"]
+        renewals = [thread for thread in threading.enumerate() if "renewal" in thread.name]
+        release.set()
+        for thread in renewals:
+            thread.join()
+
+
+def test_a_denial_is_cached_for_a_second_and_keeps_its_retry_time(clock: Clock) -> None:
+    core, checks = Core("http://node"), [drl.Check("p", "k")]
+    denial = Response(429, {**result(False, 60_000), "code": "denied"})
+    clock.answer(core.check(checks), denial, delay=0.25)
+    clock.now += 0.5
+    with pytest.raises(StopIteration) as cached:
+        next(core.check(checks))
+    assert cached.value.value.retry_after == 29.5
+    clock.now += 0.25
+    assert clock.answer(core.check(checks), denial, delay=0).decisions[0].source == "owner"
+
+
+def test_a_concurrency_denial_has_no_window_and_is_not_cached(clock: Clock) -> None:
+    core, denial = Core("http://node"), Response(429, {**result(False), "code": "denied"})
+    for _ in range(2):
+        denied = clock.answer(core.check([drl.Check("p", "k")]), denial, delay=0)
+        assert denied.headers()["RateLimit-Policy"] == '"p";q=2'
+
+
+def test_a_listing_continues_after_an_empty_page(connect: Connect) -> None:
+    entry = {"policy": "p", "key": "k", "limits": ["5/min"], "expires_in_ms": 1500}
+
+    def respond(request: bytes) -> object:
+        if b"?policy=p&cursor=second&" in request:
+            return {"overrides": [entry], "next_cursor": None}
+        return {"overrides": [], "next_cursor": "second"}
+
+    with listen(stub(respond)) as url:
+        overrides = list(connect([url]).list_overrides("p"))
+    assert overrides == [drl.Override("p", "k", ("5/min",), expires_in=1.5)]
