@@ -69,7 +69,9 @@ func (r Result) SetHeaders(header http.Header) {
 	var policies, usages []string
 	for _, q := range r.quotas() {
 		policy := fmt.Sprintf("%q;q=%d", q.Name, min(q.Limit, maxHeaderInteger))
-		if q.Window > 0 && q.Window%1000 == 0 {
+		if q.Window == 0 {
+			policy += `;qu="concurrent-requests"`
+		} else if q.Window%1000 == 0 {
 			policy += fmt.Sprintf(";w=%d", q.Window/1000)
 		}
 		policies = append(policies, policy)

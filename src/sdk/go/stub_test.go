@@ -91,7 +91,7 @@ func TestConcurrencyDenialHasNoWindowAndIsNotCached(t *testing.T) {
 	client, header := stubClient(t, stubDenial(0)), http.Header{}
 	result, err := client.CheckAll(t.Context(), NewCheck("p", "k"))
 	result.SetHeaders(header)
-	if err != nil || header.Get("RateLimit-Policy") != `"p";q=2` || len(client.denials.entries) > 0 {
+	if err != nil || header.Get("RateLimit-Policy") != `"p";q=2;qu="concurrent-requests"` || len(client.denials.entries) > 0 {
 		t.Errorf("got %v, %v, and cached %v", header, err, client.denials.entries)
 	}
 }

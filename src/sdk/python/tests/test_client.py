@@ -168,7 +168,7 @@ def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: st
     def checks(key: str) -> list[Check]:
         inline = Check("inline", key, 1, "9/1500ms")
         shared = [Check("five", key), Check("three", "vip"), Check("five", key + "b", 2)]
-        return [Check("two-limits", key, 2), *shared, inline]
+        return [Check("two-limits", key, 2), *shared, Check("llm", key, 0), inline]
 
     def without_times(value: str | None) -> str:
         return re.sub(r"t=\d+", "t=", value or "")

@@ -118,7 +118,7 @@ def test_a_concurrency_denial_has_no_window_and_is_not_cached(clock: Clock) -> N
     core, denial = Core("http://node"), Response(429, {**result(False), "code": "denied"})
     for _ in range(2):
         denied = clock.answer(core.check([drl.Check("p", "k")]), denial, delay=0)
-        assert denied.headers()["RateLimit-Policy"] == '"p";q=2'
+        assert denied.headers()["RateLimit-Policy"] == '"p";q=2;qu="concurrent-requests"'
 
 
 def test_a_listing_continues_after_an_empty_page(connect: Connect) -> None:

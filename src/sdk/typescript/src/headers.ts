@@ -22,8 +22,7 @@ export function rateLimitHeaders(result: Decision | GroupDecision): Record<strin
   const policies: string[] = [];
   const usages: string[] = [];
   for (const { name, limit, windowMs, decision } of tightest.values()) {
-    const window = windowMs > 0 && windowMs % 1000 === 0 ? `;w=${windowMs / 1000}` : "";
-    policies.push(`"${name}";q=${Math.min(limit, MAX_INTEGER)}${window}`);
+    policies.push(`"${name}";q=${Math.min(limit, MAX_INTEGER)}${windowParameter(windowMs)}`);
     if (decision) {
       const time = seconds(decision.allowed ? decision.resetAfterMs : decision.retryAfterMs);
       usages.push(`"${name}";r=${Math.min(decision.remaining, MAX_INTEGER)};t=${time}`);
@@ -34,6 +33,11 @@ export function rateLimitHeaders(result: Decision | GroupDecision): Record<strin
   if (usages.length > 0) headers.RateLimit = usages.join(", ");
   if (!result.allowed) headers["Retry-After"] = String(seconds(result.retryAfterMs));
   return headers;
+}
+
+function windowParameter(windowMs: number): string {
+  if (windowMs === 0) return ';qu="concurrent-requests"';
+  return windowMs % 1000 === 0 ? `;w=${windowMs / 1000}` : "";
 }
 
 function quotasOf(decision: Decision): Quota[] {

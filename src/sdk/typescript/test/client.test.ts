@@ -299,6 +299,7 @@ test("the headers equal those of the node", async (t) => {
     [check("five", "h3", 4), check("five", "h2")],
     [check("three", "vip"), { ...check("inline", "h4"), limit: "5/1500ms" }],
     [check("three", "abuser")],
+    [check("llm", "h5", 0), check("bucket", "h5"), check("yearly", "h5")],
   ]) {
     const ours = new Headers(rateLimitHeaders(await observed.checkAll(checks)));
     const response = await spy.mock.calls.at(-1)?.result;

@@ -94,7 +94,7 @@ test("a concurrency denial has no window, and is not cached", async (t) => {
   await client.check("p", "k");
   const decision = await client.check("p", "k");
   assert.equal(decision.source, "owner");
-  assert.equal(rateLimitHeaders(decision)["RateLimit-Policy"], '"p";q=2');
+  assert.equal(rateLimitHeaders(decision)["RateLimit-Policy"], '"p";q=2;qu="concurrent-requests"');
 });
 
 test("a listing continues after an empty page", async (t) => {

@@ -136,7 +136,9 @@ def _quotas(decision: Decision) -> list[_Quota]:
     quotas = []
     for item in decision.limits or [NamedLimit(decision.policy, decision.limit, decision.window)]:
         policy = f'"{item.name}";q={min(item.limit, _MAX_INTEGER)}'
-        if item.window > 0 and item.window % 1 == 0:
+        if item.window == 0:
+            policy += ';qu="concurrent-requests"'
+        elif item.window % 1 == 0:
             policy += f";w={int(item.window)}"
         if (item.limit, item.window) != (decision.limit, decision.window):
             quotas.append(_Quota(item.name, policy, "", (1, item.limit)))
