@@ -1,9 +1,13 @@
 //! The Rust client passes the conformance table of the SDKs. See `tests/sdk/README.md`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use distributed_rate_limiter::policy::Limits;
-use distributed_rate_limiter::{Check, Client, Decision, Error, KeyError, Reservation, WireError};
+use distributed_rate_limiter::policy::{Limits, OverrideLimits};
+use distributed_rate_limiter::{
+    AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, Reservation, Role,
+    WireError,
+};
 use serde_json::{Value, json};
 
 use crate::support::{Cluster, HANG_TIMEOUT};
@@ -19,9 +23,25 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().unwrap().iter()
 }
 
+fn to_limits(list: &Value) -> Limits {
+    let limits: Vec<&str> = items(list).map(text).collect();
+    limits.join(", ").parse().unwrap()
+}
+
 fn inline_limits(step: &Value) -> Option<Limits> {
-    let limits: Vec<&str> = items(step.get("limit")?).map(text).collect();
-    Some(limits.join(", ").parse().unwrap())
+    step.get("limit").map(to_limits)
+}
+
+/// A `block` step has neither limits nor a tier.
+fn to_override(step: &Value) -> KeyOverride {
+    let mut value = match (step.get("limits"), step.get("tier")) {
+        (Some(limits), _) => KeyOverride::limits(to_limits(limits)),
+        (None, Some(tier)) => KeyOverride::tier(text(tier)),
+        (None, None) => KeyOverride::blocked(),
+    };
+    value.expires_in_ms = step["expires_in_ms"].as_u64();
+    value.reset_day = serde_json::from_value(step["reset_day"].clone()).unwrap();
+    value
 }
 
 fn to_check(step: &Value) -> Check<'_> {
@@ -45,6 +65,39 @@ fn decision_json(decision: &Decision) -> Value {
     })
 }
 
+fn group_json(group: &AtomicDecision) -> Value {
+    let decisions: Value = group.decisions.iter().map(decision_json).collect();
+    json!({"allowed": group.allowed, "decisions": decisions})
+}
+
+fn override_json(policy: &str, key: &str, value: &KeyOverride) -> Value {
+    let (limits, tier) = match &value.limits {
+        OverrideLimits::Limits(limits) => (Some(limits.to_strings()), None),
+        OverrideLimits::Tier(tier) => (None, Some(tier)),
+    };
+    json!({
+        "policy": policy,
+        "key": key,
+        "limits": limits,
+        "tier": tier,
+        "expires": value.expires_in_ms.is_some(),
+        "reset_day": value.reset_day,
+    })
+}
+
+async fn list_overrides(client: &Client, policy: Option<&str>) -> Result<Value, Error> {
+    let mut page = client.list_overrides(None).await?;
+    let mut entries = page.entries;
+    while page.next.is_some() {
+        page = client.list_overrides(page.next).await?;
+        entries.extend(page.entries);
+    }
+    entries.retain(|entry| policy.is_none_or(|policy| policy == entry.policy));
+    entries.sort_by(|a, b| a.key.cmp(&b.key));
+    let overrides = (entries.iter()).map(|it| override_json(&it.policy, &it.key, &it.value));
+    Ok(json!({"overrides": overrides.collect::<Value>()}))
+}
+
 /// Returns the code with which the HTTP API reports the same error.
 const fn problem_code(error: &Error) -> &'static str {
     match error {
@@ -53,6 +106,8 @@ const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::UnknownPolicy { .. }) => "unknown-policy",
         Error::Refused(WireError::CostAboveLimit { .. }) => "cost-above-limit",
         Error::Refused(WireError::UnknownReservation) => "unknown-reservation",
+        Error::Refused(WireError::ReservationRequired) => "reservation-required",
+        Error::Refused(WireError::InvalidArgument { .. }) => "invalid-argument",
         _ => "unexpected",
     }
 }
@@ -74,11 +129,7 @@ async fn run(
             }
             return Ok(decision_json(&call.cost(check.permits()).await?));
         }
-        "check_all" => {
-            let all = client.check_all(checks()).await?;
-            let decisions: Value = all.decisions.iter().map(decision_json).collect();
-            return Ok(json!({"allowed": all.allowed, "decisions": decisions}));
-        }
+        "check_all" => return Ok(group_json(&client.check_all(checks()).await?)),
         "usage" => {
             let mut call = client.usage(text(&step["policy"]), text(&step["key"]));
             if let Some(limits) = inline_limits(step) {
@@ -86,6 +137,7 @@ async fn run(
             }
             let limits = call.await?.into_iter().map(|usage| {
                 json!({
+                    "type": usage.kind,
                     "limit": usage.limit,
                     "window_ms": usage.window.as_millis(),
                     "used": usage.used,
@@ -99,11 +151,14 @@ async fn run(
             if let Some(id) = step["id"].as_str() {
                 call = call.id(id);
             }
+            if let Some(ttl_ms) = step["ttl_ms"].as_u64() {
+                call = call.ttl(Duration::from_millis(ttl_ms));
+            }
             let reserved = call.await?;
             if let Some(name) = step["as"].as_str() {
                 reservations.insert(name.to_owned(), reserved.reservation.unwrap());
             }
-            return Ok(json!({"allowed": reserved.decision.allowed}));
+            return Ok(group_json(&reserved.decision));
         }
         "settle" => {
             let costs: Vec<u64> = serde_json::from_value(step["costs"].clone()).unwrap();
@@ -112,10 +167,30 @@ async fn run(
         }
         "renew" => reservations[name()].renew().await?,
         "cancel" => reservations.remove(name()).unwrap().cancel().await?,
+        "sleep" => tokio::time::sleep(Duration::from_millis(step["ms"].as_u64().unwrap())).await,
+        "list_overrides" => return list_overrides(client, step["policy"].as_str()).await,
+        _ => return administer_key(client, step).await,
+    }
+    Ok(Value::Null)
+}
+
+async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
+    let (policy, key) = (text(&step["policy"]), text(&step["key"]));
+    match text(&step["op"]) {
         "reset" => {
-            let check = to_check(step);
-            client.reset(check.policy(), check.key()).await?;
+            client.reset(policy, key).await?;
         }
+        "set_usage" => {
+            let used: Vec<_> = items(&step["used"]).map(Value::as_u64).collect();
+            client.set_usage(policy, key, &used).await?;
+        }
+        "set_override" | "block" => client.set_override(policy, key, to_override(step)).await?,
+        "get_override" => {
+            let value = client.get_override(policy, key).await?;
+            let value = value.map(|value| override_json(policy, key, &value));
+            return Ok(json!({"override": value}));
+        }
+        "delete_override" => client.delete_override(policy, key).await?,
         op => unreachable!("unknown operation {op}"),
     }
     Ok(Value::Null)
@@ -137,8 +212,8 @@ fn is_subset(expected: &Value, actual: &Value) -> bool {
 #[tokio::test]
 async fn the_client_passes_the_conformance_table() {
     let cluster = Cluster::start(3, POLICIES).await;
-    let builder = cluster.client().timeout(HANG_TIMEOUT);
-    let client = builder.connect().await.unwrap();
+    let builder = cluster.client().tls(cluster.credentials(Role::Admin));
+    let client = builder.timeout(HANG_TIMEOUT).connect().await.unwrap();
     let cases: Value = serde_json::from_str(CASES).unwrap();
     let mut failures = Vec::new();
     for case in items(&cases) {
