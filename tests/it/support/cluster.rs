@@ -382,7 +382,7 @@ impl Cluster {
         connected(async || builder.clone().connect_admin().await).await
     }
 
-    fn credentials(&self, role: Role) -> Credentials {
+    pub(crate) fn credentials(&self, role: Role) -> Credentials {
         Credentials::load(self.dir.path().join("certs"), role).unwrap()
     }
 }
