@@ -135,13 +135,13 @@ impl ClientBuilder {
     /// Sets the approximate number of denials to cache, up to [`MAX_DENIAL_CACHE_SIZE`]; 0 disables
     /// the cache. The default is [`DEFAULT_DENIAL_CACHE_SIZE`].
     ///
-    /// Until a denial's `retry_after` has passed, checks and reservations of that key with the same
-    /// cost are denied locally, with [`Source::Cached`](crate::Source::Cached) and the remaining
-    /// retry time. Peeks, inline policies and reservations with an id bypass the cache.
+    /// For a second after a denial, or until its `retry_after` if that is sooner, checks and
+    /// reservations of that key with the same cost are denied locally, with
+    /// [`Source::Cached`](crate::Source::Cached) and the remaining retry time. Peeks, inline
+    /// policies, reservations with an id and the denials of a concurrency limit bypass the cache.
     ///
-    /// A refund, settlement or reset through this client drops the key's entry, and a policy change
-    /// clears the cache within a second. Refunds and resets by others take effect within ten
-    /// seconds.
+    /// A refund, settlement, reset or override through this client drops the key's entry at once.
+    /// Those of other clients, and policy changes, take effect within a second.
     pub const fn denial_cache(mut self, size: usize) -> Self {
         self.denial_cache_size = size;
         self

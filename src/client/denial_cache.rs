@@ -1,12 +1,14 @@
 //! A cache of denials, so that a key that is over its limit does not reach the server.
 //!
 //! A denial answers only checks of the same cost: a higher one has a later retry time, or can never
-//! be granted. It holds until its `retry_after` has passed. That time is measured from the start of
-//! the call, which precedes the node's decision, so a cached denial never outlives the real one.
+//! be granted. It holds until its `retry_after` has passed, but for at most [`MAX_TTL`]. Both are
+//! measured from the start of the call, which precedes the node's decision, so a cached denial
+//! never outlives the real one by more than that.
 //!
-//! A denial can end early if permits are refunded or the policies change. This client's own
-//! refunds, settlements and resets invalidate the key, and a policy change clears the cache.
-//! Refunds by other clients are noticed after at most [`MAX_TTL`].
+//! A denial can end early if permits are refunded or the key's limits change. This client's own
+//! commands invalidate the key, and a policy change clears the cache. Those of other clients are
+//! not announced. The denials of a concurrency limit are never cached, because ending early is
+//! their normal case.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -17,8 +19,9 @@ use quick_cache::sync::Cache;
 use crate::runtime::Mutation;
 use crate::types::{Decision, Source};
 
-/// The longest time for which a denial is served without contacting the node.
-const MAX_TTL: Duration = Duration::from_secs(10);
+/// The longest time for which a denial is served without contacting the node, and so the longest
+/// that the cache can hide a raised limit, a lifted block or a refund.
+const MAX_TTL: Duration = Duration::from_secs(1);
 
 /// How long after one node has activated new policies another may still use the old ones. A busy
 /// node can take seconds to fetch them.
@@ -61,6 +64,8 @@ struct Validity {
     cutoff: Duration,
     /// The same for individual keys, by hash bucket. A collision only costs a cache miss.
     invalidated_at: Vec<Duration>,
+    /// [`MAX_TTL`], except in tests.
+    max_ttl: Duration,
 }
 
 impl DenialCache {
@@ -74,8 +79,15 @@ impl DenialCache {
                 policy_hash: None,
                 cutoff: Duration::ZERO,
                 invalidated_at: vec![Duration::ZERO; INVALIDATION_BUCKETS],
+                max_ttl: Mutation::DenialsCachedUntilRetry.replace(MAX_TTL, Duration::MAX),
             }),
         }
+    }
+
+    /// Lets tests on a real clock rely on a denial staying cached until its retry time.
+    #[cfg(all(test, feature = "server"))]
+    pub(super) fn disable_max_ttl(&self) {
+        self.validity.lock().max_ttl = Duration::MAX;
     }
 
     /// Returns the cached denial that applies to a check of `cost`.
@@ -95,7 +107,8 @@ impl DenialCache {
     }
 
     /// Caches the decision on a check of `cost` that started at `started_at`, if it is a denial
-    /// based on the key's counts and nothing has invalidated it since.
+    /// based on the key's counts and nothing has invalidated it since. A window of zero marks a
+    /// concurrency limit.
     pub(super) fn insert(
         &self,
         id: DenialId,
@@ -105,6 +118,7 @@ impl DenialCache {
     ) {
         let is_cacheable = !decision.allowed
             && !decision.retry_after.is_zero()
+            && !decision.window.is_zero()
             && cost > 0
             && matches!(decision.source, Source::Owner | Source::Proxied);
         let (Some(entries), true) = (&self.entries, is_cacheable) else {
@@ -117,7 +131,7 @@ impl DenialCache {
         }
         let denial = CachedDenial {
             cost,
-            expires_at: started_at + decision.retry_after.min(MAX_TTL),
+            expires_at: started_at.saturating_add(decision.retry_after.min(validity.max_ttl)),
             retry_at: started_at.saturating_add(decision.retry_after),
             reset_at: started_at.saturating_add(decision.reset_after),
             limit: decision.limit,
@@ -225,11 +239,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_denial_expires_after_the_maximum_ttl() {
+    fn a_long_denial_is_served_for_one_second_with_its_real_retry_time() {
         let cache = active_cache(10);
         cache.insert(7, 1, MS, &denial(86_400_000));
-        assert_eq!(retry_ms(&cache, 7, 1, 10_000), Some(86_390_001));
-        assert_eq!(retry_ms(&cache, 7, 1, 10_001), None);
+        assert_eq!(retry_ms(&cache, 7, 1, 1000), Some(86_399_001));
+        assert_eq!(retry_ms(&cache, 7, 1, 1001), None);
     }
 
     #[test]
@@ -239,8 +253,13 @@ mod tests {
             source,
             ..denial(9)
         };
+        let concurrency = Decision {
+            window: Duration::ZERO,
+            ..denial(9)
+        };
         for (cost, decision) in [
             (1, Decision::allow(100, 3)),
+            (1, concurrency),
             (1, denial(0)),
             (1, from(Source::Degraded)),
             (1, from(Source::Cached)),

@@ -209,6 +209,11 @@ impl CallDriver {
         self.logged_closed.load(Ordering::Relaxed)
     }
 
+    #[cfg(all(test, feature = "server"))]
+    pub(super) fn denials(&self) -> &DenialCache {
+        &self.denials
+    }
+
     /// Learns from a redirect, whether or not the call follows it, and consults `retry`.
     fn on_failure(
         &self,

@@ -7,6 +7,7 @@ use super::fake_node::{
     routes,
 };
 use crate::client::{Client, ClientBuilder, Routing};
+use crate::policy::KeyOverride;
 use crate::protocol::client::{RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 use crate::protocol::routes::ReplicaRoutes;
@@ -29,6 +30,7 @@ impl DeniedClient {
         let node = FakeNode::start();
         let builder = configure(node.client());
         let (client, stream) = node.connected(builder).await;
+        client.driver.denials().disable_max_ttl();
         let mut watch = stream.watch().await;
         watch.send_routes(1, &routes(1, &[&node])).await;
         let mut started = Self {
@@ -181,27 +183,37 @@ async fn a_policy_change_clears_the_cache() {
 }
 
 #[tokio::test]
-async fn a_reset_or_refund_invalidates_the_denial() {
+async fn a_command_that_may_free_permits_invalidates_the_denial() {
     let mut fixture = DeniedClient::start(100).await;
     let grant = Grant {
         at: SlotTime::from_ms(1),
         cost: 1,
     };
-    for command in 0..2 {
+    for command in 0..5 {
         fixture.assert_cached(5).await;
         let (client, stream) = (&fixture.client, &mut fixture.stream);
         let call = async {
             match command {
-                0 => client.reset("api", "user").await.unwrap(),
-                _ => drop(client.refund("api", "user", grant).await.unwrap()),
+                0 => client.reset("api", "user").await,
+                1 => client.refund("api", "user", grant).await.map(drop),
+                2 => {
+                    client
+                        .set_override("api", "user", KeyOverride::tier("pro"))
+                        .await
+                }
+                3 => client.delete_override("api", "user").await,
+                _ => client.set_usage("api", "user", &[Some(0)]).await,
             }
         };
         let script = async {
             let frame = stream.frame().await;
-            let response = ResponseBody::Refunded { permits: 1 };
+            let response = match command {
+                0 | 1 => ResponseBody::Refunded { permits: 1 },
+                _ => ResponseBody::Done,
+            };
             stream.respond(frame.request().id, response).await;
         };
-        tokio::join!(call, script);
+        tokio::join!(call, script).0.unwrap();
         fixture.assert_sent(5).await;
     }
 }
