@@ -1,21 +1,28 @@
 //! Keeps a reservation open in the background.
+//!
+//! The holder measures the time to live from before it sent the last request that succeeded. The
+//! owner measures it from later, on the slot clock, which never runs fast. So the holder gives up
+//! before the owner can hand its concurrency permit to another caller.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Stopwatch;
 use super::backend::{KeyBackend, SharedBackend};
 use super::error::Error;
 use super::handle::ReservationHandle;
-
-/// The limiter caps a time to live at this.
-const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
+use crate::policy::MAX_RESERVATION_TTL;
+use crate::runtime::Mutation;
 
 /// The shortest time between renewals, so that a tiny time to live cannot make the task spin.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How early the holder gives up. Three roundings to a millisecond are not in its favour: of the
+/// time to live, of the owner's clock and of its own timer.
+const ROUNDING_MARGIN: Duration = Duration::from_millis(3);
 
 /// A task that renews a reservation. It ends when this is dropped.
 pub(super) struct Renewal {
@@ -23,12 +30,20 @@ pub(super) struct Renewal {
 }
 
 impl Renewal {
+    /// `since_request` was started before the reservation was requested.
     pub(super) fn start(
         backend: &SharedBackend<Error>,
         handle: ReservationHandle,
         ttl: Duration,
+        since_request: Stopwatch,
         timeout: Duration,
     ) -> Self {
+        let validity = Validity::new(ttl.min(MAX_RESERVATION_TTL), since_request);
+        // Not left to the task, so that the holder of a late response never starts its work.
+        if validity.remaining().is_zero() {
+            let (_, failure) = watch::channel(Some(validity.timeout_error()));
+            return Self { failure };
+        }
         let (sender, failure) = watch::channel(None);
         // Weak, so that a sleeping task does not keep a dropped limiter's files open.
         let weak = Arc::downgrade(backend);
@@ -36,7 +51,7 @@ impl Renewal {
             tokio::select! {
                 biased;
                 () = sender.closed() => {}
-                error = renew_until_failure(weak, handle, ttl.min(MAX_TTL), timeout) => {
+                error = renew_until_failure(weak, handle, validity, timeout) => {
                     tracing::debug!(%error, "cannot renew a reservation");
                     sender.send_replace(Some(error));
                 }
@@ -53,55 +68,194 @@ impl Renewal {
     }
 }
 
-async fn renew_until_failure(
-    backend: Weak<dyn KeyBackend<Error>>,
-    handle: ReservationHandle,
+/// The time for which one successful request lets the holder rely on its reservation.
+#[derive(Clone, Copy)]
+struct Validity {
     ttl: Duration,
-    timeout: Duration,
-) -> Error {
-    let mut since_renewal = Stopwatch::start();
-    let mut result = Ok(());
-    loop {
-        match next_delay(ttl, since_renewal.now(), result) {
-            Ok(delay) => sleep(delay.max(MIN_INTERVAL)).await,
-            Err(error) => return error,
-        }
-        let Some(backend) = backend.upgrade() else {
-            return Error::Closed;
-        };
-        let since_attempt = Stopwatch::start();
-        result = handle.renew(&*backend, timeout).await;
-        if result.is_ok() {
-            since_renewal = since_attempt;
+    age: Stopwatch,
+}
+
+impl Validity {
+    fn new(ttl: Duration, since_request: Stopwatch) -> Self {
+        let age = Mutation::TtlMeasuredFromResponse.replace(since_request, Stopwatch::start());
+        Self { ttl, age }
+    }
+
+    fn remaining(&self) -> Duration {
+        self.ttl.saturating_sub(self.age.now() + ROUNDING_MARGIN)
+    }
+
+    fn until_renewal(&self) -> Duration {
+        (self.ttl / 3).saturating_sub(self.age.now())
+    }
+
+    const fn timeout_error(&self) -> Error {
+        Error::Timeout {
+            after: self.ttl,
+            maybe_counted: true,
         }
     }
 }
 
-/// Returns the time until the next attempt, given the time since the last successful one and the
-/// result of the latest. Fails once the reservation is unknown or has expired.
-fn next_delay(ttl: Duration, age: Duration, latest: Result<(), Error>) -> Result<Duration, Error> {
-    match latest {
-        Ok(()) => Ok((ttl / 3).saturating_sub(age)),
-        Err(error) if error.is_unavailable() && age < ttl => Ok(ttl / 12),
-        Err(error) => Err(error),
+async fn renew_until_failure(
+    backend: Weak<dyn KeyBackend<Error>>,
+    handle: ReservationHandle,
+    mut validity: Validity,
+    request_timeout: Duration,
+) -> Error {
+    let mut outage = None;
+    loop {
+        let delay = match outage {
+            None => validity.until_renewal(),
+            Some(_) => validity.ttl / 12,
+        };
+        let attempt = async {
+            sleep(delay.max(MIN_INTERVAL)).await;
+            let backend = backend.upgrade()?;
+            let since_request = Stopwatch::start();
+            let result = handle.renew(&*backend, request_timeout).await;
+            Some(result.map(|()| since_request))
+        };
+        match timeout(validity.remaining(), attempt).await {
+            Ok(Some(Ok(since_request))) => {
+                validity = Validity::new(validity.ttl, since_request);
+                outage = None;
+            }
+            Ok(Some(Err(error))) if error.is_unavailable() => outage = Some(error),
+            Ok(Some(Err(error))) => return error,
+            Ok(None) => return Error::Closed,
+            Err(_elapsed) => return outage.unwrap_or_else(|| validity.timeout_error()),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::protocol::error::WireError;
+    use std::collections::VecDeque;
+    use std::future::pending;
 
-    #[test]
-    fn an_outage_is_retried_sooner_and_only_within_the_time_to_live() {
-        let delay = |age, latest| {
-            let delay = next_delay(Duration::from_secs(60), Duration::from_secs(age), latest);
-            delay.ok().map(|delay| delay.as_secs())
-        };
-        assert_eq!(delay(0, Ok(())), Some(20));
-        assert_eq!(delay(3, Ok(())), Some(17));
-        assert_eq!(delay(59, Err(Error::ConnectionLost)), Some(5));
-        assert_eq!(delay(60, Err(Error::ConnectionLost)), None);
-        assert_eq!(delay(20, Err(WireError::UnknownReservation.into())), None);
+    use futures_util::future::FutureExt;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::api::{BoxFuture, Check, DenialHints, Reservation, ReserveCall};
+    use crate::protocol::batch::CheckKind;
+    use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
+    use crate::protocol::error::WireError;
+    use crate::types::Decision;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const TTL: Duration = Duration::from_secs(60);
+
+    /// The seconds that a response takes, and its error, if any.
+    type Reply = (u32, Option<WireError>);
+
+    /// Responds to requests as scripted, and to no further ones.
+    struct ScriptedOwner {
+        replies: Mutex<VecDeque<Reply>>,
+        clock: Stopwatch,
+        /// The second at which each request arrived.
+        requests: Mutex<Vec<u64>>,
+        hints: DenialHints,
+    }
+
+    impl KeyBackend<Error> for ScriptedOwner {
+        fn decide_batch<'a>(
+            &'a self,
+            _: &'a [CheckRequest<'a>],
+            _: CheckKind,
+            _: Duration,
+        ) -> BoxFuture<'a, Vec<Result<WireDecision, Error>>> {
+            unreachable!()
+        }
+
+        fn execute<'a>(
+            &'a self,
+            command: &'a RequestBody<'a>,
+            _: Duration,
+        ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
+            self.requests.lock().push(self.clock.now().as_secs());
+            let Some((seconds, error)) = self.replies.lock().pop_front() else {
+                return Box::pin(pending());
+            };
+            let response = match (error, command) {
+                (Some(error), _) => Err(error.into()),
+                (None, RequestBody::Reserve { id, .. }) => Ok(ResponseBody::Reserved {
+                    decision: WireDecision::from(&Decision::allow(1, 0)),
+                    reservation: Some(*id),
+                }),
+                (None, _) => Ok(ResponseBody::Done),
+            };
+            Box::pin(sleep(SECOND * seconds).map(|()| response))
+        }
+
+        fn denial_hints(&self) -> &DenialHints {
+            &self.hints
+        }
+    }
+
+    /// Makes a reservation, which gets the first of `replies`.
+    async fn reserve(replies: &[Reply]) -> (Arc<ScriptedOwner>, Reservation) {
+        let owner = Arc::new(ScriptedOwner {
+            replies: Mutex::new(replies.iter().cloned().collect()),
+            clock: Stopwatch::start(),
+            requests: Mutex::default(),
+            hints: DenialHints::default(),
+        });
+        let backend = Arc::<ScriptedOwner>::clone(&owner);
+        let call = ReserveCall::one(backend, Duration::MAX, Check::new("api", "user"));
+        (owner, call.ttl(TTL).await.unwrap().reservation.unwrap())
+    }
+
+    /// Asserts that the renewal fails just before `deadline_s`, and returns its error.
+    async fn assert_lost_at(deadline_s: u32, replies: &[Reply], requests: &[u64]) -> Error {
+        let (owner, reservation) = reserve(replies).await;
+        let error = reservation.renewal_failed().await;
+        let (lost_at, deadline) = (owner.clock.now(), SECOND * deadline_s);
+        assert!(
+            lost_at < deadline && deadline < lost_at + SECOND,
+            "{lost_at:?}"
+        );
+        assert_eq!(*owner.requests.lock(), requests);
+        error
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_to_live_runs_from_the_reserve_request_even_while_a_renewal_hangs() {
+        let error = assert_lost_at(60, &[(15, None)], &[0, 20]).await;
+        assert!(matches!(error, Error::Timeout { after: TTL, .. }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_renewal_extends_the_time_to_live_from_its_request() {
+        let replies = [(0, None), (1, None), (30, None)];
+        assert_lost_at(100, &replies, &[0, 20, 40, 70]).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_is_retried_sooner_and_only_within_the_time_to_live() {
+        let outage = (10, Some(WireError::Unavailable));
+        let replies = [(0, None), outage.clone(), outage.clone(), outage.clone()];
+        let error = assert_lost_at(60, &replies, &[0, 20, 35, 50]).await;
+        assert_eq!(error.refusal(), Some(&WireError::Unavailable));
+
+        let replies = [(0, None), outage, (0, None)];
+        let error = assert_lost_at(95, &replies, &[0, 20, 35, 55]).await;
+        assert!(matches!(error, Error::Timeout { .. }), "the outage ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unknown_reservation_is_reported_at_once() {
+        let unknown = WireError::UnknownReservation;
+        let (owner, reservation) = reserve(&[(0, None), (0, Some(unknown.clone()))]).await;
+        assert_eq!(reservation.renewal_failed().await.refusal(), Some(&unknown));
+        assert_eq!(owner.clock.now().as_secs(), 20);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reservation_whose_response_outlasts_its_time_to_live_is_lost_from_the_start() {
+        let (_owner, reservation) = reserve(&[(60, None)]).await;
+        let error = reservation.renewal_failed().now_or_never();
+        assert!(matches!(error, Some(Error::Timeout { .. })));
     }
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::FutureExt;
 use tokio::task::coop::unconstrained;
 
-use super::BoxFuture;
 use super::atomic::{AtomicDecision, to_requests};
 use super::backend::{KeyBackend, SharedBackend};
 use super::check::Check;
@@ -16,6 +15,7 @@ use super::error::Error;
 use super::group::reserve_group;
 use super::handle::ReservationHandle;
 use super::renewal::Renewal;
+use super::{BoxFuture, Stopwatch};
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
 use crate::types::Decision;
@@ -71,7 +71,8 @@ impl<'a, D> ReserveCall<'a, D> {
 
     /// Sets how long the reservation stays open once the [`Reservation`] stops renewing it, as when
     /// the process dies. After that, the estimate stays counted in full. The default is
-    /// [`DEFAULT_RESERVATION_TTL`], and the limiter caps it at one day.
+    /// [`DEFAULT_RESERVATION_TTL`], and the limiter caps it at one day. If it exceeds the policy's
+    /// `max_ttl`, the call fails with [`WireError::InvalidArgument`].
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
@@ -97,6 +98,7 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
         Box::pin(async move {
             let requests = to_requests(&self.checks)?;
             let backend = Arc::clone(&self.backend);
+            let since_request = Stopwatch::start();
             let (outcome, handle) =
                 reserve_group(backend, &requests, self.ttl, self.id, self.timeout).await;
             let decision = AtomicDecision::from_outcome(outcome, &self.checks)?;
@@ -110,6 +112,7 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
                         &self.backend,
                         handle.clone(),
                         self.ttl,
+                        since_request,
                         self.timeout,
                     )),
                     handle,
@@ -229,11 +232,16 @@ impl Reservation {
         self.handle.renew(&*self.backend, self.timeout).await
     }
 
-    /// Resolves, with the last error, when the automatic renewal has failed for good. Select on it
-    /// to stop work whose cost can no longer be settled. It is cancel safe.
+    /// Resolves when the automatic renewal has failed for good. Select on it to stop work that no
+    /// longer holds its concurrency permit, or whose cost can no longer be settled. It is cancel
+    /// safe.
     ///
-    /// Renewals are retried during an outage until the time to live has passed. The error is
-    /// [`WireError::UnknownReservation`] if the reservation has expired or was closed elsewhere. It
+    /// Renewals are retried during an outage until the time to live has passed since the last
+    /// successful request was *sent*. So this resolves before the limiter gives the permit to
+    /// another caller, even if an attempt is still unanswered. The error is then that of the last
+    /// failed attempt, or else [`Error::Timeout`].
+    ///
+    /// The error is [`WireError::UnknownReservation`] if the reservation was closed elsewhere. It
     /// is [`Error::Closed`] if the task cannot run: the client is closed, or an embedded `Limiter`
     /// made the reservation outside a tokio runtime. That runtime needs its time driver enabled.
     pub async fn renewal_failed(&self) -> Error {

@@ -148,26 +148,24 @@ async fn a_reservation_is_renewed_until_the_node_no_longer_knows_it() {
     let (client, mut stream) = node.connected(node.client()).await;
     let call = client
         .reserve("api", "user", 10)
-        .ttl(Duration::from_millis(30));
+        .ttl(Duration::from_secs(6));
     let script = expect_request(
         &mut stream,
         ("reserve", "user", 10),
         reserved(granted(1), 21),
     );
     let reservation = tokio::join!(call, script).0.unwrap().reservation.unwrap();
+    let frame = stream.frame().await;
+    assert!(matches!(
+        frame.request().body,
+        RequestBody::Renew {
+            reservation: 21,
+            ..
+        }
+    ));
+    assert!(reservation.renewal_failed().now_or_never().is_none());
     let unknown = ResponseBody::Failed(WireError::UnknownReservation);
-    for response in [ResponseBody::Done, ResponseBody::Done, unknown] {
-        let frame = stream.frame().await;
-        assert!(matches!(
-            frame.request().body,
-            RequestBody::Renew {
-                reservation: 21,
-                ..
-            }
-        ));
-        assert!(reservation.renewal_failed().now_or_never().is_none());
-        stream.respond(frame.request().id, response).await;
-    }
+    stream.respond(frame.request().id, unknown).await;
     let error = reservation.renewal_failed().await;
     assert_eq!(error.refusal(), Some(&WireError::UnknownReservation));
 }

@@ -122,7 +122,7 @@ async fn a_reservation_can_be_settled_or_cancelled() {
     assert_eq!(remaining(&limiter, "user").await, 7);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn renewal_notices_a_reservation_that_was_closed_elsewhere() {
     let limiter = in_memory("10/hour");
     let reserve = async |ttl| {
