@@ -271,7 +271,12 @@ impl<E: BackendError> GroupCall<E> {
         // Also hint at keys that are used up and checks that are invalid: both will fail next time.
         let retry_after_ms = match &result {
             Ok(decision) if !decision.allowed => Some(decision.retry_after_ms),
-            Ok(grant) if grant.granted_at_ms.is_some() && grant.remaining < part.cost => Some(0),
+            Ok(grant)
+                if grant.granted_at_ms.is_some()
+                    && grant.remaining < grant.permits_for(part.cost) =>
+            {
+                Some(0)
+            }
             Err(error) if !error.to_error().is_unavailable() => Some(0),
             Ok(_) | Err(_) => None,
         };
@@ -498,7 +503,8 @@ impl<E> Part<E> {
         self.counted = Counted::RolledBack;
         if let Some(Ok(decision)) = &mut self.result {
             decision.granted_at_ms = None;
-            decision.remaining = (decision.remaining.saturating_add(self.cost)).min(decision.limit);
+            let refunded = decision.permits_for(self.cost);
+            decision.remaining = (decision.remaining.saturating_add(refunded)).min(decision.limit);
             if decision.remaining == decision.limit {
                 decision.reset_after_ms = 0;
             }

@@ -253,7 +253,8 @@ impl fmt::Debug for CheckCall<'_> {
 /// [blocked](Source::Blocked) key is returned at once, because waiting cannot help.
 ///
 /// Each pause is the retry time plus a random jitter of up to a tenth of it, and at most a second,
-/// so that the callers that wait for one key do not all retry at once.
+/// so that the callers that wait for one key do not all retry at once. A pause is not cut short if
+/// the key's limit is raised meanwhile.
 ///
 /// It must be awaited in a tokio runtime with the time driver enabled. It is cancel safe in the
 /// same way as a [`CheckCall`].

@@ -10,16 +10,16 @@ use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody, WireUsage};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
-    /// The permits per window.
+    /// The limit's [permits](crate::Limit::permits).
     pub limit: u64,
-    /// The length of the window.
+    /// The limit's [window](crate::Limit::window); zero for a concurrency limit.
     pub window: Duration,
-    /// The permits counted in the current window, including open reservations. It exceeds the limit
-    /// if that was lowered, or if a reservation was settled above its estimate.
+    /// The permits in use, including those of open reservations. It exceeds the limit if that was
+    /// lowered, or if a reservation was settled above its estimate.
     pub used: u64,
     /// The permits that are left.
     pub remaining: u64,
-    /// The time until the window is empty, if nothing more is granted.
+    /// The time until the whole limit is available again, if nothing more is granted.
     pub reset_after: Duration,
     /// The type of the limit.
     pub kind: LimitKind,

@@ -173,7 +173,8 @@ impl Client {
     ///
     /// # Errors
     /// The call fails if the request is invalid, or if no node can decide it and
-    /// [`OnUnavailable::Error`] is set.
+    /// [`OnUnavailable::Error`] is set. A key with a concurrency limit needs [`Client::reserve`],
+    /// and fails with [`ReservationRequired`](crate::WireError::ReservationRequired).
     pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
         RateLimiter::check(self, policy, key)
     }
@@ -278,7 +279,8 @@ impl Client {
         api::check_all(Arc::new(self.clone()), checks, self.options.timeout).await
     }
 
-    /// Counts an estimate now, to be corrected when the actual cost is known.
+    /// Counts an estimate now, to be corrected when the actual cost is known. While it is open, the
+    /// reservation also holds one permit of each of the key's concurrency limits.
     ///
     /// Resending the request counts nothing more. If the call fails, the reservation is rolled back
     /// where possible, and otherwise expires with its estimate counted.
@@ -295,8 +297,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The same as for [`Client::check`]. In addition, a key can have at most 16,384 open
-    /// reservations; one more fails with
+    /// The call fails if the request is invalid, or if no node can decide it and
+    /// [`OnUnavailable::Error`] is set. A key can have at most 16,384 open reservations; one more
+    /// fails with
     /// [`TooManyReservations`](crate::WireError::TooManyReservations), regardless of
     /// [`OnUnavailable`].
     pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {

@@ -376,7 +376,7 @@ pub(crate) struct WireDecision {
     pub(crate) shadow_denied: bool,
     /// The permits per window of the deciding limit.
     pub(crate) limit: u64,
-    /// The window of the deciding limit.
+    /// The window of the deciding limit; 0 for a concurrency limit.
     pub(crate) window_ms: u64,
     pub(crate) remaining: u64,
     /// The time until the window is empty.
@@ -389,6 +389,12 @@ pub(crate) struct WireDecision {
 }
 
 impl WireDecision {
+    /// Returns how many permits of the deciding limit a grant of `cost` takes: one, if that is a
+    /// concurrency limit.
+    pub(crate) const fn permits_for(&self, cost: u64) -> u64 {
+        if self.window_ms == 0 { 1 } else { cost }
+    }
+
     /// Converts to a [`Decision`], given the cost that was requested.
     #[inline]
     pub(crate) fn decision(self, cost: u64) -> Decision {

@@ -113,6 +113,9 @@ impl<B> DenialResponse<B> for DefaultDenial {
 /// The layer is ready when the inner service is, and holds that readiness during the check. A
 /// request that is dropped during the check may have been counted.
 ///
+/// The layer makes plain checks, so a key with a concurrency limit always gets 503. Use
+/// [`Client::reserve`](crate::Client::reserve) in the handler instead.
+///
 /// ```no_run
 /// use distributed_rate_limiter::client::{Client, HeaderKey, RateLimitLayer};
 /// use http::{HeaderName, Method};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::fake_node::{FakeNode, granted};
 use crate::client::{Client, Error, OnUnavailable, RetryPolicy};
+use crate::policy::KeyOverride;
 use crate::protocol::client::ResponseBody;
 use crate::types::{Grant, SlotTime};
 
@@ -148,11 +149,18 @@ async fn at_most_once_requests_are_never_resent() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let at_most_once = client.with_retry_policy(RetryPolicy::AtMostOnce);
-    for n in 0..3 {
+    for n in 0..6 {
         let call = async {
             match n {
                 0 => at_most_once.check("api", "user").await.map(drop),
                 1 => client.refund("api", "user", GRANT).await.map(drop),
+                2 => {
+                    client
+                        .set_override("api", "user", KeyOverride::blocked())
+                        .await
+                }
+                3 => client.delete_override("api", "user").await,
+                4 => client.set_usage("api", "user", &[Some(1)]).await,
                 _ => client.reset("api", "user").await,
             }
         };

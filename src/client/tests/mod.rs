@@ -11,5 +11,6 @@ mod connecting;
 mod connection_loss;
 mod failover;
 pub(super) mod fake_node;
+mod overrides;
 mod reservations;
 mod routing;

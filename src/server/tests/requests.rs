@@ -12,6 +12,7 @@ use crate::protocol::hello::ALPN_CLIENT;
 use crate::server::ServerLimits;
 use crate::server::dispatch::Frontend;
 use crate::telemetry::HistogramSnapshot;
+use crate::transport::Role;
 use crate::transport::endpoint::client_config;
 use crate::transport::tls::Credentials;
 
@@ -245,6 +246,41 @@ async fn client_may_not_use_the_inline_policies_of_other_frontends() {
         assert_eq!(client.response().await, refused);
     }
     assert!(node.backend.commands().is_empty());
+}
+
+#[tokio::test]
+async fn overrides_and_setting_usage_need_the_admin_role() {
+    let node = TestNode::start(ServerLimits::default());
+    let anonymous = Credentials::anonymous(&node.authority).unwrap();
+    let target = || single_check("free", "k").target;
+    let commands = [
+        RequestBody::SetOverride {
+            target: target(),
+            value: None,
+        },
+        RequestBody::GetOverride { target: target() },
+        RequestBody::ListOverrides { cursor: 0 },
+        RequestBody::SetUsage {
+            target: target(),
+            used: vec![Some(0)],
+        },
+    ];
+    for (config, is_allowed) in [
+        (client_config(&anonymous, ALPN_CLIENT).unwrap(), false),
+        (node.config(Role::Client, ALPN_CLIENT), false),
+        (node.config(Role::Admin, ALPN_CLIENT), true),
+        (node.config(Role::Node, ALPN_CLIENT), true),
+    ] {
+        let mut client = TestClient::handshake(node.try_connect(config).await.unwrap()).await;
+        for body in &commands {
+            let executed = node.backend.commands().len();
+            client.send_frames(&[request(1, body.clone())]).await;
+            let needed = "admin".to_owned();
+            let refused = failed(1, WireError::RoleRefused { needed });
+            assert_eq!(client.response().await != refused, is_allowed, "{body:?}");
+            assert_eq!(node.backend.commands().len() > executed, is_allowed);
+        }
+    }
 }
 
 #[tokio::test]
