@@ -5,6 +5,7 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::policy::{CalendarPeriod, KeyOverride, RawLimit};
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::batch::{
     BadRequest, BatchedBody, CheckKind, Decisions, encode_checks, read_request,
@@ -181,17 +182,32 @@ fn a_decision_round_trips() {
     assert_eq!(WireDecision::from(&sent).decision(5), expected);
 }
 
+fn any_limit() -> impl Strategy<Value = RawLimit> {
+    let period = prop::sample::select(CalendarPeriod::ALL.to_vec());
+    prop_oneof![
+        any::<(u64, u64)>().prop_map(|(permits, ms)| RawLimit::window(permits, ms)),
+        any::<(u64, u64, u64)>().prop_map(|(permits, period_ms, burst)| RawLimit::TokenBucket {
+            permits,
+            period_ms,
+            burst,
+        }),
+        (any::<u64>(), period)
+            .prop_map(|(permits, period)| RawLimit::CalendarQuota { permits, period }),
+        any::<u64>().prop_map(|permits| RawLimit::Concurrency { permits }),
+    ]
+}
+
 prop_compose! {
     fn any_target()(
         policy in "[a-z]{0,8}",
         key in ".{0,20}",
-        limits in proptest::option::of(vec(any::<(u64, u64)>(), 0..5)),
-    ) -> (String, String, Option<Vec<(u64, u64)>>) {
+        limits in proptest::option::of(vec(any_limit(), 0..5)),
+    ) -> AnyTarget {
         (policy, key, limits)
     }
 }
 
-type AnyTarget = (String, String, Option<Vec<(u64, u64)>>);
+type AnyTarget = (String, String, Option<Vec<RawLimit>>);
 
 fn target((policy, key, limits): &AnyTarget) -> PolicyKey<'_> {
     let policy = match limits {
@@ -199,10 +215,7 @@ fn target((policy, key, limits): &AnyTarget) -> PolicyKey<'_> {
         Some(limits) => PolicyRef::Inline {
             namespace: Namespace::Native,
             name: policy,
-            limits: limits
-                .iter()
-                .map(|&(permits, ms)| crate::policy::RawLimit::window(permits, ms))
-                .collect(),
+            limits: limits.clone(),
         },
     };
     PolicyKey { policy, key }
@@ -253,6 +266,22 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
             reservation,
         },
         8 => RequestBody::Usage { target },
+        9 => RequestBody::SetOverride {
+            target,
+            value: match numbers.0 % 3 {
+                0 => None,
+                1 => Some(KeyOverride::tier(&targets[0].0).reset_day(31)),
+                _ => Some(KeyOverride::blocked().expires_in(Duration::from_millis(numbers.1))),
+            },
+        },
+        10 => RequestBody::GetOverride { target },
+        11 => RequestBody::ListOverrides {
+            cursor: (u128::from(numbers.0) << 64) | u128::from(numbers.1),
+        },
+        12 => RequestBody::SetUsage {
+            target,
+            used: vec![numbers.1.checked_sub(numbers.0), None, Some(numbers.0)],
+        },
         _reset => RequestBody::Reset { target },
     }
 }
@@ -262,7 +291,7 @@ proptest! {
     fn batched_decoding_matches_the_derived_one(
         id: u64,
         deadline_ms: u32,
-        variant in 0_u8..10,
+        variant in 0_u8..14,
         numbers: (u64, u64),
         targets in vec(any_target(), 1..6),
     ) {

@@ -1,9 +1,11 @@
 //! Golden vectors for client and admin messages. If one changes, the wire format has changed.
 
+use std::time::Duration;
+
 use serde::Serialize;
 
 use super::{assert_golden, hex};
-use crate::policy::{LimitKind, RawLimit};
+use crate::policy::{CalendarPeriod, KeyOverride, LimitKind, OverrideEntry, RawLimit};
 use crate::protocol::admin::{
     AdminRequest, AdminResponse, HotKey, HotKeys, KeyInspection, LimitInspection, NodeCommand,
     NodeStatus, PolicySummary,
@@ -22,6 +24,15 @@ fn assert_encoding(message: &impl Serialize, golden: &str) {
     let mut frame = Vec::new();
     encode(message, &mut frame).unwrap();
     assert_eq!(hex(&frame), golden);
+}
+
+fn assert_request_encoding(body: RequestBody<'_>, golden: &str) {
+    let request = Request {
+        id: 200,
+        deadline_ms: 50,
+        body,
+    };
+    assert_encoding(&request, golden);
 }
 
 const NAMED: PolicyKey<'static> = PolicyKey::named("api", "k1");
@@ -70,7 +81,7 @@ fn request_encodings_are_stable() {
     let cases = [
         (
             RequestBody::Check(vec![check(NAMED, 1), check(inline_target(), 300)]),
-            "1e000000c8013200020003617069026b3101010401630264e0d403010202c3bcac02",
+            "20000000c8013200020003617069026b310101040163020064e0d40300010202c3bcac02",
         ),
         (
             RequestBody::Peek(vec![check(NAMED, 0)]),
@@ -132,13 +143,87 @@ fn request_encodings_are_stable() {
         ),
     ];
     for (body, golden) in cases {
-        let request = Request {
-            id: 200,
-            deadline_ms: 50,
-            body,
-        };
-        assert_encoding(&request, golden);
+        assert_request_encoding(body, golden);
     }
+}
+
+#[test]
+fn limit_encodings_are_stable() {
+    let limits = vec![
+        RawLimit::TokenBucket {
+            permits: 10,
+            period_ms: 1000,
+            burst: 50,
+        },
+        RawLimit::CalendarQuota {
+            permits: 500,
+            period: CalendarPeriod::Month,
+        },
+        RawLimit::Concurrency { permits: 8 },
+    ];
+    let policy = PolicyRef::Inline {
+        namespace: Namespace::Native,
+        name: "c",
+        limits,
+    };
+    let reserve = RequestBody::Reserve {
+        check: CheckRequest {
+            target: PolicyKey { policy, key: "k1" },
+            cost: 7,
+        },
+        ttl_ms: 500,
+        id: 9,
+        idempotency_key: None,
+    };
+    assert_request_encoding(
+        reserve,
+        "1c000000c80132030100016303010ae8073202f403040308026b3107f4030900",
+    );
+    assert_golden(&CalendarPeriod::ALL, "06000000000102030405");
+    assert_golden(&LimitKind::ALL, "0400000000010203");
+}
+
+#[test]
+fn override_encodings_are_stable() {
+    let set = |value| RequestBody::SetOverride {
+        target: NAMED,
+        value,
+    };
+    let limits = KeyOverride::limits("9/s, 4 concurrent".parse().unwrap());
+    let set_usage = RequestBody::SetUsage {
+        target: NAMED,
+        used: vec![None, Some(300)],
+    };
+    for (body, golden) in [
+        (
+            set(Some(limits.expires_in(Duration::from_secs(1)))),
+            "24000000c801320b0003617069026b31010011392f732c203420636f6e63757272656e7401e80700",
+        ),
+        (set(None), "0d000000c801320b0003617069026b3100"),
+        (
+            RequestBody::GetOverride { target: NAMED },
+            "0c000000c801320c0003617069026b31",
+        ),
+        (
+            RequestBody::ListOverrides { cursor: 300 },
+            "06000000c801320dac02",
+        ),
+        (set_usage, "11000000c801320e0003617069026b31020001ac02"),
+    ] {
+        assert_request_encoding(body, golden);
+    }
+    let body = ResponseBody::Overrides {
+        entries: vec![OverrideEntry {
+            policy: "api".to_owned(),
+            key: "k1".to_owned(),
+            value: KeyOverride::tier("pro").reset_day(15),
+        }],
+        next: Some(300),
+    };
+    assert_golden(
+        &Response { id: 200, body },
+        "16000000c801080103617069026b31010370726f00010f01ac02",
+    );
 }
 
 #[test]
@@ -182,15 +267,25 @@ fn response_encodings_are_stable() {
             "07000000c8010701020101",
         ),
         (
-            ResponseBody::Usage(vec![WireUsage {
-                limit: 100,
-                window_ms: 60_000,
-                used: 3,
-                remaining: 97,
-                reset_after_ms: 5,
-                kind: LimitKind::SlidingWindow,
-            }]),
-            "0b000000c801060164e0d403036105",
+            ResponseBody::Usage(vec![
+                WireUsage {
+                    limit: 100,
+                    window_ms: 60_000,
+                    used: 3,
+                    remaining: 97,
+                    reset_after_ms: 5,
+                    kind: LimitKind::SlidingWindow,
+                },
+                WireUsage {
+                    limit: 8,
+                    window_ms: 0,
+                    used: 1,
+                    remaining: 7,
+                    reset_after_ms: 5,
+                    kind: LimitKind::Concurrency,
+                },
+            ]),
+            "12000000c801060264e0d40303610500080001070503",
         ),
         (
             ResponseBody::Failed(WireError::Unavailable),
@@ -272,6 +367,18 @@ fn error_encodings_are_stable() {
             },
             "03000000130205",
         ),
+        (
+            WireError::CountsUnavailable {
+                cause: crate::Outage::UntrustedClock,
+                retry_ms: 5,
+            },
+            "03000000130305",
+        ),
+        (WireError::ReservationRequired, "0100000014"),
+        (
+            WireError::InvalidArgument { reason: text() },
+            "0400000015027879",
+        ),
     ];
     for (error, golden) in cases {
         assert_golden(&error, golden);
@@ -322,8 +429,8 @@ fn admin_response_encodings_are_stable() {
         quarantine_ms: 4,
         key: "k".to_owned(),
         blocked: false,
-        blocked_ms: 0,
-        key_override: None,
+        blocked_ms: 6,
+        key_override: Some(KeyOverride::tier("pro")),
     };
     let summary = PolicySummary {
         name: "api".to_owned(),
@@ -336,7 +443,7 @@ fn admin_response_encodings_are_stable() {
     let cases = [
         (
             AdminResponse::KeyInspection(inspected),
-            "1a00000000ff1fe8070164e0d403e807020001e807020101020304016b00",
+            "2e00000000ff1fe80701073130302f6d696e0064e0d4030305e807020001e807020101020304016b000601010370726f0000",
         ),
         (
             AdminResponse::Policies(vec![summary]),

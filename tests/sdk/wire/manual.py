@@ -45,7 +45,7 @@ def split(text):
 
 
 def decode(kind, reader):
-    """Decodes a value by the manual's tables, into the notation of its examples without spaces."""
+    """Decodes a value by the manual's tables, into the notation of its examples."""
 
     def each(kinds):
         return ",".join(decode(kind, reader) for kind in kinds)

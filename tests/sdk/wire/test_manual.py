@@ -14,7 +14,7 @@ WITHOUT_RUST_VECTOR = "(200,20000,ReplicaRoutes(300))"
 def rust(*paths):
     """Rust source without comments, attributes, lifetimes, visibility and the prefix `Wire`."""
     text = "".join((SRC / path).read_text() for path in paths)
-    return re.sub(r"//.*|#\[.*?\)\]|<'a>|&'a |pub(\(crate\))? |\bWire", "", text)
+    return re.sub(r"//.*|#\[\w+(?s:\(.*?\))?\]|<'a>|&'a |pub(\(crate\))? |\bWire", "", text)
 
 
 def manual_type(rust_type):
@@ -29,7 +29,7 @@ def manual_type(rust_type):
         "Option<": "option(",
         "Result<": "result(",
         ">": ")",
-        r"\b(String|str)\b": "string",
+        r"\b(String|str|Limits)\b": "string",
         "Ipv6Prefix": "u8",
     }.items():
         rust_type = re.sub(pattern, replacement, rust_type)
@@ -41,13 +41,20 @@ def rust_fields(text):
     return [(name, manual_type(kind)) for name, _, kind in fields]
 
 
+def rust_types(source):
+    types = re.findall(r"^(struct|enum) (\w+) \{(.*?)^\}", source, re.M | re.S)
+    return {name: (keyword, body) for keyword, name, body in types}
+
+
 SOURCE = rust(
     *(f"protocol/{name}.rs" for name in ("client", "error", "hello", "routes")),
+    "policy/key_override.rs",
     "transport/close.rs",
 )
-RUST_TYPES = {
-    name: (keyword, body)
-    for keyword, name, body in re.findall(r"^(struct|enum) (\w+) \{(.*?)^\}", SOURCE, re.M | re.S)
+# Only some types of these files are sent.
+LIMIT_TYPES = rust_types(rust("policy/limit.rs", "policy/calendar.rs"))
+RUST_TYPES = rust_types(SOURCE) | {
+    name: LIMIT_TYPES[name] for name in ("RawLimit", "LimitKind", "CalendarPeriod")
 }
 
 
@@ -76,7 +83,7 @@ def test_variants_and_fields_have_the_numbers_order_and_types_of_the_source(name
 def test_an_example_is_a_golden_vector_and_decodes_to_its_stated_value(example):
     body = example.frame[4:]
     assert frame(body) == example.frame
-    assert decode_all(example.kind, body) == example.value
+    assert decode_all(example.kind, body).replace(" ", "") == example.value
     if example.value != WITHOUT_RUST_VECTOR:
         assert f'"{example.frame.hex()}"' in rust("protocol/tests/golden.rs", "protocol/routes.rs")
 
