@@ -41,7 +41,7 @@ pub(crate) use extended::ExtendedState;
 pub use key_state::KeyState;
 pub(crate) use quarantine::Quarantine;
 pub(crate) use slot_clock::{
-    ClockStamp, SlotClock, StartupClocks, resume_slot_clock, slot_to_real_ms,
+    ClockStamp, SlotClock, StartupClocks, real_to_slot_ms, resume_slot_clock, slot_to_real_ms,
 };
 pub(crate) use verdict::LimitUsage;
 pub use verdict::{CostAboveLimit, Verdict};

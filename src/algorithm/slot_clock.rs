@@ -95,6 +95,11 @@ pub(crate) const fn slot_to_real_ms(slot_ms: u64) -> u64 {
     slot_ms.saturating_add(slot_ms.div_ceil(SLOWDOWN_DIVISOR - 1))
 }
 
+/// The inverse of [`slot_to_real_ms`].
+pub(crate) const fn real_to_slot_ms(real_ms: u64) -> u64 {
+    real_ms - real_ms.div_ceil(SLOWDOWN_DIVISOR)
+}
+
 fn slowed_ms(real: Duration) -> u64 {
     let ns = u64::try_from(real.as_nanos()).unwrap_or(u64::MAX);
     (ns - ns.div_ceil(SLOWDOWN_DIVISOR)) / 1_000_000

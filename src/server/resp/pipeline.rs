@@ -2,6 +2,7 @@
 
 use super::codec::{Arguments, ParseError, Parser, write_array, write_error, write_integer};
 use super::session::{RespCommand, RespError, RespSession};
+use crate::algorithm::real_to_slot_ms;
 use crate::engine::CheckResult;
 use crate::policy::RawLimit;
 use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision};
@@ -12,7 +13,7 @@ use crate::types::{ceil_seconds, validate_key};
 /// long reply.
 const MAX_IMMEDIATE_REPLY_BYTES: usize = 64 * 1024;
 
-/// The largest `CL.THROTTLE` parameter. It keeps the window's computation from overflowing.
+/// The largest `CL.THROTTLE` parameter. It keeps the limit within a RESP integer.
 const MAX_THROTTLE_PARAM: u64 = 1_000_000_000_000_000;
 
 /// The inline policy of every `CL.THROTTLE`. As in redis-cell, the key alone identifies the counts.
@@ -44,15 +45,12 @@ struct PipelinedCheck<'a> {
     policy: CheckPolicy<'a>,
     key: &'a str,
     cost: u64,
-    /// The requested quantity exceeds the limit. The key is only read, and the reply says that
-    /// retrying is futile.
-    never_allowed: bool,
     /// The length of `immediate_replies` when this check was added, which is where its reply
     /// belongs.
     reply_offset: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 enum CheckPolicy<'a> {
     Named(&'a str),
     Throttle(Throttle),
@@ -140,7 +138,6 @@ impl<'a> Pipeline<'a> {
             policy: CheckPolicy::Named(parse_str(arguments.get(1))?),
             key: parse_str(arguments.get(2))?,
             cost,
-            never_allowed: false,
             reply_offset: self.immediate_replies.len(),
         });
         Ok(())
@@ -153,19 +150,16 @@ impl<'a> Pipeline<'a> {
             6 => parse_u64(arguments.get(5))?,
             _ => return Err(RespError::Arity("cl.throttle")),
         };
-        let params = ThrottleParams {
-            max_burst: parse_u64(arguments.get(2))?,
-            count: parse_u64(arguments.get(3))?,
-            period_s: parse_u64(arguments.get(4))?,
-        };
-        let key = parse_str(arguments.get(1))?;
-        let throttle = Throttle::new(params)?;
-        let never_allowed = quantity > throttle.permits;
+        let throttle = Throttle::new(
+            parse_u64(arguments.get(2))?,
+            parse_u64(arguments.get(3))?,
+            parse_u64(arguments.get(4))?,
+            quantity,
+        )?;
         self.checks.push(PipelinedCheck {
             policy: CheckPolicy::Throttle(throttle),
-            key,
-            cost: if never_allowed { 0 } else { quantity },
-            never_allowed,
+            key: parse_str(arguments.get(1))?,
+            cost: if throttle.never_allowed { 0 } else { quantity },
             reply_offset: self.immediate_replies.len(),
         });
         Ok(())
@@ -204,7 +198,7 @@ impl<'a> Pipeline<'a> {
             out.extend_from_slice(&self.immediate_replies[written..check.reply_offset]);
             written = check.reply_offset;
             match result {
-                Ok(decision) => write_decision(out, decision, check.never_allowed),
+                Ok(decision) => write_decision(out, decision, check.policy),
                 Err(error) => write_limiter_error(out, error),
             }
         }
@@ -219,7 +213,6 @@ fn parse_str(argument: &[u8]) -> Result<&str, RespError> {
 fn parse_u64(argument: &[u8]) -> Result<u64, RespError> {
     std::str::from_utf8(argument)
         .ok()
-        .filter(|text| !text.starts_with('+'))
         .and_then(|text| text.parse().ok())
         .ok_or(RespError::NotAnInteger)
 }
@@ -228,7 +221,15 @@ fn parse_u64(argument: &[u8]) -> Result<u64, RespError> {
 /// succeed (-1 if allowed or never), and seconds until the limit is fully reset.
 ///
 /// RESP3 gets the same array, because many clients negotiate it by default.
-fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, never_allowed: bool) {
+fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, policy: CheckPolicy<'_>) {
+    let (never_allowed, seconds): (bool, fn(u64) -> u64) = match policy {
+        CheckPolicy::Named(_) => (false, ceil_seconds),
+        // A decision's times include a margin for the slow slot clock, which would round each of
+        // redis-cell's whole seconds up to the next.
+        CheckPolicy::Throttle(throttle) => (throttle.never_allowed, |ms| {
+            ceil_seconds(real_to_slot_ms(ms))
+        }),
+    };
     write_array(out, 5);
     write_integer(out, u8::from(never_allowed || !decision.allowed));
     write_integer(out, decision.limit);
@@ -236,9 +237,9 @@ fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, never_allowed: boo
     if never_allowed || decision.allowed {
         write_integer(out, -1);
     } else {
-        write_integer(out, ceil_seconds(decision.retry_after_ms).max(1));
+        write_integer(out, seconds(decision.retry_after_ms).max(1));
     }
-    write_integer(out, ceil_seconds(decision.reset_after_ms));
+    write_integer(out, seconds(decision.reset_after_ms));
 }
 
 pub(super) fn write_limiter_error(out: &mut Vec<u8>, error: &WireError) {
@@ -255,6 +256,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::UnknownPolicy { .. } => "NOPOLICY",
         WireError::KeyEmpty | WireError::KeyTooLong { .. } => "BADKEY",
         WireError::CostAboveLimit { .. } => "COSTABOVELIMIT",
+        WireError::ReservationRequired => "RESERVATIONREQUIRED",
         WireError::Overloaded { .. } => "OVERLOADED",
         WireError::DeadlineExceeded => "TIMEOUT",
         // Redis clients know nothing about owners, and can simply retry.
@@ -270,45 +272,24 @@ const fn error_prefix(error: &WireError) -> &'static str {
         | WireError::Malformed { .. }
         | WireError::TooManyReservations { .. }
         | WireError::UnknownReservation
-        | WireError::ReservationRequired
         | WireError::InvalidArgument { .. }
         | WireError::BatchTooLarge { .. }
         | WireError::CommandRefused { .. } => "ERR",
     }
 }
 
-/// redis-cell allows `max_burst + 1` permits at once, and replenishes `count` of them every
-/// `period_s` seconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ThrottleParams {
-    max_burst: u64,
-    count: u64,
-    period_s: u64,
-}
-
-/// The sliding window that approximates redis-cell's GCRA for some [`ThrottleParams`].
-///
-/// The limit is `max_burst + 1`, and the window is the time that redis-cell needs to replenish that
-/// many permits, rounded up to a millisecond. Whatever is allowed here, redis-cell would allow too:
-/// in any time `t` this grants at most `limit * (floor(t / window) + 1)` permits, and redis-cell up
-/// to `limit + floor(t * count / period)`.
-///
-/// The converse does not hold. redis-cell replenishes a burst gradually, whereas here each permit
-/// returns only when it is a whole window old. Windows of a few milliseconds also reduce the
-/// long-run rate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The arguments of a `CL.THROTTLE`, which describe a token bucket.
+#[derive(Debug, Clone, Copy)]
 struct Throttle {
-    permits: u64,
-    window_ms: u64,
+    limit: RawLimit,
+    /// The quantity exceeds the bucket's size. The key is only read, and the reply says that
+    /// retrying is futile.
+    never_allowed: bool,
 }
 
 impl Throttle {
-    fn new(params: ThrottleParams) -> Result<Self, RespError> {
-        let ThrottleParams {
-            max_burst,
-            count,
-            period_s,
-        } = params;
+    /// The bucket holds `max_burst + 1` permits, and regains `count` every `period_s` seconds.
+    fn new(max_burst: u64, count: u64, period_s: u64, quantity: u64) -> Result<Self, RespError> {
         if max_burst.max(count).max(period_s) > MAX_THROTTLE_PARAM {
             return Err(RespError::TooLarge {
                 max: MAX_THROTTLE_PARAM,
@@ -317,13 +298,14 @@ impl Throttle {
         if count == 0 || period_s == 0 {
             return Err(RespError::ZeroRate);
         }
-        let permits = max_burst + 1;
-        let window_ms =
-            (u128::from(permits) * u128::from(period_s) * 1000).div_ceil(u128::from(count));
+        let burst = max_burst + 1;
         Ok(Self {
-            permits,
-            // The engine rejects a window that is too long.
-            window_ms: u64::try_from(window_ms).unwrap_or(u64::MAX),
+            limit: RawLimit::TokenBucket {
+                permits: count,
+                period_ms: period_s * 1000,
+                burst,
+            },
+            never_allowed: quantity > burst,
         })
     }
 
@@ -331,71 +313,91 @@ impl Throttle {
         PolicyRef::Inline {
             namespace: Namespace::Redis,
             name: THROTTLE_POLICY,
-            limits: vec![RawLimit::window(self.permits, self.window_ms)],
+            limits: vec![self.limit],
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
+    use crate::algorithm::{KeyState, slot_to_real_ms};
+    use crate::policy::{Limit, Limits};
+    use crate::protocol::client::WireSource;
+    use crate::types::SlotTime;
 
-    fn throttle(max_burst: u64, count: u64, period_s: u64) -> Result<Throttle, RespError> {
-        Throttle::new(ThrottleParams {
-            max_burst,
-            count,
-            period_s,
-        })
+    /// Runs `CL.THROTTLE key ARGUMENTS` at a slot time, and returns the integers of the reply.
+    fn throttle(state: &mut KeyState, at_ms: u64, arguments: &str) -> String {
+        let mut input = format!("CL.THROTTLE key {arguments}\r\n").into_bytes();
+        let (mut parser, mut session) = (Parser::default(), RespSession::new(1, None));
+        let mut pipeline = Pipeline::default();
+        pipeline.fill(&mut input, &mut parser, &mut session, 1);
+
+        let check = pipeline.checks().remove(0);
+        let PolicyRef::Inline { limits, .. } = check.target.policy else {
+            panic!("{arguments} has no inline limit");
+        };
+        let limits = Limits::from(Limit::try_from(limits[0]).unwrap());
+        let verdict = state.check(&limits, check.cost, SlotTime::from_ms(at_ms));
+        let verdict = verdict.unwrap();
+        let decision = WireDecision {
+            allowed: verdict.granted,
+            shadow_denied: false,
+            limit: verdict.limit,
+            window_ms: verdict.window_ms,
+            remaining: verdict.remaining,
+            reset_after_ms: slot_to_real_ms(verdict.reset_after_ms),
+            retry_after_ms: slot_to_real_ms(verdict.retry_after_ms),
+            source: WireSource::Owner,
+            granted_at_ms: None,
+        };
+
+        let mut reply = Vec::new();
+        pipeline.write_replies(&[Ok(decision)], &mut reply);
+        let reply = String::from_utf8(reply).unwrap();
+        let integers: Vec<_> = reply.lines().skip(1).map(|line| &line[1..]).collect();
+        integers.join(" ")
     }
 
     #[test]
-    fn window_is_the_time_to_replenish_a_full_burst() {
-        for ((max_burst, count, period_s), limit) in [
-            ((15, 30, 60), (16, 32_000)),
-            ((0, 1, 1), (1, 1000)),
-            ((99, 100, 60), (100, 60_000)),
-            // 3333.3 ms, rounded up.
-            ((9, 3, 1), (10, 3334)),
-            ((0, 5000, 1), (1, 1)),
+    fn throttle_refills_gradually_and_rounds_like_redis_cell() {
+        // Four permits, of which one returns every 2 s.
+        let mut state = KeyState::new();
+        for (at_ms, quantity, expected) in [
+            (0, 5, "1 4 4 -1 0"),
+            (0, 0, "0 4 4 -1 0"),
+            (0, 1, "0 4 3 -1 2"),
+            (0, 2, "0 4 1 -1 6"),
+            (0, 1, "0 4 0 -1 8"),
+            (0, 1, "1 4 0 2 8"),
+            (0, 0, "0 4 0 -1 8"),
+            (0, 5, "1 4 0 -1 8"),
+            // Just before a permit returns, and exactly then.
+            (1999, 1, "1 4 0 1 7"),
+            (2000, 1, "0 4 0 -1 8"),
+            // A fraction of a permit is not reported, but is not lost either.
+            (6300, 1, "0 4 1 -1 6"),
+            (8000, 1, "0 4 1 -1 6"),
+            // An idle bucket does not overflow.
+            (14_000, 1, "0 4 3 -1 2"),
+            (60_700, 1, "0 4 3 -1 2"),
+            // A denied quantity takes nothing, and waits for all that it lacks.
+            (60_700, 2, "0 4 1 -1 6"),
+            (60_700, 4, "1 4 1 6 6"),
+            (66_700, 4, "0 4 0 -1 8"),
         ] {
-            let throttle = throttle(max_burst, count, period_s).unwrap();
-            assert_eq!((throttle.permits, throttle.window_ms), limit);
+            let reply = throttle(&mut state, at_ms, &format!("3 30 60 {quantity}"));
+            assert_eq!(reply, expected, "{quantity} at {at_ms} ms");
         }
-        let max = MAX_THROTTLE_PARAM;
-        assert_eq!(throttle(max, 1, max).unwrap().window_ms, u64::MAX);
-        assert_eq!(throttle(max + 1, 1, 1), Err(RespError::TooLarge { max }));
-        assert_eq!(throttle(1, 0, 1), Err(RespError::ZeroRate));
-        assert_eq!(throttle(1, 1, 0), Err(RespError::ZeroRate));
     }
 
-    proptest! {
-        /// Feeds every grant of an exact sliding window to GCRA.
-        #[test]
-        fn redis_cell_would_allow_every_grant(
-            (max_burst, count, period_s) in (0_u64..6, 1_u64..9, 1_u64..5),
-            gaps_ms in proptest::collection::vec(0_u64..2500, 1..80),
-        ) {
-            let Throttle { permits, window_ms } = throttle(max_burst, count, period_s).unwrap();
-            let mut grants: Vec<u64> = Vec::new();
-            let mut now_ms = 0;
-            // GCRA's times are scaled by `count`, so that its emission interval is an integer.
-            let interval = period_s * 1000;
-            let mut theoretical_arrival = 0;
-            for gap_ms in gaps_ms {
-                now_ms += gap_ms;
-                let in_window = grants.iter().filter(|&&at| at + window_ms > now_ms).count();
-                if (in_window as u64) < permits {
-                    grants.push(now_ms);
-                    let now = now_ms * count;
-                    theoretical_arrival = u64::max(theoretical_arrival, now) + interval;
-                    prop_assert!(
-                        theoretical_arrival <= now + interval * (max_burst + 1),
-                        "redis-cell would deny the grant at {now_ms} ms"
-                    );
-                }
-            }
+    #[test]
+    fn throttle_reports_long_times_to_the_second() {
+        for period_s in [1, 1999, 2000, 2001, 86_400, 366 * 86_400] {
+            let (mut state, arguments) = (KeyState::new(), format!("0 1 {period_s}"));
+            let replies = [0, 0].map(|at_ms| throttle(&mut state, at_ms, &arguments));
+            assert_eq!(replies[0], format!("0 1 0 -1 {period_s}"));
+            assert_eq!(replies[1], format!("1 1 0 {period_s} {period_s}"));
         }
     }
 }

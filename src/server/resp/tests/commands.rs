@@ -64,6 +64,11 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("CL.THROTTLE key 15 30", "-ERR wrong number of arguments for 'cl.throttle' command\r\n"),
     ("CL.THROTTLE key 15 30 x", "-ERR value is not an integer or out of range\r\n"),
     ("CL.THROTTLE key 15 0 60", "-ERR count_per_period and period must be at least 1\r\n"),
+    ("CL.THROTTLE key 15 30 0", "-ERR count_per_period and period must be at least 1\r\n"),
+    ("CL.THROTTLE key 15 30 60 -1", "-ERR value is not an integer or out of range\r\n"),
+    ("CL.THROTTLE key 15 30 60 1 1", "-ERR wrong number of arguments for 'cl.throttle' command\r\n"),
+    ("CL.THROTTLE key 15 30 1000000000000001",
+        "-ERR value is too large; the maximum is 1000000000000000\r\n"),
     ("CL.THROTTLE key 15 30 60",
         "-BADLIMIT the inline limit `throttle` is invalid: a reason that is longer than the limit itself\r\n"),
 ];

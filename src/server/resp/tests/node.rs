@@ -51,7 +51,9 @@ async fn decisions(stream: &mut TcpStream, input: &str, seconds: i64) -> Vec<Str
 async fn throttle_replies_like_redis_cell() {
     let server = server(true);
     let mut stream = connect(&server).await;
-    // Two permits per two minutes.
+    let first = exchange(&mut stream, b"CL.THROTTLE first 15 30 3600\r\n").await;
+    assert_eq!(first, "*5\r\n:0\r\n:16\r\n:15\r\n:-1\r\n:120\r\n");
+    // Two permits, of which one returns every minute.
     let input = "CL.THROTTLE k 1 60 3600\r\n".repeat(3)
         + "CL.THROTTLE k 1 60 3600 3\r\nCL.THROTTLE other 1 60 3600 2\r\n";
     let replies = decisions(&mut stream, &input, 125).await;
@@ -99,6 +101,19 @@ async fn addresses_are_grouped_and_can_be_unlimited_or_blocked() {
         exchange(&mut stream, b"RATELIMIT api 10.1.2.3 3\r\n").await,
         "*5\r\n:0\r\n:9007199254740991\r\n:9007199254740991\r\n:-1\r\n:0\r\n"
     );
+}
+
+#[tokio::test]
+async fn concurrency_limit_can_be_read_but_not_checked() {
+    let set = PolicyFile::parse("f", "policy.jobs.limit = \"4 concurrent\"");
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let set = set.unwrap().value;
+    let server = Server::start_with(&set, |options| options.resp.listen = Some(listen)).unwrap();
+    let mut stream = connect(&server).await;
+    let refused = exchange(&mut stream, b"RATELIMIT jobs k\r\n").await;
+    assert!(refused.starts_with("-RESERVATIONREQUIRED "), "{refused}");
+    let read = exchange(&mut stream, b"RATELIMIT jobs k 0\r\n").await;
+    assert_eq!(read, "*5\r\n:0\r\n:4\r\n:4\r\n:-1\r\n:0\r\n");
 }
 
 #[tokio::test]
@@ -160,8 +175,9 @@ async fn only_an_admin_can_inspect_and_reset_a_throttle_key_over_quic() {
     assert_eq!(throttle().await, ["1 1 0 later"]);
 
     let admin = builder(Role::Admin).connect_admin().await.unwrap();
-    let inspected = admin.inspect_inline("redis/throttle", "k", Limit::per_hour(1));
-    assert_eq!(inspected.await.unwrap().limits[0].buckets.len(), 1);
+    let limit: Limit = "1/hour burst 1".parse().unwrap();
+    let inspected = admin.inspect_inline("redis/throttle", "k", limit);
+    assert_eq!(inspected.await.unwrap().limits[0].used, 1);
     let client = builder(Role::Admin).connect().await.unwrap();
     client.reset("redis/throttle", "k").await.unwrap();
     assert_eq!(throttle().await, ["0 1 0 -1"]);
