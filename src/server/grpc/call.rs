@@ -70,8 +70,7 @@ pub(super) enum GrpcPolicy {
     Inline {
         namespace: Namespace,
         name: String,
-        permits: u64,
-        window_ms: u64,
+        limit: RawLimit,
     },
 }
 
@@ -116,12 +115,11 @@ impl GrpcCheck {
             GrpcPolicy::Inline {
                 namespace,
                 name,
-                permits,
-                window_ms,
+                limit,
             } => PolicyRef::Inline {
                 namespace: *namespace,
                 name,
-                limits: vec![RawLimit::window(*permits, *window_ms)],
+                limits: vec![*limit],
             },
         };
         PolicyKey {
@@ -162,8 +160,7 @@ impl GrpcCheck {
             .await
     }
 
-    /// Refunds the check's cost from the key's oldest grants, and returns the number of permits
-    /// refunded.
+    /// Refunds the check's cost without naming a grant, and returns the number of permits refunded.
     pub(super) async fn refund(
         &self,
         dispatcher: &Dispatcher,

@@ -35,6 +35,7 @@ pub(super) use self::json::json_routes;
 use self::response::{DAY_MS, DescriptorOutcome, build_response, is_degraded, is_over_limit};
 use super::call::{GrpcCheck, GrpcPolicy, call_timeout, decision_deadline, to_status};
 use crate::engine::{CheckMode, CheckResult};
+use crate::policy::RawLimit;
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
 use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, WireDecision};
@@ -475,7 +476,6 @@ fn override_policy(limit: RateLimitOverride) -> Result<Option<GrpcPolicy>, Statu
     Ok((permits > 0).then(|| GrpcPolicy::Inline {
         namespace: Namespace::Envoy,
         name: name.to_owned(),
-        permits,
-        window_ms,
+        limit: RawLimit::window(permits, window_ms),
     }))
 }

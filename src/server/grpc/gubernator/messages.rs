@@ -26,9 +26,13 @@ const BEHAVIORS: [(&str, i32); 7] = [
     ("DRAIN_OVER_LIMIT", DRAIN_OVER_LIMIT),
 ];
 
+pub(super) const TOKEN_BUCKET: i32 = 0;
 pub(super) const LEAKY_BUCKET: i32 = 1;
 
-const ALGORITHMS: [(&str, i32); 2] = [("TOKEN_BUCKET", 0), ("LEAKY_BUCKET", LEAKY_BUCKET)];
+const ALGORITHMS: [(&str, i32); 2] = [
+    ("TOKEN_BUCKET", TOKEN_BUCKET),
+    ("LEAKY_BUCKET", LEAKY_BUCKET),
+];
 
 #[derive(Clone, PartialEq, Message, Deserialize)]
 pub(super) struct GetRateLimitsReq {
@@ -58,7 +62,7 @@ pub(super) struct RateLimitReq {
     #[prost(int64, tag = "4")]
     #[serde(deserialize_with = "lenient_i64")]
     pub(super) limit: i64,
-    /// Milliseconds.
+    /// Milliseconds, or with [`DURATION_IS_GREGORIAN`] the number of a calendar period.
     #[prost(int64, tag = "5")]
     #[serde(deserialize_with = "lenient_i64")]
     pub(super) duration: i64,
@@ -70,10 +74,24 @@ pub(super) struct RateLimitReq {
     #[prost(int32, tag = "7")]
     #[serde(deserialize_with = "behavior")]
     pub(super) behavior: i32,
+    /// The size of a leaky bucket. 0 stands for `limit`.
+    #[prost(int64, tag = "8")]
+    #[serde(deserialize_with = "lenient_i64")]
+    pub(super) burst: i64,
     /// Milliseconds since the Unix epoch.
     #[prost(int64, optional, tag = "10")]
     #[serde(alias = "createdAt", deserialize_with = "lenient_i64")]
     pub(super) created_at: Option<i64>,
+}
+
+impl RateLimitReq {
+    pub(super) const fn has_flag(&self, flag: i32) -> bool {
+        self.behavior & flag != 0
+    }
+
+    pub(super) const fn is_leaky(&self) -> bool {
+        self.algorithm == LEAKY_BUCKET
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -87,7 +105,7 @@ pub(super) struct RateLimitResp {
     /// Milliseconds since the Unix epoch.
     #[prost(int64, tag = "4")]
     pub(super) reset_time: i64,
-    /// If this is not empty, the status is `OVER_LIMIT` and the other fields are meaningless.
+    /// If this is not empty, the other fields are meaningless.
     #[prost(string, tag = "5")]
     pub(super) error: String,
 }
@@ -124,6 +142,19 @@ pub(super) struct HealthCheckResp {
     pub(super) peer_count: i32,
     #[prost(string, tag = "4")]
     pub(super) advertise_address: String,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) local_peers: Vec<PeerHealthResp>,
+    /// The peers in other regions, of which there are none.
+    #[prost(message, repeated, tag = "6")]
+    pub(super) region_peers: Vec<PeerHealthResp>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message, Serialize)]
+pub(super) struct PeerHealthResp {
+    #[prost(string, tag = "1")]
+    pub(super) grpc_address: String,
+    #[prost(string, tag = "2")]
+    pub(super) data_center: String,
 }
 
 /// The JSON form of [`GetRateLimitsResp`].

@@ -1,26 +1,24 @@
 //! `pb.gubernator.V1` over gRPC and as JSON, for existing Gubernator clients.
 //!
-//! Both of Gubernator's algorithms map to the sliding window: at most `limit` hits in any
-//! `duration`. An item's `name` names an inline policy, so `allow_request_limits` must be enabled.
-//! Its namespace keeps refunds and resets from reaching any other counts. `burst` and `metadata`
-//! are ignored.
+//! An item's `name` names an inline policy, so `allow_request_limits` must be enabled. Its
+//! namespace keeps refunds and resets from reaching any other counts.
 //!
-//! | item | effect |
-//! |---|---|
-//! | `hits` > 0 | consumes all the hits or none |
-//! | `hits` = 0 | peeks; `OVER_LIMIT` if nothing is left, except with `LEAKY_BUCKET` |
-//! | `hits` < 0 | refunds the oldest grants, never more than was counted |
-//! | `RESET_REMAINING` | resets the key and ignores `hits` |
-//! | `DRAIN_OVER_LIMIT` | a denial consumes the remaining permits |
-//! | `MULTI_REGION`, `DURATION_IS_GREGORIAN` | the item fails |
-//! | `GLOBAL`, `BATCHING`, `NO_BATCHING` | ignored: the key's owner decides every item |
-//! | `limit` ≤ 0 or `duration` ≤ 0 | same response as Gubernator; nothing is counted |
+//! Gubernator's algorithms are not named as ours are:
+//!
+//! | algorithm | in Gubernator | here |
+//! |---|---|---|
+//! | `TOKEN_BUCKET` | a fixed window | a sliding window, which has no double burst |
+//! | `TOKEN_BUCKET` with `DURATION_IS_GREGORIAN` | a calendar period | a calendar quota in UTC |
+//! | `LEAKY_BUCKET` | a bucket of size `burst` that refills evenly | a token bucket |
+//!
+//! `docs/reference/grpc.md` lists the remaining differences.
 
 mod messages;
 #[cfg(test)]
 mod tests;
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -30,7 +28,7 @@ use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use http::StatusCode;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Context, Poll, Service};
 use tonic::server::{Grpc, NamedService, UnaryService};
@@ -39,8 +37,8 @@ use tonic_prost::ProstCodec;
 
 use self::messages::{
     DRAIN_OVER_LIMIT, DURATION_IS_GREGORIAN, GatewayResponse, GetRateLimitsReq, GetRateLimitsResp,
-    HealthCheckReq, HealthCheckResp, LEAKY_BUCKET, LimitStatus, MULTI_REGION, RESET_REMAINING,
-    RateLimitReq, RateLimitResp,
+    HealthCheckReq, HealthCheckResp, LEAKY_BUCKET, LimitStatus, MULTI_REGION, PeerHealthResp,
+    RESET_REMAINING, RateLimitReq, RateLimitResp, TOKEN_BUCKET,
 };
 use super::call::{
     GrpcCheck, GrpcPolicy, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline,
@@ -48,7 +46,8 @@ use super::call::{
 };
 use super::gateway::{body_error, gateway_error};
 use crate::engine::{CheckMode, CheckResult};
-use crate::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::policy::{CalendarPeriod, MAX_POLICY_NAME_BYTES, RawLimit, is_policy_name};
+use crate::protocol::admin::{AdminRequest, AdminResponse, NodeState, RingStatus};
 use crate::protocol::client::Namespace;
 use crate::protocol::error::WireError;
 use crate::protocol::object::Object;
@@ -62,24 +61,13 @@ pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";
 /// Items per request, as in Gubernator.
 const MAX_ITEMS: usize = 1000;
 
-const UNSUPPORTED_BEHAVIORS: [(i32, &str); 2] = [
-    (
-        MULTI_REGION,
-        "behavior MULTI_REGION is not supported: each key is counted in one cluster; remove the \
-         flag",
-    ),
-    (
-        DURATION_IS_GREGORIAN,
-        "behavior DURATION_IS_GREGORIAN is not supported: windows slide and do not follow the \
-         calendar; send the duration in milliseconds",
-    ),
-];
-
 #[derive(Debug, Clone)]
 pub(super) struct GubernatorService {
     dispatcher: Dispatcher,
     ready: watch::Receiver<Option<bool>>,
     wall_ms: fn() -> u64,
+    /// Health checks need no token, so they take turns rather than flood the cluster's controller.
+    ring_query: Arc<Mutex<()>>,
 }
 
 /// One item of a request.
@@ -95,17 +83,14 @@ struct Item<'a> {
 enum ItemAction {
     /// The response does not depend on any counts.
     Respond(RateLimitResp),
-    Consume {
-        check: GrpcCheck,
-        drain: bool,
-    },
+    Consume(GrpcCheck),
     Peek(GrpcCheck),
     Refund(GrpcCheck),
     Reset(GrpcCheck),
 }
 
 impl GubernatorService {
-    pub(super) const fn new(
+    pub(super) fn new(
         dispatcher: Dispatcher,
         ready: watch::Receiver<Option<bool>>,
         wall_ms: fn() -> u64,
@@ -114,6 +99,7 @@ impl GubernatorService {
             dispatcher,
             ready,
             wall_ms,
+            ring_query: Arc::default(),
         }
     }
 
@@ -157,7 +143,7 @@ impl GubernatorService {
     /// batch.
     async fn execute_all(&self, items: &[Item<'_>], deadline: MonoTime) -> Vec<RateLimitResp> {
         let mut responses = Vec::with_capacity(items.len());
-        for batch in items.chunk_by(|first, second| can_batch(&first.action, &second.action)) {
+        for batch in items.chunk_by(can_batch) {
             let mode = match batch[0].action {
                 ItemAction::Peek(_) => CheckMode::Peek,
                 _ => CheckMode::Consume,
@@ -165,9 +151,7 @@ impl GubernatorService {
             let checks: Vec<_> = batch
                 .iter()
                 .filter_map(|item| match &item.action {
-                    ItemAction::Consume { check, .. } | ItemAction::Peek(check) => {
-                        Some(check.request())
-                    }
+                    ItemAction::Consume(check) | ItemAction::Peek(check) => Some(check.request()),
                     _ => None,
                 })
                 .collect();
@@ -195,26 +179,14 @@ impl GubernatorService {
         let result = || result.expect("checks and peeks have a result");
         match &item.action {
             ItemAction::Respond(response) => response.clone(),
-            ItemAction::Consume { check, drain } => {
-                let mut result = match result() {
-                    Ok(denial) if !denial.allowed => Ok(denial),
-                    Err(WireError::CostAboveLimit { .. }) => {
-                        check.peek(0, dispatcher, deadline).await
-                    }
-                    other => return item.response(&other, None),
-                };
-                let remaining = result.as_ref().map_or(0, |decision| decision.remaining);
-                if *drain && remaining > 0 {
-                    result = check.consume(remaining, dispatcher, deadline).await;
-                }
-                item.response(&result, Some(LimitStatus::OverLimit))
-            }
+            ItemAction::Consume(check) => self.finish_check(item, check, result(), deadline).await,
             ItemAction::Peek(_) => {
-                // Gubernator's leaky bucket never reports a peek as over the limit. Its token
-                // bucket does so after a denied hit, but denials are not recorded here, so an
-                // exhausted limit stands in for that.
+                // Gubernator reports a peek as over the limit only if `TOKEN_BUCKET` has denied a
+                // hit with nothing left. Denials are not recorded here, so an exhausted limit
+                // stands in for that, unless a drain may have exhausted it.
                 let result = result();
-                let over_limit = item.request.algorithm != LEAKY_BUCKET
+                let over_limit = !item.request.is_leaky()
+                    && !item.request.has_flag(DRAIN_OVER_LIMIT)
                     && result
                         .as_ref()
                         .is_ok_and(|decision| decision.remaining == 0);
@@ -228,6 +200,12 @@ impl GubernatorService {
                 Err(error) => RateLimitResp::failed(error.to_string()),
             },
             ItemAction::Reset(check) => match check.reset(dispatcher, deadline).await {
+                // In Gubernator, only the leaky bucket goes on to count the hits.
+                Ok(()) if item.request.is_leaky() => {
+                    let hits = item.request.hits.max(0).unsigned_abs();
+                    let result = check.consume(hits, dispatcher, deadline).await;
+                    self.finish_check(item, check, result, deadline).await
+                }
                 Ok(()) => RateLimitResp {
                     limit: item.request.limit,
                     remaining: item.request.limit,
@@ -238,32 +216,82 @@ impl GubernatorService {
         }
     }
 
-    async fn health(&self) -> HealthCheckResp {
-        let (status, message) = if is_ready(self.ready.clone()).await {
-            ("healthy", "")
-        } else {
-            ("unhealthy", "the node is not ready; try another node")
+    /// Builds the response to a check. After a denial, drains the key if the item asks for that.
+    async fn finish_check(
+        &self,
+        item: &Item<'_>,
+        check: &GrpcCheck,
+        result: CheckResult,
+        deadline: MonoTime,
+    ) -> RateLimitResp {
+        let dispatcher = &self.dispatcher;
+        let mut result = match result {
+            Ok(denial) if !denial.allowed => Ok(denial),
+            Err(WireError::CostAboveLimit { .. }) => check.peek(0, dispatcher, deadline).await,
+            other => return item.response(&other, None),
         };
-        HealthCheckResp {
-            status: status.to_owned(),
-            message: message.to_owned(),
-            // Clients need not know about other nodes, because this one forwards to them.
-            peer_count: 1,
-            advertise_address: String::new(),
+        let remaining = result.as_ref().map_or(0, |decision| decision.remaining);
+        if item.request.has_flag(DRAIN_OVER_LIMIT) && remaining > 0 {
+            result = check.consume(remaining, dispatcher, deadline).await;
         }
+        item.response(&result, Some(LimitStatus::OverLimit))
+    }
+
+    async fn health(&self) -> HealthCheckResp {
+        let ready = is_ready(self.ready.clone()).await;
+        let _turn = self.ring_query.lock().await;
+        let backend = self.dispatcher.backend();
+        match backend.admin(&AdminRequest::RingStatus).await {
+            AdminResponse::RingStatus(ring) => health_response(ready, &ring),
+            _ => health_response(ready, &RingStatus::default()),
+        }
+    }
+}
+
+/// As in Gubernator, a node counts itself among the peers, and is unhealthy if it cannot reach one.
+fn health_response(ready: bool, ring: &RingStatus) -> HealthCheckResp {
+    let mut response = HealthCheckResp::default();
+    let mut problems = Vec::new();
+    if !ready {
+        problems.push("the node is not ready; try another node".to_owned());
+    }
+    for node in &ring.nodes {
+        if node.node == ring.node {
+            response.advertise_address.clone_from(&node.address);
+        }
+        match node.state {
+            NodeState::Left | NodeState::Removed => continue,
+            NodeState::Down => problems.push(format!("peer {} is unreachable", node.address)),
+            _ => {}
+        }
+        response.peer_count += 1;
+        response.local_peers.push(PeerHealthResp {
+            grpc_address: node.address.clone(),
+            data_center: String::new(),
+        });
+    }
+    let status = if problems.is_empty() {
+        "healthy"
+    } else {
+        "unhealthy"
+    };
+    HealthCheckResp {
+        status: status.to_owned(),
+        message: problems.join("|"),
+        ..response
     }
 }
 
 /// Whether two consecutive items can share a batch. A drain must finish before the next item is
 /// decided.
-const fn can_batch(first: &ItemAction, second: &ItemAction) -> bool {
-    matches!(
-        (first, second),
-        (
-            ItemAction::Consume { drain: false, .. },
-            ItemAction::Consume { .. }
-        ) | (ItemAction::Peek(_), ItemAction::Peek(_))
-    )
+const fn can_batch(first: &Item<'_>, second: &Item<'_>) -> bool {
+    match (&first.action, &second.action) {
+        (ItemAction::Consume(_), ItemAction::Consume(_)) => {
+            !first.request.has_flag(DRAIN_OVER_LIMIT)
+        }
+        (ItemAction::Peek(_), ItemAction::Peek(_)) => true,
+        _ => false,
+    }
 }
 
 impl<'a> Item<'a> {
@@ -282,45 +310,54 @@ impl<'a> Item<'a> {
     /// permits remaining. An error would make the client retry, and a refund would then be applied
     /// twice.
     fn response(&self, latest: &CheckResult, status: Option<LimitStatus>) -> RateLimitResp {
-        let (remaining, reset_after_ms) = match (latest, status) {
-            (Ok(decision), _) => (decision.remaining, saturate_i64(decision.reset_after_ms)),
-            (Err(_), Some(_)) => (0, self.request.duration),
+        let limit = self.request.limit;
+        let duration_ms = duration_ms(self.request);
+        let (remaining, mut reset_after_ms) = match (latest, status) {
+            (Ok(decision), _) => (
+                saturate_i64(decision.remaining),
+                saturate_i64(decision.reset_after_ms),
+            ),
+            (Err(_), Some(_)) => (0, duration_ms),
             (Err(error), None) => return RateLimitResp::failed(error.to_string()),
         };
+        if self.request.is_leaky() {
+            // Gubernator's formula. It ignores `burst`, and so can be negative.
+            reset_after_ms = (limit - remaining).saturating_mul(duration_ms / limit);
+        }
         RateLimitResp {
             status: status.unwrap_or(LimitStatus::UnderLimit) as i32,
-            limit: self.request.limit,
-            remaining: saturate_i64(remaining),
+            limit,
+            remaining,
             reset_time: self.now_ms.saturating_add(reset_after_ms),
             error: String::new(),
         }
     }
 }
 
+/// Chooses an item's action. Any other than `Respond` has a positive limit and duration.
 fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
-    let fail = |message| ItemAction::Respond(RateLimitResp::failed(message));
-    let has_flag = |flag: i32| request.behavior & flag != 0;
-    // These two messages are Gubernator's.
-    if request.unique_key.is_empty() {
-        return fail("field 'unique_key' cannot be empty");
+    // Gubernator's messages, and its status.
+    for (name, value) in [
+        ("unique_key", &request.unique_key),
+        ("namespace", &request.name),
+    ] {
+        if value.is_empty() {
+            return ItemAction::Respond(RateLimitResp {
+                error: format!("field '{name}' cannot be empty"),
+                ..RateLimitResp::default()
+            });
+        }
     }
-    if request.name.is_empty() {
-        return fail("field 'namespace' cannot be empty");
+    if let Err(message) = validate(request) {
+        return ItemAction::Respond(RateLimitResp::failed(message));
     }
-    if let Some((_, message)) = UNSUPPORTED_BEHAVIORS
-        .iter()
-        .find(|(flag, _)| has_flag(*flag))
-    {
-        return fail(message);
-    }
-    if request.limit <= 0 || request.duration <= 0 {
+    if request.limit <= 0 || duration_ms(request) <= 0 {
         return ItemAction::Respond(stateless_response(request, now_ms));
     }
     let policy = GrpcPolicy::Inline {
         namespace: Namespace::Gubernator,
         name: policy_name(&request.name),
-        permits: request.limit.unsigned_abs(),
-        window_ms: request.duration.unsigned_abs(),
+        limit: inline_limit(request),
     };
     let check = GrpcCheck::new(
         policy,
@@ -328,13 +365,59 @@ fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
         request.hits.unsigned_abs(),
     );
     match request.hits {
-        _ if has_flag(RESET_REMAINING) => ItemAction::Reset(check),
+        _ if request.has_flag(RESET_REMAINING) => ItemAction::Reset(check),
         ..0 => ItemAction::Refund(check),
         0 => ItemAction::Peek(check),
-        1.. => ItemAction::Consume {
-            check,
-            drain: has_flag(DRAIN_OVER_LIMIT),
+        1.. => ItemAction::Consume(check),
+    }
+}
+
+fn validate(request: &RateLimitReq) -> Result<(), &'static str> {
+    if request.has_flag(MULTI_REGION) {
+        Err(
+            "behavior MULTI_REGION is not supported: each key is counted in one cluster; remove \
+             the flag",
+        )
+    } else if !matches!(request.algorithm, TOKEN_BUCKET | LEAKY_BUCKET) {
+        Err("unknown algorithm; expected TOKEN_BUCKET or LEAKY_BUCKET")
+    } else if request.has_flag(DURATION_IS_GREGORIAN) && calendar_period(request).is_none() {
+        Err(
+            "with DURATION_IS_GREGORIAN, duration must be 0 (minute), 1 (hour), 2 (day), 3 (week), \
+             4 (month) or 5 (year)",
+        )
+    } else if request.is_leaky() && request.burst < 0 {
+        Err("burst cannot be negative; send 0 to make it equal to the limit")
+    } else {
+        Ok(())
+    }
+}
+
+fn calendar_period(request: &RateLimitReq) -> Option<CalendarPeriod> {
+    let period = CalendarPeriod::ALL.get(usize::try_from(request.duration).ok()?);
+    period
+        .copied()
+        .filter(|_| request.has_flag(DURATION_IS_GREGORIAN))
+}
+
+/// A calendar period counts as the longest of its kind, so that a bucket's rate never changes.
+fn duration_ms(request: &RateLimitReq) -> i64 {
+    calendar_period(request).map_or(request.duration, |period| saturate_i64(period.nominal_ms()))
+}
+
+fn inline_limit(request: &RateLimitReq) -> RawLimit {
+    let permits = request.limit.unsigned_abs();
+    let period_ms = duration_ms(request).unsigned_abs();
+    match calendar_period(request) {
+        _ if request.is_leaky() => RawLimit::TokenBucket {
+            permits,
+            period_ms,
+            burst: match request.burst {
+                0 => permits,
+                burst => burst.unsigned_abs(),
+            },
         },
+        Some(period) => RawLimit::CalendarQuota { permits, period },
+        None => RawLimit::window(permits, period_ms),
     }
 }
 
@@ -362,7 +445,7 @@ fn stateless_response(request: &RateLimitReq, now_ms: i64) -> RateLimitResp {
         status: status as i32,
         limit: request.limit,
         remaining: remaining.max(0),
-        reset_time: now_ms.saturating_add(request.duration.max(0)),
+        reset_time: now_ms.saturating_add(duration_ms(request).max(0)),
         error: String::new(),
     }
 }

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::algorithm::KeyState;
-use crate::policy::{Limit, Limits};
+use crate::policy::Limits;
 use crate::types::SlotTime;
 
 const TOKEN: i32 = 0;
@@ -34,13 +34,7 @@ impl Ours {
 }
 
 const CAPPED: &str = "a refund never exceeds what was counted, or a window could exceed its limit";
-const DENIALS_NOT_RECORDED: &str =
-    "denials are not recorded, so a peek at an exhausted limit is always over the limit";
-const ONE_WINDOW: &str =
-    "both algorithms share one window, which keeps its counts when the algorithm or limit changes";
-const WHOLE_WINDOW: &str =
-    "a permit returns only after a whole window; gradual refill would allow twice the limit";
-const NO_BURST: &str = "a burst above the limit would exceed the limit within one window";
+const USAGE_KEPT: &str = "a change of the algorithm or the limit hands out no fresh budget";
 
 /// Algorithm, limit, hits, behavior flags, Gubernator's result and ours.
 type Step = (i32, i64, i64, i32, &'static str, Ours);
@@ -79,14 +73,7 @@ const INSTANTANEOUS: &[(&str, &[Step])] = &[
             (TOKEN, 10, 0, DRAIN, "UNDER 10", Same),
             (TOKEN, 10, 1, DRAIN, "UNDER 9", Same),
             (TOKEN, 10, 100, DRAIN, "OVER 0", Same),
-            (
-                TOKEN,
-                10,
-                0,
-                DRAIN,
-                "UNDER 0",
-                Differs("OVER 0", DENIALS_NOT_RECORDED),
-            ),
+            (TOKEN, 10, 0, DRAIN, "UNDER 0", Same),
         ],
     ),
     (
@@ -141,10 +128,10 @@ const INSTANTANEOUS: &[(&str, &[Step])] = &[
                 1,
                 0,
                 "UNDER 99",
-                Differs("UNDER 94", ONE_WINDOW),
+                Differs("UNDER 94", USAGE_KEPT),
             ),
-            (LEAKY, 10, 1, 0, "UNDER 9", Differs("UNDER 3", ONE_WINDOW)),
-            (LEAKY, 10, 1, 0, "UNDER 8", Differs("UNDER 2", ONE_WINDOW)),
+            (LEAKY, 10, 1, 0, "UNDER 9", Differs("UNDER 3", USAGE_KEPT)),
+            (LEAKY, 10, 1, 0, "UNDER 8", Differs("UNDER 2", USAGE_KEPT)),
         ],
     ),
     (
@@ -168,6 +155,8 @@ async fn instantaneous_cases_match_except_for_stated_reasons() {
                 name: case.replace(", ", "-"),
                 algorithm,
                 limit,
+                // So long that no bucket regains a permit during the test.
+                duration: 365 * 24 * HOUR_MS,
                 ..request(case, hits, behavior)
             };
             let responses = get_rate_limits(&node, vec![request]).await.unwrap();
@@ -200,72 +189,72 @@ async fn responses_are_in_request_order() {
     }
 }
 
-/// Milliseconds that pass after the step, hits, Gubernator's result and ours.
-type TimedStep = (u64, i64, &'static str, Ours);
+/// Milliseconds that pass after the step, hits, and the result.
+type TimedStep = (u64, u64, &'static str);
 
-/// Cases in which time passes: name, permits, window and steps.
-const OVER_TIME: &[(&str, u64, u64, &[TimedStep])] = &[
+/// Cases in which time passes: name, the limit that serves them, and steps.
+const OVER_TIME: &[(&str, &str, &[TimedStep])] = &[
     (
         "TestTokenBucket",
-        2,
-        5,
-        &[
-            (0, 1, "UNDER 1", Same),
-            (100, 1, "UNDER 0", Same),
-            (0, 1, "UNDER 1", Same),
-        ],
+        "2/5ms",
+        &[(0, 1, "UNDER 1"), (100, 1, "UNDER 0"), (0, 1, "UNDER 1")],
     ),
     (
         "TestLeakyBucket",
-        10,
-        30_000,
+        "10/30s burst 10",
         &[
-            (1000, 1, "UNDER 9", Same),
-            (1000, 1, "UNDER 8", Same),
-            (1500, 1, "UNDER 7", Same),
-            (3000, 0, "UNDER 8", Differs("UNDER 7", WHOLE_WINDOW)),
-            (0, 0, "UNDER 9", Differs("UNDER 7", WHOLE_WINDOW)),
-            (0, 9, "UNDER 0", Differs("OVER 7", WHOLE_WINDOW)),
-            (3000, 1, "OVER 0", Differs("UNDER 6", WHOLE_WINDOW)),
-            (60_000, 0, "UNDER 1", Differs("UNDER 6", WHOLE_WINDOW)),
-            (60_000, 0, "UNDER 10", Same),
-            (29_000, 10, "UNDER 0", Same),
-            (3000, 9, "UNDER 0", Differs("OVER 0", WHOLE_WINDOW)),
-            (1000, 1, "UNDER 0", Differs("UNDER 9", WHOLE_WINDOW)),
+            (1000, 1, "UNDER 9"),
+            (1000, 1, "UNDER 8"),
+            (1500, 1, "UNDER 7"),
+            (3000, 0, "UNDER 8"),
+            (0, 0, "UNDER 9"),
+            (0, 9, "UNDER 0"),
+            (3000, 1, "OVER 0"),
+            (60_000, 0, "UNDER 1"),
+            (60_000, 0, "UNDER 10"),
+            (29_000, 10, "UNDER 0"),
+            (3000, 9, "UNDER 0"),
+            (1000, 1, "UNDER 0"),
         ],
     ),
     (
         "TestLeakyBucketWithBurst",
-        10,
-        30_000,
+        "10/30s burst 20",
         &[
-            (1000, 1, "UNDER 19", Differs("UNDER 9", NO_BURST)),
-            (1000, 1, "UNDER 18", Differs("UNDER 8", NO_BURST)),
-            (1500, 1, "UNDER 17", Differs("UNDER 7", NO_BURST)),
-            (3000, 0, "UNDER 18", Differs("UNDER 7", NO_BURST)),
-            (0, 0, "UNDER 19", Differs("UNDER 7", NO_BURST)),
-            (0, 19, "UNDER 0", Differs("OVER 7", NO_BURST)),
-            (3000, 1, "OVER 0", Differs("UNDER 6", NO_BURST)),
-            (60_000, 0, "UNDER 1", Differs("UNDER 6", WHOLE_WINDOW)),
-            (1000, 0, "UNDER 20", Differs("UNDER 10", NO_BURST)),
+            (1000, 1, "UNDER 19"),
+            (1000, 1, "UNDER 18"),
+            (1500, 1, "UNDER 17"),
+            (3000, 0, "UNDER 18"),
+            (0, 0, "UNDER 19"),
+            (0, 19, "UNDER 0"),
+            (3000, 1, "OVER 0"),
+            (60_000, 0, "UNDER 1"),
+            (1000, 0, "UNDER 20"),
+        ],
+    ),
+    (
+        "TestLeakyBucketGregorian",
+        "60/min burst 60",
+        &[
+            (500, 1, "UNDER 59"),
+            (1200, 1, "UNDER 58"),
+            (0, 1, "UNDER 58"),
         ],
     ),
 ];
 
 /// Runs against `KeyState` directly, which takes the time as an argument.
 #[test]
-fn timed_cases_differ_only_in_when_permits_return() {
-    for (case, permits, window_ms, hits) in OVER_TIME {
-        let limits = Limits::from(Limit::from_millis(*permits, *window_ms).unwrap());
-        let (mut state, mut now_ms) = (KeyState::new(), 1_000_000);
-        for (n, (wait_ms, hits, theirs, ours)) in hits.iter().enumerate() {
-            let (cost, now) = (u64::try_from(*hits).unwrap(), SlotTime::from_ms(now_ms));
-            let verdict = state.check(&limits, cost, now);
-            let granted = verdict.is_ok_and(|verdict| verdict.granted);
-            let remaining = state.peek(&limits, 0, now).unwrap().remaining;
-            let actual = format!("{} {remaining}", if granted { "UNDER" } else { "OVER" });
-            assert_eq!(actual, ours.expected(theirs), "{case}, hit {n}");
-            now_ms += wait_ms;
+fn timed_cases_match() {
+    for (case, limit, steps) in OVER_TIME {
+        let limits: Limits = limit.parse().unwrap();
+        let (mut state, mut now) = (KeyState::new(), SlotTime::from_ms(1_000_000));
+        for (n, &(wait_ms, hits, expected)) in steps.iter().enumerate() {
+            let verdict = state.check(&limits, hits, now).unwrap();
+            let status = if verdict.granted { "UNDER" } else { "OVER" };
+            let actual = format!("{status} {}", verdict.remaining);
+            assert_eq!(actual, expected, "{case}, hit {n}");
+            now = now.plus_ms(wait_ms);
         }
     }
 }

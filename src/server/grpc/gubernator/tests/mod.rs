@@ -14,11 +14,12 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::GubernatorService;
 use super::messages::*;
+use super::{GubernatorService, health_response, inline_limit};
 use crate::engine::CheckMode;
 use crate::engine::clock::mono_now;
-use crate::policy::RawLimit;
+use crate::policy::{Limit, RawLimit};
+use crate::protocol::admin::{NodeState, RingNode, RingStatus};
 use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
 use crate::protocol::error::WireError;
 use crate::server::auth::Authenticator;
@@ -28,6 +29,7 @@ use crate::server::{FakeBackend, Server, ServerLimits};
 const INLINE_LIMITS_ENABLED: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/hour\"";
 
 const GLOBAL: i32 = 2;
+const GREGORIAN: i32 = 4;
 const RESET: i32 = 8;
 const DRAIN: i32 = 32;
 const HOUR_MS: i64 = 3_600_000;
@@ -41,6 +43,16 @@ fn request(key: &str, hits: i64, behavior: i32) -> RateLimitReq {
         duration: HOUR_MS,
         behavior,
         ..RateLimitReq::default()
+    }
+}
+
+/// An item for a leaky bucket that regains one permit an hour.
+fn leaky(hits: i64, behavior: i32, burst: i64) -> RateLimitReq {
+    RateLimitReq {
+        algorithm: LEAKY_BUCKET,
+        duration: 10 * HOUR_MS,
+        burst,
+        ..request("k", hits, behavior)
     }
 }
 
@@ -69,7 +81,9 @@ async fn get_rate_limits(
 /// Returns `UNDER` or `OVER` and the remaining permits, or the error.
 fn summarize(response: &RateLimitResp) -> String {
     if !response.error.is_empty() {
-        assert_eq!(response.status(), LimitStatus::OverLimit, "{response:?}");
+        let is_over = response.status() == LimitStatus::OverLimit;
+        let lacks_field = response.error.ends_with("cannot be empty");
+        assert_ne!(is_over, lacks_field, "{response:?}");
         return response.error.clone();
     }
     let status = match response.status() {
@@ -116,6 +130,76 @@ async fn hits_are_consumed_peeked_refunded_reset_and_drained() {
     let responses = get_rate_limits(&node, all.collect()).await.unwrap();
     let responses: Vec<String> = responses.iter().map(summarize).collect();
     assert_eq!(responses, steps.map(|(.., expected)| expected));
+}
+
+#[test]
+fn algorithm_and_behavior_select_the_type_of_limit() {
+    for (algorithm, behavior, duration, burst, expected) in [
+        (TOKEN_BUCKET, 0, 1000, 20, "10/s"),
+        (TOKEN_BUCKET, 0, 4, 0, "10/4ms"),
+        (TOKEN_BUCKET, GREGORIAN, 0, 0, "10/calendar-minute"),
+        (TOKEN_BUCKET, GREGORIAN, 1, 0, "10/calendar-hour"),
+        (TOKEN_BUCKET, GREGORIAN, 2, 0, "10/calendar-day"),
+        (TOKEN_BUCKET, GREGORIAN, 3, 0, "10/calendar-week"),
+        (TOKEN_BUCKET, GREGORIAN, 4, 0, "10/calendar-month"),
+        (TOKEN_BUCKET, GREGORIAN, 5, 0, "10/calendar-year"),
+        (LEAKY_BUCKET, 0, 1000, 0, "10/s burst 10"),
+        (LEAKY_BUCKET, 0, 1000, 20, "10/s burst 20"),
+        (LEAKY_BUCKET, GREGORIAN, 0, 0, "10/min burst 10"),
+        (LEAKY_BUCKET, GREGORIAN, 4, 3, "10/31day burst 3"),
+    ] {
+        let request = RateLimitReq {
+            algorithm,
+            duration,
+            burst,
+            ..request("k", 1, behavior)
+        };
+        let limit = Limit::try_from(inline_limit(&request)).unwrap();
+        assert_eq!(limit.to_string(), expected);
+    }
+}
+
+#[tokio::test]
+async fn leaky_bucket_holds_its_burst_but_reports_its_limit() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
+    for (hits, behavior, expected, reset_hours) in [
+        (1, 0, "UNDER 14", -4),
+        (12, 0, "UNDER 2", 8),
+        (3, 0, "OVER 2", 8),
+        (16, 0, "OVER 2", 8),
+        (3, DRAIN, "OVER 0", 10),
+        (0, 0, "UNDER 0", 10),
+        (-4, 0, "UNDER 4", 6),
+        (-100, 0, "UNDER 15", -5),
+        (15, 0, "UNDER 0", 10),
+        (5, RESET, "UNDER 10", 0),
+        (0, RESET, "UNDER 15", -5),
+    ] {
+        let item = RateLimitReq {
+            created_at: Some(100 * HOUR_MS),
+            ..leaky(hits, behavior, 15)
+        };
+        let response = get_rate_limits(&node, vec![item]).await.unwrap().remove(0);
+        assert_eq!(
+            (summarize(&response), response.limit, response.reset_time),
+            (expected.to_owned(), 10, (100 + reset_hours) * HOUR_MS),
+            "{hits} hits"
+        );
+    }
+}
+
+#[tokio::test]
+async fn gregorian_duration_of_zero_is_counted() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
+    let item = RateLimitReq {
+        duration: 0,
+        ..request("k", 6, GREGORIAN)
+    };
+    // A minute may end between two of the items, but not twice.
+    let responses = get_rate_limits(&node, vec![item; 3]).await.unwrap();
+    let responses: Vec<String> = responses.iter().map(summarize).collect();
+    assert_eq!(responses[0], "UNDER 4");
+    assert!(responses.iter().any(|it| it == "OVER 4"), "{responses:?}");
 }
 
 #[tokio::test]
@@ -198,7 +282,16 @@ async fn unsupported_features_are_reported_per_item() {
     let base = || request("k", 1, 0);
     for (request, expected) in [
         (request("k", 1, 16), "MULTI_REGION is not supported"),
-        (request("k", 1, 4), "DURATION_IS_GREGORIAN is not supported"),
+        (request("k", 1, GREGORIAN), "duration must be 0 (minute)"),
+        (
+            RateLimitReq {
+                algorithm: 2,
+                ..base()
+            },
+            "unknown algorithm",
+        ),
+        (leaky(1, 0, -1), "burst cannot be negative"),
+        (leaky(1, 0, i64::MAX), "366 days to refill"),
         (
             RateLimitReq {
                 duration: i64::MAX,
@@ -449,16 +542,50 @@ async fn health_follows_readiness() {
     let node = TestNode::start("").await;
     let (status, response) = http(&node, "GET", "/v1/HealthCheck", "").await;
     assert_eq!(status, 200);
-    assert!(
-        response.starts_with("{\"status\":\"healthy\",\"message\":\"\",\"peer_count\":1"),
-        "{response}"
-    );
+    let response: serde_json::Value = serde_json::from_str(&response).unwrap();
+    let address = response["advertise_address"].as_str().unwrap();
+    assert!(address.starts_with("127.0.0.1:"), "{response}");
+    let expected = serde_json::json!({
+        "status": "healthy",
+        "message": "",
+        "peer_count": 1,
+        "advertise_address": address,
+        "local_peers": [{"grpc_address": address, "data_center": ""}],
+        "region_peers": [],
+    });
+    assert_eq!(response, expected);
     node.ready.send_replace(Some(false));
     let health_check = |path| call::<_, HealthCheckResp>(&node, path, HealthCheckReq {});
     let response = health_check("/pb.gubernator.V1/HealthCheck").await.unwrap();
     assert_eq!(response.status, "unhealthy");
     let refused = health_check("/pb.gubernator.V1/Other").await.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);
+}
+
+#[test]
+fn health_lists_current_members_and_names_the_unreachable() {
+    use NodeState::{Alive, Down, Left, Removed, Suspect};
+    let states = [Down, Alive, Left, Suspect, Removed, Down];
+    let nodes = (0..).zip(states).map(|(node, state)| RingNode {
+        node,
+        state,
+        address: format!("n{node}"),
+        ..RingNode::default()
+    });
+    let ring = RingStatus {
+        node: 1,
+        nodes: nodes.collect(),
+        ..RingStatus::default()
+    };
+    let health = health_response(true, &ring);
+    assert_eq!(health.status, "unhealthy");
+    assert_eq!(
+        health.message,
+        "peer n0 is unreachable|peer n5 is unreachable"
+    );
+    assert_eq!((health.peer_count, &*health.advertise_address), (4, "n1"));
+    let peers = health.local_peers.iter().map(|peer| &peer.grpc_address);
+    assert!(peers.eq(["n0", "n1", "n3", "n5"]), "{health:?}");
 }
 
 #[test]
@@ -471,10 +598,11 @@ fn protobuf_encoding_matches_gubernator() {
         duration: 3,
         algorithm: 1,
         behavior: 32,
+        burst: 5,
         created_at: Some(4),
     };
     let expected = [
-        10, 1, b'n', 18, 1, b'k', 24, 1, 32, 2, 40, 3, 48, 1, 56, 32, 80, 4,
+        10, 1, b'n', 18, 1, b'k', 24, 1, 32, 2, 40, 3, 48, 1, 56, 32, 64, 5, 80, 4,
     ];
     assert_eq!(request.encode_to_vec(), expected);
     let response = RateLimitResp {
