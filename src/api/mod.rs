@@ -49,6 +49,7 @@ pub(crate) use self::{
     group::{check_groups, reserve_group},
     handle::ReservationHandle,
     outcome::{GroupDecision, GroupError, GroupOutcome},
+    target::OwnedTarget,
     token::TokenKey,
     usage::read_usage,
 };

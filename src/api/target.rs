@@ -6,8 +6,8 @@ use crate::policy::RawLimit;
 use crate::protocol::client::{Namespace, PolicyKey, PolicyRef};
 
 /// An owned [`PolicyKey`].
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(super) struct OwnedTarget {
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct OwnedTarget {
     key: String,
     policy: String,
     /// `None` for a configured policy.
@@ -17,7 +17,7 @@ pub(super) struct OwnedTarget {
 }
 
 impl OwnedTarget {
-    pub(super) fn new(target: &PolicyKey<'_>) -> Self {
+    pub(crate) fn new(target: &PolicyKey<'_>) -> Self {
         let (namespace, limits) = match &target.policy {
             PolicyRef::Named(_) => (None, Vec::new()),
             PolicyRef::Inline {
@@ -32,7 +32,7 @@ impl OwnedTarget {
         }
     }
 
-    pub(super) fn get(&self) -> PolicyKey<'_> {
+    pub(crate) fn get(&self) -> PolicyKey<'_> {
         let name = &self.policy;
         let policy = match self.namespace {
             None => PolicyRef::Named(name),

@@ -6,11 +6,9 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use crate::api::OwnedTarget;
 use crate::engine::{CheckMode, CheckResult};
-use crate::policy::RawLimit;
-use crate::protocol::client::{
-    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody,
-};
+use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::server::dispatch::Dispatcher;
 use crate::server::long_key::shorten;
@@ -63,35 +61,24 @@ pub(super) async fn is_ready(mut ready: watch::Receiver<Option<bool>>) -> bool {
     known.is_ok_and(|ready| *ready == Some(true))
 }
 
-/// An owned [`PolicyRef`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum GrpcPolicy {
-    Named(String),
-    Inline {
-        namespace: Namespace,
-        name: String,
-        limit: RawLimit,
-    },
-}
-
 /// A check that owns its strings, so that it can outlive the request message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GrpcCheck {
-    policy: GrpcPolicy,
-    key: String,
+    target: OwnedTarget,
     /// Permits to consume or to refund.
     cost: u64,
 }
 
 impl GrpcCheck {
     /// A key that is too long is replaced by its hash.
-    pub(super) fn new(policy: GrpcPolicy, key: String, cost: u64) -> Self {
-        let key = shorten(key.into()).into_owned();
-        Self { policy, key, cost }
+    pub(super) fn new(policy: PolicyRef<'_>, key: &str, cost: u64) -> Self {
+        let key = &shorten(key.into());
+        let target = OwnedTarget::new(&PolicyKey { policy, key });
+        Self { target, cost }
     }
 
-    pub(super) const fn policy(&self) -> &GrpcPolicy {
-        &self.policy
+    pub(super) fn policy_name(&self) -> &str {
+        self.target.get().policy.name()
     }
 
     pub(super) const fn cost(&self) -> u64 {
@@ -104,27 +91,8 @@ impl GrpcCheck {
 
     pub(super) fn request_with_cost(&self, cost: u64) -> CheckRequest<'_> {
         CheckRequest {
-            target: self.target(),
+            target: self.target.get(),
             cost,
-        }
-    }
-
-    fn target(&self) -> PolicyKey<'_> {
-        let policy = match &self.policy {
-            GrpcPolicy::Named(name) => PolicyRef::Named(name),
-            GrpcPolicy::Inline {
-                namespace,
-                name,
-                limit,
-            } => PolicyRef::Inline {
-                namespace: *namespace,
-                name,
-                limits: vec![*limit],
-            },
-        };
-        PolicyKey {
-            policy,
-            key: &self.key,
         }
     }
 
@@ -167,7 +135,7 @@ impl GrpcCheck {
         deadline: MonoTime,
     ) -> Result<u64, WireError> {
         let refund = RequestBody::Refund {
-            target: self.target(),
+            target: self.target.get(),
             at_ms: SlotTime::MAX.as_ms(),
             cost: self.cost,
         };
@@ -182,7 +150,7 @@ impl GrpcCheck {
         deadline: MonoTime,
     ) -> Result<(), WireError> {
         let reset = RequestBody::Reset {
-            target: self.target(),
+            target: self.target.get(),
         };
         let timeout = dispatcher.time_until(deadline);
         refunded_permits(dispatcher.command(&reset, timeout).await).map(drop)

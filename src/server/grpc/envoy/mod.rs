@@ -33,12 +33,12 @@ use tonic::{Request, Response, Status};
 
 pub(super) use self::json::json_routes;
 use self::response::{DAY_MS, DescriptorOutcome, build_response, is_degraded, is_over_limit};
-use super::call::{GrpcCheck, GrpcPolicy, call_timeout, decision_deadline, to_status};
+use super::call::{GrpcCheck, call_timeout, decision_deadline, to_status};
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::RawLimit;
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
-use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, WireDecision};
+use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, PolicyRef, WireDecision};
 use crate::protocol::error::WireError;
 use crate::server::auth::Caller;
 use crate::server::dispatch::Dispatcher;
@@ -116,8 +116,7 @@ impl RateLimitService for EnvoyService {
             | DescriptorAction::Report(check)
             | DescriptorAction::Refund(check) = action
             {
-                let (GrpcPolicy::Named(name) | GrpcPolicy::Inline { name, .. }) = check.policy();
-                caller.may_check(name)?;
+                caller.may_check(check.policy_name())?;
             }
         }
         let outcomes = self.execute(&actions, deadline).await?;
@@ -426,9 +425,7 @@ fn plan(
             return Ok(DescriptorAction::Unmatched);
         };
         match (&rule.action, rule.key(&entries)) {
-            (RuleAction::Limit { policy, .. }, Some(key)) => {
-                (GrpcPolicy::Named(policy.clone()), key)
-            }
+            (RuleAction::Limit { policy, .. }, Some(key)) => (PolicyRef::Named(policy), key),
             (RuleAction::Blocked, _) => return Ok(DescriptorAction::Blocked),
             (RuleAction::Unlimited | RuleAction::Limit { .. }, _) => {
                 return Ok(DescriptorAction::Unlimited);
@@ -440,7 +437,7 @@ fn plan(
         Some(hits) => hits.value,
         None => u64::from(request.hits_addend.max(1)),
     };
-    let check = GrpcCheck::new(policy, key, cost);
+    let check = GrpcCheck::new(policy, &key, cost);
     Ok(if descriptor.is_negative_hits {
         if !rule.is_some_and(|rule| rule.allow_refunds) {
             return Err(Status::permission_denied(
@@ -459,7 +456,7 @@ fn plan(
 ///
 /// The policy is named after the unit. A new number of requests therefore keeps the usage, while a
 /// descriptor that is sent with limits of two units has two counts, as in envoyproxy/ratelimit.
-fn override_policy(limit: RateLimitOverride) -> Result<Option<GrpcPolicy>, Status> {
+fn override_policy(limit: RateLimitOverride) -> Result<Option<PolicyRef<'static>>, Status> {
     let (name, window_ms) = match RateLimitUnit::try_from(limit.unit) {
         Ok(RateLimitUnit::Second) => ("second", 1000),
         Ok(RateLimitUnit::Minute) => ("minute", 60_000),
@@ -473,9 +470,9 @@ fn override_policy(limit: RateLimitOverride) -> Result<Option<GrpcPolicy>, Statu
         }
     };
     let permits = u64::from(limit.requests_per_unit);
-    Ok((permits > 0).then(|| GrpcPolicy::Inline {
+    Ok((permits > 0).then(|| PolicyRef::Inline {
         namespace: Namespace::Envoy,
-        name: name.to_owned(),
-        limit: RawLimit::window(permits, window_ms),
+        name,
+        limits: vec![RawLimit::window(permits, window_ms)],
     }))
 }

@@ -12,7 +12,7 @@ use envoy_types::pb::google::protobuf::{Duration as ProtoDuration, Struct, Value
 use crate::engine::CheckResult;
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::grpc::call::{GrpcCheck, GrpcPolicy};
+use crate::server::grpc::call::GrpcCheck;
 use crate::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
 
 pub(super) const DAY_MS: u64 = 24 * 3_600_000;
@@ -75,7 +75,7 @@ impl DescriptorOutcome {
     }
 
     pub(super) fn decided(check: &GrpcCheck, result: &CheckResult) -> Self {
-        let (GrpcPolicy::Named(policy) | GrpcPolicy::Inline { name: policy, .. }) = check.policy();
+        let policy = check.policy_name();
         let limit = match result {
             Ok(decision) if decision.source == WireSource::Unlimited => return Self::unlimited(),
             Ok(decision) if decision.source == WireSource::Blocked => {
@@ -87,7 +87,7 @@ impl DescriptorOutcome {
             }
             Ok(decision) => Some(DecidingLimit::new(policy, decision)),
             Err(error) => error.is_outage().then(|| DecidingLimit {
-                policy: policy.clone(),
+                policy: policy.to_owned(),
                 permits: 0,
                 window_ms: 0,
                 degraded: true,

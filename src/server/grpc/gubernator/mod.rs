@@ -41,14 +41,13 @@ use self::messages::{
     RESET_REMAINING, RateLimitReq, RateLimitResp, TOKEN_BUCKET,
 };
 use super::call::{
-    GrpcCheck, GrpcPolicy, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline,
-    is_ready,
+    GrpcCheck, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline, is_ready,
 };
 use super::gateway::{body_error, gateway_error};
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::{CalendarPeriod, MAX_POLICY_NAME_BYTES, RawLimit, is_policy_name};
 use crate::protocol::admin::{AdminRequest, AdminResponse, NodeState, RingStatus};
-use crate::protocol::client::Namespace;
+use crate::protocol::client::{Namespace, PolicyRef};
 use crate::protocol::error::WireError;
 use crate::protocol::object::Object;
 use crate::server::auth::Caller;
@@ -354,16 +353,12 @@ fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
     if request.limit <= 0 || duration_ms(request) <= 0 {
         return ItemAction::Respond(stateless_response(request, now_ms));
     }
-    let policy = GrpcPolicy::Inline {
+    let policy = PolicyRef::Inline {
         namespace: Namespace::Gubernator,
-        name: policy_name(&request.name),
-        limit: inline_limit(request),
+        name: &policy_name(&request.name),
+        limits: vec![inline_limit(request)],
     };
-    let check = GrpcCheck::new(
-        policy,
-        request.unique_key.clone(),
-        request.hits.unsigned_abs(),
-    );
+    let check = GrpcCheck::new(policy, &request.unique_key, request.hits.unsigned_abs());
     match request.hits {
         _ if request.has_flag(RESET_REMAINING) => ItemAction::Reset(check),
         ..0 => ItemAction::Refund(check),
