@@ -61,6 +61,12 @@ pub(super) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         durability: policy.durability.as_str().to_owned(),
         shadow: policy.shadow,
         overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
+        tiers: policy.tiers.keys().cloned().collect(),
+        timezone: policy.timezone.to_string(),
+        block_for_ms: policy
+            .block_for
+            .and_then(|it| it.as_millis().try_into().ok()),
+        max_ttl_ms: policy.max_ttl.and_then(|it| it.as_millis().try_into().ok()),
     }
 }
 

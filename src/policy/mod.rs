@@ -169,10 +169,8 @@ impl Policy {
 
     /// Returns the limits of a key that is about to get `value`, or why the override is invalid.
     #[cfg(feature = "server")]
-    pub(crate) fn validate_override<'a>(
-        &'a self,
-        value: &'a KeyOverride,
-    ) -> Result<&'a Limits, String> {
+    #[doc(hidden)] // Public only for `ratelimitctl`.
+    pub fn validate_override<'a>(&'a self, value: &'a KeyOverride) -> Result<&'a Limits, String> {
         let limits = match &value.limits {
             OverrideLimits::Limits(limits) => limits,
             OverrideLimits::Tier(name) => {

@@ -382,8 +382,16 @@ pub struct PolicySummary {
     pub durability: String,
     /// Whether the policy only reports denials instead of enforcing them.
     pub shadow: bool,
-    /// The number of overrides.
+    /// The number of overrides in `limits.toml`.
     pub overrides: u32,
+    /// The names of its tiers.
+    pub tiers: Vec<String>,
+    /// The time zone of its calendar quotas.
+    pub timezone: String,
+    /// How long a denial blocks its key.
+    pub block_for_ms: Option<u64>,
+    /// The longest time to live of a reservation, if the policy sets one.
+    pub max_ttl_ms: Option<u64>,
 }
 
 /// A node's health and statistics. Counters start at zero when the process starts.

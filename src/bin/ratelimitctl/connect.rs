@@ -46,11 +46,15 @@ impl Connector {
 
     /// Returns a builder for a client with one connection per node.
     pub(crate) fn client_builder(&self, timeout: Duration) -> Result<ClientBuilder, CliError> {
-        Ok(Client::builder()
+        Ok(self.builder_with(self.client_credentials()?, timeout))
+    }
+
+    fn builder_with(&self, credentials: Credentials, timeout: Duration) -> ClientBuilder {
+        Client::builder()
             .seeds(&self.endpoint)
-            .tls(self.client_credentials()?)
+            .tls(credentials)
             .timeout(timeout)
-            .connections(1))
+            .connections(1)
     }
 
     /// Runs `f` with a new client, then closes it.
@@ -59,10 +63,16 @@ impl Connector {
         timeout: Duration,
         f: impl AsyncFnOnce(&Client) -> Result<T, E>,
     ) -> Result<T, CliError> {
-        let client = self.client_builder(timeout)?.connect().await?;
-        let result = f(&client).await;
-        client.close().await.ok();
-        result.map_err(Into::into)
+        connect_and_close(self.client_builder(timeout)?, f).await
+    }
+
+    /// Like [`Self::with_client`], with the admin certificate.
+    pub(crate) async fn with_admin_client<T, E: Into<CliError>>(
+        &self,
+        f: impl AsyncFnOnce(&Client) -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let credentials = self.admin_credentials()?;
+        connect_and_close(self.builder_with(credentials, REQUEST_TIMEOUT), f).await
     }
 
     /// Runs `f` with a new admin connection to one of the endpoints, then closes it.
@@ -128,6 +138,16 @@ impl Connector {
             )
         })
     }
+}
+
+async fn connect_and_close<T, E: Into<CliError>>(
+    builder: ClientBuilder,
+    f: impl AsyncFnOnce(&Client) -> Result<T, E>,
+) -> Result<T, CliError> {
+    let client = builder.connect().await?;
+    let result = f(&client).await;
+    client.close().await.ok();
+    result.map_err(Into::into)
 }
 
 async fn use_and_close<T, E: Into<CliError>>(

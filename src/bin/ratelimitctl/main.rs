@@ -9,6 +9,7 @@ mod commands;
 mod connect;
 mod error;
 mod format;
+mod lines;
 mod output;
 mod pages;
 mod prompt;
@@ -56,7 +57,7 @@ struct Cli {
 enum Command {
     /// Check a key against a policy, or several keys all or nothing
     Check(commands::check::CheckArgs),
-    /// Show how much of each limit a key has used
+    /// Show or set how much of each limit a key has used
     Usage(commands::usage::UsageArgs),
     /// Count an estimated cost and print a reservation token
     Reserve(commands::reservation::ReserveArgs),
@@ -66,8 +67,14 @@ enum Command {
     Renew(commands::reservation::TokenArgs),
     /// Refund a reservation
     Cancel(commands::reservation::TokenArgs),
-    /// Show a key's buckets over its current window
+    /// Show a key's counts, override and reservations in detail
     Inspect(commands::inspect::InspectArgs),
+    /// Set, list, export or import the overrides of individual keys
+    Override(commands::overrides::OverrideArgs),
+    /// Deny all requests of a key
+    Block(commands::overrides::block::BlockArgs),
+    /// Lift a key's block
+    Unblock(commands::overrides::block::UnblockArgs),
     /// List the active policies
     Policies(commands::policies::PoliciesArgs),
     /// Export, compare or apply the cluster's policy file
@@ -126,6 +133,9 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
         Command::Renew(args) => block_on(args.renew(connector, output)),
         Command::Cancel(args) => block_on(args.cancel(connector, output)),
         Command::Inspect(args) => block_on(args.run(connector, output)),
+        Command::Override(args) => block_on(args.run(connector, output)),
+        Command::Block(args) => block_on(args.run(connector, output)),
+        Command::Unblock(args) => block_on(args.run(connector, output)),
         Command::Policies(args) => block_on(args.run(connector, output)),
         Command::Policy(args) => block_on(args.run(connector, output)),
         Command::Status(args) => block_on(args.run(connector, output)),

@@ -53,6 +53,10 @@ async fn each_admin_request_uses_its_own_stream() {
             durability: "process".to_owned(),
             shadow: false,
             overrides: 0,
+            tiers: Vec::new(),
+            timezone: "UTC".to_owned(),
+            block_for_ms: None,
+            max_ttl_ms: None,
         })
         .collect();
     let expected = summaries.clone();

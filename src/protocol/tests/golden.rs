@@ -439,6 +439,10 @@ fn admin_response_encodings_are_stable() {
         durability: "process".to_owned(),
         shadow: false,
         overrides: 1,
+        tiers: vec!["p".to_owned()],
+        timezone: "UTC".to_owned(),
+        block_for_ms: Some(2),
+        max_ttl_ms: None,
     };
     let cases = [
         (
@@ -447,7 +451,7 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::Policies(vec![summary]),
-            "1e00000001010361706901073130302f6d696e0464656e790770726f636573730001",
+            "2800000001010361706901073130302f6d696e0464656e790770726f63657373000101017003555443010200",
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),

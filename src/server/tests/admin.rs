@@ -28,6 +28,10 @@ fn policy_summary(name: String) -> PolicySummary {
         durability: "process".to_owned(),
         shadow: false,
         overrides: 0,
+        tiers: Vec::new(),
+        timezone: "UTC".to_owned(),
+        block_for_ms: None,
+        max_ttl_ms: None,
     }
 }
 

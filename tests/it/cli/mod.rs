@@ -8,6 +8,7 @@ mod config;
 mod import;
 mod load;
 pub(crate) mod online;
+mod overrides;
 mod policy;
 mod replay;
 mod wal;

@@ -4,6 +4,7 @@ use std::net::UdpSocket;
 use std::process::Output;
 use std::time::Duration;
 
+use distributed_rate_limiter::config::PolicyFile;
 use distributed_rate_limiter::node::{Node, NodeOptions};
 use distributed_rate_limiter::policy::{Limit, Limits, Policy, PolicySet};
 use distributed_rate_limiter::transport::Role;
@@ -54,6 +55,14 @@ impl InProcessNode {
         }
         let node = Node::start(&options, &set).unwrap();
         Self { node, certs }
+    }
+
+    /// Starts a node with the policies of a `limits.toml`.
+    pub(crate) fn from_toml(text: &str) -> Self {
+        let server = Self::start(&[]);
+        let set = PolicyFile::parse("limits.toml", text).unwrap().value;
+        assert!(server.node.set_policies(&set).unwrap());
+        server
     }
 
     /// The QUIC address.
@@ -186,6 +195,49 @@ fn counts_can_be_inspected_and_reset() {
 }
 
 #[test]
+fn every_type_of_limit_is_shown_and_its_usage_can_be_set() {
+    let limits = [
+        "50/hour",
+        "1/day burst 20",
+        "900/calendar-year",
+        "2 concurrent",
+    ];
+    let types = [
+        "sliding_window",
+        "token_bucket",
+        "calendar_quota",
+        "concurrency",
+    ];
+    let server = InProcessNode::start(&[("llm", &limits)]);
+    let column =
+        |shown: &Value, name: &str| [0, 1, 2, 3].map(|at| shown["limits"][at][name].clone());
+    let exit = |arguments: &[&str]| server.ctl(arguments).status.code();
+    assert_eq!(exit(&["check", "llm", "k"]), Some(4));
+    assert_eq!(exit(&["load", "--policy", "llm"]), Some(2));
+
+    server.json(&["reserve", "llm", "k", "--cost", "5", "--ttl", "1h"]);
+    let usage = server.json(&[
+        "usage",
+        "llm",
+        "k",
+        "--set",
+        "1=30",
+        "--set",
+        "1/24h burst 20=7",
+    ]);
+    let inspected = server.json(&["inspect", "llm", "k"]);
+    assert_eq!(column(&inspected, "limit"), limits);
+    for shown in [usage, inspected] {
+        assert_eq!(column(&shown, "type"), types);
+        // The quota's usage is left out, because the year may just have ended.
+        let [window, bucket, _, open] = column(&shown, "used");
+        assert_eq!([window, bucket, open], [30, 7, 1], "{shown}");
+    }
+    assert_eq!(exit(&["usage", "llm", "k", "--set", "5=1"]), Some(2));
+    assert_eq!(exit(&["usage", "llm", "k", "--set", "4=1"]), Some(4));
+}
+
+#[test]
 fn policies_and_status_describe_the_node() {
     let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/s"])]);
     assert_eq!(
@@ -195,7 +247,8 @@ fn policies_and_status_describe_the_node() {
     let policies = server.json(&["policies"]);
     let expected = json!({
         "name": "api", "limits": ["10/min", "1000/hour"], "on_failure": "deny",
-        "durability": "process", "shadow": false, "overrides": 0,
+        "durability": "process", "shadow": false, "overrides": 0, "tiers": [], "timezone": "UTC",
+        "block_for_ms": null, "max_ttl_ms": null,
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);

@@ -36,6 +36,26 @@ fn replay_sums_up_as_json() {
 }
 
 #[test]
+fn replay_rejects_a_concurrency_limit_and_an_unknown_zone() {
+    for (arguments, expected) in [
+        (
+            ["--limit", "2 concurrent"],
+            "cannot replay a concurrency limit",
+        ),
+        (["--timezone", "Mars/Olympus"], "is not a time zone"),
+    ] {
+        let arguments = [
+            &["replay", "-", "--limit", "2/calendar-day"],
+            &arguments[..],
+        ]
+        .concat();
+        let output = ctl_with(&arguments, LOG.as_bytes());
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}");
+        assert!(text(&output.stderr).contains(expected), "{arguments:?}");
+    }
+}
+
+#[test]
 fn replay_reads_plain_and_gzip_files_by_any_key() {
     let dir = TempDir::new().unwrap();
     let plain = dir.path().join("plain.gz");

@@ -21,7 +21,9 @@ Examples:
   if ratelimitctl check api nightly; then run-backup; fi
 
 An allowed check consumes permits unless you pass --peek. Several keys are counted together or not
-at all. Exits with 0 if allowed, 1 if denied, and 3 during an outage.";
+at all. A key with a concurrency limit needs `reserve` instead.
+
+Exits with 0 if allowed, 1 if denied, and 3 during an outage.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]

@@ -1,12 +1,11 @@
-//! `inspect`: shows a key's buckets and reservations.
-
-use std::time::Duration;
+//! `inspect`: shows a key's counts, override and reservations.
 
 use distributed_rate_limiter::client::{Admin, KeyInspection, LimitInspection};
-use distributed_rate_limiter::{Limit, Limits};
+use distributed_rate_limiter::{LimitKind, Limits};
 use serde::Serialize;
 
 use super::check::limits_from_flags;
+use super::overrides::OverrideObject;
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{bar, duration, escape, number};
@@ -18,8 +17,8 @@ Examples:
   ratelimitctl inspect redis/throttle user-7 --limit 16/32s
   ratelimitctl inspect api user-7 -o json | jq '.limits[0].used'
 
-For each limit, a chart shows when permits were granted, from the start of the window down to now.
-Inspecting a key consumes no permits.
+For a sliding window, a chart shows when permits were granted, from the start of the window down to
+now. Inspecting a key consumes no permits.
 
 Requires an admin certificate.";
 
@@ -49,24 +48,62 @@ impl InspectArgs {
         } else {
             None
         };
-        let inspect = async |admin: &Admin| match limits.clone() {
-            Some(limits) => admin.inspect_inline(&self.policy, &self.key, limits).await,
-            None => admin.inspect(&self.policy, &self.key).await,
-        };
-        let state = connector
-            .with_admin(async |admin| {
-                // Only the owner has the counts.
-                let owner = admin.owner(&self.key).await?;
-                if owner.served || owner.owner_address.is_empty() {
-                    return Ok(inspect(admin).await?);
-                }
-                connector
-                    .with_admin_at(&owner.owner_address, REQUEST_TIMEOUT, inspect)
-                    .await
-            })
-            .await?;
+        let state = inspect_key(connector, &self.policy, &self.key, limits).await?;
         output.print(&InspectOutput::new(self, &state))?;
         Ok(Exit::Success)
+    }
+}
+
+/// Reads a key's state from its owner. Unlike other reads, this works during a quarantine.
+pub(super) async fn inspect_key(
+    connector: &Connector,
+    policy: &str,
+    key: &str,
+    inline: Option<Limits>,
+) -> Result<KeyInspection, CliError> {
+    let inspect = async |admin: &Admin| match inline.clone() {
+        Some(limits) => admin.inspect_inline(policy, key, limits).await,
+        None => admin.inspect(policy, key).await,
+    };
+    connector
+        .with_admin(async |admin| {
+            let owner = admin.owner(key).await?;
+            if owner.served || owner.owner_address.is_empty() {
+                return Ok(inspect(admin).await?);
+            }
+            connector
+                .with_admin_at(&owner.owner_address, REQUEST_TIMEOUT, inspect)
+                .await
+        })
+        .await
+}
+
+/// What sets a key apart from the others of its policy.
+#[derive(Debug, Serialize)]
+pub(super) struct KeyExceptions {
+    #[serde(rename = "override")]
+    key_override: Option<OverrideObject>,
+    /// The time left of a block by the policy's `block_for`, or 0.
+    blocked_ms: u64,
+}
+
+impl KeyExceptions {
+    pub(super) fn new(policy: &str, state: &KeyInspection) -> Self {
+        let value = state.key_override.as_ref();
+        Self {
+            key_override: value.map(|value| OverrideObject::new(policy, &state.key, value)),
+            blocked_ms: state.blocked_ms,
+        }
+    }
+
+    pub(super) fn render(&self, page: &mut Page) {
+        if let Some(object) = &self.key_override {
+            page.line(&format!("override: {}", object.describe()));
+        }
+        if self.blocked_ms > 0 {
+            let left = duration(self.blocked_ms);
+            page.styled_line(RED, &format!("blocked after a denial, for another {left}"));
+        }
     }
 }
 
@@ -77,6 +114,8 @@ struct InspectOutput {
     key: String,
     slot: u16,
     blocked: bool,
+    #[serde(flatten)]
+    exceptions: KeyExceptions,
     quarantine_ms: u64,
     limits: Vec<LimitUsage>,
     reservations: Vec<OpenReservation>,
@@ -98,6 +137,7 @@ impl InspectOutput {
             expires_after_ms,
         };
         Self {
+            exceptions: KeyExceptions::new(&args.policy, state),
             policy: args.policy,
             key: state.key.clone(),
             blocked: state.blocked,
@@ -120,8 +160,9 @@ impl Render for InspectOutput {
             let remaining = duration(self.quarantine_ms);
             page.styled_line(RED, &format!("quarantined for another {remaining}"));
         }
+        self.exceptions.render(page);
         if self.blocked {
-            page.styled_line(RED, "blocked by the policy");
+            page.styled_line(RED, "blocked: every request is denied");
         } else if self.limits.is_empty() {
             page.line("unlimited: nothing is counted");
         }
@@ -151,11 +192,14 @@ impl Render for InspectOutput {
 #[derive(Debug, Default, Serialize)]
 struct LimitUsage {
     limit: String,
+    #[serde(rename = "type")]
+    kind: LimitKind,
     permits: u64,
     window_ms: u64,
     bucket_ms: u64,
     used: u64,
-    /// Oldest first.
+    reset_after_ms: u64,
+    /// Oldest first. Only a sliding window has buckets.
     buckets: Vec<BucketUsage>,
 }
 
@@ -172,19 +216,15 @@ impl LimitUsage {
             age_ms: now_ms.saturating_sub(start_ms),
             permits,
         };
-        let buckets: Vec<_> = limit.buckets.iter().map(bucket).collect();
         Self {
-            limit: Limit::new(limit.permits, Duration::from_millis(limit.window_ms))
-                .map(|limit| limit.to_string())
-                .unwrap_or_default(),
+            limit: limit.limit.clone(),
+            kind: limit.kind,
             permits: limit.permits,
             window_ms: limit.window_ms,
             bucket_ms: limit.bucket_ms,
-            used: buckets
-                .iter()
-                .map(|b| b.permits)
-                .fold(0, u64::saturating_add),
-            buckets,
+            used: limit.used,
+            reset_after_ms: limit.reset_after_ms,
+            buckets: limit.buckets.iter().map(bucket).collect(),
         }
     }
 
@@ -203,6 +243,14 @@ impl LimitUsage {
     fn render(&self, page: &mut Page) {
         let (used, permits) = (number(self.used), number(self.permits));
         page.heading(&format!("{}: {used} of {permits} used", self.limit));
+        let event = match self.kind {
+            LimitKind::TokenBucket => Some("full again"),
+            LimitKind::CalendarQuota => Some("resets"),
+            _ => None,
+        };
+        if let Some(event) = event.filter(|_| self.reset_after_ms > 0) {
+            page.line(&format!("{event} in {}", duration(self.reset_after_ms)));
+        }
         if self.buckets.is_empty() {
             return;
         }

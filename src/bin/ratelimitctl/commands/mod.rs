@@ -10,6 +10,7 @@ pub(crate) mod inspect;
 pub(crate) mod load;
 pub(crate) mod members;
 pub(crate) mod node;
+pub(crate) mod overrides;
 pub(crate) mod owner;
 pub(crate) mod policies;
 pub(crate) mod policy;

@@ -5,13 +5,15 @@ use serde::Serialize;
 
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::number;
+use crate::format::{duration, join, number};
 use crate::output::{Column, Output, Page, Render};
 
 const HELP: &str = "\
 Examples:
   ratelimitctl policies
   ratelimitctl policies -o json | jq -r '.policies[].name'
+
+OVERRIDES counts those in limits.toml; `override list` shows the stored ones.
 
 Requires an admin certificate.";
 
@@ -46,6 +48,7 @@ impl Render for PoliciesOutput {
             Column::left("DURABILITY"),
             Column::left("ON FAILURE"),
             Column::right("OVERRIDES"),
+            Column::left("TIERS").optional(1),
             Column::left(""),
         ];
         let rows = self.policies.iter().map(|policy| {
@@ -55,9 +58,21 @@ impl Render for PoliciesOutput {
                 policy.durability.clone(),
                 policy.on_failure.clone(),
                 number(policy.overrides),
-                if policy.shadow { "shadow" } else { "" }.to_owned(),
+                policy.tiers.join(", "),
+                notes(policy),
             ]
         });
         page.table(&columns, rows);
     }
+}
+
+/// Lists the settings that most policies do not have.
+fn notes(policy: &PolicySummary) -> String {
+    let notes = [
+        policy.shadow.then(|| "shadow".to_owned()),
+        (policy.timezone != "UTC").then(|| policy.timezone.clone()),
+        (policy.block_for_ms).map(|ms| format!("block_for {}", duration(ms))),
+        (policy.max_ttl_ms).map(|ms| format!("max_ttl {}", duration(ms))),
+    ];
+    join(notes.into_iter().flatten(), ", ")
 }

@@ -24,7 +24,8 @@ that expires stays counted in full. Exits with 0 if allowed and 1 if denied.";
 pub(crate) struct ReserveArgs {
     #[command(flatten)]
     checks: CheckList,
-    /// How long the reservation stays open unless it is renewed; at most a day [default: 1min]
+    /// How long the reservation stays open unless it is renewed; at most a day, or the policy's
+    /// `max_ttl` [default: 1min]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// Make the command idempotent: while the reservation is open, a repeat prints the same token

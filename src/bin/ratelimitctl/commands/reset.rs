@@ -1,5 +1,6 @@
 //! `reset`: clears a key's usage.
 
+use distributed_rate_limiter::Client;
 use serde::Serialize;
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};
@@ -13,13 +14,14 @@ Examples:
   ratelimitctl reset redis/throttle user-7
 
 The key can use its full limit again at once, so it may exceed the limit in a window that spans the
-reset. Its open reservations are dropped too.
+reset. Its open reservations are dropped too, and a block by `block_for` is lifted.
+Its override stays.
 
 An inline policy is named after its frontend: native/NAME, http/NAME, envoy/UNIT, gubernator/NAME or
 redis/throttle. All but the first require an admin certificate.
 
 A reset cannot lift the quarantine of a whole slot. In that case it fails and reports the
-remaining time; see `cluster end-quarantine`.";
+remaining time; see `usage --set` and `cluster end-quarantine`.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -33,14 +35,12 @@ pub(crate) struct ResetArgs {
 impl ResetArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Self { policy, key } = self;
-        let mut builder = connector.client_builder(REQUEST_TIMEOUT)?;
+        let reset = async |client: &Client| client.reset(&policy, &key).await;
         if policy.contains('/') && !policy.starts_with("native/") {
-            builder = builder.tls(connector.admin_credentials()?);
+            connector.with_admin_client(reset).await?;
+        } else {
+            connector.with_client(REQUEST_TIMEOUT, reset).await?;
         }
-        let client = builder.connect().await?;
-        let result = client.reset(&policy, &key).await;
-        client.close().await.ok();
-        result?;
         output.print(&ResetOutput { policy, key })?;
         Ok(Exit::Success)
     }

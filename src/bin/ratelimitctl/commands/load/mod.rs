@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 pub(crate) use args::LoadArgs;
-use distributed_rate_limiter::Client;
+use distributed_rate_limiter::{Client, LimitKind};
 use futures_util::future::join_all;
 use history::HistoryWriter;
 use stats::{LiveCounters, LoadReport, LoadStats, OutcomeCounts};
@@ -36,14 +36,7 @@ pub(crate) fn run(
     connector: &Connector,
     output: Output,
 ) -> Result<Exit, CliError> {
-    // Peek first, so that a wrong policy, cost or address fails before the run.
-    block_on(connector.with_client(args.deadline, async |client| {
-        client
-            .peek(&args.policy, "key-0")
-            .cost(args.cost)
-            .await
-            .map(drop)
-    }))?;
+    block_on(connector.with_client(args.deadline, async |client| probe(client, args).await))?;
     let history = args
         .history
         .as_deref()
@@ -58,6 +51,21 @@ pub(crate) fn run(
     let report = report?;
     output.print(&report)?;
     Ok(report.exit())
+}
+
+/// Makes a wrong policy, cost or address fail before the run.
+async fn probe(client: &Client, args: &LoadArgs) -> Result<(), CliError> {
+    const KEY: &str = "key-0";
+    let peeked = client.peek(&args.policy, KEY).cost(args.cost).await;
+    peeked.map(drop)?;
+    // Unlike a peek, this fails during an outage even if the policy fails open.
+    let limits = client.usage(&args.policy, KEY).await.unwrap_or_default();
+    if limits.iter().any(|it| it.kind == LimitKind::Concurrency) {
+        let message = format!("policy {} has a concurrency limit", args.policy);
+        let hint = "`load` sends checks, not reservations; choose a policy without one";
+        return Err(CliError::message(Exit::Usage, message).hint(hint));
+    }
+    Ok(())
 }
 
 /// The state that all threads of a run share.

@@ -77,6 +77,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::CountsUnavailable { .. } => "counts_unavailable",
             WireError::ResponseLost => "answer_lost",
             WireError::CommandRefused { .. } => "command_refused",
+            WireError::ReservationRequired => "reservation_required",
             _ => "refused",
         },
         _ => "other",

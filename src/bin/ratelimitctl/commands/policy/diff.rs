@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::time::Duration;
 
+use distributed_rate_limiter::config::format_duration;
 use distributed_rate_limiter::policy::descriptors::{
     DescriptorRule, DescriptorRules, DomainRules, EntryMatch, RuleAction, ValueMatch,
 };
-use distributed_rate_limiter::policy::{Durability, OnFailure, Policy, PolicySet};
+use distributed_rate_limiter::policy::{
+    Durability, LimitKind, Limits, OnFailure, Policy, PolicySet, TimeZone,
+};
 use serde::Serialize;
 
 use crate::format::{descriptor_entries, escape_truncated, plural};
@@ -168,6 +172,14 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
     if policy.shadow {
         details.push(format!("shadow {}", describe_shadow(policy)));
     }
+    if policy.timezone != TimeZone::UTC {
+        details.push(format!("timezone {}", policy.timezone));
+    }
+    for (name, value) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
+        details.extend(value.map(|value| format!("{name} {}", format_duration(value))));
+    }
+    let tiers = policy.tiers.iter();
+    details.extend(tiers.map(|(name, limits)| format!("tier {name}: {limits}")));
     let overrides = policy.overrides().count();
     if overrides > 0 {
         details.push(plural(overrides as u64, "override"));
@@ -185,9 +197,11 @@ const fn describe_shadow(policy: &Policy) -> &'static str {
 
 fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
     let mut details = Vec::from_iter(diff_value("limit", &old.limits, &new.limits));
-    if old.limits.is_counted() && new.limits.longest_window_ms() > old.limits.longest_window_ms() {
-        details.push("the longer window starts with only the shorter window's counts".to_owned());
-    }
+    details.extend(consequences(&old.limits, &new.limits));
+    let diff_duration = |label: &str, old: Option<Duration>, new: Option<Duration>| {
+        let [old, new] = [old, new].map(|it| it.map_or_else(|| "none".to_owned(), format_duration));
+        diff_value(label, &old, &new)
+    };
     let settings = [
         diff_value(
             "on_failure",
@@ -200,8 +214,25 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
             new.durability.as_str(),
         ),
         diff_value("shadow", describe_shadow(old), describe_shadow(new)),
+        diff_value("timezone", &old.timezone, &new.timezone),
+        diff_duration("block_for", old.block_for, new.block_for),
+        diff_duration("max_ttl", old.max_ttl, new.max_ttl),
     ];
     details.extend(settings.into_iter().flatten());
+    details.extend(diff_map(&old.tiers, &new.tiers, |name| {
+        format!("tier {name}")
+    }));
+    for (name, old_limits) in &old.tiers {
+        match new.tiers.get(name) {
+            Some(limits) => details.extend(
+                consequences(old_limits, limits).map(|note| format!("tier {name}: {note}")),
+            ),
+            None => details.push(format!(
+                "warning: keys in tier {name} fall back to the limits in this file; \
+                 `override export` shows them"
+            )),
+        }
+    }
     details.extend(diff_map(&old.exact, &new.exact, |key| {
         format!("override \"{}\"", escape_truncated(key, MAX_KEY_CHARS))
     }));
@@ -212,6 +243,23 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
         format!("override \"{}*\"", escape_truncated(prefix, MAX_KEY_CHARS))
     }));
     details
+}
+
+/// Describes the effects of a change of limits that are easy to overlook.
+fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
+    let longest_ms = |limits: &Limits| {
+        let kinds = [LimitKind::SlidingWindow, LimitKind::CalendarQuota];
+        let windows = (limits.as_slice().iter()).filter(|limit| kinds.contains(&limit.kind()));
+        windows.map(|limit| limit.window_ms()).max()
+    };
+    let is_longer = longest_ms(old).is_some() && longest_ms(new) > longest_ms(old);
+    let must_reserve =
+        new.contains(LimitKind::Concurrency) && !old.contains(LimitKind::Concurrency);
+    let notes = [
+        is_longer.then_some("the longer window starts with only the shorter window's counts"),
+        must_reserve.then_some("warning: plain checks will fail, because callers must now reserve"),
+    ];
+    notes.into_iter().flatten().map(str::to_owned)
 }
 
 fn diff_value<T: PartialEq + Display + ?Sized>(label: &str, old: &T, new: &T) -> Option<String> {
@@ -285,6 +333,23 @@ mod tests {
                  override \"z\" added: 6/s; override \"ip:*\" removed: was 4/s",
             ]
         );
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_of_tiers_and_of_the_settings_for_other_limit_types() {
+        let old = "[policy.a]\nlimit = '1/s'\nblock_for = '60s'\ntier.free = '2/s'\ntier.pro = '9/s'";
+        let new = "[policy.a]\nlimit = '1/s burst 9'\ntimezone = 'Asia/Tokyo'\nmax_ttl = '5min'\n\
+                   tier.pro = ['9/s', '4 concurrent']";
+        assert_eq!(changes(old, new), [
+            "Changed a: limit 1/s → 1/s burst 9; timezone UTC → Asia/Tokyo; block_for 1min → none; \
+             max_ttl none → 5min; tier free removed: was 2/s; tier pro 9/s → 9/s, 4 concurrent; \
+             warning: keys in tier free fall back to the limits in this file; `override export` \
+             shows them; tier pro: warning: plain checks will fail, because callers must now reserve",
+        ]);
+        assert_eq!(changes("", new), [
+            "Added a: limit 1/s burst 9; timezone Asia/Tokyo; max_ttl 5min; tier pro: 9/s, 4 concurrent",
+        ]);
     }
 
     #[test]

@@ -4,7 +4,6 @@
 
 mod access_log;
 mod formats;
-mod lines;
 mod timestamp;
 mod traffic;
 
@@ -13,8 +12,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use access_log::{LineParser, LogOptions};
-use distributed_rate_limiter::algorithm::KeyState;
-use distributed_rate_limiter::{Limits, SlotTime};
+use distributed_rate_limiter::algorithm::{Context, KeyState};
+use distributed_rate_limiter::policy::TimeZone;
+use distributed_rate_limiter::{LimitKind, Limits, SlotTime};
 use serde::Serialize;
 use time::OffsetDateTime;
 use traffic::Traffic;
@@ -27,6 +27,7 @@ use crate::output::{Column, GREEN, Output, Page, RED, Render};
 const HELP: &str = r#"Examples:
   ratelimitctl replay access.log.gz --limit 30/hour
   ratelimitctl replay access.log --limit 10/s --limit 1000/hour --by user
+  ratelimitctl replay access.log --limit 5000/calendar-day --timezone Europe/Berlin
   zcat *.gz | ratelimitctl replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
   kubectl logs deploy/caddy | ratelimitctl replay - --limit 100/min --by field:request.host
   ratelimitctl replay app.log --limit 100/min --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
@@ -50,9 +51,12 @@ const MAX_KEY_CHARS: usize = 60;
 pub(crate) struct ReplayArgs {
     /// Access log, plain or gzip; `-` reads stdin
     log: PathBuf,
-    /// Limit to evaluate, such as 30/hour, 100/min or 5/30s; may be repeated
+    /// Limit to evaluate, such as 30/hour, "10/s burst 50" or 5000/calendar-day; may be repeated
     #[arg(short, long, required = true, value_name = "LIMIT")]
     limit: Vec<Limits>,
+    /// IANA time zone in which the periods of calendar quotas start
+    #[arg(long, default_value = "UTC", value_name = "ZONE")]
+    timezone: TimeZone,
     #[command(flatten)]
     log_options: LogOptions,
     /// Number of most denied keys to list
@@ -63,6 +67,11 @@ pub(crate) struct ReplayArgs {
 impl ReplayArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
         let limits = limits_from_flags(&self.limit)?;
+        if limits.contains(LimitKind::Concurrency) {
+            let message = "cannot replay a concurrency limit, because only the time of each \
+                           request is read from the log, not its duration";
+            return Err(CliError::message(Exit::Usage, message).hint("omit that limit"));
+        }
         let traffic = Traffic::read(&self.log, &LineParser::new(self.log_options.clone()))?;
         traffic.report_skipped_lines();
         if traffic.requests().is_empty() {
@@ -71,7 +80,7 @@ impl ReplayArgs {
                 "check --by, or describe the format with --pattern, --time-field or --time-format";
             return Err(CliError::message(Exit::Usage, message).hint(hint));
         }
-        let counts = replay(&limits, &traffic)?;
+        let counts = replay(&limits, &self.timezone, &traffic)?;
         output.print(&ReplayOutput::new(&self, &limits, &traffic, &counts))?;
         Ok(Exit::Success)
     }
@@ -93,7 +102,11 @@ impl RequestCounts {
 }
 
 /// Decides all requests in order, and returns the counts of each key in [`Traffic::keys`].
-fn replay(limits: &Limits, traffic: &Traffic) -> Result<Vec<RequestCounts>, CliError> {
+fn replay(
+    limits: &Limits,
+    zone: &TimeZone,
+    traffic: &Traffic,
+) -> Result<Vec<RequestCounts>, CliError> {
     let mut states = vec![KeyState::new(); traffic.keys().len()];
     let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
     let first_ms = traffic.requests().first().map_or(0, |r| r.unix_ms);
@@ -103,7 +116,11 @@ fn replay(limits: &Limits, traffic: &Traffic) -> Result<Vec<RequestCounts>, CliE
         let now = start.plus_ms(request.unix_ms - first_ms);
         let key = request.key_index as usize;
         let verdict = states[key]
-            .check(limits, 1, now)
+            .check(
+                limits,
+                1,
+                Context::with_wall_time(now, request.unix_ms, zone),
+            )
             .map_err(CliError::internal)?;
         counts[key].record(verdict.granted);
     }
@@ -227,9 +244,13 @@ mod tests {
     use super::*;
 
     /// Replays `(timestamp, key)` pairs, and returns the allowed and denied counts of each key.
+    /// The time zone is nine hours ahead of UTC.
     fn allowed_and_denied(limits: &[&str], requests: &[(u32, &str)]) -> Vec<(u64, u64)> {
-        let limits = Limits::new(limits.iter().map(|text| text.parse().unwrap()).collect());
-        let counts = replay(&limits.unwrap(), &Traffic::from_requests(requests)).unwrap();
+        let (limits, zone) = (
+            limits.join(",").parse().unwrap(),
+            "Asia/Tokyo".parse().unwrap(),
+        );
+        let counts = replay(&limits, &zone, &Traffic::from_requests(requests)).unwrap();
         counts.iter().map(|c| (c.allowed, c.denied)).collect()
     }
 
@@ -263,6 +284,19 @@ mod tests {
         assert_eq!(allowed_and_denied(&["1/s", "3/min"], &requests), [(3, 3)]);
     }
 
+    #[test]
+    fn a_token_bucket_allows_a_burst_and_then_its_rate() {
+        let requests = [0, 0, 0, 0, 11, 11].map(|second| (second, "a"));
+        assert_eq!(allowed_and_denied(&["1/10s burst 3"], &requests), [(4, 2)]);
+    }
+
+    #[test]
+    fn a_calendar_quota_resets_at_local_midnight() {
+        let midnight = 10 * 86_400 + 15 * 3600;
+        let requests = [midnight - 2, midnight - 1, midnight + 1].map(|second| (second, "a"));
+        assert_eq!(allowed_and_denied(&["1/calendar-day"], &requests), [(2, 1)]);
+    }
+
     proptest! {
         #[test]
         fn small_limits_agree_with_an_exact_log(
@@ -275,7 +309,7 @@ mod tests {
             let limit = |(permits, seconds): (u64, u64)| format!("{permits}/{seconds}s").parse::<Limit>().unwrap();
             let limits = Limits::new(limits.into_iter().map(limit).collect()).unwrap();
             let traffic = Traffic::from_requests(&requests);
-            prop_assert_eq!(replay(&limits, &traffic).unwrap(), replay_with_exact_log(&limits, &traffic));
+            prop_assert_eq!(replay(&limits, &TimeZone::UTC, &traffic).unwrap(), replay_with_exact_log(&limits, &traffic));
         }
     }
 }

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::access_log::LineParser;
-use super::lines::{self, Line, MAX_LINE_BYTES, OpenError};
 use crate::error::{CliError, Exit};
 use crate::format::{escape_truncated, plural};
+use crate::lines::{self, Line, MAX_LINE_BYTES, OpenError};
 use crate::output;
 
 /// This many requests take 2 GiB.

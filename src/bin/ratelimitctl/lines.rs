@@ -9,12 +9,12 @@ use std::path::Path;
 use flate2::bufread::MultiGzDecoder;
 
 /// Web servers limit the request line to between 8 and 32 KiB.
-pub(super) const MAX_LINE_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_LINE_BYTES: usize = 64 * 1024;
 
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum OpenError {
+pub(crate) enum OpenError {
     #[error("cannot read {path}")]
     Io {
         path: String,
@@ -26,20 +26,20 @@ pub(super) enum OpenError {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Line<'a> {
+pub(crate) enum Line<'a> {
     /// The line without its terminator.
     Text(&'a [u8]),
     /// The line exceeded [`MAX_LINE_BYTES`] and was discarded.
     TooLong,
 }
 
-pub(super) struct LineReader<R> {
+pub(crate) struct LineReader<R> {
     reader: R,
     line: Vec<u8>,
 }
 
 /// Opens `path`, or stdin for `-`.
-pub(super) fn open(path: &Path) -> Result<LineReader<Box<dyn BufRead>>, OpenError> {
+pub(crate) fn open(path: &Path) -> Result<LineReader<Box<dyn BufRead>>, OpenError> {
     let io_error = |source| OpenError::Io {
         path: path.display().to_string(),
         source,
@@ -83,7 +83,7 @@ fn detect_compression(head: &[u8]) -> Option<&'static str> {
 }
 
 impl<R: BufRead> LineReader<R> {
-    pub(super) fn new(reader: R) -> Self {
+    pub(crate) fn new(reader: R) -> Self {
         Self {
             reader,
             line: Vec::new(),
@@ -91,7 +91,7 @@ impl<R: BufRead> LineReader<R> {
     }
 
     /// Returns the next line, or `None` at the end of the input.
-    pub(super) fn next(&mut self) -> io::Result<Option<Line<'_>>> {
+    pub(crate) fn next(&mut self) -> io::Result<Option<Line<'_>>> {
         // The longest line plus CRLF.
         const MAX_READ: u64 = MAX_LINE_BYTES as u64 + 2;
         self.line.clear();

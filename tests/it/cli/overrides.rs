@@ -1,0 +1,140 @@
+//! `override`, `block` and `unblock`.
+
+use std::fs::{self, File};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::ctl::text;
+use super::online::InProcessNode;
+
+const POLICIES: &str = r#"
+[policy.api]
+limit = "2/hour"
+tier.pro = ["600/hour", "9000/calendar-month"]
+override.banned = "blocked"
+
+[policy.login]
+limit = "1/hour"
+block_for = "1day"
+"#;
+
+/// Runs a command whose arguments contain no spaces, and returns its exit code.
+fn exit(server: &InProcessNode, command: &str) -> i32 {
+    let arguments: Vec<_> = command.split(' ').collect();
+    server.ctl(&arguments).status.code().unwrap()
+}
+
+fn run(server: &InProcessNode, command: &str) -> Value {
+    server.json(&command.split(' ').collect::<Vec<_>>())
+}
+
+#[test]
+fn an_override_is_set_shown_exported_imported_and_deleted() {
+    let old = InProcessNode::from_toml(POLICIES);
+    assert_eq!(exit(&old, "override get api acme"), 1);
+    assert_eq!(exit(&old, "override set api acme --tier gold"), 4);
+    assert_eq!(exit(&old, "override set api acme"), 2);
+    let acme = json!({"policy": "api", "key": "acme", "tier": "pro", "reset_day": 15});
+    assert_eq!(
+        run(&old, "override set api acme --tier pro --reset-day 15"),
+        acme
+    );
+    assert_eq!(run(&old, "override get api acme"), acme);
+    assert_eq!(run(&old, "inspect api acme")["override"], acme);
+    assert_eq!(run(&old, "usage api acme")["override"], acme);
+    assert_eq!(run(&old, "check api acme")["limit"], 600);
+    run(&old, "override set login ci --limit unlimited --for 1day");
+    assert_eq!(
+        run(&old, "override list --policy api"),
+        json!({"overrides": [acme], "truncated": false})
+    );
+    assert_eq!(run(&old, "override list --max 1")["truncated"], true);
+
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("overrides.jsonl");
+    let exported = old.json(&["override", "export", path.to_str().unwrap()]);
+    assert_eq!(exported, json!({"exported": 2}));
+    let new = InProcessNode::from_toml(POLICIES);
+    let mut import = new.command(&["override", "import", "-"]);
+    let imported = import.stdin(File::open(&path).unwrap()).output().unwrap();
+    assert_eq!(
+        text(&imported.stdout),
+        "imported 2 overrides\n",
+        "{imported:?}"
+    );
+    assert_eq!(run(&new, "override get api acme"), acme);
+    assert_eq!(run(&new, "check login ci")["source"], "unlimited");
+    assert!(run(&new, "override get login ci")["expires_in_ms"].is_u64());
+
+    run(&new, "override delete api acme");
+    assert_eq!(exit(&new, "override get api acme"), 1);
+    assert_eq!(run(&new, "check api acme")["limit"], 2);
+}
+
+#[test]
+fn an_import_with_an_invalid_line_sets_nothing_unless_told_to_skip_it() {
+    let server = InProcessNode::from_toml(POLICIES);
+    let line = |n| format!(r#"{{"policy":"api","key":"k{n:04}","limits":["{n}/min"]}}"#);
+    // More than are in flight at once.
+    let lines: Vec<String> = (1..=2000).map(line).collect();
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("overrides.jsonl");
+    fs::write(&path, format!("{}\n{}\n", lines.join("\n"), line(0))).unwrap();
+    let path = path.to_str().unwrap();
+
+    let refused = server.ctl(&["override", "import", path]);
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(
+        text(&refused.stderr).contains("line 2001: `0` is not"),
+        "{refused:?}"
+    );
+    assert_eq!(run(&server, "override list")["overrides"], json!([]));
+
+    let imported = server.json(&["override", "import", path, "--skip-invalid"]);
+    assert_eq!(imported, json!({"imported": 2000, "skipped": 1}));
+    let export = server.ctl(&["override", "export"]);
+    let mut exported: Vec<_> = text(&export.stdout).lines().collect();
+    exported.sort_unstable();
+    assert_eq!(exported, lines);
+}
+
+#[test]
+fn block_prints_the_command_that_restores_the_override_it_replaced() {
+    let server = InProcessNode::from_toml(POLICIES);
+    let plan = run(&server, "override set api acme --tier pro --reset-day 15");
+    let blocked = run(&server, "block api acme --for 1day");
+    assert_eq!(blocked["replaced"], plan);
+    assert_eq!(exit(&server, "check api acme"), 1);
+    assert_eq!(run(&server, "block api acme")["replaced"], Value::Null);
+
+    assert_eq!(run(&server, "unblock api acme")["lifted"], true);
+    assert_eq!(run(&server, "check api acme")["limit"], 2);
+    let restore = blocked["restore_command"].as_str().unwrap();
+    assert_eq!(
+        run(&server, restore.strip_prefix("ratelimitctl ").unwrap()),
+        plan
+    );
+    assert_eq!(run(&server, "unblock api acme")["lifted"], false);
+    assert_eq!(run(&server, "override get api acme"), plan);
+    assert_eq!(exit(&server, "unblock api banned"), 1);
+}
+
+#[test]
+fn unblock_lifts_a_block_after_a_denial_and_keeps_the_override() {
+    let server = InProcessNode::from_toml(POLICIES);
+    let own = run(&server, "override set login special --limit 1/day");
+    for (key, expected) in [("plain", Value::Null), ("special", own)] {
+        let check = format!("check login {key}");
+        assert_eq!([exit(&server, &check), exit(&server, &check)], [0, 1]);
+        assert!(run(&server, &format!("usage login {key}"))["blocked_ms"].as_u64() > Some(0));
+        assert_eq!(
+            run(&server, &format!("unblock login {key}"))["lifted"],
+            true
+        );
+        let state = run(&server, &format!("inspect login {key}"));
+        assert_eq!(state["blocked_ms"], 0);
+        assert_eq!(state["override"], expected);
+        assert_eq!(state["limits"][0]["used"], 1);
+    }
+}
