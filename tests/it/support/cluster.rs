@@ -364,6 +364,12 @@ impl Cluster {
         self.client_with_seeds(&all)
     }
 
+    /// Connects a [`Client`] that has the admin role, and so may manage overrides.
+    pub(crate) async fn client_as_admin(&self) -> Client {
+        let builder = self.client().tls(self.credentials(Role::Admin));
+        connected(async || builder.clone().connect().await).await
+    }
+
     /// Connects an admin client to a node.
     pub(crate) async fn admin(&self, index: usize) -> Admin {
         self.admin_at(self.address(index)).await

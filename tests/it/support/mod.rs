@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(crate) use checker::{Granted, fullest_window, violations};
 pub(crate) use cluster::Cluster;
 pub(crate) use disk::Disk;
-use distributed_rate_limiter::client::ConnectError;
+use distributed_rate_limiter::client::{ConnectError, Error};
 use distributed_rate_limiter::node::clock::mono_now;
 pub(crate) use full_disk::write_until_storage_fails;
 pub(crate) use load::{Failure, History, Load, Workload};
@@ -63,6 +63,18 @@ pub(crate) async fn connected<T>(connect: impl AsyncFn() -> Result<T, ConnectErr
         match connect().await {
             Ok(connected) => return connected,
             Err(error) => assert!(mono_now() < deadline, "{error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Repeats `call` while the limiter is unavailable. Panics on any other error.
+pub(crate) async fn until_available<T>(call: impl AsyncFn() -> Result<T, Error>) -> T {
+    let deadline = mono_now().plus(HANG_TIMEOUT);
+    loop {
+        match call().await {
+            Ok(value) => return value,
+            Err(error) => assert!(error.is_unavailable() && mono_now() < deadline, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

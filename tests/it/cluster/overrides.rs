@@ -1,0 +1,85 @@
+//! Overrides that do not fit in memory survive a crash, a hand-off, and an export and import.
+//!
+//! `RATELIMIT_TEST_OVERRIDES=1000000` sets their number.
+
+use distributed_rate_limiter::{KeyOverride, Limit};
+use futures_util::stream::{self, StreamExt};
+
+use crate::support::{Cluster, HANG_TIMEOUT, until_available};
+
+const POLICIES: &str = "[policy.api]\nlimit = \"1/min\"\n";
+
+/// The number of requests in flight.
+const BATCH_SIZE: usize = 200;
+
+fn override_count() -> u64 {
+    std::env::var("RATELIMIT_TEST_OVERRIDES").map_or(20_000, |count| count.parse().unwrap())
+}
+
+/// Each key, and a limit that no other key has.
+fn overrides() -> Vec<(String, u64)> {
+    (0..override_count())
+        .map(|n| (format!("user-{n}"), 100 + n))
+        .collect()
+}
+
+/// Starts a node whose memory holds a tenth of the overrides.
+async fn start_small_node() -> Cluster {
+    let settings = format!("[table]\nmax_keys = {}\n", override_count() / 10);
+    Cluster::start_with(1, 1, POLICIES, &settings).await
+}
+
+async fn assert_all_apply(cluster: &Cluster, when: &str) {
+    let client = cluster.client().timeout(HANG_TIMEOUT).connect();
+    let client = client.await.unwrap();
+    for batch in overrides().chunks(BATCH_SIZE) {
+        let checks = batch.iter().map(|(key, _)| ("api", key.as_str()));
+        for ((key, limit), result) in batch.iter().zip(client.check_batch(checks).await) {
+            assert_eq!(result.unwrap().limit, *limit, "{key} {when}");
+        }
+    }
+    for (node, status) in cluster.statuses().await {
+        let in_memory = status.keys;
+        assert!(
+            in_memory < override_count() / 5,
+            "node {node} {when}: {in_memory} keys"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() {
+    let mut cluster = start_small_node().await;
+    let admin = &cluster.client_as_admin().await;
+    let set = |(key, limit): (String, u64)| async move {
+        let value = KeyOverride::limits(Limit::per_minute(limit).into());
+        until_available(async || admin.set_override("api", &key, value.clone()).await).await;
+    };
+    stream::iter(overrides())
+        .for_each_concurrent(BATCH_SIZE, set)
+        .await;
+    assert_all_apply(&cluster, "at first").await;
+
+    cluster.kill(0);
+    cluster.restart(0);
+    cluster.wait_balanced().await;
+    assert_all_apply(&cluster, "after a crash").await;
+
+    cluster.add();
+    cluster.wait_balanced().await;
+    assert_all_apply(&cluster, "after a hand-off").await;
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("overrides.jsonl");
+    let file = file.to_str().unwrap();
+    let (code, printed) = cluster.ctl(0, &["override", "export", file]);
+    assert_eq!(code, Some(0), "{printed}");
+    let exported = std::fs::read_to_string(file).unwrap().lines().count();
+    assert_eq!(exported as u64, override_count());
+    drop(cluster);
+
+    let cluster = start_small_node().await;
+    let (code, printed) = cluster.ctl(0, &["override", "import", file]);
+    assert_eq!(code, Some(0), "{printed}");
+    assert_all_apply(&cluster, "after an import").await;
+}
