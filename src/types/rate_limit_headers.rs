@@ -23,6 +23,8 @@ pub(crate) struct Quota<N> {
     pub(crate) permits: u64,
     /// Rendered only if it is a positive whole number of seconds.
     pub(crate) window_ms: u64,
+    /// Whether the permits are requests in progress, and not requests in a window.
+    pub(crate) is_concurrency: bool,
     /// `None` if another limit of the policy decided, or if the key's counts were unavailable.
     pub(crate) usage: Option<QuotaUsage>,
 }
@@ -94,7 +96,9 @@ fn ietf_values<N: Display + PartialEq>(
         let (name, permits) = (&quota.name, quota.permits.min(MAX_INTEGER));
         policies.push_str(separator(&policies));
         write!(policies, "\"{name}\";q={permits}")?;
-        if quota.window_ms > 0 && quota.window_ms.is_multiple_of(1000) {
+        if quota.is_concurrency {
+            policies.push_str(";qu=\"concurrent-requests\"");
+        } else if quota.window_ms > 0 && quota.window_ms.is_multiple_of(1000) {
             write!(policies, ";w={}", quota.window_ms / 1000)?;
         }
         if let Some(usage) = quota.usage {
@@ -123,6 +127,7 @@ mod tests {
             name,
             permits: 5,
             window_ms: 60_000,
+            is_concurrency: false,
             usage: Some(QuotaUsage {
                 remaining,
                 reset_after_ms: 59_001,
@@ -154,6 +159,22 @@ mod tests {
             };
             assert_eq!(render(HeaderStyle::Ietf, &[quota]), [expected]);
         }
+    }
+
+    #[test]
+    fn concurrency_has_a_quota_unit_instead_of_a_window() {
+        let quota = Quota {
+            window_ms: 0,
+            is_concurrency: true,
+            ..quota("jobs", 0, Some(1000))
+        };
+        assert_eq!(
+            render(HeaderStyle::Ietf, &[quota]),
+            [
+                "ratelimit-policy: \"jobs\";q=5;qu=\"concurrent-requests\"",
+                "ratelimit: \"jobs\";r=0;t=1",
+            ]
+        );
     }
 
     #[test]

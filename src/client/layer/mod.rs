@@ -472,6 +472,8 @@ fn add_decision_headers<'a>(
             name,
             permits: decision.limit,
             window_ms: ceil_millis(decision.window),
+            // The layer makes no reservations, so it cannot pass a concurrency limit.
+            is_concurrency: false,
             usage: Some(QuotaUsage {
                 remaining: decision.remaining,
                 reset_after_ms: ceil_millis(decision.reset_after),

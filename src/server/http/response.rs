@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::problem::{ApiError, BufferedResponse, Problem, json_response};
 use crate::api::GroupDecision;
-use crate::policy::{Limit, Limits};
+use crate::policy::{Limit, LimitKind, Limits};
 use crate::protocol::client::{CheckRequest, WireDecision, WireSource};
 use crate::protocol::http::{DecisionBody, DecisionsBody, DenialBody, NamedLimit};
 use crate::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
@@ -110,9 +110,10 @@ fn denial<'a, T>(
             continue;
         }
         violated_policies.push(name);
-        match limit {
-            Some(limit) => write!(detail, "policy `{policy}` allows {limit}; "),
-            None => write!(detail, "policy `{policy}` blocks this key; "),
+        match (limit, view.decision.limit) {
+            (Some(limit), _) => write!(detail, "policy `{policy}` allows {limit}; "),
+            (None, 0) => write!(detail, "policy `{policy}` blocks this key; "),
+            (None, permits) => write!(detail, "policy `{policy}` limits this key to {permits}; "),
         }
         .expect("writing to a string cannot fail");
     }
@@ -136,7 +137,7 @@ pub(super) struct GroupView<'a> {
 }
 
 impl<'a> GroupView<'a> {
-    /// `limits` are those that apply to each check's key.
+    /// `limits` are those of each check's key, unless it has a stored override.
     pub(super) const fn new(checks: &'a [CheckRequest<'a>], limits: &'a [Limits]) -> Self {
         Self { checks, limits }
     }
@@ -167,42 +168,39 @@ impl<'a> GroupView<'a> {
 pub(super) struct DecisionView<'a> {
     pub(super) policy: &'a str,
     pub(super) decision: WireDecision,
-    /// The limits that apply to the key.
+    /// The limits of the key, unless it has a stored override, which only its owner knows.
     pub(super) limits: &'a [Limit],
 }
 
 impl<'a> DecisionView<'a> {
     fn body(self) -> DecisionBody<'a> {
-        let named = |limit: Limit| NamedLimit {
+        let named = |&limit: &Limit| NamedLimit {
             name: self.quota_name(Some(limit)).to_string(),
             limit: limit.permits(),
             window_ms: limit.window_ms(),
         };
-        let limits = match self.limits {
+        let limits = match self.listed_limits() {
             [] | [_] => Vec::new(),
-            _ => self.listed_limits().map(named).collect(),
+            limits => limits.iter().map(named).collect(),
         };
         DecisionBody::new(self.policy, &self.decision, limits)
     }
 
-    /// `None` if no limit decided, as for a key that is unlimited or blocked.
+    /// `None` if no limit decided, as for a key that is unlimited or blocked, or if it is not among
+    /// [`Self::limits`]. That happens if the key has a stored override, the policy has just
+    /// changed, or the owner has rounded an inline window.
     fn deciding_limit(self) -> Option<Limit> {
         let (permits, window_ms) = (self.decision.limit, self.decision.window_ms);
         let mut limits = self.limits.iter().copied();
-        limits
-            .find(|limit| (limit.permits(), limit.window_ms()) == (permits, window_ms))
-            .or_else(|| Limit::from_millis(permits, window_ms))
+        limits.find(|limit| (limit.permits(), limit.window_ms()) == (permits, window_ms))
     }
 
-    /// The key's limits, or only the deciding one if it is not among them. That happens if the
-    /// policy has just changed, or the owner has rounded an inline window.
-    fn listed_limits(self) -> impl Iterator<Item = Limit> {
-        let deciding = self.deciding_limit();
-        let (known, other) = match deciding {
-            Some(limit) if self.limits.contains(&limit) => (self.limits, None),
-            _ => (&[][..], deciding),
-        };
-        known.iter().copied().chain(other)
+    /// [`Self::limits`], unless the decision shows that they do not apply.
+    fn listed_limits(self) -> &'a [Limit] {
+        match self.deciding_limit() {
+            Some(_) => self.limits,
+            None => &[],
+        }
     }
 
     fn quota_name(self, limit: Option<Limit>) -> QuotaName<'a> {
@@ -219,12 +217,25 @@ impl<'a> DecisionView<'a> {
             reset_after_ms: decision.reset_after_ms,
             retry_after_ms: (!decision.allowed).then_some(decision.retry_after_ms),
         });
-        self.listed_limits().map(move |limit| Quota {
+        let listed = self.listed_limits().iter().map(move |&limit| Quota {
             name: self.quota_name(Some(limit)),
             permits: limit.permits(),
             window_ms: limit.window_ms(),
+            is_concurrency: limit.kind() == LimitKind::Concurrency,
             usage: usage.filter(|_| Some(limit) == deciding),
-        })
+        });
+        let is_counted = !matches!(
+            decision.source,
+            WireSource::Degraded | WireSource::Unlimited | WireSource::Blocked
+        );
+        let unlisted = (is_counted && deciding.is_none()).then(|| Quota {
+            name: self.quota_name(None),
+            permits: decision.limit,
+            window_ms: decision.window_ms,
+            is_concurrency: decision.window_ms == 0,
+            usage,
+        });
+        listed.chain(unlisted)
     }
 }
 

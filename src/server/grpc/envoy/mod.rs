@@ -90,6 +90,7 @@ pub(super) struct EnvoyService {
     counters: Arc<EnvoyCounters>,
     unknown_domain_log: Mutex<LogThrottle>,
     unmatched_log: Mutex<LogThrottle>,
+    concurrency_log: Mutex<LogThrottle>,
 }
 
 #[tonic::async_trait]
@@ -131,6 +132,7 @@ impl EnvoyService {
             counters,
             unknown_domain_log: Mutex::default(),
             unmatched_log: Mutex::default(),
+            concurrency_log: Mutex::default(),
         }
     }
 
@@ -160,7 +162,7 @@ impl EnvoyService {
             deadline = self.deadline_after_denial(deadline);
             self.peek_all(&checks, GrpcCheck::cost, deadline).await
         } else {
-            fail_on_error(&reported)?;
+            self.fail_on_error(&reports, &reported)?;
             self.consume_all(&checks, deadline).await
         };
         let denied_now = !denied_early && decided.iter().any(is_over_limit);
@@ -171,7 +173,7 @@ impl EnvoyService {
             self.replace_cost_errors(&checks, &mut decided, deadline)
                 .await;
         } else {
-            fail_on_error(&decided)?;
+            self.fail_on_error(&checks, &decided)?;
             for check in &refunds {
                 let refund = check.refund(&self.dispatcher, deadline).await;
                 refund.map_err(|error| to_status(&error))?;
@@ -185,7 +187,7 @@ impl EnvoyService {
             let (check, result, was_peek) = match action {
                 DescriptorAction::Unmatched => return DescriptorOutcome::allowed(),
                 DescriptorAction::Unlimited => return DescriptorOutcome::unlimited(),
-                DescriptorAction::Blocked => return DescriptorOutcome::blocked(),
+                DescriptorAction::Blocked => return DescriptorOutcome::blocked(None),
                 DescriptorAction::Report(check) => (check, reported.next(), false),
                 DescriptorAction::Consume(check) => (check, decided.next(), denied_early),
                 DescriptorAction::Refund(check) => (check, after_refunds.next(), true),
@@ -278,6 +280,33 @@ impl EnvoyService {
         join_all(peeks).await;
     }
 
+    fn fail_on_error(&self, checks: &[&GrpcCheck], results: &[CheckResult]) -> Result<(), Status> {
+        for (check, result) in checks.iter().zip(results) {
+            match result {
+                Ok(_) => {}
+                Err(WireError::ReservationRequired) => return Err(self.reject_concurrency(check)),
+                Err(error) => return Err(to_status(error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Also logs the error, because Envoy hides it if it fails open.
+    fn reject_concurrency(&self, check: &GrpcCheck) -> Status {
+        let policy = check.policy_name();
+        if let Some(suppressed) = self.throttle(&self.concurrency_log) {
+            tracing::warn!(
+                policy,
+                suppressed,
+                "Envoy request failed: its key has a concurrency limit, which Envoy cannot release"
+            );
+        }
+        Status::failed_precondition(format!(
+            "the key has a concurrency limit under policy `{policy}`, but Envoy does not report \
+             when a request ends; remove that limit from the key's override"
+        ))
+    }
+
     fn deadline_after_denial(&self, deadline: MonoTime) -> MonoTime {
         let timeout = timeout_after_denial(self.dispatcher.time_until(deadline));
         self.dispatcher.now().plus(timeout)
@@ -332,11 +361,6 @@ impl EnvoyService {
 /// time, because an unresponsive owner must not make Envoy time out and fail open.
 fn timeout_after_denial(remaining: Duration) -> Duration {
     remaining / 2
-}
-
-fn fail_on_error(results: &[CheckResult]) -> Result<(), Status> {
-    let error = results.iter().find_map(|result| result.as_ref().err());
-    error.map_or(Ok(()), |error| Err(to_status(error)))
 }
 
 const fn as_denial(peeked: WireDecision) -> WireDecision {

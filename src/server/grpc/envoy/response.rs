@@ -57,9 +57,9 @@ impl DescriptorOutcome {
         }
     }
 
-    /// Reports a limit of zero, like Envoy's reference service. Its window is a day, because a
-    /// client that gets no reset time retries immediately.
-    pub(super) fn blocked() -> Self {
+    /// Reports a limit of zero, like Envoy's reference service. Without `retry_after_ms` it resets
+    /// in a day, because a client that gets no reset time retries immediately.
+    pub(super) fn blocked(retry_after_ms: Option<u64>) -> Self {
         Self {
             over_limit: true,
             remaining: 0,
@@ -68,8 +68,8 @@ impl DescriptorOutcome {
                 permits: 0,
                 window_ms: DAY_MS,
                 degraded: false,
-                reset_after_ms: DAY_MS,
-                retry_after_ms: None,
+                reset_after_ms: retry_after_ms.unwrap_or(DAY_MS),
+                retry_after_ms,
             }),
         }
     }
@@ -82,7 +82,7 @@ impl DescriptorOutcome {
                 return if decision.allowed {
                     Self::allowed()
                 } else {
-                    Self::blocked()
+                    Self::blocked(Some(decision.retry_after_ms))
                 };
             }
             Ok(decision) => Some(DecidingLimit::new(policy, decision)),
@@ -204,6 +204,7 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
             name: limit.policy.as_str(),
             permits: limit.permits,
             window_ms: limit.window_ms,
+            is_concurrency: limit.window_ms == 0,
             usage: Some(QuotaUsage {
                 remaining: outcome.remaining,
                 reset_after_ms: limit.reset_after_ms,
@@ -240,6 +241,7 @@ const fn status_code(over_limit: bool) -> i32 {
     }) as i32
 }
 
+/// A month or a year has 30 or 365 days in a descriptor's limit, and 31 or 366 in a calendar quota.
 const fn unit(window_ms: u64) -> Unit {
     match window_ms {
         1000 => Unit::Second,
@@ -247,8 +249,8 @@ const fn unit(window_ms: u64) -> Unit {
         3_600_000 => Unit::Hour,
         DAY_MS => Unit::Day,
         604_800_000 => Unit::Week,
-        2_592_000_000 => Unit::Month,
-        31_536_000_000 => Unit::Year,
+        2_592_000_000 | 2_678_400_000 => Unit::Month,
+        31_536_000_000 | 31_622_400_000 => Unit::Year,
         _ => Unit::Unknown,
     }
 }

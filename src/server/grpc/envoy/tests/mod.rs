@@ -3,6 +3,7 @@
 //! Responses are summarized as `OK` or `OVER`, followed for each descriptor by `ok` or `over` and
 //! `remaining/limit UNIT`.
 mod json;
+mod limit_types;
 mod rules;
 mod timeouts;
 

@@ -1,0 +1,98 @@
+//! Token buckets, calendar quotas, concurrency limits and stored overrides.
+
+use std::time::Duration;
+
+use super::{assert_steps, call};
+use crate::policy::KeyOverride;
+use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use crate::server::grpc::tests::TestNode;
+
+const LIMITS: &str = r#"
+    policy.api.limit = "3/hour"
+    policy.api.tier.pro = "50/day"
+    policy.bucket.limit = "1/hour burst 24"
+    policy.monthly.limit = "10/calendar-month"
+    [[envoy]]
+    domain = "edge"
+    rule = [
+        { match = [{ key = "user" }], policy = "api" },
+        { match = [{ key = "bucket" }], policy = "bucket" },
+        { match = [{ key = "monthly" }], policy = "monthly" },
+    ]
+"#;
+
+async fn set_override(node: &TestNode, key: &str, value: KeyOverride) {
+    let command = RequestBody::SetOverride {
+        target: PolicyKey::named("api", key),
+        value: Some(value),
+    };
+    let response = node.dispatcher().command(&command, Duration::from_secs(60));
+    assert_eq!(response.await, ResponseBody::Done);
+}
+
+fn limits(text: &str) -> KeyOverride {
+    KeyOverride::limits(text.parse().unwrap())
+}
+
+#[tokio::test]
+async fn token_buckets_and_calendar_quotas_report_their_unit() {
+    let node = TestNode::start(LIMITS).await;
+    set_override(&node, "a", limits("7/calendar-year")).await;
+    set_override(&node, "b", limits("1/hour burst 5")).await;
+    assert_steps(
+        &node,
+        &[
+            (&["bucket=1"], 20, "OK: ok 4/24 DAY"),
+            (&["bucket=1"], 5, "OVER: over 4/24 DAY"),
+            (&["monthly=1"], 4, "OK: ok 6/10 MONTH"),
+            (&["monthly=2"], 11, "OVER: over 10/10 MONTH"),
+            (&["user=a"], 1, "OK: ok 6/7 YEAR"),
+            (&["user=b"], 1, "OK: ok 4/5 UNKNOWN"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn stored_overrides_apply() {
+    let node = TestNode::start(LIMITS).await;
+    set_override(&node, "pro", KeyOverride::tier("pro")).await;
+    set_override(&node, "friend", limits("unlimited")).await;
+    let block = KeyOverride::blocked().expires_in(Duration::from_secs(3600));
+    set_override(&node, "foe", block).await;
+    assert_steps(
+        &node,
+        &[
+            (&["user=pro"], 20, "OK: ok 30/50 DAY"),
+            (
+                &["user=pro", "user=other"],
+                20,
+                "OVER: ok 30/50 DAY, over 3/3 HOUR",
+            ),
+            (&["user=friend"], 20, "OK: ok unlimited"),
+            (
+                &["user=pro", "user=foe"],
+                1,
+                "OVER: ok 30/50 DAY, over 0/0 DAY",
+            ),
+            (&["user=pro"], 30, "OK: ok 0/50 DAY"),
+        ],
+    )
+    .await;
+    let blocked = call(&node, &["user=foe"], 1).await.unwrap();
+    let reset = blocked.statuses[0].duration_until_reset.as_ref().unwrap();
+    assert!((1..=3700).contains(&reset.seconds), "{reset:?}");
+}
+
+#[tokio::test]
+async fn concurrency_limit_fails_the_call_and_counts_nothing() {
+    let node = TestNode::start(LIMITS).await;
+    set_override(&node, "a", limits("2 concurrent")).await;
+    for descriptor in ["user=a", "user=a hits:1"] {
+        let error = call(&node, &["user=b", descriptor], 1).await.unwrap_err();
+        assert_eq!(error.code(), tonic::Code::FailedPrecondition);
+        let expected = "concurrency limit under policy `api`";
+        assert!(error.message().contains(expected), "{error}");
+    }
+    assert_steps(&node, &[(&["user=b"], 3, "OK: ok 0/3 HOUR")]).await;
+}
