@@ -53,6 +53,7 @@ pub(super) trait Counter {
             } else {
                 self.wait_ms(permits - demand, context)
             },
+            starts_block: false,
         }
     }
 }

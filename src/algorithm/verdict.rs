@@ -22,6 +22,8 @@ pub struct Verdict {
     /// Milliseconds until the same request would be granted, assuming no other grants. Zero if it
     /// was granted.
     pub retry_after_ms: u64,
+    /// Whether this denial has blocked the key, because its policy has `block_for`.
+    pub starts_block: bool,
 }
 
 impl Verdict {

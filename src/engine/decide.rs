@@ -401,6 +401,7 @@ impl Decider {
                 remaining: limit.permits(),
                 reset_after_ms: 0,
                 retry_after_ms: 0,
+                starts_block: false,
             }
         };
         from_verdict(check, mode, verdict, now, None)
@@ -500,6 +501,9 @@ fn from_verdict(
     at: SlotTime,
     commit_seq: Option<u64>,
 ) -> PendingDecision {
+    if verdict.starts_block {
+        check.policy.counters.record_block_started();
+    }
     let shadow_denied = check.policy.policy.shadow && !verdict.granted;
     let counted = verdict.granted && mode == CheckMode::Consume;
     let retry_after_ms = if shadow_denied {

@@ -56,6 +56,12 @@ pub(crate) struct PolicyMetrics {
     pub(crate) degraded: u64,
     /// All degraded decisions, including peeks, in the order of [`DegradedReason::ALL`].
     pub(crate) degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
+    /// Denials that have blocked their key, because the policy has `block_for`.
+    pub(crate) blocks_started: u64,
+    pub(crate) overrides_set: u64,
+    pub(crate) overrides_deleted: u64,
+    /// Times that an admin has set a key's usage.
+    pub(crate) usages_set: u64,
 }
 
 /// Degraded decisions by outcome.
@@ -141,6 +147,10 @@ pub(crate) struct PolicyCounters {
     degraded: AtomicU64,
     /// `[allowed, denied]`, indexed by [`DegradedReason`].
     degraded_by_reason: [[AtomicU64; 2]; DegradedReason::ALL.len()],
+    blocks_started: AtomicU64,
+    overrides_set: AtomicU64,
+    overrides_deleted: AtomicU64,
+    usages_set: AtomicU64,
 }
 
 impl PolicyCounters {
@@ -159,7 +169,29 @@ impl PolicyCounters {
                 allowed: load(allowed),
                 denied: load(denied),
             }),
+            blocks_started: load(&self.blocks_started),
+            overrides_set: load(&self.overrides_set),
+            overrides_deleted: load(&self.overrides_deleted),
+            usages_set: load(&self.usages_set),
         }
+    }
+
+    pub(super) fn record_block_started(&self) {
+        self.blocks_started.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts an override that was set, or else deleted.
+    pub(super) fn record_override_change(&self, was_set: bool) {
+        let counter = if was_set {
+            &self.overrides_set
+        } else {
+            &self.overrides_deleted
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn record_usage_set(&self) {
+        self.usages_set.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn record_degraded_reason(&self, reason: DegradedReason, was_allowed: bool) {

@@ -531,9 +531,11 @@ impl Engine {
         self.check_available(target)?;
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
-        self.change_synced(query, on_evicted, |now, query| {
+        let barrier = self.change_synced(query, on_evicted, |now, query| {
             self.table().set_usage(now, query, used)
-        })
+        })?;
+        policy.counters.record_usage_set();
+        Ok(barrier)
     }
 
     /// See [`RequestBody::SetOverride`].
@@ -561,9 +563,11 @@ impl Engine {
             key: self.ipv6_prefix().group(target.key).into_owned(),
             value: value.clone(),
         });
-        self.change_synced(query, on_evicted, |now, query| {
+        let barrier = self.change_synced(query, on_evicted, |now, query| {
             self.table().set_override(now, query, entry.as_ref())
-        })
+        })?;
+        policy.counters.record_override_change(value.is_some());
+        Ok(barrier)
     }
 
     /// See [`RequestBody::GetOverride`].

@@ -287,7 +287,11 @@ impl<'a> LockedKey<'a> {
             return self.decided(verdict.blocked_for(blocked_ms), None);
         }
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
-        self.decided(verdict.blocked_for(blocked_ms), commit_seq)
+        let verdict = Verdict {
+            starts_block: true,
+            ..verdict.blocked_for(blocked_ms)
+        };
+        self.decided(verdict, commit_seq)
     }
 
     /// The time left of the block that `block_for` has imposed. Removing `block_for` from the

@@ -76,6 +76,7 @@ impl WindowCounts {
             remaining,
             reset_after_ms: window::bucket_expiry(limit, start).ms_since(now),
             retry_after_ms: 0,
+            starts_block: false,
         })
     }
 
@@ -147,6 +148,7 @@ impl WindowCounts {
             remaining,
             reset_after_ms: self.reset_after_ms(list, limit, now),
             retry_after_ms,
+            starts_block: false,
         }
     }
 

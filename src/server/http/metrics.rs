@@ -123,12 +123,18 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
 #[rustfmt::skip]
 fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
     let file_differs = status.policy_file_differs || !status.policy_file_error.is_empty();
+    let blocks = node.policies.iter()
+        .map(|policy| ([("policy", policy.policy.as_str())], policy.blocks_started));
     out.counters("ratelimit_checks", by_policy(node, "outcome", check_outcomes),
         "Checks decided by this node, by policy and outcome. Forwarded checks are counted by their owner. An allowed check is counted even if its commit then fails. Inline policies share the label `(from requests)`.")?;
     out.counters("ratelimit_denials", by_policy(node, "reason", denial_reasons),
         "Rejected checks, by policy and reason: over the limit, blocked, or an outage with on_failure = deny, which callers see as an error.")?;
     out.counters("ratelimit_degraded_answers", by_policy(node, "outcome", degraded_outcomes),
         "Decisions made by on_failure because the key's counts were unavailable, by policy and outcome.")?;
+    out.counters("ratelimit_blocks_started", blocks,
+        "Keys blocked by block_for, by policy. Checks during such a block are denied as over the limit.")?;
+    out.counters("ratelimit_key_changes", by_policy(node, "kind", key_changes),
+        "Overrides set or deleted, and usages set, by policy. They are counted by the key's owner.")?;
     out.counter("ratelimit_check_errors", status.errors,
         "Checks that returned an error, including grants that did not become durable in time. A cost above the limit counts as a denial instead.")?;
     out.counter("ratelimit_overloaded", status.overloaded,
@@ -168,6 +174,14 @@ const fn check_outcomes(policy: &PolicyMetrics) -> [(&'static str, u64); 4] {
         ("denied", policy.denied),
         ("shadow_denied", policy.shadow_denied),
         ("degraded", policy.degraded),
+    ]
+}
+
+const fn key_changes(policy: &PolicyMetrics) -> [(&'static str, u64); 3] {
+    [
+        ("set_override", policy.overrides_set),
+        ("delete_override", policy.overrides_deleted),
+        ("set_usage", policy.usages_set),
     ]
 }
 

@@ -211,11 +211,12 @@ async fn denial_reasons_and_commit_latencies_are_exported() {
         ("quarantine", 8.0),
         ("no_majority", 32.0),
         ("owner_unreachable", 128.0),
+        ("untrusted_clock", 512.0),
     ] {
         let labels = [("policy", "free"), ("reason", reason)];
         assert_eq!(metric("ratelimit_denials_total", &labels), expected);
     }
-    for (outcome, expected) in [("allowed", 85.0), ("denied", 168.0)] {
+    for (outcome, expected) in [("allowed", 341.0), ("denied", 680.0)] {
         let labels = [("policy", "free"), ("outcome", outcome)];
         assert_eq!(
             metric("ratelimit_degraded_answers_total", &labels),

@@ -85,6 +85,7 @@ impl MetricsSource for FixedMetrics {
                 degraded: 2,
                 degraded_by_reason: [(1, 0), (4, 8), (16, 32), (64, 128), (256, 512)]
                     .map(|(allowed, denied)| DegradedCounts { allowed, denied }),
+                ..PolicyMetrics::default()
             }],
             policies_version: 1_800_000_000,
             commit_bytes: 1 << 40,
