@@ -344,6 +344,8 @@ pub(crate) struct WireUsage {
     pub(crate) remaining: u64,
     /// The time until the whole limit is available again.
     pub(crate) reset_after_ms: u64,
+    /// `type` in the HTTP API.
+    #[serde(rename = "type")]
     pub(crate) kind: LimitKind,
 }
 

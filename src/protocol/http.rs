@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 
 use super::client::{WireDecision, WireUsage};
 use super::object::objects;
+use crate::policy::{OverrideEntry, OverrideLimits};
 use crate::types::Source;
 
 /// A key. Unlike a bare `Cow`, it borrows from the body even inside an `Option`.
@@ -15,11 +16,11 @@ use crate::types::Source;
 #[serde(transparent)]
 pub(crate) struct KeyField<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
-/// Inline limits.
+/// Inline limits, or those of an override.
 #[derive(Debug, Deserialize)]
 #[serde(
     untagged,
-    expecting = "`limit` must be a string such as \"100/min\", or a list of them"
+    expecting = "expected a string such as \"100/min\", or a list of them"
 )]
 pub(crate) enum LimitField {
     One(String),
@@ -89,6 +90,23 @@ pub(crate) struct ReserveBody<'a> {
 #[serde(deny_unknown_fields)]
 pub(crate) struct SettleBody {
     pub(crate) costs: Vec<u64>,
+}
+
+/// The body of `PUT /v1/keys/{policy}/{key}`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SetUsageBody {
+    pub(crate) used: Vec<Option<u64>>,
+}
+
+/// The body of `PUT /v1/overrides/{policy}/{key}`. It must have either `limits` or `tier`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SetOverrideBody {
+    pub(crate) limits: Option<LimitField>,
+    pub(crate) tier: Option<String>,
+    pub(crate) expires_in_ms: Option<u64>,
+    pub(crate) reset_day: Option<u8>,
 }
 
 /// The decision of one check.
@@ -162,6 +180,45 @@ pub(crate) enum BatchResult<'a> {
 #[derive(Debug, Serialize)]
 pub(crate) struct UsageBody {
     pub(crate) limits: Vec<WireUsage>,
+}
+
+/// A stored override.
+#[derive(Debug, Serialize)]
+pub(crate) struct OverrideBody {
+    policy: String,
+    key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tier: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_in_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reset_day: Option<u8>,
+}
+
+impl From<OverrideEntry> for OverrideBody {
+    fn from(OverrideEntry { policy, key, value }: OverrideEntry) -> Self {
+        let (limits, tier) = match value.limits {
+            OverrideLimits::Limits(limits) => (Some(limits.to_strings()), None),
+            OverrideLimits::Tier(name) => (None, Some(name)),
+        };
+        Self {
+            policy,
+            key,
+            limits,
+            tier,
+            expires_in_ms: value.expires_in_ms,
+            reset_day: value.reset_day,
+        }
+    }
+}
+
+/// The response to `GET /v1/overrides`.
+#[derive(Debug, Serialize)]
+pub(crate) struct OverridesBody {
+    pub(crate) overrides: Vec<OverrideBody>,
+    pub(crate) next_cursor: Option<String>,
 }
 
 /// An RFC 9457 problem details object, with the members of `T` as extensions.

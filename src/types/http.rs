@@ -23,7 +23,7 @@ pub enum KeyFrom {
 pub enum TokenRole {
     /// Check, reserve and read usage.
     Client,
-    /// Also reset keys, and read and replace the policies.
+    /// Also set and reset usage, manage overrides, and read and replace the policies.
     Admin,
 }
 

@@ -36,7 +36,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use self::api::{RestApi, checks, keys, policies, reservations};
+use self::api::{RestApi, checks, keys, overrides, policies, reservations};
 use self::connection::HyperServer;
 use self::fast_path::FastPath;
 pub(crate) use self::health::{MetricsSource, NodeMetrics};
@@ -247,6 +247,9 @@ impl HttpFrontend {
         let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
 
         let with_api = |methods: MethodRouter<Arc<RestApi>>| methods.with_state(Arc::clone(api));
+        let key = with_api(get(keys::usage).put(keys::set_usage).delete(keys::reset));
+        let key_override = get(overrides::get).put(overrides::put);
+        let key_override = with_api(key_override.delete(overrides::delete));
         #[rustfmt::skip]
         let routes = vec![
             ("/v1/check/{policy}", "GET, HEAD, POST", with_api(get(checks::check).post(checks::check))),
@@ -256,8 +259,11 @@ impl HttpFrontend {
             ("/v1/reservations/{token}", "DELETE", with_api(delete(reservations::cancel))),
             ("/v1/reservations/{token}/settle", "POST", with_api(post(reservations::settle))),
             ("/v1/reservations/{token}/renew", "POST", with_api(post(reservations::renew))),
-            ("/v1/keys/{policy}", "GET, DELETE", with_api(get(keys::usage).delete(keys::reset))),
-            ("/v1/keys/{policy}/{*key}", "GET, DELETE", with_api(get(keys::usage).delete(keys::reset))),
+            ("/v1/keys/{policy}", "GET, PUT, DELETE", key.clone()),
+            ("/v1/keys/{policy}/{*key}", "GET, PUT, DELETE", key),
+            ("/v1/overrides", "GET", with_api(get(overrides::list))),
+            ("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),
+            ("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
             ("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
             ("/healthz", "GET, HEAD", get(health::healthz)),
             ("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),

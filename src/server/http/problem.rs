@@ -84,10 +84,13 @@ problems! {
     KeyTooLong => ("key-too-long", BAD_REQUEST, "Key too long"),
     CostAboveLimit => ("cost-above-limit", BAD_REQUEST, "Cost exceeds the limit"),
     InlineLimitsDisabled => ("inline-limits-disabled", BAD_REQUEST, "Inline limits are disabled"),
-    InvalidLimit => ("invalid-limit", BAD_REQUEST, "Invalid inline limit"),
+    InvalidLimit => ("invalid-limit", BAD_REQUEST, "Invalid limit"),
+    InvalidArgument => ("invalid-argument", BAD_REQUEST, "Invalid override, usage or time to live"),
+    ReservationRequired => ("reservation-required", BAD_REQUEST, "Reservation required"),
     BatchTooLarge => ("batch-too-large", BAD_REQUEST, "Too many checks"),
     BadRequest => ("bad-request", BAD_REQUEST, "Invalid request"),
     UnknownReservation => ("unknown-reservation", NOT_FOUND, "Unknown reservation"),
+    NoOverride => ("no-override", NOT_FOUND, "The key has no override"),
     TooManyReservations => ("too-many-reservations", CONFLICT, "Too many open reservations"),
     InvalidPolicies => ("invalid-policies", UNPROCESSABLE_ENTITY, "Invalid policy file"),
     PoliciesChanged => ("policies-changed", PRECONDITION_FAILED, "The policies have changed"),
@@ -144,6 +147,8 @@ impl From<&WireError> for Problem {
             WireError::CostAboveLimit { .. } => Self::CostAboveLimit,
             WireError::InlineLimitsDisabled => Self::InlineLimitsDisabled,
             WireError::InvalidInlineLimit { .. } => Self::InvalidLimit,
+            WireError::InvalidArgument { .. } => Self::InvalidArgument,
+            WireError::ReservationRequired => Self::ReservationRequired,
             WireError::BatchTooLarge { .. } => Self::BatchTooLarge,
             WireError::UnknownReservation => Self::UnknownReservation,
             WireError::TooManyReservations { .. } => Self::TooManyReservations,
@@ -156,10 +161,7 @@ impl From<&WireError> for Problem {
             | WireError::CountsUnavailable { .. }
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
-            WireError::Malformed { .. }
-            | WireError::RoleRefused { .. }
-            | WireError::ReservationRequired
-            | WireError::InvalidArgument { .. } => Self::BadRequest,
+            WireError::Malformed { .. } | WireError::RoleRefused { .. } => Self::BadRequest,
         }
     }
 }
@@ -295,11 +297,22 @@ impl From<AccessError> for ApiError {
 const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 /// Counts responses and errors for `/metrics`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct HttpCounters {
     responses: [AtomicU64; STATUS_CLASSES.len()],
     errors: [AtomicU64; Problem::ALL.len()],
     failed_handshakes: AtomicU64,
+}
+
+// Arrays implement `Default` only up to 32 elements.
+impl Default for HttpCounters {
+    fn default() -> Self {
+        Self {
+            responses: Default::default(),
+            errors: [const { AtomicU64::new(0) }; Problem::ALL.len()],
+            failed_handshakes: AtomicU64::new(0),
+        }
+    }
 }
 
 impl HttpCounters {

@@ -11,8 +11,7 @@ use http::header::{ACCEPT, CONTENT_TYPE};
 use tokio::time::timeout;
 
 use super::problem::{ApiError, Problem};
-use crate::policy::Limits;
-use crate::policy::RawLimit;
+use crate::policy::{LimitError, Limits, RawLimit};
 use crate::protocol::object::Object;
 use crate::server::per_host::{PerHostQuota, QuotaPermit};
 
@@ -82,6 +81,8 @@ pub(super) enum Param {
     Limit,
     TimeoutMs,
     InSync,
+    Cursor,
+    Policy,
 }
 
 impl Param {
@@ -92,6 +93,8 @@ impl Param {
             Self::Limit => "limit",
             Self::TimeoutMs => "timeout_ms",
             Self::InSync => "in_sync",
+            Self::Cursor => "cursor",
+            Self::Policy => "policy",
         }
     }
 }
@@ -104,6 +107,8 @@ pub(super) struct QueryParams<'a> {
     pub(super) limit: Option<Vec<Cow<'a, str>>>,
     pub(super) timeout: Option<Duration>,
     pub(super) in_sync: bool,
+    pub(super) cursor: Option<Cow<'a, str>>,
+    pub(super) policy: Option<Cow<'a, str>>,
 }
 
 impl<'a> QueryParams<'a> {
@@ -128,6 +133,8 @@ impl<'a> QueryParams<'a> {
                 Param::TimeoutMs => params.timeout.replace(parse_timeout(&value)?).is_some(),
                 Param::InSync if value == "1" => std::mem::replace(&mut params.in_sync, true),
                 Param::InSync => return Err(bad_request("`in_sync` must be 1")),
+                Param::Cursor => params.cursor.replace(value).is_some(),
+                Param::Policy => params.policy.replace(value).is_some(),
             };
             if is_duplicate {
                 return Err(bad_request(format!("duplicate parameter `{name}`")));
@@ -137,23 +144,51 @@ impl<'a> QueryParams<'a> {
     }
 
     pub(super) fn inline_limits(&self) -> Result<Option<Vec<RawLimit>>, ApiError> {
-        self.limit.as_deref().map(parse_limits).transpose()
+        self.limit.as_deref().map(parse_inline_limits).transpose()
     }
 }
 
-/// Parses inline limits.
-pub(super) fn parse_limits(texts: &[impl Borrow<str>]) -> Result<Vec<RawLimit>, ApiError> {
-    let limits = texts.join(";").parse::<Limits>().map_err(|error| {
-        // The error quotes the input.
-        let error = error.to_string();
-        let error = truncate(&error, 4 * MAX_QUOTED_CHARS);
-        Problem::InvalidLimit.with_detail(format!("invalid `limit`: {error}"))
-    })?;
+/// Parses the limits in `field`. An error names the entry that is wrong, if there are several.
+pub(super) fn parse_limits(field: &str, texts: &[impl Borrow<str>]) -> Result<Limits, ApiError> {
+    if let [text] = texts {
+        let text: &str = text.borrow();
+        return text.parse().map_err(|error| invalid_limit(field, &error));
+    }
+    let mut all = Vec::new();
+    for (index, text) in texts.iter().enumerate() {
+        let limits = str::parse(text.borrow()).and_then(require_counted);
+        let limits = limits.map_err(|error| invalid_limit(&format!("{field}[{index}]"), &error))?;
+        all.extend_from_slice(limits.as_slice());
+    }
+    let count = all.len();
+    Limits::new(all).ok_or_else(|| invalid_limit(field, &LimitError::Count { count }))
+}
+
+/// Parses the `limit` of a check.
+pub(super) fn parse_inline_limits(texts: &[impl Borrow<str>]) -> Result<Vec<RawLimit>, ApiError> {
+    let limits = require_counted(parse_limits("limit", texts)?);
+    let limits = limits.map_err(|error| invalid_limit("limit", &error))?;
     Ok(limits
         .as_slice()
         .iter()
         .map(|&limit| limit.into())
         .collect())
+}
+
+/// Rejects `unlimited` and `blocked`.
+fn require_counted(limits: Limits) -> Result<Limits, LimitError> {
+    if limits.is_counted() {
+        return Ok(limits);
+    }
+    let text = limits.to_string();
+    Err(LimitError::NotAlone { text })
+}
+
+fn invalid_limit(field: &str, error: &LimitError) -> ApiError {
+    // The error quotes the input.
+    let error = error.to_string();
+    let error = truncate(&error, 4 * MAX_QUOTED_CHARS);
+    Problem::InvalidLimit.with_detail(format!("invalid `{field}`: {error}"))
 }
 
 fn unknown_param(name: &str, allowed: &[Param]) -> ApiError {
@@ -326,7 +361,21 @@ pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
 pub(super) fn parse_json<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ApiError> {
     serde_json::from_slice(bytes)
         .map(|Object(value)| value)
-        .map_err(|error| bad_request(format!("invalid body: {error}; see /openapi.json")))
+        .map_err(|error| {
+            let field = error.is_data().then(|| invalid_field::<T>(bytes)).flatten();
+            let what = field.map_or_else(|| "body".to_owned(), |field| format!("`{field}`"));
+            bad_request(format!("invalid {what}: {error}; see /openapi.json"))
+        })
+}
+
+/// Returns the path of the field that makes a body invalid, such as `checks[1].cost`. This is a
+/// second pass, so that valid bodies do not pay for tracking the path.
+#[cold]
+fn invalid_field<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Option<String> {
+    let mut deserializer = serde_json::Deserializer::from_slice(bytes);
+    let error = serde_path_to_error::deserialize::<_, Object<T>>(&mut deserializer).err()?;
+    let path = error.path().to_string();
+    (path != ".").then(|| truncate(&path, MAX_QUOTED_CHARS).to_owned())
 }
 
 pub(super) fn bad_request(detail: impl Into<String>) -> ApiError {
@@ -346,6 +395,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::protocol::http::ChecksBody;
 
     const ALL_PARAMS: &[Param] = &[Param::Key, Param::Cost, Param::TimeoutMs, Param::InSync];
 
@@ -355,9 +405,9 @@ mod tests {
         let expected = QueryParams {
             key: Some("a b c+".into()),
             cost: Some(3),
-            limit: None,
             timeout: Some(Duration::from_millis(50)),
             in_sync: true,
+            ..QueryParams::default()
         };
         let query = "cost=3&key=a%20b+c%2B&timeout_ms=50&in_sync=1&";
         assert_eq!(parse(query).unwrap(), expected);
@@ -386,6 +436,55 @@ mod tests {
             QueryParams::parse(None, &[]).unwrap(),
             QueryParams::default()
         );
+    }
+
+    #[test]
+    fn invalid_limits_are_named_by_their_position() {
+        for (texts, expected) in [
+            (
+                &["5/fortnight"][..],
+                "invalid `limit`: `fortnight` is not a unit",
+            ),
+            (
+                &["1/s", "5/month"],
+                "invalid `limit[1]`: `month` has no fixed length; write 30day",
+            ),
+            (
+                &["blocked", "1/s"],
+                "invalid `limit[0]`: `blocked` must stand alone",
+            ),
+            (
+                &["unlimited"],
+                "invalid `limit`: `unlimited` must stand alone",
+            ),
+            (
+                &["1/s; 2/s; 3/s", "4/s; 5/s"],
+                "invalid `limit`: expected 1 to 4 limits, not 5",
+            ),
+            (&[], "invalid `limit`: expected 1 to 4 limits, not 0"),
+        ] {
+            let error = parse_inline_limits(texts).unwrap_err();
+            assert!(error.detail().starts_with(expected), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn invalid_body_is_reported_with_its_field() {
+        for (body, expected) in [
+            (
+                r#"{"checks": [{"policy": "a"}, {"cost": -1}]}"#,
+                "invalid `checks[1].cost`: ",
+            ),
+            (
+                r#"{"checks": [{"key": "k"}]}"#,
+                "invalid `checks[0]`: missing field `policy`",
+            ),
+            ("{}", "invalid body: missing field `checks`"),
+            (r#"{"checks": ["#, "invalid body: EOF"),
+        ] {
+            let error = parse_json::<ChecksBody<'_>>(body.as_bytes()).unwrap_err();
+            assert!(error.detail().starts_with(expected), "{error:?}");
+        }
     }
 
     proptest! {

@@ -20,7 +20,7 @@ use crate::server::auth::Caller;
 use crate::server::http::key_source::HeaderLookup;
 use crate::server::http::problem::{ApiError, BufferedResponse, Problem};
 use crate::server::http::request::{
-    BufferedBody, Param, QueryParams, bad_request, decode_path, parse_json, parse_limits,
+    BufferedBody, Param, QueryParams, bad_request, decode_path, parse_inline_limits, parse_json,
     require_json,
 };
 use crate::server::http::response::{DecisionView, GroupView, json};
@@ -191,7 +191,10 @@ pub(in crate::server::http) async fn batch(request: ApiRequest, body: Body) -> A
 }
 
 /// Authorizes and validates the checks of one request, before any of them is counted. Returns them
-/// together with the limits that apply to each.
+/// together with the limits that each has without a stored override.
+///
+/// Errors that depend on an override, such as a cost above a configured policy's limit, are left to
+/// the key's owner. The request's other checks are then rolled back.
 pub(super) fn validate_group<'a, 'body>(
     request: &'body ApiRequest,
     checks: &'a mut [CheckBody<'body>],
@@ -217,7 +220,7 @@ fn validate<'a, 'body>(
         missing => missing.insert(KeyField(request.default_key()?)),
     };
     let inline = check.limit.as_ref();
-    let inline = inline.map(|limit| parse_limits(limit.as_slice()));
+    let inline = inline.map(|limit| parse_inline_limits(limit.as_slice()));
     let policy = policy_ref(&check.policy, inline.transpose()?);
     let check = CheckRequest {
         target: PolicyKey { policy, key },

@@ -1,4 +1,4 @@
-//! Reads or resets the counts of one key.
+//! Reads, sets or resets the counts of one key.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -7,39 +7,45 @@ use axum::body::Body;
 use http::StatusCode;
 
 use super::{ApiRequest, ApiResult, policy_ref};
-use crate::policy::RawLimit;
+use crate::policy::{MAX_LIMITS, RawLimit};
 use crate::protocol::client::{PolicyKey, RequestBody};
-use crate::protocol::http::UsageBody;
+use crate::protocol::http::{SetUsageBody, UsageBody};
 use crate::server::auth::{AccessError, Caller};
 use crate::server::http::problem::{ApiError, Problem};
-use crate::server::http::request::{Param, decode_path};
+use crate::server::http::request::{Param, decode_path, parse_json};
 use crate::server::http::response::json;
 
-/// A request to `/v1/keys/{policy}/{key}`, or to `/v1/keys/{policy}?key=…`.
+const PATH: &str = "/v1/keys/";
+const PARAMS: &[Param] = &[Param::Limit, Param::TimeoutMs];
+
+/// A request to `PREFIX/{policy}/{key}`, or to `PREFIX/{policy}?key=…`.
 ///
 /// The second form exists because URL libraries remove the path segments `.` and `..`, even if they
 /// are percent-encoded, and some proxies merge slashes.
-struct KeyRequest<'a> {
+pub(super) struct KeyRequest<'a> {
     policy: Cow<'a, str>,
     key: Cow<'a, str>,
     inline: Option<Vec<RawLimit>>,
-    timeout: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl<'a> KeyRequest<'a> {
-    /// Applies `authorize` to the policy before it looks at the rest of the request.
-    fn parse(
+    /// Applies `authorize` to the policy before it looks at the rest of the request. `params` are
+    /// the query parameters that are allowed besides `key`.
+    pub(super) fn parse(
         request: &'a ApiRequest,
+        prefix: &str,
+        params: &[Param],
         authorize: fn(&Caller, &str) -> Result<(), AccessError>,
     ) -> Result<Self, ApiError> {
-        let mut segments = request.path_after("/v1/keys/").splitn(2, '/');
+        let mut segments = request.path_after(prefix).splitn(2, '/');
         let policy = decode_path(segments.next().unwrap_or_default())?;
         authorize(&request.caller, &policy)?;
         let (key, query) = if let Some(key) = segments.next() {
-            let query = request.query(&[Param::Limit, Param::TimeoutMs])?;
+            let query = request.query(params)?;
             (decode_path(key)?, query)
         } else {
-            let mut query = request.query(&[Param::Key, Param::Limit, Param::TimeoutMs])?;
+            let mut query = request.query(&[&[Param::Key], params].concat())?;
             let key = query.key.take().ok_or_else(|| {
                 Problem::KeyEmpty.with_detail("missing key; append it to the path, or pass `key`")
             })?;
@@ -53,7 +59,7 @@ impl<'a> KeyRequest<'a> {
         })
     }
 
-    fn target(&self) -> PolicyKey<'_> {
+    pub(super) fn target(&self) -> PolicyKey<'_> {
         PolicyKey {
             policy: policy_ref(&self.policy, self.inline.clone()),
             key: &self.key,
@@ -63,21 +69,36 @@ impl<'a> KeyRequest<'a> {
 
 /// `GET /v1/keys/{policy}/{key}`.
 pub(in crate::server::http) async fn usage(request: ApiRequest) -> ApiResult {
-    let key = KeyRequest::parse(&request, Caller::may_check)?;
+    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_check)?;
     let dispatcher = &request.api.dispatcher;
     let limits = dispatcher.usage(key.target(), key.timeout).await?;
     Ok(json(StatusCode::OK, &UsageBody { limits }).map(Body::from))
 }
 
+/// `PUT /v1/keys/{policy}/{key}`.
+pub(in crate::server::http) async fn set_usage(
+    request: ApiRequest,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_administer)?;
+    let SetUsageBody { used } = parse_json(request.read_json(body).await?.bytes())?;
+    // Only the owner knows the key's limits, but a long list would not fit in a request to it.
+    if used.len() > MAX_LIMITS {
+        return Err(Problem::InvalidArgument.with_detail(format!(
+            "`used` has {} entries, but a key has at most {MAX_LIMITS} limits; send one for each",
+            used.len()
+        )));
+    }
+    let target = key.target();
+    let command = RequestBody::SetUsage { target, used };
+    request.change(&command, key.timeout).await
+}
+
 /// `DELETE /v1/keys/{policy}/{key}`.
 pub(in crate::server::http) async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(&request, Caller::may_administer)?;
+    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_administer)?;
     let reset = RequestBody::Reset {
         target: key.target(),
     };
-    let response = request.api.dispatcher.command(&reset, key.timeout).await;
-    match response.into_error() {
-        None => Ok(StatusCode::NO_CONTENT),
-        Some(error) => Err(error.into()),
-    }
+    request.change(&reset, key.timeout).await
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod checks;
 pub(super) mod keys;
+pub(super) mod overrides;
 pub(super) mod policies;
 pub(super) mod reservations;
 
@@ -15,14 +16,14 @@ use axum::extract::FromRequestParts;
 use axum::response::Response;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{HeaderMap, Uri};
+use http::{HeaderMap, StatusCode, Uri};
 
 use super::key_source::{HeaderLookup, KeySource};
 use super::problem::ApiError;
 use super::request::{BodyReader, BufferedBody, HttpLimits, Param, QueryParams, require_json};
 use super::response::ResponseRenderer;
 use crate::policy::RawLimit;
-use crate::protocol::client::{Namespace, PolicyRef};
+use crate::protocol::client::{Namespace, PolicyRef, RequestBody};
 use crate::server::auth::{Authenticator, Caller};
 use crate::server::dispatch::Dispatcher;
 use crate::server::tcp::RemoteAddress;
@@ -133,6 +134,17 @@ impl ApiRequest {
     async fn read_json(&self, body: Body) -> Result<BufferedBody, ApiError> {
         require_json(&self.headers)?;
         self.read(body, self.api.limits.max_body_bytes).await
+    }
+
+    /// Executes a command that changes a key, and responds with 204 once the change is durable.
+    async fn change(
+        &self,
+        command: &RequestBody<'_>,
+        timeout: Duration,
+    ) -> Result<StatusCode, ApiError> {
+        let response = self.api.dispatcher.command(command, timeout).await;
+        response.into_result()?;
+        Ok(StatusCode::NO_CONTENT)
     }
 }
 

@@ -113,8 +113,8 @@ async fn unknown_content_types_methods_and_paths_are_rejected() {
     for (start, status, allow) in [
         ("PUT /v1/check/free?key=a", 405, Some("GET, HEAD, POST")),
         ("GET /v1/check", 405, Some("POST")),
-        ("PATCH /v1/keys/free/a", 405, Some("GET, DELETE")),
-        ("HEAD /v1/keys/free/a", 405, Some("GET, DELETE")),
+        ("PATCH /v1/keys/free/a", 405, Some("GET, PUT, DELETE")),
+        ("HEAD /v1/keys/free/a", 405, Some("GET, PUT, DELETE")),
         ("POST /healthz", 405, Some("GET, HEAD")),
         ("HEAD /healthz", 200, None),
         ("GET /v1/keys/free/", 404, None),

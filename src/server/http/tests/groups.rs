@@ -69,7 +69,7 @@ async fn denial_by_the_last_check_counts_none_and_describes_every_policy() {
     assert_eq!(node.used("tiers/t").await, [3, 3]);
 }
 
-/// Checks that are invalid, and the code of their problem.
+/// Checks that any node can tell are invalid, and the code of their problem.
 fn invalid_checks() -> Vec<(Value, &'static str)> {
     let inline = |policy: &str, limit: Value| json!({"policy": policy, "key": "k", "limit": limit});
     let five = json!(["1/s", "1/2s", "1/3s", "1/4s", "1/5s"]);
@@ -79,7 +79,6 @@ fn invalid_checks() -> Vec<(Value, &'static str)> {
         (check("user", "", 1), "key-empty"),
         (json!({"policy": "user"}), "key-empty"),
         (check("user", &"k".repeat(257), 1), "key-too-long"),
-        (check("tiers", "k", 6), "cost-above-limit"),
         (above, "cost-above-limit"),
         (inline("own", json!("often")), "invalid-limit"),
         (inline("own", json!("unlimited")), "invalid-limit"),
@@ -123,6 +122,20 @@ async fn request_that_is_invalid_in_any_part_is_never_counted() {
     let labels = [("policy", "user"), ("outcome", "allowed")];
     assert!(metrics::value(&metrics, "ratelimit_checks_total", &labels) < 1.0);
 
+    // A key may have an override, so only its owner can tell that a cost is above its limit.
+    let request = json!({"checks": [valid, check("tiers", "k", 6)]});
+    for path in ["/v1/check", "/v1/reservations"] {
+        let reply = node.post(path, &request).await;
+        assert_eq!(
+            (reply.status, reply.code().as_str()),
+            (400, "cost-above-limit")
+        );
+        let body = reply.json();
+        assert!(body["detail"].as_str().unwrap().starts_with("checks[1]: "));
+        assert_eq!(body["may_have_counted"], false);
+        assert_eq!(node.used("user/u").await, [0]);
+    }
+
     // In shadow mode a cost above the limit is not an error.
     let request = json!({"checks": [valid, check("trial", "k", 2)]});
     let reply = node.post("/v1/check", &request).await;
@@ -133,7 +146,8 @@ async fn request_that_is_invalid_in_any_part_is_never_counted() {
 async fn requests_of_a_batch_succeed_or_fail_by_themselves() {
     let node = TestNode::start(POLICIES);
     let (mut requests, mut expected) = (Vec::new(), Vec::new());
-    for (invalid, code) in invalid_checks() {
+    let above = (check("tiers", "k", 6), "cost-above-limit");
+    for (invalid, code) in invalid_checks().into_iter().chain([above]) {
         requests.push(json!({"checks": [check("user", "never", 1), invalid]}));
         requests.push(json!({"checks": [check("user", "u", 1)]}));
         expected.extend([json!(code), json!(true)]);
@@ -234,8 +248,10 @@ async fn usage_lists_every_limit_and_reaches_any_key() {
         assert!(limit["reset_after_ms"].take().as_u64().unwrap() > 0);
     }
     let expected = json!({"limits": [
-        {"limit": 5, "window_ms": 3_600_000, "used": 2, "remaining": 3, "reset_after_ms": null},
-        {"limit": 8, "window_ms": 86_400_000, "used": 2, "remaining": 6, "reset_after_ms": null},
+        {"limit": 5, "window_ms": 3_600_000, "used": 2, "remaining": 3, "reset_after_ms": null,
+         "type": "sliding_window"},
+        {"limit": 8, "window_ms": 86_400_000, "used": 2, "remaining": 6, "reset_after_ms": null,
+         "type": "sliding_window"},
     ]});
     assert_eq!(usage, expected);
     for (start, code) in [

@@ -303,4 +303,19 @@ async fn bodies_of_a_real_node_have_exactly_the_documented_members() {
     ] {
         send(path, start, json!({}), status).await;
     }
+    let (key, stored) = ("/v1/keys/{policy}/{key}", "/v1/overrides/{policy}/{key}");
+    let full = json!({"limits": "9/calendar-month", "expires_in_ms": 3_600_000, "reset_day": 2});
+    for (method, path, body, status) in [
+        ("PUT", key, json!({"used": [1, null]}), 204),
+        ("PUT", key, json!({"used": [1]}), 400),
+        ("GET", stored, json!({}), 404),
+        ("PUT", stored, json!({"tier": "none"}), 400),
+        ("PUT", stored, full, 204),
+        ("GET", stored, json!({}), 200),
+        ("GET", "/v1/overrides", json!({}), 200),
+        ("DELETE", stored, json!({}), 204),
+    ] {
+        let start = format!("{method} {}", path.replace("{policy}/{key}", "api/k"));
+        send(path, &start, body, status).await;
+    }
 }

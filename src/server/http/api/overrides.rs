@@ -1,0 +1,142 @@
+//! Sets, reads, deletes and lists the overrides that are stored with keys.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use http::StatusCode;
+
+use super::keys::KeyRequest;
+use super::{ApiRequest, ApiResult};
+use crate::api::{OverrideCursor, OverridePage};
+use crate::policy::{KeyOverride, MAX_POLICY_NAME_BYTES};
+use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::protocol::http::{OverrideBody, OverridesBody, SetOverrideBody};
+use crate::server::auth::Caller;
+use crate::server::http::problem::{ApiError, Problem};
+use crate::server::http::request::{Param, bad_request, parse_json, parse_limits};
+use crate::server::http::response::json;
+
+/// A listing stops reading the owners' pages once it has this many overrides.
+const TARGET_PAGE_SIZE: usize = 1000;
+
+/// `PUT /v1/overrides/{policy}/{key}`.
+pub(in crate::server::http) async fn put(
+    request: ApiRequest,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let key = parse_key(&request)?;
+    let value = to_override(parse_json(request.read_json(body).await?.bytes())?)?;
+    let command = RequestBody::SetOverride {
+        target: key.target(),
+        value: Some(value),
+    };
+    request.change(&command, key.timeout).await
+}
+
+/// `DELETE /v1/overrides/{policy}/{key}`.
+pub(in crate::server::http) async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
+    let key = parse_key(&request)?;
+    let command = RequestBody::SetOverride {
+        target: key.target(),
+        value: None,
+    };
+    request.change(&command, key.timeout).await
+}
+
+/// `GET /v1/overrides/{policy}/{key}`.
+pub(in crate::server::http) async fn get(request: ApiRequest) -> ApiResult {
+    let key = parse_key(&request)?;
+    let command = RequestBody::GetOverride {
+        target: key.target(),
+    };
+    let mut page = read(&request, &command, key.timeout).await?;
+    let entry = page.entries.pop().ok_or_else(|| {
+        Problem::NoOverride.with_detail("the key has no override, so limits.toml sets its limits")
+    })?;
+    Ok(json(StatusCode::OK, &OverrideBody::from(entry)).map(Body::from))
+}
+
+/// `GET /v1/overrides`.
+///
+/// An owner's page covers only a few slots and is often empty, so this joins as many as it can in
+/// half of the timeout. The other half is left for the last of them to finish.
+pub(in crate::server::http) async fn list(request: ApiRequest) -> ApiResult {
+    let query = request.query(&[Param::Cursor, Param::Policy, Param::TimeoutMs])?;
+    let policy = query.policy.as_deref();
+    match policy {
+        Some(policy) => request.caller.may_administer(policy)?,
+        None => request.caller.may_administer_all()?,
+    }
+    let first = query.cursor.as_deref().map(str::parse).transpose();
+    let first = first.map_err(|_| {
+        bad_request("invalid `cursor`; send the previous page's `next_cursor`, or none to start")
+    })?;
+    let first = first.unwrap_or(OverrideCursor(0));
+
+    let (dispatcher, timeout) = (&request.api.dispatcher, request.api.timeout(&query));
+    let deadline = dispatcher.now().plus(timeout);
+    let (mut overrides, mut next) = (Vec::new(), Some(first));
+    while let Some(cursor) = next {
+        let command = RequestBody::ListOverrides { cursor: cursor.0 };
+        let page = match read(&request, &command, dispatcher.time_until(deadline)).await {
+            Ok(page) => page,
+            Err(error) if cursor == first => return Err(error),
+            // The next request starts here, and reports the error if it persists.
+            Err(_) => break,
+        };
+        let entries = page.entries.into_iter();
+        let entries = entries.filter(|entry| policy.is_none_or(|name| name == entry.policy));
+        overrides.extend(entries.map(OverrideBody::from));
+        next = page.next;
+        if overrides.len() >= TARGET_PAGE_SIZE || dispatcher.time_until(deadline) < timeout / 2 {
+            break;
+        }
+    }
+    let body = OverridesBody {
+        overrides,
+        next_cursor: next.map(|cursor| cursor.to_string()),
+    };
+    Ok(json(StatusCode::OK, &body).map(Body::from))
+}
+
+fn parse_key(request: &ApiRequest) -> Result<KeyRequest<'_>, ApiError> {
+    let params = [Param::TimeoutMs];
+    KeyRequest::parse(request, "/v1/overrides/", &params, Caller::may_administer)
+}
+
+/// The key's owner checks the rest, because that depends on its policy.
+fn to_override(body: SetOverrideBody) -> Result<KeyOverride, ApiError> {
+    let invalid = |detail: &str| Err(Problem::InvalidArgument.with_detail(detail));
+    let value = match (body.limits, body.tier) {
+        (Some(limits), None) => KeyOverride::limits(parse_limits("limits", limits.as_slice())?),
+        // It might not fit in a request to the owner.
+        (None, Some(tier)) if tier.len() > MAX_POLICY_NAME_BYTES => {
+            return invalid("`tier` is too long to be the name of a tier");
+        }
+        (None, Some(tier)) => KeyOverride::tier(tier),
+        (Some(_), Some(_)) => return invalid("send either `limits` or `tier`, not both"),
+        (None, None) => {
+            return invalid("send `limits`, such as [\"600/min\"] or [\"blocked\"], or a `tier`");
+        }
+    };
+    Ok(KeyOverride {
+        expires_in_ms: body.expires_in_ms,
+        reset_day: body.reset_day,
+        ..value
+    })
+}
+
+async fn read(
+    request: &ApiRequest,
+    command: &RequestBody<'_>,
+    timeout: Duration,
+) -> Result<OverridePage, ApiError> {
+    match request.api.dispatcher.command(command, timeout).await {
+        ResponseBody::Overrides { entries, next } => Ok(OverridePage {
+            entries,
+            next: next.map(OverrideCursor),
+        }),
+        ResponseBody::Failed(error) => Err(error.into()),
+        _ => Err(Problem::Internal.with_detail("unexpected response from the owner")),
+    }
+}

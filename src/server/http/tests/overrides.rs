@@ -1,0 +1,252 @@
+//! Stored overrides and setting usage, against a real node.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::metrics::{parse_metrics, value};
+use super::*;
+use crate::types::TokenRole;
+
+const POLICIES: &str = r#"
+policy.api.limits = ["5/hour", "8/day"]
+policy.api.tier.pro = ["50/hour", "900/calendar-month", "3 concurrent"]
+policy.login = { limit = "1/hour", block_for = "2day" }
+"#;
+
+impl TestNode {
+    /// Sends an admin's `PUT /v1/{path}`.
+    async fn put(&self, path: &str, body: &Value) -> Reply {
+        let (start, head) = (format!("PUT /v1/{path}"), format!("{JSON}\r\n{ADMIN}"));
+        self.request(&with_body(&start, &head, &body.to_string()))
+            .await
+    }
+
+    /// Returns `POLICY/KEY` of each listed override, following the cursors.
+    async fn list(&self, filter: &str) -> Vec<String> {
+        let (mut listed, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let start = format!("GET /v1/overrides?{filter}&{cursor}");
+            let page = self.send(&start, &[ADMIN]).await.json();
+            for entry in page["overrides"].as_array().unwrap() {
+                let names = ["policy", "key"].map(|name| entry[name].as_str().unwrap());
+                listed.push(names.join("/"));
+            }
+            match page["next_cursor"].as_str() {
+                Some(next) => cursor = format!("cursor={next}"),
+                None => return listed,
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn override_is_set_read_and_deleted() {
+    let node = TestNode::start(POLICIES);
+    let get = async || node.send("GET /v1/overrides/api?key=a/b", &[ADMIN]).await;
+    let check = async || node.send("GET /v1/check/api?key=a/b", &[]).await.json();
+    assert_eq!(get().await.code(), "no-override");
+    assert_eq!(check().await["remaining"], 4);
+
+    let body = json!({"limits": "20 per hour", "expires_in_ms": 86_400_000});
+    assert_eq!(node.put("overrides/api/a%2Fb", &body).await.status, 204);
+    assert_eq!(check().await["remaining"], 18);
+    let mut stored = get().await.json();
+    let left_ms = stored["expires_in_ms"].take().as_u64().unwrap();
+    assert!((1..=86_400_000).contains(&left_ms), "{left_ms}");
+    assert_eq!(
+        stored,
+        json!({"policy": "api", "key": "a/b", "limits": ["20/hour"], "expires_in_ms": null})
+    );
+
+    let body = json!({"tier": "pro", "reset_day": 15});
+    assert_eq!(node.put("overrides/api?key=a/b", &body).await.status, 204);
+    assert_eq!(
+        get().await.json(),
+        json!({"policy": "api", "key": "a/b", "tier": "pro", "reset_day": 15})
+    );
+
+    let body = json!({"limits": ["blocked"]});
+    assert_eq!(node.put("overrides/api/a/b", &body).await.status, 204);
+    assert_eq!(get().await.json()["limits"], body["limits"]);
+    assert_eq!(check().await["source"], "blocked");
+
+    for _ in 0..2 {
+        let deleted = node.send("DELETE /v1/overrides/api/a/b", &[ADMIN]).await;
+        assert_eq!(deleted.status, 204);
+    }
+    assert_eq!(get().await.code(), "no-override");
+    assert_eq!(check().await["limit"], 5);
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn invalid_override_is_explained_and_changes_nothing() {
+    let node = TestNode::start(POLICIES);
+    let valid = json!({"limits": ["7/hour"]});
+    assert_eq!(node.put("overrides/api/k", &valid).await.status, 204);
+    for (body, code, detail) in [
+        (json!({"limits": ["1/s", "9/month"]}), "invalid-limit", "`limits[1]`: `month` has no"),
+        (json!({"limits": ["1/s", "blocked"]}), "invalid-limit", "must stand alone"),
+        (json!({"limits": []}), "invalid-limit", "1 to 4 limits"),
+        (json!({}), "invalid-argument", "send `limits`"),
+        (json!({"limits": "1/s", "tier": "pro"}), "invalid-argument", "not both"),
+        (json!({"tier": "gold"}), "invalid-argument", "its tiers are pro"),
+        (json!({"tier": "t".repeat(60_000)}), "invalid-argument", "too long"),
+        (json!({"tier": "pro", "reset_day": 32}), "invalid-argument", "from 1 to 31"),
+        (json!({"limits": "1/s", "reset_day": 2}), "invalid-argument", "calendar-month"),
+        (json!({"tier": "pro", "expires_in_ms": 0}), "invalid-argument", "at least 1"),
+        (json!({"tier": "pro", "expires_in_ms": "1h"}), "bad-request", "`expires_in_ms`"),
+        (json!({"limits": 5}), "bad-request", "`limits`: expected a string"),
+        (json!({"limit": "1/s"}), "bad-request", "unknown field `limit`"),
+    ] {
+        let reply = node.put("overrides/api/k", &body).await;
+        assert_eq!((reply.status, reply.code().as_str()), (400, code), "{detail}");
+        let found = reply.json()["detail"].to_string();
+        assert!(found.contains(detail), "{found}");
+    }
+    for (path, code) in [
+        ("overrides/nobody/k", "unknown-policy"),
+        ("overrides/api", "key-empty"),
+        ("overrides/api/k?limit=1/s", "bad-request"),
+    ] {
+        assert_eq!(node.put(path, &valid).await.code(), code, "{path}");
+    }
+    let stored = node.send("GET /v1/overrides/api/k", &[ADMIN]).await.json();
+    assert_eq!(stored["limits"], valid["limits"]);
+}
+
+#[tokio::test]
+async fn listing_joins_pages_and_filters_by_policy() {
+    let node = TestNode::start(POLICIES);
+    let policy = |n: u32| if n < 5 { "login" } else { "api" };
+    let paths: BTreeSet<_> = (0..20).map(|n| format!("{}/{n}", policy(n))).collect();
+    for path in &paths {
+        let (path, body) = (format!("overrides/{path}"), json!({"limits": "blocked"}));
+        assert_eq!(node.put(&path, &body).await.status, 204);
+    }
+    for (filter, prefix) in [("", ""), ("policy=login", "login/"), ("policy=log", "log/")] {
+        let mut listed = node.list(filter).await;
+        listed.sort();
+        let expected = paths.iter().filter(|path| path.starts_with(prefix));
+        assert_eq!(listed, expected.cloned().collect::<Vec<_>>(), "{filter}");
+    }
+    // The node's own pages have 64 of the 4,096 slots each.
+    let page = node.send("GET /v1/overrides", &[ADMIN]).await.json();
+    assert_eq!(page["overrides"].as_array().unwrap().len(), paths.len());
+    assert_eq!(page.get("next_cursor"), Some(&Value::Null));
+
+    let last = format!("GET /v1/overrides?cursor={}", "f".repeat(32));
+    let page = node.send(&last, &[ADMIN]).await.json();
+    assert_eq!(page, json!({"overrides": [], "next_cursor": null}));
+    let invalid = node.send("GET /v1/overrides?cursor=next", &[ADMIN]).await;
+    assert_eq!(invalid.code(), "bad-request");
+}
+
+#[tokio::test]
+async fn only_an_admin_of_the_policy_may_use_these_endpoints() {
+    let token = |secret: &str, role, policy: &str| AccessToken {
+        role,
+        policies: Some(vec![policy.into()]),
+        ..AccessToken::admin(secret, BearerToken::parse(&secret.repeat(16)).unwrap())
+    };
+    let mut settings = settings();
+    settings.tokens.push(token("c", TokenRole::Client, "free"));
+    settings.tokens.push(token("a", TokenRole::Admin, "other"));
+    let server = TestServer::with(&settings, HttpLimits::default()).await;
+    for start in [
+        "GET /v1/overrides",
+        "GET /v1/overrides?policy=free",
+        "GET /v1/overrides/free/k",
+        "PUT /v1/overrides/free/k",
+        "PUT /v1/overrides/free?key=k",
+        "DELETE /v1/overrides/free/k",
+        "PUT /v1/keys/free/k",
+    ] {
+        for (secret, status) in [("x", 401), ("c", 403), ("a", 403)] {
+            let header = format!("Authorization: Bearer {}", secret.repeat(16));
+            let reply = server.request(&bodiless(start, &[&header])).await;
+            assert_eq!(reply.status, status, "{start} {secret}");
+        }
+    }
+    assert!(server.backend.commands().is_empty());
+}
+
+#[tokio::test]
+async fn override_decides_which_costs_are_possible_and_what_the_headers_say() {
+    let node = TestNode::start(POLICIES);
+    let body = json!({"limits": "1/hour burst 40"});
+    assert_eq!(node.put("overrides/api/k", &body).await.status, 204);
+    let checks = |cost: u64| json!({"checks": [{"policy": "api", "key": "k", "cost": cost}]});
+    let replies = [
+        node.send("GET /v1/check/api?key=k&cost=10", &[]).await,
+        node.post("/v1/check", &checks(10)).await,
+        node.post("/v1/reservations", &checks(10)).await,
+        node.post("/v1/check", &checks(11)).await,
+    ];
+    for (reply, status) in replies.iter().zip([200, 200, 201, 429]) {
+        assert_eq!(reply.status, status);
+        let policies = reply.header("ratelimit-policy");
+        assert_eq!(policies, Some("\"api\";q=40;w=144000"));
+    }
+    assert_eq!(replies[0].json().get("limits"), None);
+    let denial = replies[3].json();
+    assert_eq!(denial["violated-policies"], json!(["api"]));
+    let detail = denial["detail"].to_string();
+    assert!(detail.contains("limits this key to 40;"), "{detail}");
+    let above = node.post("/v1/check", &checks(41)).await;
+    assert_eq!(above.code(), "cost-above-limit");
+}
+
+#[tokio::test]
+async fn usage_is_set_for_each_limit() {
+    let node = TestNode::start(POLICIES);
+    node.send("GET /v1/check/api?key=k", &[]).await;
+    let body = json!({"used": [null, 7]});
+    assert_eq!(node.put("keys/api/k", &body).await.status, 204);
+    for used in [vec![1], vec![], vec![1; 2000]] {
+        let reply = node.put("keys/api?key=k", &json!({"used": used})).await;
+        assert_eq!(reply.code(), "invalid-argument");
+    }
+    assert_eq!(node.used("api/k").await, [1, 7]);
+
+    node.put("overrides/api/k", &json!({"tier": "pro"})).await;
+    let reply = node.put("keys/api/k", &json!({"used": [0, 0, 0]})).await;
+    assert_eq!(reply.code(), "invalid-argument");
+}
+
+#[tokio::test]
+#[expect(clippy::float_cmp, reason = "the values are exact")]
+async fn metrics_count_blocks_and_changes() {
+    let node = TestNode::start(POLICIES);
+    for status in [200, 429, 429] {
+        let reply = node.send("GET /v1/check/login?key=k", &[]).await;
+        assert_eq!(reply.status, status);
+    }
+    for tier in ["pro", "pro", "unknown"] {
+        node.put("overrides/api/k", &json!({"tier": tier})).await;
+    }
+    node.send("DELETE /v1/overrides/api/k", &[ADMIN]).await;
+    node.put("keys/login/k", &json!({"used": [0]})).await;
+
+    let reply = node.send("GET /metrics", &[]).await;
+    let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
+    let blocks = ["api", "login"].map(|name| {
+        value(
+            &families,
+            "ratelimit_blocks_started_total",
+            &[("policy", name)],
+        )
+    });
+    assert_eq!(blocks, [0.0, 1.0]);
+    for (policy, kind, expected) in [
+        ("api", "set_override", 2.0),
+        ("api", "delete_override", 1.0),
+        ("api", "set_usage", 0.0),
+        ("login", "set_usage", 1.0),
+    ] {
+        let labels = [("policy", policy), ("kind", kind)];
+        let found = value(&families, "ratelimit_key_changes_total", &labels);
+        assert_eq!(found, expected, "{labels:?}");
+    }
+}
