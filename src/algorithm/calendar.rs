@@ -3,7 +3,7 @@
 //! The slot clock loses 22 minutes a month, so periods go by the wall clock. That is known only to
 //! within an error `e`, so the true time lies in `[now - e, now + e]`. The state holds the end and
 //! the count of at most two periods. One is added when `now + e` reaches it, and dropped when
-//! `now - e` has passed its end. A grant must fit in, and is counted in, all that are stored.
+//! `now - e` has passed its end. A grant must fit in every stored period, and counts in each.
 //!
 //! **Invariant**: if every owner's wall clock is within `e` of the true time, the permits granted
 //! in any period `P` are at most the limit. Proof: the first grant in `P` is counted in a stored

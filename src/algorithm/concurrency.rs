@@ -6,9 +6,9 @@
 //! **Invariant**: at no moment do more callers than the limit believe that they hold a permit.
 //! Proof: a reservation is opened only while fewer than the limit are open, and is acknowledged,
 //! like each of its renewals, only once it is committed. Its holder measures the time to live from
-//! before it sent the request. The owner measures it from later, on the slot clock, which never runs
-//! fast. So a reservation is open for as long as its holder relies on it. An expired one cannot be
-//! renewed, because its permit may have gone to another caller.
+//! before it sent the request. The owner measures it from later, on the slot clock, which never
+//! runs fast. So a reservation is open for as long as its holder relies on it. An expired one
+//! cannot be renewed, because its permit may have gone to another caller.
 
 use serde::{Deserialize, Serialize};
 

@@ -5,8 +5,8 @@
 //! # Changing limits
 //!
 //! A new limit takes over the counter of an old one that counts in the same way. Otherwise it
-//! inherits from the old counter that covers most of its window: a sliding window inherits another's
-//! buckets, and in every other case the permits in use count as granted just now.
+//! inherits from the old counter that covers most of its window: a sliding window inherits
+//! another's buckets, and in every other case the permits in use count as granted just now.
 
 use std::cmp::Reverse;
 
@@ -93,7 +93,7 @@ impl ExtendedState {
             && (self.counters.iter().zip(limits)).all(|(it, &limit)| it.shape() == limit.into())
     }
 
-    /// Converts the counters to those of `limits`, which must be counted.
+    /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
     pub(super) fn adopt(&mut self, limits: &Limits, context: &Context<'_>) {
         if self.matches(limits) {
             return;

@@ -11,7 +11,7 @@ pub struct Verdict {
     pub granted: bool,
     /// The permits of the deciding limit: the one with the longest wait if the request was denied,
     /// otherwise the one with the fewest permits left. A tie goes to the longest window. A
-    /// concurrency limit decides a grant only if there is no other limit.
+    /// grant reports a concurrency limit only if there is no other limit.
     pub limit: u64,
     /// The [window](Limit::window) of the deciding limit, in milliseconds.
     pub window_ms: u64,
@@ -67,7 +67,7 @@ pub(crate) struct LimitUsage {
 pub struct CostAboveLimit {
     /// The requested cost.
     pub cost: u64,
-    /// The smallest of the policy's limits.
+    /// The smallest of the key's limits, other than concurrency limits.
     pub limit: u64,
 }
 

@@ -20,8 +20,8 @@ use crate::runtime::Mutation;
 /// The shortest time between renewals, so that a tiny time to live cannot make the task spin.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How early the holder gives up. Three roundings to a millisecond are not in its favour: of the
-/// time to live, of the owner's clock and of its own timer.
+/// How early the holder gives up. The time to live, the owner's clock and the holder's timer are
+/// each rounded to a millisecond, and each can err against the holder.
 const ROUNDING_MARGIN: Duration = Duration::from_millis(3);
 
 /// A task that renews a reservation. It ends when this is dropped.

@@ -378,7 +378,7 @@ impl Client {
     }
 
     /// Refunds the permits of a [`Decision::grant`]. Returns how many were refunded, which is 0 if
-    /// they have already left the window. For an inline policy, add its
+    /// they no longer count towards any limit. For an inline policy, add its
     /// [`limits`](KeyCall::limits).
     ///
     /// ```no_run

@@ -1,4 +1,5 @@
-//! The maintenance thread: sweeps expired states, watches the wall clock and runs the [`Checkpointer`].
+//! The maintenance thread: sweeps expired states, watches the wall clock and runs the
+//! [`Checkpointer`].
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use crate::telemetry::HistogramSnapshot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DegradedReason {
     StorageFailed,
-    /// Counts may have been lost less than one window ago.
+    /// Counts may have been lost, and could still count towards a limit.
     Quarantine,
     NoQuorum,
     OwnerUnreachable,

@@ -551,7 +551,8 @@ impl Engine {
         if let Some(value) = value {
             let limits = policy.policy.validate_override(value);
             let limits = limits.map_err(|reason| WireError::InvalidArgument { reason })?;
-            // Rounded up, so that few overrides need a synced write of their own.
+            // A quarantine must outlast the override's windows, so the longest is persisted first.
+            // Rounding it up spares most overrides that extra sync.
             let window_ms = limits.longest_window_ms();
             if window_ms > self.quarantine.longest_window_ms() {
                 (self.quarantine.record_window(window_ms.next_power_of_two()))

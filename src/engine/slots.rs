@@ -39,7 +39,7 @@ pub(crate) enum SlotSource {
     Local,
     /// A complete, verified snapshot.
     Rows(Vec<Row>),
-    /// No node has the state. The slot starts empty and its keys are quarantined for one window.
+    /// No node has the state. The slot starts empty and its keys are quarantined.
     Lost,
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct EngineOptions {
     pub(crate) max_bytes: u64,
     pub(crate) sync_interval: Duration,
     /// Maximum error of the wall clock. With `None`, the downtime of a reboot does not advance the
-    /// slot clock.
+    /// slot clock, and calendar quotas are unavailable.
     pub(crate) max_clock_error: Option<Duration>,
     pub(crate) after_power_loss: AfterPowerLoss,
     pub(crate) max_in_flight: u32,

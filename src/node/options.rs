@@ -38,7 +38,7 @@ pub struct NodeOptions {
     /// Sync and checkpoint intervals.
     pub storage: StorageConfig,
     /// Maximum error of the wall clock. With `None`, windows do not advance during the downtime of
-    /// a reboot. Default: 5 s.
+    /// a reboot, and calendar quotas are unavailable. Default: 5 s.
     pub max_clock_error: Option<Duration>,
     /// What to do when the node starts after a possible power loss.
     pub after_power_loss: AfterPowerLoss,

@@ -491,7 +491,7 @@ pub struct NodeStatus {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ClockHealth {
-    /// The clock is trusted, or it is off and no calendar quota is in use.
+    /// The clock is trusted, or `clock.max_error` is `"off"` and no calendar quota is in use.
     #[default]
     Ok,
     /// `clock.max_error` is `"off"`, but a calendar quota is in use.

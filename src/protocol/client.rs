@@ -296,7 +296,7 @@ pub(crate) enum ResponseBody {
         Vec<Result<WireDecision, WireError>>,
     ),
     Refunded {
-        /// The number of permits refunded; 0 if the grant has already left the window.
+        /// The number of permits refunded; 0 if the grant no longer counts towards any limit.
         permits: u64,
     },
     Reserved {
@@ -376,12 +376,12 @@ pub(crate) struct WireDecision {
     pub(crate) allowed: bool,
     /// The policy is in shadow mode and would otherwise have denied the request.
     pub(crate) shadow_denied: bool,
-    /// The permits per window of the deciding limit.
+    /// The permits of the deciding limit; for a token bucket, its burst.
     pub(crate) limit: u64,
     /// The window of the deciding limit; 0 for a concurrency limit.
     pub(crate) window_ms: u64,
     pub(crate) remaining: u64,
-    /// The time until the window is empty.
+    /// The time until the whole limit is available again.
     pub(crate) reset_after_ms: u64,
     /// The time until the same request would be granted.
     pub(crate) retry_after_ms: u64,

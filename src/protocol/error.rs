@@ -150,7 +150,7 @@ pub enum Outage {
     /// The owner cannot reach a quorum of the slot's replicas.
     #[error("the key's owner cannot reach a quorum of replicas")]
     NoQuorum,
-    /// Counts may have been lost less than one window ago.
+    /// Counts may have been lost, and could still count towards a limit.
     #[error("the key is quarantined because counts were lost")]
     Quarantine,
     /// The key has a calendar quota, and its owner cannot trust its wall clock.

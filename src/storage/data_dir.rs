@@ -90,8 +90,8 @@ impl DataDir {
         })
     }
 
-    /// Creates the directories. Only the owner may read them, since they hold the key hashes and
-    /// the secret for computing them.
+    /// Creates the directories. Only the owner may read them, since they hold the key hashes, the
+    /// secret for computing them, and the plain text of the keys that have an override.
     pub(super) fn create(&self) -> io::Result<()> {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700).recursive(true).create(&self.db)

@@ -58,7 +58,7 @@ impl From<Unusable> for UpdateError {
 
 /// The limits that apply to a key now, and what is needed to decide them.
 struct Rules<'a> {
-    /// Those of the query, or of the key's tier.
+    /// The limits from the policy file: those of the query, or of the key's tier.
     policy_limits: &'a Limits,
     override_limits: Option<Box<Limits>>,
     context: Context<'a>,
@@ -112,7 +112,7 @@ impl<'a> LockedKey<'a> {
         })
     }
 
-    // Decisions. Their `Err` is an outcome too: any other than `Decided`.
+    // Decisions. Outcomes other than `Decided` may be returned as `Err`, so that `?` works.
 
     pub(super) fn check(&mut self) -> Result<CheckOutcome, CheckOutcome> {
         if self.query.is_inline && self.query.cost == 0 {
@@ -183,7 +183,8 @@ impl<'a> LockedKey<'a> {
             let outcome = self.repeat_grant(index, &rules, entry.grant);
             return Ok((outcome, Some(entry.id)));
         }
-        // A concurrency limit denies the request by itself.
+        // With a concurrency limit, a full list means that the limit is reached: a denial, not an
+        // error.
         if self.stripe.reservations(self.query.id).is_full(now)
             && !rules.limits().contains(LimitKind::Concurrency)
         {
@@ -449,7 +450,7 @@ impl<'a> LockedKey<'a> {
     ) -> Result<Option<u64>, UpdateError> {
         let found = self.find()?;
         let rules = self.rules(found);
-        // A new row would replace the one that records the loss.
+        // Writing the state would overwrite the key's quarantine row, and so end the quarantine.
         if self.stripe.quarantine().contains(self.query.id) {
             let limits = rules.limits().as_slice();
             let [retry_after_ms, _] = self.quarantines_left_ms(found, limits, &rules.context);
@@ -464,7 +465,7 @@ impl<'a> LockedKey<'a> {
         };
         let (now, entry) = (self.now, entry.cloned());
         (self.stripe).modify_extended(index, |state| state.set_override(entry, now));
-        // Not at the next check, when the counts may have expired under a shorter window.
+        // Convert now: by the next check, the counts may have expired under the old limits.
         self.adopt(index, &self.rules(Some(index)));
         Ok(self.record_rewrite(index))
     }
@@ -610,7 +611,7 @@ impl<'a> LockedKey<'a> {
         Err(CheckOutcome::Blocked { expires_in_ms })
     }
 
-    /// Fails if the key's counts were lost, or cannot be placed in time.
+    /// Fails if the key is quarantined, or has a calendar quota and the wall clock is not trusted.
     #[inline]
     fn require_usable(
         &mut self,

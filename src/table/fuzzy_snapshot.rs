@@ -196,7 +196,7 @@ impl FuzzySnapshot {
     }
 
     fn send(&mut self, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
-        // Only an override lasts for ever.
+        // A state that never expires has an override.
         if Mutation::OverrideNotTransferred.is_active()
             && is_live_at(&row, SlotTime::MAX.minus_ms(1))
         {

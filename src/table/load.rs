@@ -165,7 +165,7 @@ pub(super) fn reload_evicted(
     let Some(LoadedRow::Live(state)) = loaded.transpose()? else {
         return Ok(ReloadOutcome::Absent);
     };
-    // Only an override lasts for ever.
+    // A state that never expires has an override.
     if Mutation::EvictedOverrideDropped.is_active() && state.expires_at == SlotTime::MAX {
         return Ok(ReloadOutcome::Absent);
     }

@@ -22,7 +22,7 @@ pub(super) fn list<S: RowStore>(
         return Ok(None);
     };
     let entry_of = |state: Option<&ExtendedState>| state?.override_entry(now);
-    // Includes the keys without an override, whose stored rows may still have one.
+    // Keys without an override get `None`, which hides a deleted override in a stale row.
     let mut entries: BTreeMap<_, _> = (stripe.records().iter())
         .filter(|record| record.id.slot() == slot && record.id >= first)
         .map(|record| (record.id, entry_of(record.state.extended())))

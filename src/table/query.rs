@@ -51,7 +51,7 @@ pub(crate) enum CheckOutcome {
     ReservationRequired,
     /// The key has a calendar quota, and the wall clock cannot be trusted.
     UntrustedClock,
-    /// The key's counts were lost, so it is denied until a window has passed.
+    /// The key's counts were lost, so it is denied until they would have expired.
     Quarantined {
         retry_after_ms: u64,
     },

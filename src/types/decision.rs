@@ -19,16 +19,17 @@ pub struct Decision {
     pub allowed: bool,
     /// The size of the deciding limit: of the policy's limits, the one with the longest wait if the
     /// request is denied, and otherwise the one with the fewest permits remaining. A tie goes to
-    /// the longest window.
+    /// the longest window. A grant reports a concurrency limit only if the key has no other limit.
     pub limit: u64,
-    /// The window of that limit. Zero if it is unknown, as when the client could not reach a node.
+    /// The [window](crate::Limit::window) of that limit. Zero for a concurrency limit, or if it is
+    /// unknown, as when the client could not reach a node.
     pub window: Duration,
     /// The permits remaining under that limit after this decision.
     pub remaining: u64,
-    /// The time until that limit's window is empty, if nothing more is granted.
+    /// The time until all of that limit is available again, if nothing more is granted.
     pub reset_after: Duration,
     /// The time after which the same request would be allowed, if there is no other traffic on the
-    /// key. Zero if the request is allowed.
+    /// key. Zero if the request is allowed. For a concurrency limit it is a hint of at most 1 s.
     pub retry_after: Duration,
     /// Where the decision came from.
     pub source: Source,
@@ -142,11 +143,12 @@ pub enum Source {
     /// A fallback, because the key's counts were unavailable: the policy's `on_failure` or the
     /// client's `OnUnavailable`.
     Degraded,
-    /// The policy exempts the key, and nothing was counted. `limit` and `remaining` are
-    /// 2<sup>53</sup> - 1, the largest integer that every JSON parser can hold.
+    /// The policy or an override exempts the key, and nothing was counted. `limit` and `remaining`
+    /// are 2<sup>53</sup> - 1, the largest integer that every JSON parser can hold.
     Unlimited,
-    /// The policy blocks the key. `limit` is 0, and `retry_after` is a minute, although only a
-    /// change of the policy can lift the block.
+    /// The policy or an override blocks the key, and `limit` is 0. `retry_after` is the time until
+    /// the override expires, or a minute if the block has no expiry. A `block_for` block is
+    /// reported as an ordinary denial instead.
     Blocked,
 }
 

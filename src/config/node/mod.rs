@@ -296,7 +296,7 @@ pub enum AfterPowerLoss {
     /// Serve with the recovered counts and log a warning.
     #[default]
     Accept,
-    /// Deny each key, or apply its policy's `on_failure`, until one window has passed.
+    /// Deny each key, or apply its policy's `on_failure`, until the lost grants would have expired.
     Quarantine,
 }
 

@@ -75,7 +75,8 @@ impl WallClockMonitor {
         }
     }
 
-    /// The report to send to `peer`. A clock that is off has no say about other clocks.
+    /// The report to send to `peer`. `None` if `clock.max_error` is `"off"`, so that this node
+    /// does not vote on other clocks.
     pub(crate) fn report_for(&self, peer: NodeId) -> Option<ClockReport> {
         let report = || {
             self.trust

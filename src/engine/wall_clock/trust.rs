@@ -2,8 +2,8 @@
 //!
 //! **Steps.** The wall clock and the boot clock are slewed alike and both run during a suspend, so
 //! the *offset* between them changes only when the wall clock steps. A clock that stays within `e`
-//! of the true time can step by `2e`. If the offset is further than that from its *baseline*, the
-//! clock is not trusted until it steps back or a majority confirms it.
+//! of the true time can step by at most `2e`. If the offset is further than that from its
+//! *baseline*, the clock is not trusted until it steps back or a majority confirms it.
 //!
 //! **Peers.** As in NTP's symmetric mode (RFC 5905), two nodes bound the difference between their
 //! clocks from both sides. A delayed report widens the bounds but never moves them, so it cannot
@@ -34,7 +34,7 @@ const MAX_DRIFT_MS_PER_SECOND: u64 = 1;
 /// A measurement with a longer round trip is too vague to confirm a clock.
 const MAX_ROUND_TRIP_MS: i64 = 500;
 
-/// What a node tells a peer about its clocks. The order of fields is part of the wire format.
+/// A node's clock readings, sent to a peer. The order of fields is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClockReport {
     pub(crate) boot_ms: u64,
@@ -145,7 +145,7 @@ impl ClockTrust {
         if has_majority && agreeing > 0 {
             self.baseline_ms = offset_ms;
         } else if has_stepped(now, self.baseline_ms, self.max_error_ms) {
-            // The peers' objections are not recorded, so that stepping back is enough.
+            // `is_skewed` is left alone, so that the clock is trusted again once it steps back.
             return ClockHealth::Stepped;
         } else {
             let drift_ms = elapsed_s * MAX_DRIFT_MS_PER_SECOND;

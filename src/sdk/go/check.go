@@ -38,8 +38,8 @@ const (
 	SourceProxied   Source = "proxied"   // the owner, reached through another node
 	SourceCached    Source = "cached"    // this client's cache of denials
 	SourceDegraded  Source = "degraded"  // a fallback, because the counts were unavailable
-	SourceUnlimited Source = "unlimited" // the policy, which exempts the key
-	SourceBlocked   Source = "blocked"   // the policy, which blocks the key
+	SourceUnlimited Source = "unlimited" // the policy or an override, which exempts the key
+	SourceBlocked   Source = "blocked"   // the policy or an override, which blocks the key
 )
 
 // A Decision answers one check. If the policy has several limits, it describes the one that decided.
@@ -49,7 +49,7 @@ type Decision struct {
 	Limit        uint64        // permits per Window, a token bucket's burst, or concurrent reservations
 	Window       time.Duration // for a token bucket, the time to refill it; for a concurrency limit, 0
 	Remaining    uint64
-	ResetAfter   time.Duration // until the window is empty
+	ResetAfter   time.Duration // until the whole limit is available again
 	RetryAfter   time.Duration // until a denied check can succeed
 	Source       Source
 	ShadowDenied bool // allowed only because the policy is in shadow mode
@@ -88,5 +88,5 @@ type Usage struct {
 	Window     time.Duration
 	Used       uint64
 	Remaining  uint64
-	ResetAfter time.Duration // until the window is empty
+	ResetAfter time.Duration // until the whole limit is available again
 }

@@ -20,7 +20,8 @@ pub(crate) enum ClientAuth {
     /// Only holders of a certificate from the cluster's CA can connect.
     #[default]
     Required,
-    /// `--insecure`: anonymous clients may do everything but reset a key. Admins and peers still
+    /// `--insecure`: anonymous clients may do what a `client` may, except reset a key.
+    /// Admins and peers still
     /// need certificates.
     Optional,
 }

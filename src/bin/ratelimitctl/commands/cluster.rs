@@ -60,7 +60,7 @@ enum ClusterCommand {
     /// Pass the longest of these times at the moment of the loss, including those of stored
     /// overrides, and every node ends the quarantines that are older. This never exceeds a limit,
     /// unless WINDOW is too short: calendar quotas would then start again from zero. To restore a
-    /// key before its period ends, set its usage with `usage` instead.
+    /// key before its period ends, set its usage with `usage --set` instead.
     ///
     /// Exits with 1 if any keys are still quarantined.
     EndQuarantine {

@@ -27,7 +27,7 @@ export interface Decision {
   /** For a token bucket, the time to refill it. For a concurrency limit, 0. */
   readonly windowMs: number;
   readonly remaining: number;
-  /** The time until the window is empty. */
+  /** The time until the whole limit is available again. */
   readonly resetAfterMs: number;
   /** The time until a retry can succeed, or 0 if the check was allowed. */
   readonly retryAfterMs: number;

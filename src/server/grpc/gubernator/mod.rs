@@ -65,7 +65,7 @@ pub(super) struct GubernatorService {
     dispatcher: Dispatcher,
     ready: watch::Receiver<Option<bool>>,
     wall_ms: fn() -> u64,
-    /// Health checks need no token, so they take turns rather than flood the cluster's controller.
+    /// Health checks need no token, so they run one at a time and cannot flood the controller.
     ring_query: Arc<Mutex<()>>,
 }
 

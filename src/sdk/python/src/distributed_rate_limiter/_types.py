@@ -47,7 +47,7 @@ class Decision:
     """For a token bucket, the time to refill it. For a concurrency limit, 0."""
     remaining: int = 0
     reset_after: float = 0
-    """The time until the window is empty."""
+    """The time until the whole limit is available again."""
     retry_after: float = 0
     """After a denial, the time until the same check can succeed."""
     shadow_denied: bool = False
