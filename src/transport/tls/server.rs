@@ -21,8 +21,7 @@ pub(crate) enum ClientAuth {
     #[default]
     Required,
     /// `--insecure`: anonymous clients may do what a `client` may, except reset a key.
-    /// Admins and peers still
-    /// need certificates.
+    /// Admins and peers still need certificates.
     Optional,
 }
 
