@@ -212,7 +212,13 @@ impl ExtendedState {
             }
             counter.get_mut().refund(grant, context)
         });
-        refunds.max().unwrap_or(0)
+        let mut refunded = refunds.max().unwrap_or(0);
+        if grant.at != SlotTime::MAX {
+            for quota in &mut self.retired {
+                refunded = refunded.max(quota.refund(grant, &context.now.into()));
+            }
+        }
+        refunded
     }
 
     /// The most permits that any limit still counts, other than a concurrency limit.
