@@ -122,10 +122,12 @@ impl<'a> LockedKey<'a> {
         let found = self.find()?;
         let rules = self.rules(found);
         if rules.limits().contains(LimitKind::Concurrency)
-            && self.query.cost > 0
             && !Mutation::CheckIgnoresConcurrency.is_active()
         {
-            return Err(CheckOutcome::ReservationRequired);
+            return match self.query.cost {
+                0 => self.peek(),
+                _ => Err(CheckOutcome::ReservationRequired),
+            };
         }
         let index = self.prepare_to_count(found, &rules)?;
         Ok(self.check_record(index, rules.limits(), rules.context))
