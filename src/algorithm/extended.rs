@@ -22,11 +22,11 @@ use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
 use super::window::{self, Bucket, SlidingWindow};
 use super::window_counts::WindowCounts;
 use crate::policy::{
-    Algorithm, CalendarPeriod, KeyOverride, Limit, Limits, MAX_LIMITS, MAX_POLICY_NAME_BYTES,
-    OverrideEntry, OverrideLimits, RefillRate,
+    Algorithm, CalendarPeriod, KeyOverride, Limit, Limits, MAX_LIMITS, OverrideEntry,
+    OverrideLimits, RefillRate,
 };
 use crate::runtime::Mutation;
-use crate::types::{ByteReader, Grant, MAX_KEY_BYTES, MalformedBytes, SlotTime};
+use crate::types::{ByteReader, Grant, MalformedBytes, SlotTime};
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ExtendedState {
@@ -370,16 +370,9 @@ impl ExtendedState {
     }
 
     fn is_within_bounds(&self) -> bool {
-        let has_valid_names = |OverrideEntry { policy, key, value }: &OverrideEntry| {
-            let tier = match &value.limits {
-                OverrideLimits::Tier(name) => name.as_str(),
-                OverrideLimits::Limits(_) => "",
-            };
-            key.len() <= MAX_KEY_BYTES && policy.len().max(tier.len()) <= MAX_POLICY_NAME_BYTES
-        };
         self.counters.len() <= MAX_LIMITS
             && self.retired.len() <= CalendarPeriod::ALL.len()
-            && (self.key_override.iter()).all(|stored| has_valid_names(&stored.entry))
+            && (self.key_override.iter()).all(|stored| stored.entry.is_storable())
     }
 }
 

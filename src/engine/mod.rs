@@ -84,8 +84,8 @@ use self::wall_clock::WallClockMonitor;
 use crate::algorithm::{LimitUsage, slot_to_real_ms};
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::{
-    Durability, KeyOverride, LimitKind, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry,
-    Policy, PolicySet,
+    Durability, KeyOverride, LimitKind, Limits, MAX_POLICY_NAME_BYTES, MAX_RESERVATION_TTL,
+    MAX_WINDOW_MS, OverrideEntry, Policy, PolicySet,
 };
 use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use crate::protocol::client::{
@@ -564,6 +564,13 @@ impl Engine {
             key: self.ipv6_prefix().group(target.key).into_owned(),
             value: value.clone(),
         });
+        if entry.as_ref().is_some_and(|entry| !entry.is_storable()) {
+            let reason = format!(
+                "an override needs policy and tier names of at most {MAX_POLICY_NAME_BYTES} bytes; \
+                 shorten them"
+            );
+            return Err(WireError::InvalidArgument { reason }.into());
+        }
         let barrier = self.change_synced(query, on_evicted, |now, query| {
             self.table().set_override(now, query, entry.as_ref())
         })?;

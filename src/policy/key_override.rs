@@ -95,3 +95,16 @@ pub struct OverrideEntry {
     /// The override. Its `expires_in_ms` is the time that was left when it was read.
     pub value: KeyOverride,
 }
+
+#[cfg(feature = "server")]
+impl OverrideEntry {
+    /// Whether its key and names are short enough for a row. A longer one would not be decoded.
+    pub(crate) fn is_storable(&self) -> bool {
+        let tier = match &self.value.limits {
+            OverrideLimits::Tier(name) => name.as_str(),
+            OverrideLimits::Limits(_) => "",
+        };
+        self.key.len() <= crate::types::MAX_KEY_BYTES
+            && self.policy.len().max(tier.len()) <= super::MAX_POLICY_NAME_BYTES
+    }
+}
