@@ -84,7 +84,7 @@ impl DecisionContext {
 }
 
 /// Decides resolved checks.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Decider {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,

@@ -12,6 +12,8 @@
 //! 4. [`Engine::wait_durable`]: group commit and replication. [`response`] has the types that hold
 //!    a grant back until then.
 //!
+//! [`commands`] runs the other operations on keys, such as refunds and overrides.
+//!
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
 //! runs the [`checkpointer`] in the background.
@@ -19,6 +21,7 @@
 mod checkpointer;
 pub mod clock;
 mod clock_stamp;
+mod commands;
 pub(crate) mod data_dir;
 mod decide;
 mod error;
@@ -52,6 +55,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use self::commands::CommandRunner;
+pub(crate) use self::commands::NotExecuted;
 pub(crate) use self::decide::OnEvicted;
 use self::decide::{Decider, ResolvedCheck};
 pub use self::error::EngineError;
@@ -68,11 +73,11 @@ use self::policies::{ActivePolicy, PolicyCache, PolicyRegistry};
 use self::quarantine::QuarantineManager;
 use self::quorum::NoReplicas;
 pub(crate) use self::quorum::{CommitQuorum, SyncWaiters};
+use self::response::OUTAGE_RETRY_MS;
 pub(crate) use self::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     PendingDecision, release_command_response,
 };
-use self::response::{NO_QUORUM, OUTAGE_RETRY_MS};
 use self::slots::SlotManager;
 pub(crate) use self::startup::{
     ClusterHooks, EngineOptions, NodeInfo, NodeRole, OpenedStore, open_store,
@@ -84,31 +89,21 @@ use self::wall_clock::WallClockMonitor;
 use crate::algorithm::{LimitUsage, slot_to_real_ms};
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::{
-    Durability, KeyOverride, LimitKind, Limits, MAX_POLICY_NAME_BYTES, MAX_RESERVATION_TTL,
-    MAX_WINDOW_MS, OverrideEntry, Policy, PolicySet,
+    Durability, KeyOverride, LimitKind, Limits, MAX_RESERVATION_TTL, OverrideEntry, Policy,
+    PolicySet,
 };
 use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use crate::protocol::client::{
-    CheckRequest, MAX_BATCH_SIZE, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
 };
-use crate::protocol::error::{Outage, WireError};
+use crate::protocol::error::WireError;
 use crate::routing::KeyHasher;
-use crate::runtime::Mutation;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::top_keys::KeySample;
-use crate::table::{KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError};
+use crate::table::{KeyQuery, KeyUpdate, ReservationRequest, Table};
 use crate::types::{DurabilityLevel, Grant, ReservationId, Slot, SlotTime, StateId, validate_key};
-
-/// Attempts at an update whose key keeps being evicted before the update can be applied.
-const MAX_UPDATE_ATTEMPTS: usize = 8;
-
-/// A page of overrides ends after this many slots, which bounds the time that it takes.
-const MAX_SLOTS_PER_PAGE: usize = 64;
-
-/// A page of overrides ends before this size, so that it fits in a frame.
-const MAX_PAGE_BYTES: usize = 48 << 10;
 
 /// The hooks of an engine that is not part of a cluster.
 const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
@@ -124,6 +119,7 @@ pub(crate) struct Engine {
     /// The [`Ipv6Prefix`] of the active policies.
     ipv6_prefix: AtomicU8,
     decider: Decider,
+    commands: CommandRunner,
     slots: SlotManager,
     states: Arc<StateStore>,
     quarantine: Arc<QuarantineManager>,
@@ -133,30 +129,6 @@ pub(crate) struct Engine {
     hot_keys: HotKeySampler,
     stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
     incomplete_slots: IncompleteSlots,
-}
-
-/// Why a command was not executed. Nothing has changed.
-#[derive(Debug)]
-pub(crate) enum NotExecuted {
-    /// The slot is not served here, or the key needs disk I/O and the caller passed
-    /// [`OnEvicted::Defer`].
-    Deferred,
-    Rejected(WireError),
-}
-
-impl From<WireError> for NotExecuted {
-    fn from(error: WireError) -> Self {
-        Self::Rejected(error)
-    }
-}
-
-impl From<NotExecuted> for WireError {
-    fn from(not_executed: NotExecuted) -> Self {
-        match not_executed {
-            NotExecuted::Deferred => Self::Unavailable,
-            NotExecuted::Rejected(error) => error,
-        }
-    }
 }
 
 impl Engine {
@@ -190,12 +162,14 @@ impl Engine {
         states
             .table()
             .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
+        let decider = Decider::new(&states, &quorum, &counters);
         let engine = Self {
             policies: PolicyRegistry::new(KeyHasher::new(&recovered.info.key_secret)),
             inline: InlinePolicies::new(Arc::clone(&quarantine)),
             ipv6_prefix: AtomicU8::new(policies.ipv6_prefix.bits()),
             info: recovered.info,
-            decider: Decider::new(&states, &quorum, &counters),
+            commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),
+            decider,
             slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
             states,
             quarantine,
@@ -430,6 +404,7 @@ impl Engine {
                 })
             }
             RequestBody::ListOverrides { cursor } => self
+                .commands
                 .list_overrides(StateId(*cursor), on_evicted)
                 .map(|page| (page, None)),
             RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
@@ -488,37 +463,15 @@ impl Engine {
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
         if update == KeyUpdate::Reset && !policy.policy.fails_open() {
-            self.check_reset_allowed(query, on_evicted)?;
+            self.commands.check_reset_allowed(query, on_evicted)?;
         }
-        let (permits, commit_seq) = self.with_loaded_key(query, on_evicted, |now, query| {
-            self.table().update(now, query, update)
-        })?;
+        let (permits, commit_seq) =
+            self.commands
+                .with_loaded_key(query, on_evicted, |now, query| {
+                    self.table().update(now, query, update)
+                })?;
         let barrier = commit_seq.map(|seq| policy.barrier(seq, query.id.slot()));
         Ok((permits, barrier))
-    }
-
-    /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
-    /// quarantine, but not that of its slot.
-    fn check_reset_allowed(
-        &self,
-        query: KeyQuery<'_>,
-        on_evicted: OnEvicted,
-    ) -> Result<(), NotExecuted> {
-        let table = self.table();
-        if table.slot_quarantine_left_ms(query.id.slot(), MAX_WINDOW_MS, self.now()) == 0 {
-            return Ok(());
-        }
-        let key =
-            self.with_loaded_key(query, on_evicted, |now, query| table.inspect(now, query))?;
-        if key.slot_quarantine_ms == 0 {
-            return Ok(());
-        }
-        let remaining_s = slot_to_real_ms(key.slot_quarantine_ms).div_ceil(1000);
-        let reason = format!(
-            "the key's slot may have lost counts and is quarantined; the key stays denied for \
-             {remaining_s} s more, unless an admin sets its usage"
-        );
-        Err(WireError::CommandRefused { reason }.into())
     }
 
     /// See [`RequestBody::SetUsage`].
@@ -531,9 +484,7 @@ impl Engine {
         self.check_available(target)?;
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
-        let barrier = self.change_synced(query, on_evicted, |now, query| {
-            self.table().set_usage(now, query, used)
-        })?;
+        let barrier = self.commands.set_usage(query, used, on_evicted)?;
         policy.counters.record_usage_set();
         Ok(barrier)
     }
@@ -548,32 +499,12 @@ impl Engine {
         self.check_available(target)?;
         let policy = self.find_override_policy(&target.policy, value.is_some())?;
         let query = self.key_query(&policy, target.key, 0)?;
-        if let Some(value) = value {
-            let limits = policy.policy.validate_override(value);
-            let limits = limits.map_err(|reason| WireError::InvalidArgument { reason })?;
-            // A quarantine must outlast the override's windows, so the longest is persisted first.
-            // Rounding it up spares most overrides that extra sync.
-            let window_ms = limits.longest_window_ms();
-            if window_ms > self.quarantine.longest_window_ms() {
-                (self.quarantine.record_window(window_ms.next_power_of_two()))
-                    .map_err(|_| WireError::StorageFailed)?;
-            }
-        }
         let entry = value.map(|value| OverrideEntry {
             policy: policy.name.clone(),
             key: self.ipv6_prefix().group(target.key).into_owned(),
             value: value.clone(),
         });
-        if entry.as_ref().is_some_and(|entry| !entry.is_storable()) {
-            let reason = format!(
-                "an override needs policy and tier names of at most {MAX_POLICY_NAME_BYTES} bytes; \
-                 shorten them"
-            );
-            return Err(WireError::InvalidArgument { reason }.into());
-        }
-        let barrier = self.change_synced(query, on_evicted, |now, query| {
-            self.table().set_override(now, query, entry.as_ref())
-        })?;
+        let barrier = (self.commands).set_override(query, entry.as_ref(), on_evicted)?;
         policy.counters.record_override_change(value.is_some());
         Ok(barrier)
     }
@@ -587,9 +518,10 @@ impl Engine {
         self.check_available(target)?;
         let policy = self.find_override_policy(&target.policy, true)?;
         let query = self.key_query(&policy, target.key, 0)?;
-        self.with_loaded_key(query, on_evicted, |now, query| {
-            self.table().key_override(now, query)
-        })
+        self.commands
+            .with_loaded_key(query, on_evicted, |now, query| {
+                self.table().key_override(now, query)
+            })
     }
 
     /// Finds the policy of an override. Overrides outlive their policy, so unless `must_exist`, a
@@ -612,62 +544,6 @@ impl Engine {
         })
     }
 
-    /// Returns the [`ResponseBody::Overrides`] from `first` on, as far as this node serves their
-    /// slots.
-    fn list_overrides(
-        &self,
-        first: StateId,
-        on_evicted: OnEvicted,
-    ) -> Result<ResponseBody, NotExecuted> {
-        self.check_slot_available(first.slot())?;
-        // The scan is too slow for a worker thread, even without disk I/O.
-        if on_evicted == OnEvicted::Defer {
-            return Err(NotExecuted::Deferred);
-        }
-        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, Some(first));
-        'slots: for _ in 0..MAX_SLOTS_PER_PAGE {
-            let Some(from) = next.filter(|id| !self.quorum.lacks_quorum(id.slot())) else {
-                break;
-            };
-            let listed = self.table().list_overrides(self.now(), from, &*self.states);
-            let Some(listed) = listed.map_err(|_| WireError::StorageFailed)? else {
-                break;
-            };
-            for (id, entry) in listed {
-                bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
-                if bytes > MAX_PAGE_BYTES || entries.len() == MAX_BATCH_SIZE {
-                    next = Some(id);
-                    break 'slots;
-                }
-                entries.push(entry);
-            }
-            next = Slot::new(from.slot().number() + 1).map(StateId::first_in_slot);
-        }
-        if next == Some(first) {
-            return Err(NotExecuted::Deferred);
-        }
-        let next = next.map(|id| id.0);
-        Ok(ResponseBody::Overrides { entries, next })
-    }
-
-    /// Makes an admin's change to a key. Unlike counts, such a change is not restored by later
-    /// traffic, so it waits for a sync whatever the policy's durability.
-    fn change_synced(
-        &self,
-        mut query: KeyQuery<'_>,
-        on_evicted: OnEvicted,
-        change: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<Option<u64>, UpdateError>,
-    ) -> Result<Option<CommitBarrier>, NotExecuted> {
-        query.journaled = self.info.persistent;
-        let commit_seq = self.with_loaded_key(query, on_evicted, change)?;
-        Ok(commit_seq.map(|commit| CommitBarrier {
-            commit,
-            durability: Mutation::OverrideNotSynced.replace(Durability::Fsync, Durability::Process),
-            slot: query.id.slot(),
-            fails_open: false,
-        }))
-    }
-
     /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
     /// zeros if it is blocked. Fails if its counts are unavailable.
     pub(crate) fn usage(
@@ -678,9 +554,11 @@ impl Engine {
         self.check_available(target)?;
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
-        let usage = self.with_loaded_key(query, on_evicted, |now, query| {
-            self.table().usage(now, query)
-        })?;
+        let usage = self
+            .commands
+            .with_loaded_key(query, on_evicted, |now, query| {
+                self.table().usage(now, query)
+            })?;
         if usage.is_blocked {
             return Ok(vec![WireUsage::default()]);
         }
@@ -696,75 +574,7 @@ impl Engine {
     }
 
     fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
-        self.check_slot_available(self.slot_of(target.key))
-    }
-
-    /// Checks that the slot is served here and has a quorum, and that the storage works.
-    fn check_slot_available(&self, slot: Slot) -> Result<(), NotExecuted> {
-        if !self.serves(slot) {
-            return Err(NotExecuted::Deferred);
-        }
-        if self.quorum.lacks_quorum(slot) {
-            return Err(NO_QUORUM.into());
-        }
-        if self.fail_stop().is_tripped() {
-            return Err(WireError::StorageFailed.into());
-        }
-        Ok(())
-    }
-
-    /// Runs a table operation, and runs it again after loading its key if that was evicted.
-    fn with_loaded_key<T>(
-        &self,
-        mut query: KeyQuery<'_>,
-        on_evicted: OnEvicted,
-        operation: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
-    ) -> Result<T, NotExecuted> {
-        for _ in 0..MAX_UPDATE_ATTEMPTS {
-            let now = self.now();
-            match operation(now, &query) {
-                Ok(result) => return Ok(result),
-                Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
-            }
-        }
-        Err(self.decider.table_full().into())
-    }
-
-    /// Loads the key or frees capacity for it, if `error` asks for that, so that the caller can
-    /// retry. Any other error is final.
-    fn prepare_retry(
-        &self,
-        error: UpdateError,
-        query: &mut KeyQuery<'_>,
-        now: SlotTime,
-        on_evicted: OnEvicted,
-    ) -> Result<(), NotExecuted> {
-        match (error, on_evicted) {
-            (UpdateError::NotLoaded { evictions }, OnEvicted::Load) => {
-                let loaded = self.states.load_evicted(query.id, evictions, now);
-                query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
-                Ok(())
-            }
-            (UpdateError::Full, OnEvicted::Load) => {
-                let freed = self.states.try_free_capacity_for(query.id);
-                Ok(freed.map_err(|cause| self.decider.unavailable_error(cause))?)
-            }
-            (UpdateError::NotLoaded { .. } | UpdateError::Full, OnEvicted::Defer)
-            | (UpdateError::NotServed, _) => Err(NotExecuted::Deferred),
-            (UpdateError::UntrustedClock, _) => {
-                let (cause, retry_ms) = (Outage::UntrustedClock, OUTAGE_RETRY_MS);
-                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
-            }
-            (UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage, _) => {
-                let reason = error.to_string();
-                Err(WireError::InvalidArgument { reason }.into())
-            }
-            (UpdateError::Quarantined { retry_after_ms }, _) => {
-                let (cause, retry_ms) = (Outage::Quarantine, slot_to_real_ms(retry_after_ms));
-                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
-            }
-            (UpdateError::UnknownReservation(_), _) => Err(WireError::UnknownReservation.into()),
-        }
+        self.commands.check_slot_available(self.slot_of(target.key))
     }
 
     /// Returns the buckets and reservations of one key. Blocks if the key was evicted.
@@ -776,7 +586,10 @@ impl Engine {
             let now = self.now();
             match self.table().inspect(now, &query) {
                 Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
-                Err(error) => self.prepare_retry(error, &mut query, now, OnEvicted::Load)?,
+                Err(error) => {
+                    self.commands
+                        .prepare_retry(error, &mut query, now, OnEvicted::Load)?
+                }
             }
         }
     }

@@ -1,0 +1,268 @@
+//! Runs commands on keys whose policy has been resolved: loads evicted keys, turns the table's
+//! errors into responses, and makes an admin's changes durable.
+
+use std::sync::Arc;
+
+use super::decide::{Decider, OnEvicted};
+use super::quarantine::QuarantineManager;
+use super::quorum::CommitQuorum;
+use super::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
+use super::state_store::StateStore;
+use crate::algorithm::slot_to_real_ms;
+use crate::policy::{Durability, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideEntry};
+use crate::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
+use crate::protocol::error::{Outage, WireError};
+use crate::runtime::Mutation;
+use crate::table::{KeyQuery, UpdateError};
+use crate::types::{Slot, SlotTime, StateId};
+
+/// Attempts at an update whose key keeps being evicted before the update can be applied.
+const MAX_UPDATE_ATTEMPTS: usize = 8;
+
+/// A page of overrides ends after this many slots, which bounds the time that it takes.
+const MAX_SLOTS_PER_PAGE: usize = 64;
+
+/// A page of overrides ends before this size, so that it fits in a frame.
+const MAX_PAGE_BYTES: usize = 48 << 10;
+
+/// Why a command was not executed. Nothing has changed.
+#[derive(Debug)]
+pub(crate) enum NotExecuted {
+    /// The slot is not served here, or the key needs disk I/O and the caller passed
+    /// [`OnEvicted::Defer`].
+    Deferred,
+    Rejected(WireError),
+}
+
+impl From<WireError> for NotExecuted {
+    fn from(error: WireError) -> Self {
+        Self::Rejected(error)
+    }
+}
+
+impl From<NotExecuted> for WireError {
+    fn from(not_executed: NotExecuted) -> Self {
+        match not_executed {
+            NotExecuted::Deferred => Self::Unavailable,
+            NotExecuted::Rejected(error) => error,
+        }
+    }
+}
+
+/// The counterpart of [`Decider`] for everything but checks.
+#[derive(Debug)]
+pub(super) struct CommandRunner {
+    states: Arc<StateStore>,
+    quorum: Arc<dyn CommitQuorum>,
+    quarantine: Arc<QuarantineManager>,
+    decider: Decider,
+}
+
+impl CommandRunner {
+    pub(super) fn new(
+        states: &Arc<StateStore>,
+        quorum: &Arc<dyn CommitQuorum>,
+        quarantine: &Arc<QuarantineManager>,
+        decider: &Decider,
+    ) -> Self {
+        Self {
+            states: Arc::clone(states),
+            quorum: Arc::clone(quorum),
+            quarantine: Arc::clone(quarantine),
+            decider: decider.clone(),
+        }
+    }
+
+    /// Checks that the slot is served here and has a quorum, and that the storage works.
+    pub(super) fn check_slot_available(&self, slot: Slot) -> Result<(), NotExecuted> {
+        if !self.states.table().is_served(slot) {
+            return Err(NotExecuted::Deferred);
+        }
+        if self.quorum.lacks_quorum(slot) {
+            return Err(NO_QUORUM.into());
+        }
+        if self.states.fail_stop().is_tripped() {
+            return Err(WireError::StorageFailed.into());
+        }
+        Ok(())
+    }
+
+    /// Runs a table operation, and runs it again after loading its key if that was evicted.
+    pub(super) fn with_loaded_key<T>(
+        &self,
+        mut query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+        operation: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
+    ) -> Result<T, NotExecuted> {
+        for _ in 0..MAX_UPDATE_ATTEMPTS {
+            let now = self.states.now();
+            match operation(now, &query) {
+                Ok(result) => return Ok(result),
+                Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
+            }
+        }
+        Err(self.decider.table_full().into())
+    }
+
+    /// Loads the key or frees capacity for it, if `error` asks for that, so that the caller can
+    /// retry. Any other error is final.
+    pub(super) fn prepare_retry(
+        &self,
+        error: UpdateError,
+        query: &mut KeyQuery<'_>,
+        now: SlotTime,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        match (error, on_evicted) {
+            (UpdateError::NotLoaded { evictions }, OnEvicted::Load) => {
+                let loaded = self.states.load_evicted(query.id, evictions, now);
+                query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
+                Ok(())
+            }
+            (UpdateError::Full, OnEvicted::Load) => {
+                let freed = self.states.try_free_capacity_for(query.id);
+                Ok(freed.map_err(|cause| self.decider.unavailable_error(cause))?)
+            }
+            (UpdateError::NotLoaded { .. } | UpdateError::Full, OnEvicted::Defer)
+            | (UpdateError::NotServed, _) => Err(NotExecuted::Deferred),
+            (UpdateError::UntrustedClock, _) => {
+                let (cause, retry_ms) = (Outage::UntrustedClock, OUTAGE_RETRY_MS);
+                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
+            }
+            (UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage, _) => {
+                let reason = error.to_string();
+                Err(WireError::InvalidArgument { reason }.into())
+            }
+            (UpdateError::Quarantined { retry_after_ms }, _) => {
+                let (cause, retry_ms) = (Outage::Quarantine, slot_to_real_ms(retry_after_ms));
+                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
+            }
+            (UpdateError::UnknownReservation(_), _) => Err(WireError::UnknownReservation.into()),
+        }
+    }
+
+    /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
+    /// quarantine, but not that of its slot.
+    pub(super) fn check_reset_allowed(
+        &self,
+        query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        let table = self.states.table();
+        if table.slot_quarantine_left_ms(query.id.slot(), MAX_WINDOW_MS, self.states.now()) == 0 {
+            return Ok(());
+        }
+        let key =
+            self.with_loaded_key(query, on_evicted, |now, query| table.inspect(now, query))?;
+        if key.slot_quarantine_ms == 0 {
+            return Ok(());
+        }
+        let remaining_s = slot_to_real_ms(key.slot_quarantine_ms).div_ceil(1000);
+        let reason = format!(
+            "the key's slot may have lost counts and is quarantined; the key stays denied for \
+             {remaining_s} s more, unless an admin sets its usage"
+        );
+        Err(WireError::CommandRefused { reason }.into())
+    }
+
+    /// Replaces the usage of the limits that have a value in `used`.
+    pub(super) fn set_usage(
+        &self,
+        query: KeyQuery<'_>,
+        used: &[Option<u64>],
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        self.change_synced(query, on_evicted, |now, query| {
+            self.states.table().set_usage(now, query, used)
+        })
+    }
+
+    /// Validates and stores a key's override, or removes it.
+    pub(super) fn set_override(
+        &self,
+        query: KeyQuery<'_>,
+        entry: Option<&OverrideEntry>,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        if let Some(entry) = entry {
+            let limits = query.policy.validate_override(&entry.value);
+            let limits = limits.map_err(|reason| WireError::InvalidArgument { reason })?;
+            if !entry.is_storable() {
+                let reason = format!(
+                    "an override needs policy and tier names of at most {MAX_POLICY_NAME_BYTES} \
+                     bytes; shorten them"
+                );
+                return Err(WireError::InvalidArgument { reason }.into());
+            }
+            // A quarantine must outlast the override's windows, so the longest is persisted first.
+            // Rounding it up spares most overrides that extra sync.
+            let window_ms = limits.longest_window_ms();
+            if window_ms > self.quarantine.longest_window_ms() {
+                (self.quarantine.record_window(window_ms.next_power_of_two()))
+                    .map_err(|_| WireError::StorageFailed)?;
+            }
+        }
+        self.change_synced(query, on_evicted, |now, query| {
+            self.states.table().set_override(now, query, entry)
+        })
+    }
+
+    /// Makes an admin's change to a key. Unlike counts, such a change is not restored by later
+    /// traffic, so it waits for a sync whatever the policy's durability.
+    fn change_synced(
+        &self,
+        mut query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+        change: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<Option<u64>, UpdateError>,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        query.journaled = self.states.is_persistent();
+        let commit_seq = self.with_loaded_key(query, on_evicted, change)?;
+        Ok(commit_seq.map(|commit| CommitBarrier {
+            commit,
+            durability: Mutation::OverrideNotSynced.replace(Durability::Fsync, Durability::Process),
+            slot: query.id.slot(),
+            fails_open: false,
+        }))
+    }
+
+    /// Returns the [`ResponseBody::Overrides`] from `first` on, as far as this node serves their
+    /// slots.
+    pub(super) fn list_overrides(
+        &self,
+        first: StateId,
+        on_evicted: OnEvicted,
+    ) -> Result<ResponseBody, NotExecuted> {
+        self.check_slot_available(first.slot())?;
+        // The scan is too slow for a worker thread, even without disk I/O.
+        if on_evicted == OnEvicted::Defer {
+            return Err(NotExecuted::Deferred);
+        }
+        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        'slots: for _ in 0..MAX_SLOTS_PER_PAGE {
+            let Some(from) = next.filter(|id| !self.quorum.lacks_quorum(id.slot())) else {
+                break;
+            };
+            let listed = self
+                .states
+                .table()
+                .list_overrides(self.states.now(), from, &*self.states);
+            let Some(listed) = listed.map_err(|_| WireError::StorageFailed)? else {
+                break;
+            };
+            for (id, entry) in listed {
+                bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
+                if bytes > MAX_PAGE_BYTES || entries.len() == MAX_BATCH_SIZE {
+                    next = Some(id);
+                    break 'slots;
+                }
+                entries.push(entry);
+            }
+            next = Slot::new(from.slot().number() + 1).map(StateId::first_in_slot);
+        }
+        if next == Some(first) {
+            return Err(NotExecuted::Deferred);
+        }
+        let next = next.map(|id| id.0);
+        Ok(ResponseBody::Overrides { entries, next })
+    }
+}
