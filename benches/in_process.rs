@@ -1,5 +1,6 @@
 //! Compares the embedded limiter with the `governor` crate: a million keys on one thread, singly
-//! and in batches of 64, with key strings inside and outside the CPU cache.
+//! and in batches of 64, with key strings inside and outside the CPU cache. Batches are measured
+//! under a sliding window, a token bucket and a calendar quota.
 //!
 //! Run with `cargo bench --bench in_process`.
 #![expect(clippy::expect_used, reason = "a failed set-up fails the benchmark")]
@@ -23,9 +24,9 @@ fn keys() -> Vec<String> {
 }
 
 /// A limiter that has seen each key once.
-fn limiter(runtime: &Runtime, keys: &[String]) -> Limiter {
+fn limiter(runtime: &Runtime, keys: &[String], limit: &str) -> Limiter {
     let mut set = PolicySet::default();
-    let limit: Limit = "100/min".parse().expect("a limit");
+    let limit: Limit = limit.parse().expect("a limit");
     set.policies.insert("api".to_owned(), Policy::new(limit));
     let limiter = Limiter::open(LimiterOptions::in_memory(set));
     let limiter = limiter.expect("an in-memory limiter opens");
@@ -83,7 +84,7 @@ fn measure<K: Borrow<String>>(
     });
     drop(governor);
 
-    let seen_once = limiter(&runtime, keys);
+    let seen_once = limiter(&runtime, keys, "100/min");
     group.bench_function("singly", |bench| {
         bench.iter_batched_ref(
             &mut pick,
@@ -102,17 +103,23 @@ fn measure<K: Borrow<String>>(
     });
     drop(seen_once);
 
-    let seen_once = limiter(&runtime, keys);
-    group.bench_function("batches of 64", |bench| {
-        bench.iter_batched_ref(
-            &mut pick,
-            |keys| {
-                let batch = keys.iter().map(|key| ("api", key.borrow().as_str(), 1));
-                runtime.block_on(seen_once.check_batch(batch))
-            },
-            BatchSize::NumIterations(8),
-        );
-    });
+    for (name, limit) in [
+        ("batches of 64", "100/min"),
+        ("batches of 64, token bucket", "100/min burst 100"),
+        ("batches of 64, calendar quota", "100/calendar-day"),
+    ] {
+        let seen_once = limiter(&runtime, keys, limit);
+        group.bench_function(name, |bench| {
+            bench.iter_batched_ref(
+                &mut pick,
+                |keys| {
+                    let batch = keys.iter().map(|key| ("api", key.borrow().as_str(), 1));
+                    runtime.block_on(seen_once.check_batch(batch))
+                },
+                BatchSize::NumIterations(8),
+            );
+        });
+    }
     group.finish();
 }
 
