@@ -30,6 +30,8 @@ pub(crate) mod layout;
 mod quarantine;
 pub(crate) mod reservation;
 mod slot_clock;
+#[cfg(test)]
+mod tests;
 mod token_bucket;
 mod verdict;
 pub(crate) mod window;

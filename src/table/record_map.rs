@@ -345,6 +345,7 @@ mod tests {
                 let id = StateId(u128::from(key) | u128::from(key % 5) << 61);
                 if insert && !model.contains_key(&id) {
                     let mut record = StateRecord::empty(id, LayoutId::default());
+                    record.state = KeyState::new();
                     record.state.check(&limits, cost, SlotTime::ZERO).unwrap();
                     let index = records.insert(record);
                     prop_assert_eq!(records[index].id, id);

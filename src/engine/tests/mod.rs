@@ -5,3 +5,4 @@ mod limiter;
 mod overrides;
 mod reservations;
 mod slots;
+mod stored_overrides;

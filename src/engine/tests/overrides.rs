@@ -125,10 +125,23 @@ fn an_override_for_part_of_a_group_is_rejected() {
 }
 
 #[test]
-fn unlimited_and_blocked_keys_need_no_owner() {
+fn the_file_decides_an_unlimited_or_blocked_key_only_if_its_owner_is_unreachable() {
     let engine = engine_without_slots();
+    for (key, expected) in [
+        ("partner", Some(WireSource::Unlimited)),
+        ("203.0.113.9", Some(WireSource::Blocked)),
+        ("anyone", None),
+    ] {
+        assert_eq!(decide(&engine, "api", key, CheckMode::Consume), None);
+        let decision = engine.owner_unreachable(&CheckRequest::named("api", key, 1));
+        assert_eq!(decision.ok().map(|decision| decision.source), expected);
+    }
+}
+
+#[test]
+fn unlimited_and_blocked_keys_store_nothing() {
+    let engine = open_engine(&options(None, NodeRole::Standalone), &parse(POLICIES)).unwrap();
     for mode in [CheckMode::Consume, CheckMode::Peek] {
-        assert_eq!(decide(&engine, "api", "anyone", mode), None);
         for (policy, key, expected) in [
             ("api", "partner", (WireSource::Unlimited, true, false, 0)),
             (
@@ -196,13 +209,7 @@ fn unlimited_and_blocked_keys_need_no_owner() {
 #[tokio::test]
 async fn counts_outlast_a_time_without_limits() {
     let limiter = limiter(POLICIES);
-    let grant = limiter
-        .check("api", "k")
-        .cost(2)
-        .await
-        .unwrap()
-        .grant
-        .unwrap();
+    assert_eq!(allowed(&limiter, ["k", "k"]).await, [true; 2]);
     for (limit, source) in [
         ("unlimited", Source::Unlimited),
         ("blocked", Source::Blocked),
@@ -210,8 +217,6 @@ async fn counts_outlast_a_time_without_limits() {
         let set = parse(&format!("policy.api.limit = {limit:?}"));
         limiter.set_policies(&set).unwrap();
         assert_eq!(limiter.check("api", "k").await.unwrap().source, source);
-        assert_eq!(limiter.refund("api", "k", grant).await.unwrap(), 0);
-        limiter.reset("api", "k").await.unwrap();
     }
     limiter.set_policies(&parse(POLICIES)).unwrap();
     assert_eq!(allowed(&limiter, ["k"]).await, [false]);

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use crate::algorithm::layout::WindowLayout;
-use crate::policy::{Limit, Limits, Policy};
+use crate::algorithm::{WallClock, WallTime};
+use crate::policy::{Limits, Policy};
 use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::StagedSnapshot;
@@ -47,8 +49,7 @@ pub(super) const fn ms(ms: u64) -> SlotTime {
 
 /// Parses comma-separated limits.
 pub(super) fn limits(text: &str) -> Limits {
-    let limits = text.split(',').map(|limit| limit.parse::<Limit>().unwrap());
-    Limits::new(limits.collect()).unwrap()
+    text.parse().unwrap()
 }
 
 pub(super) const fn capacity(max_keys: u64) -> TableCapacity {
@@ -146,12 +147,29 @@ impl RowStore for Disk {
     fn free_capacity_for(&self, _: StateId) {}
 }
 
+/// An exact wall clock, in Unix milliseconds. `None` is a clock that cannot be trusted.
+#[derive(Debug)]
+struct TestWallClock(Mutex<Option<u64>>);
+
+impl WallClock for TestWallClock {
+    fn read(&self) -> Option<WallTime> {
+        self.0.lock().map(|unix_ms| WallTime {
+            unix_ms,
+            max_error_ms: 0,
+        })
+    }
+}
+
 pub(super) struct TestNode {
     pub(super) id: NodeId,
     pub(super) table: Table,
     pub(super) disk: Disk,
     /// The limits of every key.
     pub(super) limits: Limits,
+    /// The other settings of every key. Its own limits are not used.
+    pub(super) policy: Policy,
+    /// Starts at a midnight, and does not follow `now`.
+    wall_clock: Arc<TestWallClock>,
     /// The node's clock.
     pub(super) now: SlotTime,
     /// Every commit record, including those truncated from the WAL.
@@ -161,9 +179,14 @@ pub(super) struct TestNode {
 impl TestNode {
     /// A node without any slots.
     pub(super) fn new(id: NodeId, limits: Limits, capacity: TableCapacity) -> Self {
+        let wall_clock = Arc::new(TestWallClock(Mutex::new(Some(0))));
+        let table = Table::new(capacity, 1, id, Arc::default());
+        table.set_wall_clock(wall_clock.clone());
         Self {
             id,
-            table: Table::new(capacity, 1, id, Arc::default()),
+            table,
+            policy: Policy::new(Limits::UNLIMITED),
+            wall_clock,
             disk: Disk::default(),
             limits,
             now: SlotTime::ZERO,
@@ -183,6 +206,10 @@ impl TestNode {
             self.table.load_without_manifest(slot);
             self.table.serve_standalone(slot, epoch);
         }
+    }
+
+    pub(super) fn set_wall_time(&self, unix_ms: Option<u64>) {
+        *self.wall_clock.0.lock() = unix_ms;
     }
 
     pub(super) fn commit(&mut self) {
@@ -234,6 +261,7 @@ impl TestNode {
     fn discard_table(&mut self) {
         let next_seq = self.table.open_commit_seq() + 1;
         self.table = Table::new(self.table.capacity(), next_seq, self.id, Arc::default());
+        self.table.set_wall_clock(self.wall_clock.clone());
     }
 
     fn recover(&self) {
@@ -327,15 +355,26 @@ impl TestNode {
 
     /// Returns the number of permits refunded.
     pub(super) fn update(&mut self, key: u8, update: KeyUpdate) -> Result<u64, UpdateError> {
+        let result = self.command(key, |table, now, query| table.update(now, query, update));
+        result.map(|(refunded, _)| refunded)
+    }
+
+    /// Runs an operation other than a check, loading the key if necessary.
+    pub(super) fn command<T>(
+        &mut self,
+        key: u8,
+        operation: impl Fn(&Table, SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
+    ) -> Result<T, UpdateError> {
         let mut result = None;
         self.with_retries(key, 0, |table, now, query| {
-            match *result.insert(table.update(now, query, update)) {
+            match *result.insert(operation(table, now, query)) {
                 Err(UpdateError::NotLoaded { evictions }) => CheckOutcome::NotLoaded { evictions },
+                Err(UpdateError::Full) => CheckOutcome::Full,
                 // Any outcome that ends the retries.
                 _ => CheckOutcome::NotServed,
             }
         });
-        result.unwrap().map(|(refunded, _)| refunded)
+        result.unwrap()
     }
 
     /// Repeats `operation` until it needs neither a stored row nor more capacity.
@@ -345,9 +384,10 @@ impl TestNode {
         cost: u64,
         mut operation: impl FnMut(&Table, SlotTime, &KeyQuery<'_>) -> CheckOutcome,
     ) -> CheckOutcome {
-        let (id, limits) = (state_id(key), self.limits.clone());
+        let (id, limits, policy) = (state_id(key), self.limits.clone(), self.policy.clone());
         let mut query = KeyQuery {
             cost,
+            policy: &policy,
             ..query(&self.table, &limits, id)
         };
         for _ in 0..4 {

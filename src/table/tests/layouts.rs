@@ -88,5 +88,6 @@ fn an_expired_row_does_not_register_its_layout() {
         table.reload_state(id, Some(&row), 0, now),
         Ok(ReloadOutcome::Absent)
     );
-    assert_eq!(table.layouts.intern(layout(7)), Ok(LayoutId::default()));
+    let first_id = LayoutRegistry::default().intern(layout(7));
+    assert_eq!(table.layouts.intern(layout(7)), first_id);
 }

@@ -1,6 +1,7 @@
 //! Tests of the table as a whole, backed by an in-memory store.
 
 mod eviction;
+mod extended;
 mod fuzzy_snapshot;
 mod hand_off;
 mod harness;
