@@ -148,10 +148,14 @@ impl<'a> LockedKey<'a> {
             addresses.into_iter().for_each(prefetch);
             return None;
         }
-        if record.layout != self.query.layout || !self.stripe.quarantine().is_empty() {
+        let (limits, context) = (self.query.limits, self.now.into());
+        if record.layout != self.query.layout
+            || (!self.stripe.quarantine().is_empty()
+                && self.quarantines_left_ms(None, limits.as_slice(), &context) != [0, 0])
+        {
             return None;
         }
-        Some(self.check_record(index, self.query.limits, self.now.into()))
+        Some(self.check_record(index, limits, context))
     }
 
     pub(super) fn peek(&mut self) -> Result<CheckOutcome, CheckOutcome> {
