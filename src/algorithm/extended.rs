@@ -90,7 +90,7 @@ impl ExtendedState {
     pub(super) fn matches(&self, limits: &Limits) -> bool {
         let limits = limits.as_slice();
         self.counters.len() == limits.len()
-            && (self.counters.iter().zip(limits)).all(|(it, &limit)| it.shape() == limit.into())
+            && (self.counters.iter().zip(limits)).all(|(it, &limit)| it.spec() == limit.into())
     }
 
     /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
@@ -99,28 +99,28 @@ impl ExtendedState {
             return;
         }
         let limits = limits.as_slice();
-        let is_kept = |shape| limits.iter().any(|&limit| Shape::from(limit) == shape);
+        let is_kept = |spec| limits.iter().any(|&limit| CounterSpec::from(limit) == spec);
         let old = std::mem::replace(&mut self.counters, Vec::with_capacity(limits.len()));
         let mut retired = std::mem::take(&mut self.retired);
         retired.retain(|quota| quota.expires_at() > context.now);
         let retired: Vec<_> = retired.into_iter().map(AnyCounter::Calendar).collect();
 
         for &limit in limits {
-            let shape = Shape::from(limit);
+            let spec = CounterSpec::from(limit);
             // A counter that another limit keeps is not the predecessor of this one. Buckets are
             // an exact history, though, which any window can use.
-            let sources = old.iter().filter(|source| match (source.shape(), shape) {
-                (Shape::Window(_), Shape::Window(_)) => true,
-                (other, _) => other == shape || !is_kept(other),
+            let sources = old.iter().filter(|source| match (source.spec(), spec) {
+                (CounterSpec::Window(_), CounterSpec::Window(_)) => true,
+                (other, _) => other == spec || !is_kept(other),
             });
-            let sources = sources.chain(retired.iter().filter(|quota| quota.shape() == shape));
-            let mut counter = AnyCounter::new(shape);
+            let sources = sources.chain(retired.iter().filter(|quota| quota.spec() == spec));
+            let mut counter = AnyCounter::new(spec);
             counter.inherit(sources, limit.permits(), context);
             self.counters.push(counter);
         }
         for counter in old.iter().chain(&retired) {
             if let AnyCounter::Calendar(quota) = counter
-                && !is_kept(counter.shape())
+                && !is_kept(counter.spec())
                 && self.retired.iter().all(|it| it.unit() != quota.unit())
             {
                 self.retired.push(*quota);
@@ -224,7 +224,7 @@ impl ExtendedState {
     /// The most permits that any limit still counts, other than a concurrency limit.
     pub(super) fn max_used(&self, context: &Context<'_>) -> u64 {
         let counters = self.counters.iter();
-        let counters = counters.filter(|counter| counter.shape() != Shape::Concurrency);
+        let counters = counters.filter(|counter| counter.spec() != CounterSpec::Concurrency);
         counters.map(|it| it.get().used(context)).max().unwrap_or(0)
     }
 
@@ -241,7 +241,7 @@ impl ExtendedState {
     /// Replaces the usage of the limit with this index.
     pub(crate) fn set_used(&mut self, index: usize, used: u64, context: &Context<'_>) {
         let counter = &mut self.counters[index];
-        *counter = AnyCounter::new(counter.shape());
+        *counter = AnyCounter::new(counter.spec());
         if used > 0 {
             counter.get_mut().count(used, context);
         }
@@ -385,16 +385,16 @@ enum AnyCounter {
     Concurrency(Concurrency),
 }
 
-/// How a limit counts. Limits of the same shape differ only in their permits.
+/// How a limit counts. Limits of the same spec differ only in their permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum CounterSpec {
     Window(WindowSpec),
     TokenBucket(RefillRate),
     Calendar(CalendarPeriod),
     Concurrency,
 }
 
-impl From<Limit> for Shape {
+impl From<Limit> for CounterSpec {
     fn from(limit: Limit) -> Self {
         match limit.algorithm() {
             Algorithm::SlidingWindow => Self::Window(limit.into()),
@@ -405,7 +405,7 @@ impl From<Limit> for Shape {
     }
 }
 
-impl Shape {
+impl CounterSpec {
     /// The length of the window, refill period or calendar period.
     const fn span_ms(self) -> u64 {
         match self {
@@ -422,21 +422,21 @@ impl Shape {
 }
 
 impl AnyCounter {
-    fn new(shape: Shape) -> Self {
-        match shape {
-            Shape::Window(spec) => Self::Window(SlidingWindow::new(spec, &[])),
-            Shape::TokenBucket(rate) => Self::TokenBucket(TokenBucket::new(rate)),
-            Shape::Calendar(unit) => Self::Calendar(CalendarQuota::new(unit)),
-            Shape::Concurrency => Self::Concurrency(Concurrency),
+    fn new(spec: CounterSpec) -> Self {
+        match spec {
+            CounterSpec::Window(spec) => Self::Window(SlidingWindow::new(spec, &[])),
+            CounterSpec::TokenBucket(rate) => Self::TokenBucket(TokenBucket::new(rate)),
+            CounterSpec::Calendar(unit) => Self::Calendar(CalendarQuota::new(unit)),
+            CounterSpec::Concurrency => Self::Concurrency(Concurrency),
         }
     }
 
-    const fn shape(&self) -> Shape {
+    const fn spec(&self) -> CounterSpec {
         match self {
-            Self::Window(window) => Shape::Window(window.spec()),
-            Self::TokenBucket(bucket) => Shape::TokenBucket(bucket.rate()),
-            Self::Calendar(quota) => Shape::Calendar(quota.unit()),
-            Self::Concurrency(_) => Shape::Concurrency,
+            Self::Window(window) => CounterSpec::Window(window.spec()),
+            Self::TokenBucket(bucket) => CounterSpec::TokenBucket(bucket.rate()),
+            Self::Calendar(quota) => CounterSpec::Calendar(quota.unit()),
+            Self::Concurrency(_) => CounterSpec::Concurrency,
         }
     }
 
@@ -474,18 +474,18 @@ impl AnyCounter {
         permits: u64,
         context: &Context<'_>,
     ) {
-        let new = self.shape();
-        let sources = sources.filter(|source| source.shape() != Shape::Concurrency);
+        let new = self.spec();
+        let sources = sources.filter(|source| source.spec() != CounterSpec::Concurrency);
         let best = sources.max_by_key(|source| {
-            let old = source.shape();
+            let old = source.spec();
             let coverage_ms = old.span_ms().min(new.span_ms());
             let shortest = Reverse(old.span_ms());
             (old == new, coverage_ms, old.is_same_type(new), shortest)
         });
         let Some(source) = best else { return };
-        match (source.shape(), new) {
+        match (source.spec(), new) {
             (old, new) if old == new => *self = source.clone(),
-            (Shape::Window(old), Shape::Window(new)) => {
+            (CounterSpec::Window(old), CounterSpec::Window(new)) => {
                 let buckets = window::rebucket(source.buckets(), old, new, context.now);
                 *self = Self::Window(SlidingWindow::new(new, &buckets));
             }

@@ -65,23 +65,23 @@ impl TokenBucket {
     }
 
     /// The ticks until the bucket is full.
-    fn missing(&self, now: SlotTime) -> u128 {
+    fn ticks_until_full(&self, now: SlotTime) -> u128 {
         self.full_at.saturating_sub(self.ticks_at(now))
     }
 }
 
 impl Counter for TokenBucket {
     fn used(&self, context: &Context<'_>) -> u64 {
-        div_ceil(self.missing(context.now), self.ticks_per_permit())
+        div_ceil(self.ticks_until_full(context.now), self.ticks_per_permit())
     }
 
     fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
-        let excess = (self.missing(context.now)).saturating_sub(self.ticks_for(max_used));
+        let excess = (self.ticks_until_full(context.now)).saturating_sub(self.ticks_for(max_used));
         div_ceil(excess, self.ticks_per_ms())
     }
 
     fn count(&mut self, cost: u64, &Context { now, .. }: &Context<'_>) {
-        if self.missing(now) == 0 {
+        if self.ticks_until_full(now) == 0 {
             (self.full_at, self.since) = (self.ticks_at(now), now);
         }
         // A reservation can be settled for any amount, but no state may be kept for ever.
@@ -100,7 +100,7 @@ impl Counter for TokenBucket {
         let age_ms = Mutation::RefillRefunded.replace(now.ms_since(grant.at), 0);
         let refilled = u128::from(age_ms) * self.ticks_per_ms();
         let ticks = self.ticks_for(grant.cost).saturating_sub(refilled);
-        let ticks = ticks.min(self.missing(now));
+        let ticks = ticks.min(self.ticks_until_full(now));
         self.full_at -= ticks;
         div_ceil(ticks, self.ticks_per_permit())
     }

@@ -673,6 +673,18 @@ impl Limits {
         self.kinds & (1 << kind as u8) != 0
     }
 
+    /// Returns whether only a reservation can pass the limits, because one bounds concurrency.
+    #[inline]
+    pub const fn needs_reservation(&self) -> bool {
+        self.contains(LimitKind::Concurrency)
+    }
+
+    /// Returns whether deciding the limits takes the wall clock, because one is a calendar quota.
+    #[inline]
+    pub const fn needs_wall_time(&self) -> bool {
+        self.contains(LimitKind::CalendarQuota)
+    }
+
     /// Returns whether there are limits, and all of them are sliding windows.
     #[inline]
     pub const fn is_windows_only(&self) -> bool {

@@ -57,14 +57,14 @@ impl From<Unusable> for UpdateError {
 }
 
 /// The limits that apply to a key now, and what is needed to decide them.
-struct Rules<'a> {
+struct EffectiveLimits<'a> {
     /// The limits from the policy file: those of the query, or of the key's tier.
     policy_limits: &'a Limits,
     override_limits: Option<Box<Limits>>,
     context: Context<'a>,
 }
 
-impl Rules<'_> {
+impl EffectiveLimits<'_> {
     #[inline]
     fn limits(&self) -> &Limits {
         self.override_limits
@@ -74,7 +74,7 @@ impl Rules<'_> {
 
     #[inline]
     fn lacks_wall_time(&self) -> bool {
-        self.limits().contains(LimitKind::CalendarQuota) && self.context.calendar.is_none()
+        self.limits().needs_wall_time() && self.context.calendar.is_none()
     }
 }
 
@@ -120,17 +120,16 @@ impl<'a> LockedKey<'a> {
             return self.peek();
         }
         let found = self.find()?;
-        let rules = self.rules(found);
-        if rules.limits().contains(LimitKind::Concurrency)
-            && !Mutation::CheckIgnoresConcurrency.is_active()
+        let effective = self.effective_limits(found);
+        if effective.limits().needs_reservation() && !Mutation::CheckIgnoresConcurrency.is_active()
         {
             return match self.query.cost {
                 0 => self.peek(),
                 _ => Err(CheckOutcome::ReservationRequired),
             };
         }
-        let index = self.prepare_to_count(found, &rules)?;
-        Ok(self.check_record(index, rules.limits(), rules.context))
+        let index = self.prepare_to_count(found, &effective)?;
+        Ok(self.check_record(index, effective.limits(), effective.context))
     }
 
     /// Decides the check if that touches only the key's home cell. Otherwise prefetches what
@@ -160,12 +159,12 @@ impl<'a> LockedKey<'a> {
 
     pub(super) fn peek(&mut self) -> Result<CheckOutcome, CheckOutcome> {
         let found = self.find()?;
-        let rules = self.rules(found);
-        self.require_counted(found, &rules)?;
-        self.require_usable(found, &rules)?;
-        self.follow_policy_change(found, &rules);
-        let state = self.state(found, &rules);
-        let verdict = state.peek(rules.limits(), self.query.cost, rules.context);
+        let effective = self.effective_limits(found);
+        self.require_counted(found, &effective)?;
+        self.require_usable(found, &effective)?;
+        self.follow_policy_change(found, &effective);
+        let state = self.state(found, &effective);
+        let verdict = state.peek(effective.limits(), self.query.cost, effective.context);
         let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
         Ok(match self.blocked_ms(found) {
             0 => self.decided(verdict, None),
@@ -179,24 +178,24 @@ impl<'a> LockedKey<'a> {
         request: ReservationRequest,
     ) -> Result<(CheckOutcome, Option<ReservationId>), CheckOutcome> {
         let found = self.find()?;
-        let rules = self.rules(found);
-        let index = self.prepare_to_count(found, &rules)?;
+        let effective = self.effective_limits(found);
+        let index = self.prepare_to_count(found, &effective)?;
         let (now, cost) = (self.now, self.query.cost);
         let repeated = self
             .stripe
             .modify_with_reservations(index, |_, open| open.repeat(request, now));
         if let Some(entry) = repeated {
-            let outcome = self.repeat_grant(index, &rules, entry.grant);
+            let outcome = self.repeat_grant(index, &effective, entry.grant);
             return Ok((outcome, Some(entry.id)));
         }
         // With a concurrency limit, a full list means that the limit is reached: a denial, not an
         // error.
         if self.stripe.reservations(self.query.id).is_full(now)
-            && !rules.limits().contains(LimitKind::Concurrency)
+            && !effective.limits().needs_reservation()
         {
             return Err(CheckOutcome::TooManyReservations);
         }
-        let verdict = self.count_if_allowed(index, rules.limits(), rules.context);
+        let verdict = self.count_if_allowed(index, effective.limits(), effective.context);
         let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
         if !verdict.granted {
             return Ok((self.deny(index, verdict), None));
@@ -214,13 +213,13 @@ impl<'a> LockedKey<'a> {
     fn repeat_grant(
         &mut self,
         index: RecordIndex,
-        rules: &Rules<'_>,
+        effective: &EffectiveLimits<'_>,
         grant: Grant,
     ) -> CheckOutcome {
         self.stripe.count_decision(true);
         self.stripe.mark_recent(index);
         let state = &self.stripe.records()[index].state;
-        let peeked = state.peek(rules.limits(), 0, rules.context);
+        let peeked = state.peek(effective.limits(), 0, effective.context);
         CheckOutcome::Decided {
             verdict: Verdict {
                 granted: true,
@@ -327,19 +326,19 @@ impl<'a> LockedKey<'a> {
     /// Returns the number of permits refunded or cleared, and the commit to wait for, if any.
     pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
         let found = self.find()?;
-        let rules = self.rules(found);
-        self.follow_policy_change(found, &rules);
+        let effective = self.effective_limits(found);
+        self.follow_policy_change(found, &effective);
         if update == KeyUpdate::Reset {
-            return Ok(self.reset(found, &rules));
+            return Ok(self.reset(found, &effective));
         }
         let result = match found {
-            Some(index) => self.update_record(index, update, &rules),
+            Some(index) => self.update_record(index, update, &effective),
             None if matches!(update, KeyUpdate::Refund(_)) => Ok((0, None)),
             None => Err(UnknownReservation),
         };
         match result {
             // An unlimited key opens no reservations, so its callers have none to close.
-            Err(UnknownReservation) if !rules.limits().is_counted() => Ok((0, None)),
+            Err(UnknownReservation) if !effective.limits().is_counted() => Ok((0, None)),
             result => Ok(result?),
         }
     }
@@ -348,7 +347,7 @@ impl<'a> LockedKey<'a> {
         &mut self,
         index: RecordIndex,
         update: KeyUpdate,
-        rules: &Rules<'_>,
+        effective: &EffectiveLimits<'_>,
     ) -> Result<(u64, Option<u64>), UnknownReservation> {
         // An update names the inline limits of its grant, which later checks may have replaced.
         // Going back to them could shorten the window and so erase counts.
@@ -363,7 +362,7 @@ impl<'a> LockedKey<'a> {
             );
         }
         let limits = stored_limits.as_ref().unwrap_or(self.query.limits);
-        let (now, context) = (self.now, rules.context);
+        let (now, context) = (self.now, effective.context);
         let mut refunded = 0;
         self.stripe
             .modify_with_reservations(index, |state, open| match update {
@@ -385,21 +384,25 @@ impl<'a> LockedKey<'a> {
         })
     }
 
-    fn reset(&mut self, found: Option<RecordIndex>, rules: &Rules<'_>) -> (u64, Option<u64>) {
+    fn reset(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> (u64, Option<u64>) {
         let now = self.now;
         let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
         let index = match found {
             Some(index) => index,
             // The reset must be journaled and replicated, and overwrite the quarantine row. Such
             // keys are too rare to matter for the table's capacity.
-            None if was_quarantined => self.insert(rules),
+            None if was_quarantined => self.insert(effective),
             None => return (0, None),
         };
-        let lost_ms = rules.limits().longest_window_ms() + 1;
+        let lost_ms = effective.limits().longest_window_ms() + 1;
         let lost_until = now.plus_ms(if was_quarantined { lost_ms } else { 0 });
         let layout = self.layout_of(index);
         let cleared = self.stripe.modify_with_reservations(index, |state, open| {
-            let cleared = state.live_permits(&layout, &rules.context);
+            let cleared = state.live_permits(&layout, &effective.context);
             open.reset(state, &layout, now, lost_until);
             cleared
         });
@@ -411,13 +414,13 @@ impl<'a> LockedKey<'a> {
     /// for.
     pub(super) fn set_usage(&mut self, used: &[Option<u64>]) -> Result<Option<u64>, UpdateError> {
         let found = self.find()?;
-        let rules = self.rules(found);
-        let limits = rules.limits().as_slice();
+        let effective = self.effective_limits(found);
+        let limits = effective.limits().as_slice();
         if used.len() != limits.len() || limits.is_empty() {
             let limits = limits.len();
             return Err(UpdateError::LimitCount { limits });
         }
-        if rules.lacks_wall_time() {
+        if effective.lacks_wall_time() {
             return Err(UpdateError::UntrustedClock);
         }
         let (mut values, mut longest_quarantine_ms) = (Vec::new(), 0);
@@ -425,20 +428,20 @@ impl<'a> LockedKey<'a> {
             if limit.kind() == LimitKind::Concurrency && value.is_some() {
                 return Err(UpdateError::ConcurrencyUsage);
             }
-            let [own_ms, slot_ms] = self.quarantines_left_ms(found, &[limit], &rules.context);
+            let [own_ms, slot_ms] = self.quarantines_left_ms(found, &[limit], &effective.context);
             let quarantine_ms = own_ms.max(slot_ms);
             longest_quarantine_ms = longest_quarantine_ms.max(quarantine_ms);
             let is_lost = quarantine_ms > 0 && !Mutation::SetUsageFreesOtherLimits.is_active();
             values.push(value.or_else(|| is_lost.then(|| limit.permits())));
         }
 
-        let index = self.adopt_or_insert(found, &rules)?;
+        let index = self.adopt_or_insert(found, &effective)?;
         let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
         let now = self.now;
         self.stripe.modify_extended(index, |state| {
             for (limit, value) in values.into_iter().enumerate() {
                 if let Some(used) = value {
-                    state.set_used(limit, used, &rules.context);
+                    state.set_used(limit, used, &effective.context);
                 }
             }
             if was_quarantined || longest_quarantine_ms > 0 {
@@ -455,11 +458,11 @@ impl<'a> LockedKey<'a> {
         entry: Option<&OverrideEntry>,
     ) -> Result<Option<u64>, UpdateError> {
         let found = self.find()?;
-        let rules = self.rules(found);
+        let effective = self.effective_limits(found);
         // Writing the state would overwrite the key's quarantine row, and so end the quarantine.
         if self.stripe.quarantine().contains(self.query.id) {
-            let limits = rules.limits().as_slice();
-            let [retry_after_ms, _] = self.quarantines_left_ms(found, limits, &rules.context);
+            let limits = effective.limits().as_slice();
+            let [retry_after_ms, _] = self.quarantines_left_ms(found, limits, &effective.context);
             if retry_after_ms > 0 {
                 return Err(UpdateError::Quarantined { retry_after_ms });
             }
@@ -467,12 +470,12 @@ impl<'a> LockedKey<'a> {
         }
         let index = match found {
             Some(index) => index,
-            None => self.try_insert(&rules)?,
+            None => self.try_insert(&effective)?,
         };
         let (now, entry) = (self.now, entry.cloned());
         (self.stripe).modify_extended(index, |state| state.set_override(entry, now));
         // Convert now: by the next check, the counts may have expired under the old limits.
-        self.adopt(index, &self.rules(Some(index)));
+        self.adopt(index, &self.effective_limits(Some(index)));
         Ok(self.record_rewrite(index))
     }
 
@@ -485,23 +488,24 @@ impl<'a> LockedKey<'a> {
 
     pub(super) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
         let found = self.find()?;
-        let rules = self.rules(found);
-        self.require_usable(found, &rules)?;
-        self.follow_policy_change(found, &rules);
-        Ok(key_usage(&self.state(found, &rules), &rules))
+        let effective = self.effective_limits(found);
+        self.require_usable(found, &effective)?;
+        self.follow_policy_change(found, &effective);
+        Ok(key_usage(&self.state(found, &effective), &effective))
     }
 
     pub(super) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
         let found = self.find()?;
-        let rules = self.rules(found);
-        self.follow_policy_change(found, &rules);
-        let (state, limits) = (self.state(found, &rules), rules.limits());
-        let [own_ms, slot_ms] = self.quarantines_left_ms(found, limits.as_slice(), &rules.context);
+        let effective = self.effective_limits(found);
+        self.follow_policy_change(found, &effective);
+        let (state, limits) = (self.state(found, &effective), effective.limits());
+        let [own_ms, slot_ms] =
+            self.quarantines_left_ms(found, limits.as_slice(), &effective.context);
         let reservations = self.stripe.reservations(self.query.id);
         Ok(KeyDetails {
             at: self.now,
-            usage: key_usage(&state, &rules),
-            buckets: state.live_buckets(limits, &rules.context),
+            usage: key_usage(&state, &effective),
+            buckets: state.live_buckets(limits, &effective.context),
             reservations: reservations.open_at(self.now).copied().collect(),
             key_override: self.key_override()?,
             blocked_ms: self.blocked_ms(found),
@@ -537,45 +541,51 @@ impl<'a> LockedKey<'a> {
     }
 
     #[inline]
-    fn rules(&self, index: Option<RecordIndex>) -> Rules<'a> {
-        let mut rules = Rules {
+    fn effective_limits(&self, index: Option<RecordIndex>) -> EffectiveLimits<'a> {
+        let mut effective = EffectiveLimits {
             policy_limits: self.query.limits,
             override_limits: None,
             context: self.now.into(),
         };
         let state = self.extended(index);
         if state.is_some() || !self.query.limits.is_windows_only() {
-            self.extend_rules(&mut rules, state);
+            self.apply_override_and_context(&mut effective, state);
         }
-        rules
+        effective
     }
 
     /// Applies the key's override, and adds the context that its limits need.
-    fn extend_rules(&self, rules: &mut Rules<'a>, state: Option<&ExtendedState>) {
+    fn apply_override_and_context(
+        &self,
+        effective: &mut EffectiveLimits<'a>,
+        state: Option<&ExtendedState>,
+    ) {
         let policy = self.query.policy;
         let stored = state.and_then(|state| state.key_override(self.now));
         let is_ignored =
             Mutation::FileBeatsOverride.is_active() && *self.query.limits != policy.limits;
         let stored = stored.filter(|_| !is_ignored);
         match stored.map(|stored| &stored.limits) {
-            Some(OverrideLimits::Limits(limits)) => rules.override_limits = Some(limits.clone()),
+            Some(OverrideLimits::Limits(limits)) => {
+                effective.override_limits = Some(limits.clone())
+            }
             Some(OverrideLimits::Tier(name)) => {
-                rules.policy_limits = policy.tiers.get(name).unwrap_or(self.query.limits);
+                effective.policy_limits = policy.tiers.get(name).unwrap_or(self.query.limits);
             }
             None => {}
         }
-        if rules.limits().contains(LimitKind::CalendarQuota) {
+        if effective.limits().needs_wall_time() {
             // Read under the lock. A reading from before it could be so old that its period has
             // ended and been forgotten, and would start again from zero.
             let wall = self.wall_clock.get().and_then(|clock| clock.read());
-            rules.context.calendar = wall.map(|wall| CalendarTime {
+            effective.context.calendar = wall.map(|wall| CalendarTime {
                 wall,
                 zone: &policy.timezone,
                 reset_day: stored.and_then(|stored| stored.reset_day).unwrap_or(1),
             });
         }
-        if rules.limits().contains(LimitKind::Concurrency) {
-            rules.context.open = self.stripe.reservations(self.query.id).summary(self.now);
+        if effective.limits().needs_reservation() {
+            effective.context.open = self.stripe.reservations(self.query.id).summary(self.now);
         }
     }
 
@@ -584,16 +594,16 @@ impl<'a> LockedKey<'a> {
     fn prepare_to_count(
         &mut self,
         found: Option<RecordIndex>,
-        rules: &Rules<'_>,
+        effective: &EffectiveLimits<'_>,
     ) -> Result<RecordIndex, CheckOutcome> {
-        self.require_counted(found, rules)?;
-        self.require_usable(found, rules)?;
+        self.require_counted(found, effective)?;
+        self.require_usable(found, effective)?;
         // A request that can never be granted must neither allocate a record nor convert one.
-        if let Err(error) = CostAboveLimit::check(rules.limits(), self.query.cost) {
+        if let Err(error) = CostAboveLimit::check(effective.limits(), self.query.cost) {
             self.stripe.count_decision(false);
             return Err(CheckOutcome::CostAboveLimit(error));
         }
-        Ok(self.adopt_or_insert(found, rules)?)
+        Ok(self.adopt_or_insert(found, effective)?)
     }
 
     /// Fails with the outcome of a key that is unlimited or blocked.
@@ -601,15 +611,15 @@ impl<'a> LockedKey<'a> {
     fn require_counted(
         &mut self,
         found: Option<RecordIndex>,
-        rules: &Rules<'_>,
+        effective: &EffectiveLimits<'_>,
     ) -> Result<(), CheckOutcome> {
-        if rules.limits().is_counted() {
+        if effective.limits().is_counted() {
             return Ok(());
         }
         if let Some(index) = found {
             self.stripe.mark_recent(index);
         }
-        if *rules.limits() == Limits::UNLIMITED {
+        if *effective.limits() == Limits::UNLIMITED {
             return Err(CheckOutcome::Unlimited);
         }
         let state = self.extended(found);
@@ -622,16 +632,16 @@ impl<'a> LockedKey<'a> {
     fn require_usable(
         &mut self,
         found: Option<RecordIndex>,
-        rules: &Rules<'_>,
+        effective: &EffectiveLimits<'_>,
     ) -> Result<(), Unusable> {
-        if rules.lacks_wall_time() {
+        if effective.lacks_wall_time() {
             return Err(Unusable::UntrustedClock);
         }
-        if self.stripe.quarantine().is_empty() || !rules.limits().is_counted() {
+        if self.stripe.quarantine().is_empty() || !effective.limits().is_counted() {
             return Ok(());
         }
-        let limits = rules.limits().as_slice();
-        let [own_ms, slot_ms] = self.quarantines_left_ms(found, limits, &rules.context);
+        let limits = effective.limits().as_slice();
+        let [own_ms, slot_ms] = self.quarantines_left_ms(found, limits, &effective.context);
         if own_ms == 0 {
             self.stripe.quarantine_mut().remove(self.query.id);
         }
@@ -661,22 +671,32 @@ impl<'a> LockedKey<'a> {
     // Converting the key to its limits
 
     /// A copy of the key's state under its limits, unless it already has those.
-    fn state(&self, found: Option<RecordIndex>, rules: &Rules<'_>) -> Cow<'_, KeyState> {
+    fn state(
+        &self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Cow<'_, KeyState> {
         let Some(index) = found else {
             return Cow::Borrowed(&EMPTY_STATE);
         };
         let mut state = Cow::Borrowed(&self.stripe.records()[index].state);
-        if self.needs_conversion(index, rules) {
+        if self.needs_conversion(index, effective) {
             let from = self.layout_of(index);
-            state.to_mut().adopt(&from, rules.limits(), &rules.context);
+            state
+                .to_mut()
+                .adopt(&from, effective.limits(), &effective.context);
         }
         state
     }
 
     /// Converts the record if a configured policy has changed. See [`KeyQuery::is_inline`].
-    fn follow_policy_change(&mut self, found: Option<RecordIndex>, rules: &Rules<'_>) {
+    fn follow_policy_change(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) {
         if let Some(index) = found.filter(|_| !self.query.is_inline) {
-            self.adopt(index, rules);
+            self.adopt(index, effective);
         }
     }
 
@@ -684,40 +704,40 @@ impl<'a> LockedKey<'a> {
     fn adopt_or_insert(
         &mut self,
         found: Option<RecordIndex>,
-        rules: &Rules<'_>,
+        effective: &EffectiveLimits<'_>,
     ) -> Result<RecordIndex, Unusable> {
         let Some(index) = found else {
-            return self.try_insert(rules);
+            return self.try_insert(effective);
         };
-        self.adopt(index, rules);
+        self.adopt(index, effective);
         Ok(index)
     }
 
     #[inline]
-    fn needs_conversion(&self, index: RecordIndex, rules: &Rules<'_>) -> bool {
+    fn needs_conversion(&self, index: RecordIndex, effective: &EffectiveLimits<'_>) -> bool {
         let record = &self.stripe.records()[index];
         let is_current = match record.layout {
-            LayoutId::EXTENDED => record.state.is_extended_for(rules.limits(), self.now),
+            LayoutId::EXTENDED => record.state.is_extended_for(effective.limits(), self.now),
             layout => layout == self.query.layout,
         };
-        !is_current && rules.limits().is_counted()
+        !is_current && effective.limits().is_counted()
     }
 
     /// Converts the record to the key's limits. Must precede any check of it.
     #[inline]
-    fn adopt(&mut self, index: RecordIndex, rules: &Rules<'_>) {
-        if self.needs_conversion(index, rules) && !rules.lacks_wall_time() {
-            self.convert(index, rules);
+    fn adopt(&mut self, index: RecordIndex, effective: &EffectiveLimits<'_>) {
+        if self.needs_conversion(index, effective) && !effective.lacks_wall_time() {
+            self.convert(index, effective);
         }
     }
 
     #[cold]
-    fn convert(&mut self, index: RecordIndex, rules: &Rules<'_>) {
-        let limits = rules.limits();
+    fn convert(&mut self, index: RecordIndex, effective: &EffectiveLimits<'_>) {
+        let limits = effective.limits();
         // A state ends up compact only if it has no override, so that these are the query's limits.
         self.stripe
             .convert(index, self.query.layout, |state, from| {
-                state.adopt(from, limits, &rules.context);
+                state.adopt(from, limits, &effective.context);
             });
         self.stripe
             .modify_with_reservations(index, |_, open| open.extend_reset_marker(limits));
@@ -728,22 +748,26 @@ impl<'a> LockedKey<'a> {
     }
 
     #[inline]
-    fn try_insert(&mut self, rules: &Rules<'_>) -> Result<RecordIndex, Unusable> {
+    fn try_insert(&mut self, effective: &EffectiveLimits<'_>) -> Result<RecordIndex, Unusable> {
         if !self
             .evictor
             .ensure_capacity(&mut self.stripe, self.query.id)
         {
             return Err(Unusable::Full);
         }
-        Ok(self.insert(rules))
+        Ok(self.insert(effective))
     }
 
     /// Inserts an empty record, regardless of the table's capacity.
     #[inline]
-    fn insert(&mut self, rules: &Rules<'_>) -> RecordIndex {
+    fn insert(&mut self, effective: &EffectiveLimits<'_>) -> RecordIndex {
         let mut record = StateRecord::empty(self.query.id, self.query.layout);
-        if record.layout == LayoutId::EXTENDED && rules.limits().is_counted() {
-            (record.state).adopt(&WindowLayout::default(), rules.limits(), &rules.context);
+        if record.layout == LayoutId::EXTENDED && effective.limits().is_counted() {
+            (record.state).adopt(
+                &WindowLayout::default(),
+                effective.limits(),
+                &effective.context,
+            );
         }
         self.stripe.insert(record, Reservations::new())
     }
@@ -768,12 +792,12 @@ impl<'a> LockedKey<'a> {
     }
 }
 
-fn key_usage(state: &KeyState, rules: &Rules<'_>) -> KeyUsage {
-    let limits = rules.limits();
+fn key_usage(state: &KeyState, effective: &EffectiveLimits<'_>) -> KeyUsage {
+    let limits = effective.limits();
     KeyUsage {
         limits: match limits.as_slice() {
             [] => Vec::new(),
-            _ => state.usage(limits, &rules.context),
+            _ => state.usage(limits, &effective.context),
         },
         is_blocked: *limits == Limits::BLOCKED,
     }
