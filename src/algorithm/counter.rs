@@ -46,6 +46,7 @@ pub(super) trait Counter {
             granted,
             limit: permits,
             window_ms: limit.window_ms(),
+            kind: limit.kind(),
             remaining,
             reset_after_ms: self.reset_after_ms(context),
             retry_after_ms: if granted {

@@ -45,5 +45,5 @@ pub(crate) use quarantine::Quarantine;
 pub(crate) use slot_clock::{
     ClockStamp, SlotClock, StartupClocks, real_to_slot_ms, resume_slot_clock, slot_to_real_ms,
 };
-pub(crate) use verdict::LimitUsage;
 pub use verdict::{CostAboveLimit, Verdict};
+pub(crate) use verdict::{LimitUsage, to_real_ms};

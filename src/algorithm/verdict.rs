@@ -2,7 +2,8 @@
 
 use std::cmp::Reverse;
 
-use crate::policy::{Limit, Limits};
+use super::slot_clock::slot_to_real_ms;
+use crate::policy::{Limit, LimitKind, Limits};
 
 /// The result of a check or peek on a [`KeyState`](super::KeyState).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,6 +16,8 @@ pub struct Verdict {
     pub limit: u64,
     /// The [window](Limit::window) of the deciding limit, in milliseconds.
     pub window_ms: u64,
+    /// The type of the deciding limit.
+    pub kind: LimitKind,
     /// Permits left under the deciding limit, after the cost if it was counted.
     pub remaining: u64,
     /// Milliseconds until everything counted under the deciding limit has expired.
@@ -30,7 +33,7 @@ impl Verdict {
     /// Orders the verdicts of a key's limits, so that the least is that of the deciding limit.
     #[inline]
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        let is_concurrency = self.window_ms == 0;
+        let is_concurrency = self.kind == LimitKind::Concurrency;
         (
             self.granted,
             Reverse(self.retry_after_ms),
@@ -49,6 +52,16 @@ impl Verdict {
             retry_after_ms: self.retry_after_ms.max(blocked_ms),
             ..self
         }
+    }
+}
+
+/// Converts a duration in a [`Verdict`] or [`LimitUsage`] to real time. Those of a calendar quota
+/// are in wall time already, and those of a concurrency limit are only hints.
+#[inline]
+pub(crate) const fn to_real_ms(kind: LimitKind, ms: u64) -> u64 {
+    match kind {
+        LimitKind::SlidingWindow | LimitKind::TokenBucket => slot_to_real_ms(ms),
+        LimitKind::CalendarQuota | LimitKind::Concurrency => ms,
     }
 }
 

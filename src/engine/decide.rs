@@ -10,7 +10,7 @@ use super::quorum::CommitQuorum;
 use super::response::{CheckMode, OUTAGE_RETRY_MS, PendingDecision};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::reservation::MAX_RESERVATIONS;
-use crate::algorithm::{Verdict, slot_to_real_ms};
+use crate::algorithm::{Verdict, slot_to_real_ms, to_real_ms};
 use crate::policy::{Limits, OnFailure};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::{Outage, WireError};
@@ -290,14 +290,16 @@ impl Decider {
                 let blocked_ms = expires_in_ms.map_or(BLOCKED_RETRY_MS, slot_to_real_ms);
                 self.decide_uncounted(check.policy, Some(blocked_ms), context.mode)
             }
-            CheckOutcome::ReservationRequired => self.reject(WireError::ReservationRequired),
             CheckOutcome::UntrustedClock => {
                 let reason = DegradedReason::UntrustedClock;
                 self.degraded(check.policy, check.query.limits, reason, OUTAGE_RETRY_MS)
             }
-            CheckOutcome::CostAboveLimit(_) if check.policy.policy.shadow => {
-                self.shadow_cost_above_limit(check, context.mode)
+            CheckOutcome::CostAboveLimit(_) | CheckOutcome::ReservationRequired
+                if check.policy.policy.shadow =>
+            {
+                self.shadow_rejection(check, context.mode)
             }
+            CheckOutcome::ReservationRequired => self.reject(WireError::ReservationRequired),
             // Not `reject`: the metrics count this as a denial, not as an error.
             CheckOutcome::CostAboveLimit(error) => {
                 PendingDecision::failed(WireError::CostAboveLimit {
@@ -373,13 +375,9 @@ impl Decider {
         (!needs_disk(outcome)).then_some(outcome)
     }
 
-    /// In shadow mode a cost above the limit is reported like any other would-be denial.
+    /// In shadow mode, a check that can never be granted is reported like any other would-be denial.
     #[cold]
-    fn shadow_cost_above_limit(
-        &self,
-        check: &ResolvedCheck<'_>,
-        mode: CheckMode,
-    ) -> PendingDecision {
+    fn shadow_rejection(&self, check: &ResolvedCheck<'_>, mode: CheckMode) -> PendingDecision {
         let now = self.states.now();
         let query = KeyQuery {
             cost: 0,
@@ -398,6 +396,7 @@ impl Decider {
                 granted: false,
                 limit: limit.permits(),
                 window_ms: limit.window_ms(),
+                kind: limit.kind(),
                 remaining: limit.permits(),
                 reset_after_ms: 0,
                 retry_after_ms: 0,
@@ -509,7 +508,7 @@ fn from_verdict(
     let retry_after_ms = if shadow_denied {
         0
     } else {
-        slot_to_real_ms(verdict.retry_after_ms)
+        to_real_ms(verdict.kind, verdict.retry_after_ms)
     };
     PendingDecision {
         decision: Ok(WireDecision {
@@ -518,7 +517,7 @@ fn from_verdict(
             limit: verdict.limit,
             window_ms: verdict.window_ms,
             remaining: verdict.remaining,
-            reset_after_ms: slot_to_real_ms(verdict.reset_after_ms),
+            reset_after_ms: to_real_ms(verdict.kind, verdict.reset_after_ms),
             retry_after_ms,
             source: WireSource::Owner,
             granted_at_ms: counted.then(|| at.as_ms()),

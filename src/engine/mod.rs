@@ -86,7 +86,7 @@ use self::state_store::StateStore;
 use self::wal_source::WalSource;
 pub(crate) use self::wall_clock::ClockReport;
 use self::wall_clock::WallClockMonitor;
-use crate::algorithm::{LimitUsage, slot_to_real_ms};
+use crate::algorithm::{LimitUsage, slot_to_real_ms, to_real_ms};
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::{
     Durability, KeyOverride, LimitKind, Limits, MAX_RESERVATION_TTL, OverrideEntry, Policy,
@@ -568,7 +568,7 @@ impl Engine {
             window_ms: usage.limit.window_ms(),
             used: usage.used,
             remaining: usage.limit.permits().saturating_sub(usage.used),
-            reset_after_ms: slot_to_real_ms(usage.reset_after_ms),
+            reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
         };
         Ok(usage.limits.into_iter().map(to_wire).collect())
     }

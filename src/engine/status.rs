@@ -6,7 +6,7 @@ use super::policies::{ActivePolicy, PolicySnapshot};
 use super::quarantine::QuarantineManager;
 use super::startup::NodeInfo;
 use super::state_store::StateStore;
-use crate::algorithm::slot_to_real_ms;
+use crate::algorithm::{slot_to_real_ms, to_real_ms};
 use crate::policy::Durability;
 use crate::protocol::admin::{
     ClockHealth, KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
@@ -27,7 +27,7 @@ pub(super) fn key_inspection(
         permits: usage.limit.permits(),
         window_ms: usage.limit.window_ms(),
         used: usage.used,
-        reset_after_ms: slot_to_real_ms(usage.reset_after_ms),
+        reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
         bucket_ms: usage.limit.bucket_ms(),
         buckets: buckets
             .iter()

@@ -331,15 +331,10 @@ impl<'a> LockedKey<'a> {
         if update == KeyUpdate::Reset {
             return Ok(self.reset(found, &effective));
         }
-        let result = match found {
-            Some(index) => self.update_record(index, update, &effective),
+        match found {
+            Some(index) => Ok(self.update_record(index, update, &effective)?),
             None if matches!(update, KeyUpdate::Refund(_)) => Ok((0, None)),
-            None => Err(UnknownReservation),
-        };
-        match result {
-            // An unlimited key opens no reservations, so its callers have none to close.
-            Err(UnknownReservation) if !effective.limits().is_counted() => Ok((0, None)),
-            result => Ok(result?),
+            None => Err(UnknownReservation.into()),
         }
     }
 

@@ -6,7 +6,7 @@ use super::buckets::{BucketLists, CompactBuckets};
 use super::layout::{WindowLayout, WindowSpec};
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
 use super::window::{self, Bucket};
-use crate::policy::{Limit, Limits, MAX_LIMITS};
+use crate::policy::{Limit, LimitKind, Limits, MAX_LIMITS};
 use crate::types::{Grant, SlotTime};
 
 /// The sliding-window buckets of one key, with one list per limit.
@@ -73,6 +73,7 @@ impl WindowCounts {
             granted: true,
             limit: limit.permits(),
             window_ms: limit.window_ms(),
+            kind: LimitKind::SlidingWindow,
             remaining,
             reset_after_ms: window::bucket_expiry(limit, start).ms_since(now),
             retry_after_ms: 0,
@@ -145,6 +146,7 @@ impl WindowCounts {
             granted,
             limit: limit.permits(),
             window_ms: limit.window_ms(),
+            kind: LimitKind::SlidingWindow,
             remaining,
             reset_after_ms: self.reset_after_ms(list, limit, now),
             retry_after_ms,
