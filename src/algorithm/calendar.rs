@@ -31,7 +31,8 @@ pub(super) struct CalendarQuota {
     previous: Option<Period>,
     current: Period,
     last_grant: Option<LastGrant>,
-    expires_at: SlotTime,
+    /// A slot time at which `current` has ended by every correct clock.
+    ended_at: SlotTime,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -61,7 +62,7 @@ impl CalendarQuota {
                 since: SlotTime::MAX,
             },
             last_grant: None,
-            expires_at: SlotTime::ZERO,
+            ended_at: SlotTime::ZERO,
         }
     }
 
@@ -72,7 +73,7 @@ impl CalendarQuota {
     /// Returns the state with the periods that a grant would now be counted in.
     fn advanced(mut self, context: &Context<'_>) -> Self {
         let Some(time) = context.calendar.map(mutate_clock_error) else {
-            let is_live = context.now < self.expires_at;
+            let is_live = context.now < self.ended_at;
             return if is_live { self } else { Self::new(self.unit) };
         };
         let has_ended = |period: &Period| period.end_ms <= time.wall.earliest_ms();
@@ -113,7 +114,7 @@ impl CalendarQuota {
     fn ms_until_end(&self, period: Period, context: &Context<'_>) -> u64 {
         match context.calendar {
             Some(time) => period.end_ms.saturating_sub(time.wall.earliest_ms()),
-            None => self.expires_at.ms_since(context.now),
+            None => self.ended_at.ms_since(context.now),
         }
     }
 }
@@ -153,7 +154,7 @@ impl Counter for CalendarQuota {
         let left_ms = self.ms_until_end(self.current, context);
         let keep_ms = left_ms.saturating_add(wall.max_error_ms.saturating_mul(2));
         let keep_ms = Mutation::QuotaExpiresEarly.replace(keep_ms, left_ms / 2);
-        self.expires_at = self.expires_at.max(context.now.plus_ms(keep_ms));
+        self.ended_at = self.ended_at.max(context.now.plus_ms(keep_ms));
     }
 
     fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
@@ -170,8 +171,13 @@ impl Counter for CalendarQuota {
         max_refunded
     }
 
+    /// The state outlives its last grant by a whole period, because a change of the zone or of the
+    /// reset day can put that grant in a period that ends later.
     fn expires_at(&self) -> SlotTime {
-        self.expires_at
+        let period_ms = self.unit.nominal_ms();
+        let keep_ms = Mutation::QuotaExpiresEarly.replace(period_ms + period_ms / 16, 0);
+        let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(keep_ms));
+        self.ended_at.max(after_last_grant.unwrap_or_default())
     }
 }
 

@@ -5,8 +5,11 @@
 //! # Changing limits
 //!
 //! A new limit takes over the counter of an old one that counts in the same way. Otherwise it
-//! inherits from the old counter that covers most of its window: a sliding window inherits
+//! inherits from the old counter whose window is most like its own: a sliding window inherits
 //! another's buckets, and in every other case the permits in use count as granted just now.
+//!
+//! A counter that no limit takes over is *retired*. It keeps counting until its usage would have
+//! lapsed, so that a temporary override does not hand out a fresh budget when it ends.
 
 use std::cmp::Reverse;
 
@@ -28,17 +31,25 @@ use crate::policy::{
 use crate::runtime::Mutation;
 use crate::types::{ByteReader, Grant, MalformedBytes, SlotTime};
 
+/// The most retired counters, and the most exemptions, that a key keeps.
+const MAX_REMEMBERED: usize = 2 * MAX_LIMITS;
+
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ExtendedState {
     /// One per limit. They stay as they are while the key is unlimited or blocked.
     counters: Vec<AnyCounter>,
-    /// Calendar quotas that the key no longer has. They keep counting until their period ends, so
-    /// that a temporary override does not erase a month's usage.
-    retired: Vec<CalendarQuota>,
+    retired: Vec<RetiredCounter>,
     key_override: Option<Box<StoredOverride>>,
     /// The end of the block that the policy's `block_for` has imposed.
     blocked_until: SlotTime,
-    restored: Option<Restored>,
+    exemptions: Vec<Exemption>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct RetiredCounter {
+    counter: AnyCounter,
+    /// When the usage that it had at its retirement lapses.
+    until: SlotTime,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -49,9 +60,10 @@ struct StoredOverride {
     expires_at: SlotTime,
 }
 
-/// An admin has set the key's usage, which exempts it from earlier quarantines.
+/// An admin has set the usage of one limit, which exempts it from the quarantines of that time.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Restored {
+struct Exemption {
+    spec: CounterSpec,
     at: SlotTime,
     /// When those quarantines end.
     until: SlotTime,
@@ -101,9 +113,7 @@ impl ExtendedState {
         let limits = limits.as_slice();
         let is_kept = |spec| limits.iter().any(|&limit| CounterSpec::from(limit) == spec);
         let old = std::mem::replace(&mut self.counters, Vec::with_capacity(limits.len()));
-        let mut retired = std::mem::take(&mut self.retired);
-        retired.retain(|quota| quota.expires_at() > context.now);
-        let retired: Vec<_> = retired.into_iter().map(AnyCounter::Calendar).collect();
+        self.retired.retain(|retired| retired.until > context.now);
 
         for &limit in limits {
             let spec = CounterSpec::from(limit);
@@ -113,19 +123,26 @@ impl ExtendedState {
                 (CounterSpec::Window(_), CounterSpec::Window(_)) => true,
                 (other, _) => other == spec || !is_kept(other),
             });
-            let sources = sources.chain(retired.iter().filter(|quota| quota.spec() == spec));
+            let retired = self.retired.iter().map(|retired| &retired.counter);
+            let sources = sources.chain(retired.filter(|counter| counter.spec() == spec));
             let mut counter = AnyCounter::new(spec);
             counter.inherit(sources, limit.permits(), context);
+            // What was used under other limits could take months to refill at this rate.
+            if let AnyCounter::TokenBucket(bucket) = &mut counter
+                && old.iter().all(|source| source.spec() != spec)
+            {
+                bucket.cap_usage(limit.permits(), context.now);
+            }
             self.counters.push(counter);
         }
-        for counter in old.iter().chain(&retired) {
-            if let AnyCounter::Calendar(quota) = counter
-                && !is_kept(counter.spec())
-                && self.retired.iter().all(|it| it.unit() != quota.unit())
-            {
-                self.retired.push(*quota);
-            }
-        }
+
+        self.retired.extend(old.into_iter().map(|counter| {
+            let until = counter.get().expires_at();
+            RetiredCounter { counter, until }
+        }));
+        (self.retired).retain(|it| it.until > context.now && !is_kept(it.counter.spec()));
+        self.retired.sort_by_key(|retired| Reverse(retired.until));
+        self.retired.truncate(MAX_REMEMBERED);
     }
 
     // Decisions. The state must match the limits.
@@ -194,9 +211,9 @@ impl ExtendedState {
         for counter in self.counters.iter_mut().take(counted) {
             counter.get_mut().count(cost, context);
         }
-        self.retired.retain(|it| it.expires_at() > context.now);
-        for quota in &mut self.retired {
-            quota.count(cost, &context.now.into());
+        self.retired.retain(|retired| retired.until > context.now);
+        for retired in &mut self.retired {
+            retired.counter.get_mut().count(cost, &context.now.into());
         }
     }
 
@@ -214,8 +231,8 @@ impl ExtendedState {
         });
         let mut refunded = refunds.max().unwrap_or(0);
         if grant.at != SlotTime::MAX {
-            for quota in &mut self.retired {
-                refunded = refunded.max(quota.refund(grant, &context.now.into()));
+            for RetiredCounter { counter, .. } in &mut self.retired {
+                refunded = refunded.max(counter.get_mut().refund(grant, &context.now.into()));
             }
         }
         refunded
@@ -233,7 +250,7 @@ impl ExtendedState {
         let key_override = self.key_override.take();
         *self = Self {
             key_override: Mutation::ResetClearsOverride.replace(key_override, None),
-            restored: self.restored,
+            exemptions: std::mem::take(&mut self.exemptions),
             ..Self::default()
         };
     }
@@ -247,14 +264,26 @@ impl ExtendedState {
         }
     }
 
-    /// Exempts the key from the quarantines that began before `now`, and last until `until`.
-    pub(crate) fn mark_restored(&mut self, now: SlotTime, until: SlotTime) {
-        self.restored = Some(Restored { at: now, until });
+    /// Exempts `limit` from the quarantines that began before `now`, and last until `until`.
+    pub(crate) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
+        let spec = limit.into();
+        (self.exemptions).retain(|it| it.spec != spec && it.until >= now);
+        let at = now;
+        self.exemptions.insert(0, Exemption { spec, at, until });
+        self.exemptions.truncate(MAX_REMEMBERED);
+    }
+
+    /// Whether the usage of `limit` was set after the loss of counts at `lost_at`.
+    pub(crate) fn is_exempt(&self, limit: Limit, lost_at: SlotTime) -> bool {
+        let applies = |it: &Exemption| {
+            it.spec == limit.into() || Mutation::SetUsageFreesOtherLimits.is_active()
+        };
+        (self.exemptions.iter()).any(|it| it.at > lost_at && applies(it))
     }
 
     /// When an admin last set the usage of the key while it was quarantined.
-    pub(crate) fn restored_at(&self) -> Option<SlotTime> {
-        self.restored.map(|restored| restored.at)
+    pub(crate) fn exempted_at(&self) -> Option<SlotTime> {
+        self.exemptions.first().map(|exemption| exemption.at)
     }
 
     // Overrides and blocks
@@ -321,9 +350,9 @@ impl ExtendedState {
     }
 
     fn extras_expire_at(&self) -> SlotTime {
-        (self.retired.iter().map(Counter::expires_at))
+        (self.retired.iter().map(|retired| retired.until))
             .chain(self.key_override.as_ref().map(|stored| stored.expires_at))
-            .chain(self.restored.map(|restored| restored.until))
+            .chain(self.exemptions.iter().map(|exemption| exemption.until))
             .fold(self.blocked_until, SlotTime::max)
     }
 
@@ -333,10 +362,15 @@ impl ExtendedState {
 
     /// The approximate memory of the state, including the state itself.
     pub(super) fn heap_bytes(&self) -> usize {
-        let windows = self.counters.iter().map(|counter| match counter {
-            AnyCounter::Window(window) => window.heap_bytes(),
-            _ => 0,
-        });
+        let retired = self.retired.iter().map(|retired| &retired.counter);
+        let windows = self
+            .counters
+            .iter()
+            .chain(retired)
+            .map(|counter| match counter {
+                AnyCounter::Window(window) => window.heap_bytes(),
+                _ => 0,
+            });
         let key_override = self.key_override.as_ref().map_or(0, |stored| {
             let OverrideEntry { policy, key, value } = &stored.entry;
             let limits = match &value.limits {
@@ -347,7 +381,8 @@ impl ExtendedState {
         });
         size_of::<Self>()
             + self.counters.capacity() * size_of::<AnyCounter>()
-            + self.retired.capacity() * size_of::<CalendarQuota>()
+            + self.retired.capacity() * size_of::<RetiredCounter>()
+            + self.exemptions.capacity() * size_of::<Exemption>()
             + windows.sum::<usize>()
             + key_override
     }
@@ -371,7 +406,7 @@ impl ExtendedState {
 
     fn is_within_bounds(&self) -> bool {
         self.counters.len() <= MAX_LIMITS
-            && self.retired.len() <= CalendarPeriod::ALL.len()
+            && self.retired.len().max(self.exemptions.len()) <= MAX_REMEMBERED
             && (self.key_override.iter()).all(|stored| stored.entry.is_storable())
     }
 }
@@ -386,7 +421,7 @@ enum AnyCounter {
 }
 
 /// How a limit counts. Limits of the same spec differ only in their permits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum CounterSpec {
     Window(WindowSpec),
     TokenBucket(RefillRate),
@@ -413,6 +448,16 @@ impl CounterSpec {
             Self::TokenBucket(rate) => rate.period_ms.get(),
             Self::Calendar(unit) => unit.nominal_ms(),
             Self::Concurrency => 0,
+        }
+    }
+
+    /// The factor by which the span of `old` differs from this one's. A longer sliding window has
+    /// all that a shorter one needs.
+    fn distance_from(self, old: Self) -> u64 {
+        let (new_ms, old_ms) = (self.span_ms().max(1), old.span_ms().max(1));
+        match (old, self) {
+            (Self::Window(_), Self::Window(_)) => new_ms.div_ceil(old_ms),
+            _ => new_ms.max(old_ms).div_ceil(new_ms.min(old_ms)),
         }
     }
 
@@ -467,7 +512,7 @@ impl AnyCounter {
     }
 
     /// Fills a new counter from the most suitable of `sources`. From a counter of another type it
-    /// takes at most `permits`: that already leaves nothing, and more could take days to refill.
+    /// takes at most `permits`, which already leaves nothing.
     fn inherit<'a>(
         &mut self,
         sources: impl Iterator<Item = &'a Self>,
@@ -478,24 +523,32 @@ impl AnyCounter {
         let sources = sources.filter(|source| source.spec() != CounterSpec::Concurrency);
         let best = sources.max_by_key(|source| {
             let old = source.spec();
+            let closeness = Reverse(new.distance_from(old));
             let coverage_ms = old.span_ms().min(new.span_ms());
             let shortest = Reverse(old.span_ms());
-            (old == new, coverage_ms, old.is_same_type(new), shortest)
+            (
+                old == new,
+                closeness,
+                old.is_same_type(new),
+                coverage_ms,
+                shortest,
+            )
         });
         let Some(source) = best else { return };
-        match (source.spec(), new) {
-            (old, new) if old == new => *self = source.clone(),
-            (CounterSpec::Window(old), CounterSpec::Window(new)) => {
-                let buckets = window::rebucket(source.buckets(), old, new, context.now);
+        match (source, new) {
+            _ if source.spec() == new => *self = source.clone(),
+            (Self::Window(old), CounterSpec::Window(new)) => {
+                let buckets = window::rebucket(old.buckets(), old.spec(), new, context.now);
                 *self = Self::Window(SlidingWindow::new(new, &buckets));
             }
-            (old, new) => {
-                let used = source.get().used(context);
-                let used = if old.is_same_type(new) {
-                    Mutation::RateChangeResetsUsage.replace(used, 0)
-                } else {
-                    Mutation::TypeChangeResetsUsage.replace(used.min(permits), 0)
-                };
+            (Self::TokenBucket(old), CounterSpec::TokenBucket(rate)) => {
+                *self = Self::TokenBucket(old.with_rate(rate, context.now));
+            }
+            _ => {
+                let mut used = source.get().used(context);
+                if !source.spec().is_same_type(new) {
+                    used = Mutation::TypeChangeResetsUsage.replace(used.min(permits), 0);
+                }
                 if used > 0 {
                     self.get_mut().count(used, context);
                 }

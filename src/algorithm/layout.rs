@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 
 use crate::policy::{Limit, Limits, MAX_LIMITS, MAX_WINDOW_MS};
 use crate::types::SlotTime;
@@ -22,7 +23,9 @@ use crate::types::SlotTime;
 pub(crate) const MAX_EXACT_LAYOUTS: usize = 1024;
 
 /// One limit's window and bucket width.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub(crate) struct WindowSpec {
     pub(crate) window_ms: u64,
     pub(crate) bucket_ms: u64,

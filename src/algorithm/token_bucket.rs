@@ -48,6 +48,23 @@ impl TokenBucket {
         self.rate
     }
 
+    /// The same usage, fractions of a permit included, at another rate.
+    pub(super) fn with_rate(&self, rate: RefillRate, now: SlotTime) -> Self {
+        let mut bucket = Self::new(rate);
+        let scaled = (self.ticks_until_full(now)).saturating_mul(bucket.ticks_per_permit());
+        let ticks = scaled.div_ceil(self.ticks_per_permit());
+        (bucket.full_at, bucket.since) = (bucket.ticks_at(now).saturating_add(ticks), now);
+        bucket
+    }
+
+    /// Forgets any usage beyond `permits`.
+    pub(super) fn cap_usage(&mut self, permits: u64, now: SlotTime) {
+        let latest = self.ticks_at(now).saturating_add(self.ticks_for(permits));
+        if self.full_at > latest {
+            (self.full_at, self.since) = (latest, now);
+        }
+    }
+
     fn ticks_per_ms(&self) -> u128 {
         self.rate.permits.get().into()
     }

@@ -502,7 +502,7 @@ impl Client {
     /// from billing records. This requires an admin certificate. The timeout is at least 5 s.
     ///
     /// `used` has one entry per limit, in the order of [`Client::usage`]. `None` leaves a limit as
-    /// it is, or makes it fully used if it was quarantined. A concurrency limit must have `None`.
+    /// it is, and in quarantine if it was. A concurrency limit must have `None`.
     ///
     /// # Errors
     /// Fails with [`InvalidArgument`](crate::WireError::InvalidArgument), and changes nothing, if

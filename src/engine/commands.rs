@@ -249,6 +249,15 @@ impl CommandRunner {
             let Some(listed) = listed.map_err(|_| WireError::StorageFailed)? else {
                 break;
             };
+            // An incomplete export could replace the backup that the recovery needs.
+            if self.states.table().has_lost_overrides(from.slot()) {
+                let reason = format!(
+                    "slot {} has lost its overrides, so the list would be incomplete; import them \
+                     again, then run `ratelimitctl cluster acknowledge-loss`",
+                    from.slot()
+                );
+                return Err(WireError::CommandRefused { reason }.into());
+            }
             for (id, entry) in listed {
                 bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
                 if bytes > MAX_PAGE_BYTES || entries.len() == MAX_BATCH_SIZE {

@@ -126,13 +126,13 @@ pub(crate) enum RequestBody<'a> {
         /// 0, or the `next` of the previous page. Its top 12 bits are the slot whose owner answers.
         cursor: u128,
     },
-    /// Replaces a key's usage, and ends its quarantine. Returns [`ResponseBody::Done`] once the
+    /// Replaces the usage of limits, and ends their quarantine. Returns [`ResponseBody::Done`] once the
     /// change is synced. It must not be resent, because a late copy would erase newer grants.
     SetUsage {
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// One entry per limit of the key. `None` leaves a limit as it is, or makes it fully used
-        /// if it was quarantined. A concurrency limit must have `None`.
+        /// One entry per limit of the key. `None` leaves a limit as it is, and in
+        /// quarantine if it was. A concurrency limit must have `None`.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         used: Vec<Option<u64>>,
     },

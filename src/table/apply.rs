@@ -291,7 +291,7 @@ fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
         .reservations
         .was_reset_after(quarantine.since, time);
     let is_superseded = match &entry.state.extended {
-        Some(state) => entry.is_full() && state.restored_at() >= Some(quarantine.since),
+        Some(state) => entry.is_full() && state.exempted_at() >= Some(quarantine.since),
         None => quarantine.left_ms(entry.state.layout.longest_window_ms(), time) == 0,
     };
     is_newer_full_state || is_reset || is_superseded

@@ -15,7 +15,7 @@ use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownRes
 use crate::algorithm::{
     CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, Verdict, WallClock,
 };
-use crate::policy::{Limit, LimitKind, Limits, OverrideEntry, OverrideLimits};
+use crate::policy::{Limit, Limits, OverrideEntry, OverrideLimits};
 use crate::runtime::Mutation;
 use crate::types::{Grant, ReservationId, SlotTime, StateId};
 
@@ -404,9 +404,7 @@ impl<'a> LockedKey<'a> {
         (cleared, self.record_rewrite(index))
     }
 
-    /// Replaces the usage of the limits that have a value in `used`, and ends the key's quarantine.
-    /// Any other limit that was still quarantined becomes fully used. Returns the commit to wait
-    /// for.
+    /// See [`super::Table::set_usage`].
     pub(super) fn set_usage(&mut self, used: &[Option<u64>]) -> Result<Option<u64>, UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
@@ -418,29 +416,32 @@ impl<'a> LockedKey<'a> {
         if effective.lacks_wall_time() {
             return Err(UpdateError::UntrustedClock);
         }
-        let (mut values, mut longest_quarantine_ms) = (Vec::new(), 0);
-        for (&limit, &value) in limits.iter().zip(used) {
-            if limit.kind() == LimitKind::Concurrency && value.is_some() {
-                return Err(UpdateError::ConcurrencyUsage);
+        let mut changes = Vec::new();
+        for (position, (&limit, &value)) in limits.iter().zip(used).enumerate() {
+            let [own_ms, slot_ms] = self.quarantines_left_ms(None, &[limit], &effective.context);
+            match value {
+                Some(_) if Limits::from(limit).needs_reservation() => {
+                    return Err(UpdateError::ConcurrencyUsage);
+                }
+                Some(used) => changes.push((position, used, own_ms.max(slot_ms))),
+                // The key's own quarantine is one row, so it can end only for all limits.
+                None if own_ms > 0 && !Mutation::SetUsageFreesOtherLimits.is_active() => {
+                    let retry_after_ms = own_ms;
+                    return Err(UpdateError::Quarantined { retry_after_ms });
+                }
+                None => {}
             }
-            let [own_ms, slot_ms] = self.quarantines_left_ms(found, &[limit], &effective.context);
-            let quarantine_ms = own_ms.max(slot_ms);
-            longest_quarantine_ms = longest_quarantine_ms.max(quarantine_ms);
-            let is_lost = quarantine_ms > 0 && !Mutation::SetUsageFreesOtherLimits.is_active();
-            values.push(value.or_else(|| is_lost.then(|| limit.permits())));
         }
 
         let index = self.adopt_or_insert(found, &effective)?;
         let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
         let now = self.now;
         self.stripe.modify_extended(index, |state| {
-            for (limit, value) in values.into_iter().enumerate() {
-                if let Some(used) = value {
-                    state.set_used(limit, used, &effective.context);
+            for (position, used, quarantine_ms) in changes {
+                state.set_used(position, used, &effective.context);
+                if was_quarantined || quarantine_ms > 0 {
+                    state.exempt(limits[position], now, now.plus_ms(quarantine_ms));
                 }
-            }
-            if was_quarantined || longest_quarantine_ms > 0 {
-                state.mark_restored(now, now.plus_ms(longest_quarantine_ms));
             }
         });
         Ok(self.record_rewrite(index))
@@ -654,12 +655,15 @@ impl<'a> LockedKey<'a> {
         context: &Context<'_>,
     ) -> [u64; 2] {
         let (id, policy) = (self.query.id, self.query.policy);
-        let restored_at = self.extended(found).and_then(ExtendedState::restored_at);
+        let state = self.extended(found);
         [id, StateId::first_in_slot(id.slot())].map(|id| {
-            let quarantine = self.stripe.quarantine().get(id);
-            let quarantine = quarantine.filter(|it| restored_at <= Some(it.since));
-            let left_ms = |&limit| Some(quarantine?.left_for(limit, policy, context));
-            limits.iter().filter_map(left_ms).max().unwrap_or(0)
+            let Some(quarantine) = self.stripe.quarantine().get(id) else {
+                return 0;
+            };
+            let is_exempt = |limit| state.is_some_and(|it| it.is_exempt(limit, quarantine.since));
+            let lost = limits.iter().filter(|&&limit| !is_exempt(limit));
+            let left_ms = lost.map(|&limit| quarantine.left_for(limit, policy, context));
+            left_ms.max().unwrap_or(0)
         })
     }
 

@@ -185,7 +185,7 @@ impl Table {
         key.update(update)
     }
 
-    /// Replaces the usage of the limits that have a value in `used`, and ends the key's quarantine.
+    /// Replaces the usage of the limits that have a value in `used`, and ends their quarantine.
     /// Returns the commit to wait for, if the change is journaled.
     pub(crate) fn set_usage(
         &self,
@@ -650,6 +650,16 @@ impl Table {
         let mut stripe = self.stripes.lock(slot);
         let quarantines = stripe.quarantine_mut();
         quarantines.update_slot(slot, |quarantine| quarantine.with_overrides_lost(true))
+    }
+
+    /// Whether the slot may have lost its overrides, and no operator has acknowledged that.
+    pub(crate) fn has_lost_overrides(&self, slot: Slot) -> bool {
+        let quarantine = self
+            .stripes
+            .lock(slot)
+            .quarantine()
+            .get(StateId::first_in_slot(slot));
+        quarantine.is_some_and(|quarantine| quarantine.overrides_lost)
     }
 
     /// The number of served slots that may have lost their overrides.

@@ -101,7 +101,9 @@ pub(crate) enum UpdateError {
     /// See [`CheckOutcome::Full`].
     #[error("the table is full")]
     Full,
-    #[error("the key has {limits} counted limits; send one value or null for each, in their order")]
+    #[error(
+        "the key has {limits} limits with a usage; send one value or null for each, in their order"
+    )]
     LimitCount { limits: usize },
     #[error("the usage of a concurrency limit cannot be set; send null for it")]
     ConcurrencyUsage,

@@ -81,12 +81,63 @@ fn a_displaced_quota_keeps_counting_until_its_period_ends() {
 }
 
 #[test]
+fn temporary_limits_hand_out_no_fresh_budget() {
+    for limits in ["1/hour burst 5", "5/day, 9 concurrent"] {
+        for interim in ["100/s", "100/s burst 100", "8 concurrent"] {
+            let mut key = Key::new(limits);
+            key.check(5);
+            key.change_limits(interim);
+            key.wait(2000);
+            key.check(1);
+            key.change_limits(limits);
+            assert!(!key.peek(1).granted, "{limits} after {interim}");
+        }
+    }
+}
+
+#[test]
+fn a_bucket_refills_while_its_rate_keeps_changing() {
+    let mut key = Key::new("10/s burst 2");
+    key.check(2);
+    for rate in 11..=20 {
+        key.wait(10);
+        key.change_limits(&format!("{rate}/s burst 2"));
+    }
+    assert_eq!(key.used(), [1]);
+}
+
+#[test]
+fn a_new_limit_is_not_exhausted_for_longer_than_its_own_window() {
+    let mut key = Key::new("1000/s burst 100000");
+    key.check(90_000);
+    key.change_limits("1/min burst 5");
+    key.assert_denied_for(1, MINUTE);
+
+    let mut key = Key::new("10000/min, 100000/calendar-month");
+    key.check(5000);
+    key.wait(DAY);
+    key.change_limits("1000/hour");
+    assert_eq!(key.used(), [0]);
+}
+
+#[test]
+fn an_idle_key_keeps_its_usage_when_its_period_becomes_longer() {
+    let mut key = Key::new("5/calendar-month");
+    key.clocks.reset_day = 15;
+    key.check(5);
+    key.clocks.reset_day = 1;
+    key.wait_until("2024-01-20T00:00Z");
+    key.assert_denied_for(1, 12 * DAY);
+}
+
+#[test]
 fn a_state_becomes_compact_again_once_it_has_only_windows() {
     let mut key = Key::new("10/min, 1/s burst 10");
     key.check(4);
+    key.wait(4000);
     key.change_limits("10/min");
     assert!(key.state.extended().is_none());
-    key.assert_denied_for(7, MINUTE + 1);
+    key.assert_denied_for(7, MINUTE + 1 - 4000);
 }
 
 /// A key whose state has every field set.
@@ -104,7 +155,11 @@ fn sample() -> Key {
     };
     state.set_override(Some(entry), now);
     state.block_until(SlotTime::from_ms(5));
-    state.mark_restored(SlotTime::from_ms(6), SlotTime::from_ms(7));
+    state.exempt(
+        "1/calendar-day".parse().unwrap(),
+        SlotTime::from_ms(6),
+        SlotTime::from_ms(7),
+    );
     key
 }
 
@@ -113,16 +168,16 @@ fn the_encoding_is_stable() {
     let bytes = sample().encode();
     let hex = (bytes.iter()).fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
     let expected = [
-        "04",                                     // counters
-        "00e0d4030101e80703",                     // sliding window
-        "0101e807a01fe807",                       // token bucket
-        "02020080b8992903e80701e807e80780b89929", // calendar quota
-        "03",                                     // concurrency
-        "010000e0d40303e80701e807e807e0d403",     // displaced quotas
-        "010170016b0003312f7300010f",             // override
-        "ffffffffffffffffff01",                   // its expiry
-        "05",                                     // block
-        "010607",                                 // exemption from quarantine
+        "04",                                         // counters
+        "00e0d4030101e80703",                         // sliding window
+        "0101e807a01fe807",                           // token bucket
+        "02020080b8992903e80701e807e80780b89929",     // calendar quota
+        "03",                                         // concurrency
+        "01020000e0d40303e80701e807e807e0d403eef903", // retired counters
+        "010170016b0003312f7300010f",                 // override
+        "ffffffffffffffffff01",                       // its expiry
+        "05",                                         // block
+        "0102020607",                                 // exemption from quarantine
     ];
     assert_eq!(hex, expected.concat());
     for length in 0..bytes.len() {

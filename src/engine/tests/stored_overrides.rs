@@ -201,7 +201,7 @@ async fn a_quarantine_outlasts_the_window_of_an_override_until_the_usage_is_set(
         used,
     };
     let result = execute(&engine, &set_usage(vec![Some(1), None]));
-    assert_invalid(result, "the key has 1 counted limits");
+    assert_invalid(result, "the key has 1 limits with a usage");
     execute(&engine, &set_usage(vec![Some(1)])).unwrap();
     let decision = engine.check_one("api", "key", 1).decision.unwrap();
     assert_eq!(decision.remaining, 3);

@@ -43,9 +43,9 @@ const CHECKSUM_BYTES: usize = 4;
 /// Maximum number of buckets per limit.
 const MAX_BUCKETS: u64 = 255;
 
-/// An upper bound on the size of a row or a commit entry: 4 × 255 buckets, an override and the
-/// most reservations, with the widest integers.
-pub(crate) const MAX_ROW_BYTES: usize = (32 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 * 10);
+/// An upper bound on the size of a row or a commit entry: 255 buckets for each of 12 current and
+/// retired limits, an override and the most reservations, with the widest integers.
+pub(crate) const MAX_ROW_BYTES: usize = (64 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 * 10);
 
 /// The flags of a reservation.
 const SHARED: u8 = 1;

@@ -332,13 +332,42 @@ fn setting_the_usage_changes_only_the_given_limits() {
 }
 
 #[test]
+fn setting_the_usage_ends_only_the_quarantine_of_those_limits() {
+    for lose_counts in LOSSES {
+        for other in ["7/hour", "2 concurrent"] {
+            let mut node = new_node(&format!("{other}, 100/calendar-month"));
+            lose_counts(&node);
+            node.now = ms(5000);
+            set_usage(&mut node, &[None, Some(0)]).ok();
+            let outcome = reserve(&mut node, 1, 1);
+            assert!(
+                matches!(outcome, CheckOutcome::Quarantined { .. }),
+                "{other}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_limit_that_an_override_adds_stays_quarantined_after_the_usage_was_set() {
+    let mut node = new_node("5/day");
+    node.table.quarantine_slot(SLOTS[0], DAY, node.now);
+    node.now = ms(5000);
+    set_usage(&mut node, &[Some(0)]).unwrap();
+    set(&mut node, own("100/calendar-month"));
+    assert!(matches!(
+        node.check(KEY, 1),
+        CheckOutcome::Quarantined { .. }
+    ));
+}
+
+#[test]
 fn setting_the_usage_ends_the_keys_quarantine_but_not_a_later_one() {
     for lose_counts in LOSSES {
         let mut node = new_node("5/s, 7/hour, 100/calendar-month");
         lose_counts(&node);
         node.now = ms(5000);
-        set_usage(&mut node, &[None, None, Some(0)]).unwrap();
-        // The hour's counts are unknown, so it is full.
+        set_usage(&mut node, &[None, Some(7), Some(0)]).unwrap();
         assert_eq!(usage(&mut node), [(0, 5), (7, 7), (0, 100)]);
 
         node.commit();

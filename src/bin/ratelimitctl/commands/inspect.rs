@@ -14,7 +14,7 @@ use crate::output::{Column, Output, Page, RED, Render};
 const HELP: &str = "\
 Examples:
   ratelimitctl inspect api user-7
-  ratelimitctl inspect redis/throttle user-7 --limit 16/32s
+  ratelimitctl inspect redis/throttle user-7 --limit '30/min burst 16'
   ratelimitctl inspect api user-7 -o json | jq '.limits[0].used'
 
 For a sliding window, a chart shows when permits were granted, from the start of the window down to

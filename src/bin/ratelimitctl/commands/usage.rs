@@ -24,8 +24,8 @@ Examples:
 Counts nothing. Unlike `inspect`, it needs only a client certificate. With an admin certificate it
 also shows the key's override, and a block by the policy's `block_for`.
 
---set requires an admin certificate. It also ends the key's quarantine: the quarantined limits that
-you do not set then count as fully used.";
+--set requires an admin certificate. It also ends the quarantine of the limits that you set; the
+key is available again once no limit is quarantined.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
