@@ -15,7 +15,7 @@ use super::time::{Millis, SECOND, now, sleep};
 use super::world::World;
 use crate::client::Routing;
 use crate::policy::Durability;
-use crate::{Check, Client, Decision, Error, Source};
+use crate::{Check, Client, Decision, Error, Limit, Source};
 
 /// Rarely denies, so every grant reveals whether an earlier one was lost.
 const COUNTER: PolicySpec = policy("counter", 5000, 12 * SECOND, Durability::Process);
@@ -27,6 +27,24 @@ const TIGHT: PolicySpec = policy("tight", 4, 2 * SECOND, Durability::Process);
 const CHANGING: PolicySpec = policy("changing", 6, 2 * SECOND, Durability::Process);
 
 const POLICIES: [PolicySpec; 5] = [COUNTER, SYNCED, VOLATILE, TIGHT, CHANGING];
+
+/// Nothing is asserted about these. Their keys are reset, settled above their limits, or allowed
+/// without being counted.
+const SCRATCH_POLICIES: &str = r#"
+allow_request_limits = true
+
+[policy.scratch]
+limits = ["20/s", "300/min"]
+
+[policy.lenient]
+limit = "3/s"
+on_failure = "allow"
+override = { "key-0" = "unlimited", "key-1*" = "blocked" }
+
+[policy.shadow]
+limit = "3/s"
+shadow = true
+"#;
 
 /// The longest window of any policy.
 const MAX_WINDOW: Millis = COUNTER.window;
@@ -55,8 +73,7 @@ pub(super) fn policy_file() -> String {
         window: CHANGING.window * random_range(1..=2),
         ..CHANGING
     };
-    // Nothing is asserted about `scratch`, whose keys are reset and settled above their limits.
-    let mut text = "[policy.scratch]\nlimits = [\"20/s\", \"300/min\"]\n".to_owned();
+    let mut text = SCRATCH_POLICIES.to_owned();
     for policy in [COUNTER, SYNCED, VOLATILE, TIGHT, changing] {
         let PolicySpec {
             name,
@@ -233,7 +250,7 @@ impl Caller {
     /// Requests whose results are not checked, but which must not disturb other keys.
     async fn scratch_request(&self, key: &str) {
         let client = &self.client;
-        match random_range(0..7) {
+        match random_range(0..10) {
             0 => count_result("reset", &client.reset("scratch", key).await),
             1 => count_result("usage", &client.usage(COUNTER.name, key).await),
             2 => count_result("peek", &client.peek(COUNTER.name, key).await),
@@ -242,6 +259,21 @@ impl Caller {
                 if let Some(reservation) = reserved.and_then(|reserved| reserved.reservation) {
                     count_result("settle", &reservation.settle(random_range(2..30)).await);
                 }
+            }
+            4 | 5 => {
+                let policy = if random_bool(0.5) {
+                    "lenient"
+                } else {
+                    "shadow"
+                };
+                let result = client.check(policy, key).cost(random_range(1..=4)).await;
+                count_result("lenient check", &result);
+            }
+            6 => {
+                let limit = Limit::new(3, Duration::from_secs(random_range(1..=3)));
+                let check = Check::new("inline", key).limits(limit.expect("the limit is valid"));
+                let results = client.check_batch([check.clone(), check]).await;
+                count_result("inline check", &results[0]);
             }
             _ => count_result("scratch check", &client.check("scratch", key).await),
         }
