@@ -66,8 +66,8 @@ pub(super) enum LimitScript {
     Buckets,
     /// A period ends while clocks are slightly ahead, after a hand-off and a change of zone
     Midnight,
-    /// All wall clocks step into the next period
-    SteppedClocks,
+    /// An owner's wall clock steps into the next period
+    SteppedClock,
     /// An owner restarts with its wall clock in the next period
     SkewedClock,
     /// A power loss takes the counts of each type of limit, and an admin sets a key's usage
@@ -102,7 +102,7 @@ impl LimitScript {
         match self {
             Self::Buckets => buckets(world),
             Self::Midnight => midnight(world),
-            Self::SteppedClocks => stepped_clocks(world),
+            Self::SteppedClock => stepped_clock(world),
             Self::SkewedClock => skewed_clock(world),
             Self::LostCounts => lost_counts(world),
             Self::AbandonedPermit => abandoned_permit(world),
@@ -165,12 +165,10 @@ fn midnight(world: &mut World) {
     });
 }
 
-/// The clocks still agree with each other, so only the step gives them away.
-fn stepped_clocks(world: &mut World) {
+/// The requests arrive before the owner has compared its clock with its peers' again.
+fn stepped_clock(world: &mut World) {
     with_client(world, async |caller| use_up(caller, QUOTA).await);
-    for id in world.machines() {
-        world.machine(id).advance_wall_clock(MINUTE);
-    }
+    world.machine(owner(world)).advance_wall_clock(MINUTE);
     with_client(world, async |caller| try_for_more(caller, QUOTA).await);
 }
 
@@ -194,10 +192,11 @@ fn lost_counts(world: &mut World) {
     disconnect_clients(world);
     restart_owner(world, Crash::PowerLoss);
     with_client(world, async |caller| {
-        let result = caller
-            .client
-            .set_usage(TWO_QUOTAS.name, KEY, &[Some(4), None]);
-        result.await.expect("a quarantined key's usage can be set");
+        // The response is lost if a proxy still uses its connection to the previous process.
+        let (client, used) = (&caller.client, [Some(4), None]);
+        while client.set_usage(TWO_QUOTAS.name, KEY, &used).await.is_err() {
+            sleep(10).await;
+        }
         for policy in COUNTED {
             try_for_more(caller, policy).await;
         }

@@ -60,7 +60,7 @@ const MUTATIONS: &[(&str, &str, &[&str])] = &[
     ("clock-error-ignored", "--limit-script midnight", &["L2"]),
     ("period-end-moves-earlier", "--limit-script midnight", &["L2"]),
     ("quota-expires-early", "--limit-script midnight", &["L2"]),
-    ("clock-step-ignored", "--limit-script stepped-clocks", &["L2"]),
+    ("clock-step-ignored", "--limit-script stepped-clock", &["L2"]),
     ("clock-skew-ignored", "--limit-script skewed-clock", &["L2"]),
     ("quota-not-quarantined", "--limit-script lost-counts", &["L2"]),
     ("set-usage-frees-other-limits", "--limit-script lost-counts", &["L2"]),
