@@ -203,8 +203,8 @@ fn raised_limit(world: &mut World) {
     let builder = world.client();
     world.spawn(async move {
         let client = builder.connect_lazy().expect("the options are valid");
-        // The limit is raised after the third check, which is denied.
-        for pause in [500, 500, 3 * SECOND] {
+        // The limit is raised after the second check, whose denial could be cached for a second.
+        for pause in [500, 900] {
             client.check("raised", "key").await.ok();
             sleep(pause).await;
         }
@@ -213,7 +213,7 @@ fn raised_limit(world: &mut World) {
             violation("a raised limit takes effect", format!("{result:?}"));
         }
     });
-    world.run_for(1500);
+    world.run_for(600);
     set_limit(world, 2);
 }
 
