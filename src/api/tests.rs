@@ -68,6 +68,7 @@ impl State {
             allowed,
             retry_after_ms: if allowed { 0 } else { limit },
             granted_at_ms: counted.then_some(1),
+            window_ms: 60_000,
             ..WireDecision::from(&Decision::allow(limit, limit.saturating_sub(*used)))
         })
     }

@@ -588,7 +588,7 @@ impl Engine {
                 Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
                 Err(error) => {
                     self.commands
-                        .prepare_retry(error, &mut query, now, OnEvicted::Load)?
+                        .prepare_retry(error, &mut query, now, OnEvicted::Load)?;
                 }
             }
         }

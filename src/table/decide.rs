@@ -563,7 +563,7 @@ impl<'a> LockedKey<'a> {
         let stored = stored.filter(|_| !is_ignored);
         match stored.map(|stored| &stored.limits) {
             Some(OverrideLimits::Limits(limits)) => {
-                effective.override_limits = Some(limits.clone())
+                effective.override_limits = Some(limits.clone());
             }
             Some(OverrideLimits::Tier(name)) => {
                 effective.policy_limits = policy.tiers.get(name).unwrap_or(self.query.limits);

@@ -60,7 +60,7 @@ async fn an_invalid_override_or_usage_is_rejected_and_changes_nothing() {
             .set_override("api", "user", KeyOverride::tier("gold"))
             .await,
         admin.set_usage("api", "user", &[Some(1); 2]).await,
-        admin.set_usage("api", "user", &[Some(1); 2000]).await,
+        admin.set_usage("api", "user", &vec![Some(1); 2000]).await,
     ] {
         let error = result.unwrap_err();
         let is_invalid = matches!(error.refusal(), Some(WireError::InvalidArgument { .. }));

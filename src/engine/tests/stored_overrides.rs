@@ -68,7 +68,7 @@ fn list(engine: &Engine) -> Vec<String> {
 fn assert_invalid(result: Result<Option<CommitBarrier>, WireError>, expected: &str) {
     match result {
         Err(WireError::InvalidArgument { reason }) => {
-            assert!(reason.contains(expected), "{reason}")
+            assert!(reason.contains(expected), "{reason}");
         }
         other => panic!("{other:?}"),
     }
@@ -77,7 +77,9 @@ fn assert_invalid(result: Result<Option<CommitBarrier>, WireError>, expected: &s
 #[tokio::test]
 async fn an_admins_changes_are_synced_and_survive_a_crash_whatever_the_policys_durability() {
     let dir = tempfile::tempdir().unwrap();
-    let policies = policy_set(|policy| drop(policy.exact.insert("key".into(), Limits::BLOCKED)));
+    let policies = policy_set(|policy| {
+        policy.exact.insert("key".into(), Limits::BLOCKED);
+    });
     let engine = open_with(dir.path(), &policies);
     let set_usage = RequestBody::SetUsage {
         target: TARGET,
@@ -102,7 +104,9 @@ async fn an_admins_changes_are_synced_and_survive_a_crash_whatever_the_policys_d
 #[tokio::test]
 async fn an_invalid_override_is_rejected_and_changes_nothing() {
     let long_name = "x".repeat(65);
-    let engine = open(|policy| drop(policy.tiers.insert(long_name.clone(), Limits::BLOCKED)));
+    let engine = open(|policy| {
+        policy.tiers.insert(long_name.clone(), Limits::BLOCKED);
+    });
     set(&engine, "key", Some(own("7/s")));
     let monthly = || own("1/calendar-month");
     for (value, expected) in [

@@ -36,6 +36,7 @@ const MAX_ROUND_TRIP_MS: i64 = 500;
 
 /// A node's clock readings, sent to a peer. The order of fields is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub(crate) struct ClockReport {
     pub(crate) boot_ms: u64,
     /// The sender's wall clock minus its boot clock.

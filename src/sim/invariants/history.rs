@@ -42,6 +42,10 @@ pub(in crate::sim) struct GrantRecord {
 pub(in crate::sim) struct GrantId(usize);
 
 #[derive(Debug, Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts about the run"
+)]
 pub(in crate::sim) struct History {
     /// In order of acknowledgement.
     grants: Vec<GrantRecord>,

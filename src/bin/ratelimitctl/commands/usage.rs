@@ -107,7 +107,7 @@ impl UsageArgs {
             match inspect_key(connector, &self.policy, &self.key, None).await {
                 Ok(state) => exceptions = Some(KeyExceptions::new(&self.policy, &state)),
                 Err(error) => {
-                    output::eprint_line(&format!("note: cannot read the key's override: {error}"))
+                    output::eprint_line(&format!("note: cannot read the key's override: {error}"));
                 }
             }
         }

@@ -149,8 +149,8 @@ fn algorithm_and_behavior_select_the_type_of_limit() {
         (LEAKY_BUCKET, GREGORIAN, 4, 3, "10/31day burst 3"),
     ] {
         let request = RateLimitReq {
-            algorithm,
             duration,
+            algorithm,
             burst,
             ..request("k", 1, behavior)
         };
