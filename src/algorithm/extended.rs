@@ -542,7 +542,9 @@ impl AnyCounter {
                 *self = Self::Window(SlidingWindow::new(new, &buckets));
             }
             (Self::TokenBucket(old), CounterSpec::TokenBucket(rate)) => {
-                *self = Self::TokenBucket(old.with_rate(rate, context.now));
+                let bucket = old.with_rate(rate, context.now);
+                let full = TokenBucket::new(rate);
+                *self = Self::TokenBucket(Mutation::RateChangeResetsUsage.replace(bucket, full));
             }
             _ => {
                 let mut used = source.get().used(context);

@@ -69,7 +69,7 @@ impl WallClockMonitor {
                 tracing::warn!("{problem} (no calendar quota is in use at present)");
             }
             Some(LogEntry::Recovered) => {
-                tracing::info!("the wall clock no longer makes any calendar quota unavailable");
+                tracing::info!("calendar quotas are available again");
             }
             None => {}
         }
