@@ -38,11 +38,15 @@ async fn assert_all_apply(cluster: &Cluster, when: &str) {
             assert_eq!(result.unwrap().limit, *limit, "{key} {when}");
         }
     }
+}
+
+/// Does not hold after a crash: the states replayed from the WAL stay in memory for a while.
+async fn assert_most_are_evicted(cluster: &Cluster) {
     for (node, status) in cluster.statuses().await {
         let in_memory = status.keys;
         assert!(
             in_memory < override_count() / 5,
-            "node {node} {when}: {in_memory} keys"
+            "node {node}: {in_memory} keys"
         );
     }
 }
@@ -59,6 +63,7 @@ async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() 
         .for_each_concurrent(BATCH_SIZE, set)
         .await;
     assert_all_apply(&cluster, "at first").await;
+    assert_most_are_evicted(&cluster).await;
 
     cluster.kill(0);
     cluster.restart(0);
@@ -82,4 +87,5 @@ async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() 
     let (code, printed) = cluster.ctl(0, &["override", "import", file]);
     assert_eq!(code, Some(0), "{printed}");
     assert_all_apply(&cluster, "after an import").await;
+    assert_most_are_evicted(&cluster).await;
 }
