@@ -32,7 +32,7 @@ pub(super) enum NodeFailure {
     Killed,
     Paused,
     /// It can send but not receive.
-    Deaf,
+    SendOnly,
 }
 
 /// One of three nodes fails. Its keys pause briefly, no other key does, and no check fails.
@@ -43,7 +43,7 @@ pub(super) fn node_failure(failure: NodeFailure) {
     match failure {
         NodeFailure::Killed => world.crash(VICTIM, Crash::Kill),
         NodeFailure::Paused => world.set_paused(VICTIM, true),
-        NodeFailure::Deaf => {
+        NodeFailure::SendOnly => {
             for from in world.machines().into_iter().chain([CLIENT_MACHINE]) {
                 world.network().set_cut(from, VICTIM, true);
             }

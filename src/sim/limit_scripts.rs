@@ -1,5 +1,5 @@
 //! Short sequences of requests and faults for the rules of the limit types and of overrides. Each
-//! step takes a key to its limit, does what one rule is about, and then asks for more.
+//! step takes a key to its limit, exercises one rule, and then requests more permits.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -67,7 +67,7 @@ pub(super) enum Fault {
     /// The node is cut off from the other nodes, but not from the clients.
     Isolation,
     /// The node can send but not receive.
-    Deafness,
+    SendOnly,
     /// One direction of one link is cut.
     OneWayCut,
     Partition,
@@ -298,7 +298,7 @@ impl Nemesis<'_> {
                 self.schedule(Repair::Continue(victim));
             }
             Fault::Isolation => self.partition(&[victim], &others),
-            Fault::Deafness => {
+            Fault::SendOnly => {
                 let senders = others.into_iter().chain([CLIENT_MACHINE]);
                 self.cut(senders.map(|from| (from, victim)).collect());
             }

@@ -28,7 +28,7 @@ pub enum Scenario {
     /// One of three nodes is paused, as by SIGSTOP
     Pause,
     /// One of three nodes can send but not receive
-    Deaf,
+    SendOnly,
     /// Two of five nodes are killed
     TwoOfFive,
     /// A planned restart with 40 ms each way
@@ -111,7 +111,7 @@ impl Plan {
             }
             Scenario::Kill => availability::node_failure(NodeFailure::Killed),
             Scenario::Pause => availability::node_failure(NodeFailure::Paused),
-            Scenario::Deaf => availability::node_failure(NodeFailure::Deaf),
+            Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
             Scenario::TwoOfFive => availability::two_of_five(),
             Scenario::DistantRestart => availability::distant_change(false),
             Scenario::DistantJoin => availability::distant_change(true),

@@ -156,7 +156,7 @@ fn a_paused_node_is_no_worse_than_a_dead_one() {
 
 #[test]
 fn a_node_that_cannot_receive_is_no_worse_than_a_dead_one() {
-    assert_passes("--scenario deaf --seed 0 --slots 256");
+    assert_passes("--scenario send-only --seed 0 --slots 256");
 }
 
 #[test]

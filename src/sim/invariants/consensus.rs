@@ -23,11 +23,11 @@ pub(in crate::sim) struct ConsensusChecker {
     lost: BTreeSet<NodeId>,
     /// Every configuration that some node has taken to be chosen, by version.
     chosen: BTreeMap<(Slot, u64), SlotConfig>,
-    /// The highest ballot that each node has told a proposer it has promised.
+    /// The highest ballot that each node has sent in a promise.
     promised: BTreeMap<(NodeId, Slot), Epoch>,
     /// The promises sent for each ballot, whether or not they have arrived.
     promises: BTreeMap<(Slot, Epoch), BTreeMap<NodeId, SlotPromise>>,
-    /// The position of the data that each ballot's proposer has asked for.
+    /// The position of the data that each ballot's proposer has requested.
     fetched: BTreeMap<(Slot, Epoch), Position>,
     served: BTreeSet<(Slot, Epoch)>,
 }

@@ -34,7 +34,7 @@ pub(in crate::sim) struct GrantRecord {
     /// The key's usage according to the response, including this grant.
     pub(in crate::sim) used: u64,
     pub(in crate::sim) slot_time: Option<SlotTime>,
-    /// When the client asked for permits back, and for how many.
+    /// When the client requested a refund, and of how many permits.
     pub(in crate::sim) refund: Option<(Millis, u64)>,
 }
 

@@ -81,7 +81,7 @@ struct Grant {
     requested: Millis,
     acknowledged: Millis,
     cost: u64,
-    /// The permits that the client has asked to get back.
+    /// The permits for which the client has requested a refund.
     refunded: u64,
     /// Whether the client relies on the grant's permit of a concurrency limit.
     is_held: bool,

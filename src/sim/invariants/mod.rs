@@ -15,7 +15,7 @@
 //! - **L1** In any interval, a token bucket grants at most its burst and what refills meanwhile.
 //! - **L2** A calendar quota grants at most its limit in each period of real time.
 //! - **L3** No more clients than a concurrency limit allows rely on a permit at once. A client does
-//!   so from the response until it releases the permit or is told of its loss.
+//!   so from the response until it releases the permit or learns of its loss.
 //! - **L4** A decision applies the last acknowledged override, or one that is concurrent with it or
 //!   in doubt. A cached denial may be one second behind.
 //! - **L5** A grant counts those that were made under earlier overrides.
