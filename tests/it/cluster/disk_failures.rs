@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{assert_grants_counted, load, policies, random, verify_limits, wait_for_decisions};
 use crate::support::http::get;
-use crate::support::{Cluster, HANG_TIMEOUT, Machine, now_ns};
+use crate::support::{Cluster, HANG_TIMEOUT, Machine, eventually, now_ns};
 
 /// A node takes slots back only after its disk has been healthy for this long.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
@@ -40,6 +40,10 @@ async fn an_owner_with_a_hanging_disk_is_replaced_until_the_disk_recovers() {
     machine.hang();
     // Use grants, because denials do not wait for the disk.
     all_granted(&client, "written", &keys()).await;
+    // Its slots can fail over before the write has hung for long enough to be reported.
+    eventually("the node is not ready", || {
+        get(cluster.http(1), "/readyz", &[]).status != 200
+    });
     // Some of these connections go to the blocked worker's socket.
     for _ in 0..10 {
         assert_reports_hang(cluster.http(1));
