@@ -98,6 +98,11 @@ impl ExtendedState {
         self.extras_expire_at() <= now
     }
 
+    /// Whether a retired counter still counts.
+    pub(crate) fn has_retired_counters(&self, now: SlotTime) -> bool {
+        self.retired.iter().any(|retired| retired.until > now)
+    }
+
     /// Whether there is the right counter for each limit.
     pub(super) fn matches(&self, limits: &Limits) -> bool {
         let limits = limits.as_slice();

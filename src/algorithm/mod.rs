@@ -27,6 +27,7 @@ mod counter;
 mod extended;
 mod key_state;
 pub(crate) mod layout;
+mod lease;
 mod quarantine;
 pub(crate) mod reservation;
 mod slot_clock;
@@ -41,6 +42,7 @@ pub use context::Context;
 pub(crate) use context::{CalendarTime, WallClock, WallTime};
 pub(crate) use extended::ExtendedState;
 pub use key_state::KeyState;
+pub(crate) use lease::LeaseTerms;
 pub(crate) use quarantine::Quarantine;
 pub(crate) use slot_clock::{
     ClockStamp, SlotClock, StartupClocks, real_to_slot_ms, resume_slot_clock, slot_to_real_ms,

@@ -2,7 +2,7 @@
 
 use super::calendar;
 use super::context::Context;
-use crate::policy::{Algorithm, Limit, MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy};
+use crate::policy::{Algorithm, Limit, MAX_LEASE_MS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy};
 use crate::runtime::Mutation;
 use crate::types::SlotTime;
 
@@ -25,9 +25,10 @@ impl Quarantine {
         Self::with_window(since, MAX_WINDOW_MS)
     }
 
-    /// A loss of counts whose windows were at most `window_ms` long.
+    /// A loss of counts whose windows were at most `window_ms` long. Leased permits may still be
+    /// spent after the loss.
     pub(crate) const fn with_window(since: SlotTime, window_ms: u64) -> Self {
-        let until = since.plus_ms(window_ms).plus_ms(1);
+        let until = since.plus_ms(window_ms).plus_ms(MAX_LEASE_MS + 1);
         Self {
             since,
             until,
@@ -50,17 +51,25 @@ impl Quarantine {
         }
     }
 
-    /// The time left, or 0, for a key whose longest window is `window_ms`.
+    /// The time left, or 0, for a key whose longest sliding window is `window_ms`. That includes
+    /// the longest lease even if the key's limits allow none, because earlier limits may have.
     pub(crate) fn left_ms(self, window_ms: u64, now: SlotTime) -> u64 {
-        let window_end = Self::with_window(self.since, window_ms).until;
+        let lease_ms = Mutation::QuarantineIgnoresLeases.replace(MAX_LEASE_MS, 0);
+        self.left_of(window_ms.saturating_add(lease_ms), now)
+    }
+
+    /// The time left, or 0, until `window_ms` have passed since the loss.
+    fn left_of(self, window_ms: u64, now: SlotTime) -> u64 {
+        let window_end = self.since.plus_ms(window_ms).plus_ms(1);
         window_end.min(self.until).ms_since(now)
     }
 
-    /// The time left, or 0, under one limit of `policy`. After the loss, it takes one window, the
-    /// time to refill an empty bucket, the rest of the calendar period, or the longest time to live.
+    /// The time left, or 0, under one limit of `policy`. Depending on the limit's type, a
+    /// quarantine lasts one window plus the longest lease, the time to refill an empty bucket, the
+    /// rest of the calendar period, or the longest time to live.
     pub(crate) fn left_for(self, limit: Limit, policy: &Policy, context: &Context<'_>) -> u64 {
         let window_ms = match (limit.algorithm(), &context.calendar) {
-            (Algorithm::SlidingWindow, _) => limit.window_ms(),
+            (Algorithm::SlidingWindow, _) => return self.left_ms(limit.window_ms(), context.now),
             (Algorithm::TokenBucket(_), _) => {
                 Mutation::BucketNotQuarantined.replace(limit.window_ms(), 0)
             }
@@ -76,7 +85,7 @@ impl Quarantine {
                 Mutation::ConcurrencyNotQuarantined.replace(ttl_ms, 0)
             }
         };
-        self.left_ms(window_ms, context.now)
+        self.left_of(window_ms, context.now)
     }
 
     /// A quarantine that lasts at least as long as both, for every window.

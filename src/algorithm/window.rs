@@ -16,7 +16,8 @@ use super::buckets::BucketLists;
 use super::context::Context;
 use super::counter::Counter;
 use super::layout::WindowSpec;
-use crate::policy::Limit;
+use crate::policy::{Limit, MAX_LEASE_MS};
+use crate::runtime::Mutation;
 use crate::types::{Grant, SlotTime};
 
 /// The buckets of one sliding window.
@@ -125,17 +126,19 @@ pub(crate) fn bucket_start(spec: impl Into<WindowSpec>, now: SlotTime) -> SlotTi
     now.minus_ms(now.as_ms() % spec.into().bucket_ms)
 }
 
-/// Moves `buckets` to the bucket width of `new`. Each goes to the bucket that contains its last
-/// millisecond up to `now`, so that no permit expires early.
+/// Moves `buckets` to the bucket width of `new`. Each goes to the bucket that contains the last
+/// millisecond in which its permits can be spent, so that none expires early. For a
+/// [leased](super::lease) permit, that can be after `now`.
 pub(super) fn rebucket(
     buckets: impl Iterator<Item = Bucket>,
     old: WindowSpec,
     new: WindowSpec,
     now: SlotTime,
 ) -> Vec<Bucket> {
+    let spent_by = now.plus_ms(Mutation::RebucketClipsAtNow.replace(MAX_LEASE_MS, 0));
     let mut moved: Vec<Bucket> = Vec::new();
     for bucket in buckets {
-        let last_ms = now.clamp(bucket.start, bucket.start.plus_ms(old.bucket_ms - 1));
+        let last_ms = spent_by.clamp(bucket.start, bucket.start.plus_ms(old.bucket_ms - 1));
         let start = bucket_start(new, last_ms);
         match moved.last_mut() {
             Some(last) if last.start == start => {

@@ -50,6 +50,7 @@ pub struct ClientBuilder {
     connections: usize,
     max_pending: usize,
     denial_cache_size: usize,
+    leases: bool,
     routing: Routing,
 }
 
@@ -62,6 +63,7 @@ impl Default for ClientBuilder {
             connections: DEFAULT_CONNECTIONS,
             max_pending: DEFAULT_MAX_PENDING,
             denial_cache_size: DEFAULT_DENIAL_CACHE_SIZE,
+            leases: false,
             routing: Routing::default(),
         }
     }
@@ -147,6 +149,24 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets whether checks of hot keys are granted locally, from permits that the key's owner has
+    /// counted in advance. The default is `false`.
+    ///
+    /// Such decisions have [`Source::Leased`](crate::Source::Leased), and no window exceeds its
+    /// limit. A lease lasts at most a second, after which its unspent permits are refunded. Until
+    /// then they count against other clients, and a block or a lowered limit does not affect them.
+    /// A reset, an override or a change of usage through this client ends the key's lease at once.
+    ///
+    /// Leases apply to [`Client::check`] and [`Client::wait`] under configured policies whose limits
+    /// are all sliding windows of more than 64 permits, for up to 1,024 keys at a time. They need
+    /// `CLOCK_BOOTTIME`, so the option has no effect on systems other than Linux.
+    ///
+    /// The child of a `fork` must not use its parent's client: both would spend the same permits.
+    pub const fn leases(mut self, enabled: bool) -> Self {
+        self.leases = enabled;
+        self
+    }
+
     /// Connects to the first seed that responds. Further connections are made in the background.
     ///
     /// This must be called in a tokio runtime with I/O and time enabled. That runtime runs the
@@ -194,7 +214,7 @@ impl ClientBuilder {
     }
 
     /// Connects to the first seed that responds, for administration. The credentials must have the
-    /// admin role. Of the other options, only the timeout is used.
+    /// admin or node role. Of the other options, only the timeout is used.
     ///
     /// # Errors
     /// The same as for [`connect`](Self::connect).
@@ -235,7 +255,7 @@ impl ClientBuilder {
         router.start(session);
         context.tasks.spawn(watch_routes(Arc::clone(&router)));
         Client {
-            driver: Arc::new(CallDriver::new(router, denials)),
+            driver: Arc::new(CallDriver::new(router, denials, self.leases)),
             options: self.options,
         }
     }

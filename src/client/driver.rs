@@ -1,5 +1,5 @@
-//! Executes calls: consults the denial cache, sends the request, and retries as its [`RetryState`]
-//! directs.
+//! Executes calls: consults the leases and the denial cache, sends the request, and retries as its
+//! [`RetryState`] directs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::oneshot;
 
 use super::conn::{
     CallFailure, EncodedChecks, EncodedRequest, MAX_CHECK_BYTES, Outcome, Payload, PendingResponse,
     Reply, encode_check,
 };
 use super::denial_cache::{DenialCache, DenialId};
+use super::lease::{LeaseHolder, LeaseStep, LeaseTable, Revocation};
 use super::options::{CallOptions, RetryPolicy};
 use super::retry::{RequestClass, RetryState};
 use super::router::ClientRouter;
@@ -22,11 +24,18 @@ use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
 };
+use crate::runtime::Mutation;
 use crate::types::{Decision, KeyHash, Slot};
 
 /// The number of frames of one batch that may be outstanding at one node. It keeps the node busy
 /// while bounding the memory of a very long batch.
 const MAX_BATCH_FRAMES_IN_FLIGHT: usize = 8;
+
+/// How many lease requests of other callers a check waits for before it is sent on its own.
+const MAX_LEASE_WAITS: usize = 3;
+
+/// How long closing waits for the refunds of leases.
+const LEASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that all clones of a client share. Dropping it stops the background tasks.
 #[derive(Debug)]
@@ -34,6 +43,7 @@ pub(super) struct CallDriver {
     router: Arc<ClientRouter>,
     denials: Arc<DenialCache>,
     denial_hints: DenialHints,
+    leases: Option<LeaseTable>,
     logged_closed: AtomicBool,
 }
 
@@ -46,11 +56,12 @@ struct BatchEntry<'a> {
 }
 
 impl CallDriver {
-    pub(super) fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>) -> Self {
+    pub(super) fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>, leases: bool) -> Self {
         Self {
             router,
             denials,
             denial_hints: DenialHints::default(),
+            leases: leases.then(LeaseTable::new).flatten(),
             logged_closed: AtomicBool::new(false),
         }
     }
@@ -75,16 +86,30 @@ impl CallDriver {
 
     /// Decides a single check, which may share its frame with those of other callers.
     pub(super) async fn check(
-        &self,
+        self: &Arc<Self>,
         check: &Check<'_>,
         options: CallOptions,
     ) -> Result<Decision, Error> {
+        let leases = self.leases.as_ref();
+        let leases = leases.filter(|_| check.inline_limits().is_none() && check.permits() > 0);
+        if let Some(leases) = leases {
+            // Before spending, so that a leased permit is returned as soon as it is found valid.
+            coop_yield().await;
+            if let Some(decision) = leases.spend(check) {
+                return Ok(decision);
+            }
+        }
         let route = self.router.topology().route(check.policy(), check.key());
         let id = cacheable_id(route, check.inline_limits().is_some());
         let (cost, now) = (check.permits(), self.now());
         if let Some(denial) = self.lookup_denial(id, cost, now) {
             coop_yield().await;
             return Ok(denial);
+        }
+        if let (Some(leases), Some(id)) = (leases, id)
+            && let Some(result) = self.check_by_lease(leases, check, id, now, options).await
+        {
+            return result;
         }
         let slot = route.map(|route| route.slot);
         let retry = RetryState::new(check_class(options), slot, now, options.timeout);
@@ -97,6 +122,114 @@ impl CallDriver {
             Reply::Decision(decision) => Ok(self.record_decision(id, cost, now, decision)),
             Reply::Body(_) => Err(Error::UnexpectedResponse),
         }
+    }
+
+    /// Decides a check by requesting a lease or waiting for one. Returns `None` if it should be
+    /// sent as an ordinary check.
+    async fn check_by_lease(
+        self: &Arc<Self>,
+        leases: &LeaseTable,
+        check: &Check<'_>,
+        id: DenialId,
+        mut now: Duration,
+        options: CallOptions,
+    ) -> Option<Result<Decision, Error>> {
+        let deadline = now.saturating_add(options.timeout);
+        for _ in 0..MAX_LEASE_WAITS {
+            match leases.next_step(check, id, now, deadline) {
+                LeaseStep::Spent(decision) => return Some(Ok(decision)),
+                LeaseStep::Bypass => return None,
+                LeaseStep::Wait(lease) => lease.answered().await,
+                LeaseStep::Request(holder) => {
+                    let timeout = deadline.saturating_sub(now);
+                    let options = CallOptions { timeout, ..options };
+                    let result = self.spawn_lease(holder, check, options);
+                    return Some(result.await.unwrap_or(Err(Error::Closed)));
+                }
+            }
+            now = self.now();
+            let denial = || self.lookup_denial(Some(id), check.permits(), now);
+            if let Some(decision) = leases.spend(check).or_else(denial) {
+                return Some(Ok(decision));
+            }
+        }
+        None
+    }
+
+    /// Requests a lease and refunds its rest, in a task that outlives a cancelled caller. Returns
+    /// the result of the check that is part of the request.
+    fn spawn_lease(
+        self: &Arc<Self>,
+        holder: LeaseHolder,
+        check: &Check<'_>,
+        options: CallOptions,
+    ) -> oneshot::Receiver<Result<Decision, Error>> {
+        let (sender, receiver) = oneshot::channel();
+        let (policy, key) = (check.policy().to_owned(), check.key().to_owned());
+        let (driver, cost, started_at) = (Arc::clone(self), check.permits(), self.now());
+        self.router.context().tasks.spawn(async move {
+            let target = || PolicyKey {
+                policy: PolicyRef::Named(&policy),
+                key: &key,
+            };
+            let route = driver.route(&target());
+            let request = RequestBody::Lease {
+                check: CheckRequest {
+                    target: target(),
+                    cost,
+                },
+                want: holder.want(),
+            };
+            let (class, slot) = (check_class(options), route.map(|route| route.slot));
+            let timeout = options
+                .timeout
+                .saturating_sub(driver.now().saturating_sub(started_at));
+            let response = driver.command(class, slot, &request, timeout).await;
+            let Ok(ResponseBody::Leased {
+                decision,
+                extra,
+                valid_for_ms,
+            }) = response
+            else {
+                _ = sender.send(Err(response.err().unwrap_or(Error::UnexpectedResponse)));
+                return;
+            };
+            let id = cacheable_id(route, false);
+            let decision = driver.record_decision(id, cost, started_at, decision);
+            let expires_at = holder.activate(decision, extra, valid_for_ms);
+            _ = sender.send(Ok(decision));
+
+            // This timer only prompts the refund. Every local check reads the lease clock.
+            _ = tokio::time::timeout(expires_at.saturating_sub(driver.now()), holder.ended()).await;
+            let Some(rest) = holder.finish() else { return };
+            let refund = RequestBody::Refund {
+                target: target(),
+                at_ms: rest.at.as_ms(),
+                cost: rest.cost,
+            };
+            let options = CallOptions {
+                timeout: options.timeout.max(CallOptions::default().timeout),
+                ..options
+            };
+            for _ in 0..Mutation::LeaseRefundedTwice.replace(1, 2) {
+                if let Err(error) = driver.execute(&refund, options).await {
+                    tracing::debug!(%error, permits = rest.cost, "failed to refund a lease");
+                }
+            }
+        });
+        receiver
+    }
+
+    /// Refunds the leases, and closes the connections.
+    pub(super) async fn close(&self) {
+        if let Some(leases) = &self.leases {
+            tokio::select! {
+                biased;
+                () = leases.close() => {}
+                () = self.router.context().tasks.sleep(LEASE_CLOSE_TIMEOUT) => {}
+            }
+        }
+        self.router.close().await;
     }
 
     /// Executes a command on one key, or lists overrides.
@@ -146,8 +279,15 @@ impl CallDriver {
             }
             // The others may return permits or raise a limit, and are sent at most once.
             _ => {
+                let revocation = match body {
+                    RequestBody::Reset { .. } | RequestBody::SetUsage { .. } => {
+                        Some(Revocation::Forfeit)
+                    }
+                    RequestBody::SetOverride { .. } => Some(Revocation::Refund),
+                    _ => None,
+                };
                 let _invalidation =
-                    route.map(|route| DenialInvalidation::begin(self, route.denial_id));
+                    route.map(|route| KeyInvalidation::begin(self, route.denial_id, revocation));
                 self.command(RequestClass::Refund, slot, body, timeout)
                     .await
             }
@@ -435,22 +575,35 @@ const fn is_inline(check: &CheckRequest<'_>) -> bool {
     matches!(check.target.policy, PolicyRef::Inline { .. })
 }
 
-/// Invalidates a key's cached denial when a refund starts, and again when it ends or is cancelled,
-/// since a concurrent check may have been denied in between.
-struct DenialInvalidation<'a> {
+/// Invalidates a key's cached denial, and possibly its lease, when a command starts. It does so
+/// again when the command ends or is cancelled, since a check may have been decided in between.
+struct KeyInvalidation<'a> {
     driver: &'a CallDriver,
     id: DenialId,
+    revocation: Option<Revocation>,
 }
 
-impl<'a> DenialInvalidation<'a> {
-    fn begin(driver: &'a CallDriver, id: DenialId) -> Self {
-        driver.denials.invalidate(id, driver.now());
-        Self { driver, id }
+impl<'a> KeyInvalidation<'a> {
+    fn begin(driver: &'a CallDriver, id: DenialId, revocation: Option<Revocation>) -> Self {
+        let invalidation = Self {
+            driver,
+            id,
+            revocation,
+        };
+        invalidation.apply();
+        invalidation
+    }
+
+    fn apply(&self) {
+        self.driver.denials.invalidate(self.id, self.driver.now());
+        if let (Some(leases), Some(revocation)) = (&self.driver.leases, self.revocation) {
+            leases.revoke(self.id, revocation);
+        }
     }
 }
 
-impl Drop for DenialInvalidation<'_> {
+impl Drop for KeyInvalidation<'_> {
     fn drop(&mut self) {
-        self.driver.denials.invalidate(self.id, self.driver.now());
+        self.apply();
     }
 }

@@ -5,7 +5,7 @@
 
 // The modules, from the caller down to the socket:
 //
-// - `driver` executes a call: the `denial_cache`, then attempts as directed by `retry`.
+// - `driver` executes a call: a `lease`, the `denial_cache`, then attempts as `retry` directs.
 // - `router` keeps a `pool` of connections for each slot owner. `route_watch` feeds its
 //   `route_table`, and it publishes a `topology`, which picks the connection for a request.
 // - `conn` is one self-reconnecting connection that batches the requests of many callers. `peer`
@@ -18,6 +18,7 @@ mod denial_cache;
 mod driver;
 #[cfg(feature = "tower")]
 mod layer;
+mod lease;
 mod options;
 #[cfg(feature = "server")]
 pub(crate) mod peer;
@@ -87,7 +88,7 @@ use crate::types::{Decision, Grant};
 /// The client learns the slot map from a seed and follows its changes. It connects to a node when
 /// one of that node's keys is first used. While an owner is unreachable, requests go through
 /// another node ([`Source::Proxied`](crate::Source::Proxied)). Denials are cached; see
-/// [`ClientBuilder::denial_cache`].
+/// [`ClientBuilder::denial_cache`]. Hot keys can be granted locally; see [`ClientBuilder::leases`].
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -526,10 +527,12 @@ impl Client {
     /// notified and the process can exit. Dropping the last clone also closes the connections, but
     /// waits for nothing.
     ///
+    /// Unspent [leases](ClientBuilder::leases) are refunded first, which takes up to a second more.
+    ///
     /// # Errors
     /// This currently never fails. It returns a `Result` to match `Limiter::close`.
     pub async fn close(self) -> Result<(), Error> {
-        self.driver.router().close().await;
+        self.driver.close().await;
         Ok(())
     }
 

@@ -28,6 +28,7 @@ pages! {
     migrating: "guides/migrating.md",
     failure_handling: "guides/failure-handling.md",
     http: "guides/http.md",
+    leases: "guides/leases.md",
     llm_gateway: "guides/llm-gateway.md",
     overrides: "guides/overrides.md",
     llm_tokens: "guides/llm-tokens.md",

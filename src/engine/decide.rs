@@ -10,7 +10,7 @@ use super::quorum::CommitQuorum;
 use super::response::{CheckMode, OUTAGE_RETRY_MS, PendingDecision};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::reservation::MAX_RESERVATIONS;
-use crate::algorithm::{Verdict, slot_to_real_ms, to_real_ms};
+use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use crate::policy::{Limits, OnFailure};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::{Outage, WireError};
@@ -47,16 +47,31 @@ pub(super) struct ResolvedCheck<'a> {
     pub(super) policy: &'a ActivePolicy,
 }
 
+/// What a request wants in addition to a granted check.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Claim {
+    /// Record the permits under a reservation.
+    Reservation(ReservationRequest),
+    /// Lease up to this many further permits.
+    Lease(u64),
+}
+
+/// The result of a [`Claim`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Claimed {
+    /// The reservation that the decision opened or repeated.
+    pub(super) reservation: Option<ReservationId>,
+    pub(super) lease: LeaseTerms,
+}
+
 /// The time, options and node health that all decisions of a batch share.
 #[derive(Debug)]
 pub(super) struct DecisionContext {
     now: SlotTime,
     mode: CheckMode,
     on_evicted: OnEvicted,
-    /// If set, granted permits are recorded under this reservation.
-    reservation: Option<ReservationRequest>,
-    /// The reservation that the decision opened or repeated.
-    reserved: Cell<Option<ReservationId>>,
+    claim: Option<Claim>,
+    claimed: Cell<Claimed>,
     storage_failed: bool,
     any_slot_without_quorum: bool,
 }
@@ -66,15 +81,15 @@ impl DecisionContext {
         self.now
     }
 
-    pub(super) const fn reserving(self, reservation: ReservationRequest) -> Self {
+    pub(super) const fn with_claim(self, claim: Claim) -> Self {
         Self {
-            reservation: Some(reservation),
+            claim: Some(claim),
             ..self
         }
     }
 
-    pub(super) const fn reserved(&self) -> Option<ReservationId> {
-        self.reserved.get()
+    pub(super) const fn claimed(&self) -> Claimed {
+        self.claimed.get()
     }
 
     /// Whether the table alone decides every key.
@@ -109,8 +124,8 @@ impl Decider {
             now: self.states.now(),
             mode,
             on_evicted,
-            reservation: None,
-            reserved: Cell::new(None),
+            claim: None,
+            claimed: Cell::default(),
             storage_failed: self.states.fail_stop().is_tripped(),
             any_slot_without_quorum: self.quorum.any_slot_without_quorum(),
         }
@@ -243,7 +258,7 @@ impl Decider {
     ) -> Option<PendingDecision> {
         let peek = DecisionContext {
             mode: CheckMode::Peek,
-            reserved: Cell::new(None),
+            claimed: Cell::default(),
             ..*context
         };
         let pending = self.decide_from_counts(check, &peek)?;
@@ -320,11 +335,20 @@ impl Decider {
 
     fn query_table(&self, query: &KeyQuery<'_>, context: &DecisionContext) -> CheckOutcome {
         let table = self.states.table();
-        match (context.mode, context.reservation) {
+        match (context.mode, context.claim) {
             (CheckMode::Consume, None) => table.check(context.now, query),
-            (CheckMode::Consume, Some(reservation)) => {
-                let (outcome, id) = table.reserve(context.now, query, reservation);
-                context.reserved.set(id);
+            (CheckMode::Consume, Some(claim)) => {
+                let mut claimed = Claimed::default();
+                let outcome;
+                match claim {
+                    Claim::Reservation(request) => {
+                        (outcome, claimed.reservation) = table.reserve(context.now, query, request);
+                    }
+                    Claim::Lease(wanted) => {
+                        (outcome, claimed.lease) = table.lease(context.now, query, wanted);
+                    }
+                }
+                context.claimed.set(claimed);
                 outcome
             }
             (CheckMode::Peek, _) => table.peek(context.now, query),

@@ -58,7 +58,7 @@ use futures_util::future::BoxFuture;
 use self::commands::CommandRunner;
 pub(crate) use self::commands::NotExecuted;
 pub(crate) use self::decide::OnEvicted;
-use self::decide::{Decider, ResolvedCheck};
+use self::decide::{Claim, Claimed, Decider, ResolvedCheck};
 pub use self::error::EngineError;
 use self::hot_keys::HotKeySampler;
 use self::incomplete::IncompleteSlots;
@@ -98,6 +98,7 @@ use crate::protocol::client::{
 };
 use crate::protocol::error::WireError;
 use crate::routing::KeyHasher;
+use crate::runtime::simulation::{self, LeaseChange, LeaseEvent};
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
@@ -361,6 +362,7 @@ impl Engine {
                         (body, pending.barrier)
                     })
             }
+            RequestBody::Lease { check, want } => self.lease(check, *want, on_evicted),
             RequestBody::Settle {
                 target,
                 reservation,
@@ -412,12 +414,12 @@ impl Engine {
                 Err(WireError::Malformed { reason }.into())
             }
         };
-        match result {
+        match result.inspect(|(response, _)| observe_leases(body, response)) {
             Ok(response) => Some(response),
             Err(NotExecuted::Deferred) => None,
             Err(NotExecuted::Rejected(error)) => {
                 // Only checks count as errors: settling an expired reservation, say, is routine.
-                if let RequestBody::Reserve { .. } = body {
+                if body.claimed_check().is_some() {
                     self.counters.record_errors(1);
                 }
                 Some((ResponseBody::Failed(error), None))
@@ -433,6 +435,42 @@ impl Engine {
         reservation: ReservationRequest,
         on_evicted: OnEvicted,
     ) -> Result<(PendingDecision, Option<ReservationId>), NotExecuted> {
+        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |policy| {
+            let ttl_ms = validate_ttl(&policy.policy, reservation.ttl_ms)?;
+            Ok(Claim::Reservation(ReservationRequest {
+                ttl_ms,
+                ..reservation
+            }))
+        })?;
+        Ok((pending, claimed.reservation))
+    }
+
+    /// See [`RequestBody::Lease`].
+    fn lease(
+        &self,
+        request: &CheckRequest<'_>,
+        want: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<(ResponseBody, Option<CommitBarrier>), NotExecuted> {
+        let claim = Claim::Lease(want.saturating_sub(request.cost));
+        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |_| Ok(claim))?;
+        let leased = |decision| ResponseBody::Leased {
+            decision,
+            extra: claimed.lease.extra,
+            valid_for_ms: claimed.lease.valid_for_ms,
+        };
+        Ok((
+            pending.decision.map_or_else(ResponseBody::Failed, leased),
+            pending.barrier,
+        ))
+    }
+
+    fn decide_with_claim(
+        &self,
+        request: &CheckRequest<'_>,
+        on_evicted: OnEvicted,
+        claim: impl FnOnce(&ActivePolicy) -> Result<Claim, WireError>,
+    ) -> Result<(PendingDecision, Claimed), NotExecuted> {
         // Before the policy lookup, because the owner may know policies that this node does not.
         if !self.serves(self.slot_of(request.target.key)) {
             return Err(NotExecuted::Deferred);
@@ -440,15 +478,12 @@ impl Engine {
         let policy = &*self.find_policy(&request.target.policy)?;
         let query = self.key_query(policy, request.target.key, request.cost)?;
         let context = self.decider.context(CheckMode::Consume, on_evicted);
-        let context = context.reserving(ReservationRequest {
-            ttl_ms: validate_ttl(&policy.policy, reservation.ttl_ms)?,
-            ..reservation
-        });
+        let context = context.with_claim(claim(policy)?);
         let check = ResolvedCheck { query, policy };
         let pending = self.decider.decide(&check, &context);
         let pending = pending.ok_or(NotExecuted::Deferred)?;
         CounterBatch::default().record(&policy.counters, &pending.decision);
-        Ok((pending, context.reserved()))
+        Ok((pending, context.claimed()))
     }
 
     /// Applies a change other than a check. Returns the number of permits refunded or cleared,
@@ -954,4 +989,36 @@ fn key_sample<'a>(
         key: request.target.key,
         denied,
     })
+}
+
+/// Shows the simulator a command that has leased or refunded permits.
+fn observe_leases(request: &RequestBody<'_>, response: &ResponseBody) {
+    if !simulation::is_active() {
+        return;
+    }
+    let change = match (request, response) {
+        (RequestBody::Refund { cost, .. }, _) => LeaseChange::Refunded(*cost),
+        (
+            _,
+            &ResponseBody::Leased {
+                decision,
+                extra: extra @ 1..,
+                valid_for_ms,
+            },
+        ) => LeaseChange::Granted {
+            extra,
+            remaining: decision.remaining,
+            valid_for_ms,
+        },
+        _ => return,
+    };
+    if let Some(target) = request.command_target()
+        && let PolicyRef::Named(policy) = target.policy
+    {
+        simulation::observe(&LeaseEvent {
+            policy: policy.to_owned(),
+            key: target.key.to_owned(),
+            change,
+        });
+    }
 }

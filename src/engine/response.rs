@@ -184,19 +184,15 @@ pub(crate) fn release_command_response(
     let Some(error) = tracker.commit_status(barrier).error() else {
         return body;
     };
-    let ResponseBody::Reserved { decision, .. } = body else {
-        return ResponseBody::Failed(error);
+    let (decision, respond): (_, fn(_) -> _) = match body {
+        ResponseBody::Reserved { decision, .. } => (decision, ResponseBody::unreserved),
+        ResponseBody::Leased { decision, .. } => (decision, ResponseBody::unleased),
+        _ => return ResponseBody::Failed(error),
     };
     let mut pending = PendingDecision {
         decision: Ok(decision),
         barrier: None,
     };
     pending.replace_grant(error, barrier.fails_open, tracker);
-    match pending.decision {
-        Ok(decision) => ResponseBody::Reserved {
-            decision,
-            reservation: None,
-        },
-        Err(error) => ResponseBody::Failed(error),
-    }
+    pending.decision.map_or_else(ResponseBody::Failed, respond)
 }

@@ -22,6 +22,9 @@ pub const BUCKETS_PER_WINDOW: u64 = 120;
 /// Maximum length of a window, in milliseconds: 366 days.
 pub const MAX_WINDOW_MS: u64 = 366 * 24 * 3_600_000;
 
+/// The longest time for which a client may spend leased permits, in milliseconds.
+pub const MAX_LEASE_MS: u64 = 1000;
+
 /// Limits up to this many permits use 1 ms buckets, and so are exact to a millisecond.
 const MAX_EXACT_PERMITS: u64 = 64;
 

@@ -22,8 +22,8 @@ pub(crate) use limit::RawLimit;
 #[cfg(feature = "server")]
 pub(crate) use limit::{Algorithm, RefillRate, UNITS};
 pub use limit::{
-    BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT, MAX_LIMITS,
-    MAX_RESERVATION_TTL, MAX_WINDOW_MS,
+    BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT, MAX_LEASE_MS,
+    MAX_LIMITS, MAX_RESERVATION_TTL, MAX_WINDOW_MS,
 };
 use longest_prefix::longest_prefix;
 

@@ -136,6 +136,14 @@ pub(crate) enum RequestBody<'a> {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         used: Vec<Option<u64>>,
     },
+    /// Decides a check and, if it is granted, counts further permits that the client may spend
+    /// itself. Returns [`ResponseBody::Leased`].
+    Lease {
+        #[serde(borrow)]
+        check: CheckRequest<'a>,
+        /// The most permits to count, including the check's cost.
+        want: u64,
+    },
 }
 
 impl<'a> RequestBody<'a> {
@@ -151,6 +159,15 @@ impl<'a> RequestBody<'a> {
         )
     }
 
+    /// The check that is part of a reservation or a lease.
+    #[cfg(feature = "server")]
+    pub(crate) const fn claimed_check(&self) -> Option<&CheckRequest<'a>> {
+        let (Self::Reserve { check, .. } | Self::Lease { check, .. }) = self else {
+            return None;
+        };
+        Some(check)
+    }
+
     /// The key that a command applies to, or `None` if the request is not a command.
     pub(crate) const fn command_target(&self) -> Option<&PolicyKey<'a>> {
         match self {
@@ -164,7 +181,7 @@ impl<'a> RequestBody<'a> {
             | Self::SetOverride { target, .. }
             | Self::GetOverride { target }
             | Self::SetUsage { target, .. } => Some(target),
-            Self::Reserve { check, .. } => Some(&check.target),
+            Self::Reserve { check, .. } | Self::Lease { check, .. } => Some(&check.target),
             Self::Check(_)
             | Self::Peek(_)
             | Self::ReplicaRoutes { .. }
@@ -324,6 +341,14 @@ pub(crate) enum ResponseBody {
         /// The cursor of the next page, or `None` after the last.
         next: Option<u128>,
     },
+    Leased {
+        decision: WireDecision,
+        /// The permits that were counted beyond the check's cost, at the decision's
+        /// `granted_at_ms`. The client refunds those that it does not spend.
+        extra: u64,
+        /// How long `extra` may be spent, measured from before the request was sent.
+        valid_for_ms: u64,
+    },
 }
 
 /// The result of one check of a request that has not finished.
@@ -351,6 +376,23 @@ pub(crate) struct WireUsage {
 
 #[cfg(feature = "server")]
 impl ResponseBody {
+    /// The response to a `Reserve` that has opened no reservation.
+    pub(crate) const fn unreserved(decision: WireDecision) -> Self {
+        Self::Reserved {
+            decision,
+            reservation: None,
+        }
+    }
+
+    /// The response to a `Lease` that has leased nothing.
+    pub(crate) const fn unleased(decision: WireDecision) -> Self {
+        Self::Leased {
+            decision,
+            extra: 0,
+            valid_for_ms: 0,
+        }
+    }
+
     /// Turns [`Self::Failed`] into an error.
     pub(crate) fn into_result(self) -> Result<Self, WireError> {
         if let Self::Failed(error) = self {
@@ -449,7 +491,8 @@ pub(crate) enum WireSource {
 impl From<Source> for WireSource {
     fn from(source: Source) -> Self {
         match source {
-            Source::Owner => Self::Owner,
+            // The owner has counted leased permits.
+            Source::Owner | Source::Leased => Self::Owner,
             Source::Proxied => Self::Proxied,
             Source::Cached => Self::Cached,
             Source::Degraded => Self::Degraded,

@@ -148,6 +148,28 @@ pub(crate) enum Mutation {
     OverrideResetsUsage,
     /// A reset removes the key's override.
     ResetClearsOverride,
+
+    // Leases.
+    /// A lease is valid for a second, even if its bucket ends sooner.
+    LeaseFixedTtl,
+    /// A lease is valid until the last of its buckets ends, instead of the first.
+    LeaseLongestBucket,
+    /// A lease may take all permits that are left, instead of half.
+    LeaseTakesAll,
+    /// A change of window treats the permits of the current bucket as already spent.
+    RebucketClipsAtNow,
+    /// A quarantine lasts one window, although lost leases may be spent after it has begun.
+    QuarantineIgnoresLeases,
+    /// The client measures a lease's validity from the response.
+    LeaseTimedFromResponse,
+    /// The client trusts the rate of its clock.
+    LeaseWithoutDriftMargin,
+    /// The client's lease clock stops while its machine is suspended.
+    LeaseClockStopsInSuspend,
+    /// The client refunds the rest of a lease twice.
+    LeaseRefundedTwice,
+    /// The client refunds the rest of a lease, but can still spend it.
+    LeaseSpentAfterRefund,
 }
 
 impl Mutation {

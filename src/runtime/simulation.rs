@@ -33,6 +33,9 @@ pub(crate) trait Host {
     /// The time since boot. It runs at the rate of the wall clock, but never steps.
     fn boot_now_ms(&self) -> u64;
 
+    /// See [`lease_clock`](super::lease_clock).
+    fn lease_clock(&self, runs_in_suspend: bool) -> Duration;
+
     /// Changes whenever the machine has lost power.
     fn boot_id(&self) -> String;
 
@@ -61,6 +64,35 @@ pub(crate) enum CommitEvent {
     Applied(Slot),
     /// It is in the replica's WAL.
     Appended(Slot, Position),
+}
+
+/// A lease or a refund that an owner has executed, for [`observe`].
+#[cfg(feature = "server")]
+#[derive(Debug)]
+#[cfg_attr(
+    not(feature = "simulator"),
+    expect(dead_code, reason = "only the simulator reads the fields")
+)]
+pub(crate) struct LeaseEvent {
+    pub(crate) policy: String,
+    pub(crate) key: String,
+    pub(crate) change: LeaseChange,
+}
+
+#[cfg(feature = "server")]
+#[derive(Debug, Clone, Copy)]
+#[cfg_attr(
+    not(feature = "simulator"),
+    expect(dead_code, reason = "only the simulator reads the fields")
+)]
+pub(crate) enum LeaseChange {
+    Granted {
+        extra: u64,
+        remaining: u64,
+        valid_for_ms: u64,
+    },
+    /// A client has returned this many permits, from a lease or from a check.
+    Refunded(u64),
 }
 
 /// The simulated machine on which the caller runs, if any.

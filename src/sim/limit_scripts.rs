@@ -23,7 +23,7 @@ use crate::policy::KeyOverride;
 use crate::protocol::admin::NodeCommand;
 
 /// A key has the same owner under every policy.
-const KEY: &str = "key-0";
+pub(super) const KEY: &str = "key-0";
 
 const MINUTE: Millis = 60 * SECOND;
 
@@ -327,7 +327,7 @@ fn policy_file() -> String {
 }
 
 /// Runs `work` with a new client, which has no denial cache and waits for a restarting owner.
-fn with_client(world: &mut World, work: impl AsyncFnOnce(&LimitCaller) + 'static) {
+pub(super) fn with_client(world: &mut World, work: impl AsyncFnOnce(&LimitCaller) + 'static) {
     let builder = world.client().timeout(Duration::from_secs(5));
     let environment = Rc::clone(world.environment());
     world.run_task(async move {
@@ -373,7 +373,7 @@ fn owner(world: &World) -> MachineId {
 }
 
 /// A power loss takes everything that was not synced.
-fn restart_owner(world: &mut World, crash: Crash) {
+pub(super) fn restart_owner(world: &mut World, crash: Crash) {
     let id = owner(world);
     world.machine(id).disk().borrow_mut().lose_all_unsynced();
     world.crash(id, crash);

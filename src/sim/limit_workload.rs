@@ -19,7 +19,7 @@ use super::world::World;
 use crate::api::Reservation;
 use crate::client::{ClientBuilder, Routing};
 use crate::policy::{KeyOverride, OverrideLimits};
-use crate::{Client, Decision, Error};
+use crate::{Client, Decision, Error, Source};
 
 pub(super) const BUCKET: LimitSpec = LimitSpec {
     name: "bucket",
@@ -159,7 +159,7 @@ pub(super) fn check_liveness(world: &mut World) {
     });
 }
 
-fn choose<T: Copy>(items: &[T]) -> T {
+pub(super) fn choose<T: Copy>(items: &[T]) -> T {
     *items.choose(&mut rand::rng()).expect("not empty")
 }
 
@@ -277,6 +277,21 @@ impl LimitCaller {
         let result = self.client.check(policy.name, key).cost(cost).await;
         let index = self.record(policy, key, cost, requested, result.as_ref())?;
         Some((result.ok()?.grant?, index))
+    }
+
+    /// A check that may be decided from a lease.
+    pub(super) async fn decide(&self, policy: LimitSpec, key: &str, cost: u64) -> Option<Decision> {
+        // The key needs a history before its owner grants a lease.
+        drop(self.history(policy, key));
+        let requested = now();
+        let result = self.client.check(policy.name, key).cost(cost).await;
+        if (self.record(policy, key, cost, requested, result.as_ref())).is_some() {
+            recorder::count(match &result {
+                Ok(decision) if decision.source == Source::Leased => "lease: spent locally",
+                _ => "lease: granted by the owner",
+            });
+        }
+        result.ok()
     }
 
     pub(super) async fn refund(

@@ -23,7 +23,7 @@ use super::time::{MIDNIGHT, Millis, now};
 use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use crate::engine::Engine;
 use crate::engine::slots::SlotSource;
-use crate::runtime::simulation::{self, Host};
+use crate::runtime::simulation::{self, Host, LeaseEvent};
 use crate::storage::memory::DiskAccess;
 use crate::types::MonoTime;
 
@@ -84,6 +84,15 @@ pub(super) enum Crash {
     PowerLoss,
 }
 
+/// Why a process does not run for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freeze {
+    /// As by `SIGSTOP`. All clocks run on.
+    Pause,
+    /// The machine sleeps. The clock of its timers stops, but the lease clock runs on.
+    Suspend,
+}
+
 #[derive(Debug)]
 pub(super) struct Machine {
     id: MachineId,
@@ -100,6 +109,12 @@ pub(super) struct Machine {
     wall_base: Cell<Millis>,
     /// Between 0 and twice [`MAX_CLOCK_ERROR`].
     wall_error: Cell<Millis>,
+    /// The rate of the timers and of the lease clock, in percent of true time.
+    clock_speed: Cell<u64>,
+    /// The latest freeze, and when it ends.
+    frozen: Cell<(Freeze, Millis)>,
+    /// How long the machine has been suspended in all.
+    suspended_for: Cell<Millis>,
 }
 
 impl Machine {
@@ -114,6 +129,9 @@ impl Machine {
             nanos_per_milli: 1_000_000 - MAX_DRIFT_PPM + random_range(0..=2 * MAX_DRIFT_PPM),
             wall_base: Cell::new(START_OF_RUN - MAX_CLOCK_ERROR),
             wall_error: Cell::new(MAX_CLOCK_ERROR),
+            clock_speed: Cell::new(100),
+            frozen: Cell::new((Freeze::Pause, 0)),
+            suspended_for: Cell::new(0),
         })
     }
 
@@ -128,7 +146,7 @@ impl Machine {
     /// Kills the running process, if there is one, and possibly cuts the power too.
     pub(super) fn crash(&self, crash: Crash) {
         self.is_up.set(false);
-        self.environment.network.close_sockets(self.id);
+        self.close_sockets();
         let mut history = self.environment.history.borrow_mut();
         history.record_exit();
         match crash {
@@ -139,6 +157,27 @@ impl Machine {
                 self.booted_at.set(now());
             }
         }
+    }
+
+    pub(super) fn close_sockets(&self) {
+        self.environment.network.close_sockets(self.id);
+    }
+
+    /// Call this before a process starts.
+    pub(super) fn set_clock_speed(&self, percent: u64) {
+        self.clock_speed.set(percent);
+    }
+
+    /// The process misses its turns for `span`.
+    pub(super) fn freeze(&self, freeze: Freeze, span: Millis) {
+        tracing::info!("{freeze:?} of machine {} for {span} ms", self.id);
+        recorder::count(&format!("lease holder: {freeze:?}"));
+        self.frozen.set((freeze, now() + span));
+    }
+
+    /// What the clock of the process's timers should show.
+    fn timer_now(&self) -> Millis {
+        (now() - self.suspended_for.get()) * self.clock_speed.get() / 100
     }
 
     /// Steps the wall clock within its error bound, and sometimes far backwards.
@@ -194,6 +233,15 @@ impl Host for Machine {
         now() - self.booted_at.get()
     }
 
+    fn lease_clock(&self, runs_in_suspend: bool) -> Duration {
+        let missed = if runs_in_suspend {
+            0
+        } else {
+            self.suspended_for.get()
+        };
+        Duration::from_micros((now() - missed) * self.clock_speed.get() * 10)
+    }
+
     fn boot_id(&self) -> String {
         format!("{:032x}", self.boots.get())
     }
@@ -237,6 +285,8 @@ impl Host for Machine {
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
             self.disk.borrow_mut().on_access(*access);
             self.reach(format!("disk {access:?}"));
+        } else if let Some(event) = event.downcast_ref::<LeaseEvent>() {
+            self.environment.limit_history.borrow_mut().observe(event);
         } else if let Some(point) = event.downcast_ref::<&str>() {
             self.reach(format!("point {point}"));
         }
@@ -269,7 +319,7 @@ pub(super) struct Process {
     machine: Rc<Machine>,
     /// `None` only while the process is being dropped.
     executor: Option<(LocalSet, Runtime)>,
-    /// The true time that the runtime's clock shows.
+    /// The time that the runtime's clock shows.
     clock: Millis,
 }
 
@@ -284,7 +334,7 @@ impl Process {
         Self {
             machine: Rc::clone(machine),
             executor: Some((LocalSet::new(), runtime)),
-            clock: now(),
+            clock: machine.timer_now(),
         }
     }
 
@@ -298,8 +348,20 @@ impl Process {
     /// which the process has missed fire at once, as they do after `SIGCONT`.
     pub(super) fn take_turn(&mut self) {
         let (tasks, runtime) = self.executor.as_ref().expect("the process is alive");
-        let missed = now() - self.clock;
-        self.clock = now() + 1;
+        let Machine {
+            frozen,
+            suspended_for,
+            ..
+        } = &*self.machine;
+        let (freeze, until) = frozen.get();
+        if now() < until {
+            return suspended_for.set(suspended_for.get() + u64::from(freeze == Freeze::Suspend));
+        }
+        // A turn takes a millisecond, so a slow clock skips some.
+        let Some(missed) = self.machine.timer_now().checked_sub(self.clock) else {
+            return;
+        };
+        self.clock += missed + 1;
         let turn = async {
             if missed > 0 {
                 tokio::time::advance(Duration::from_millis(missed)).await;

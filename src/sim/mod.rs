@@ -12,10 +12,13 @@
 //! | [`world`] | the cluster: starts, stops and steps the machines |
 //! | [`workload`] | clients that check, refund and reserve, and record a history |
 //! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
+//! | [`lease_workload`] | clients that spend leases, on machines that drift, pause and suspend |
 //! | [`nemesis`] | random faults and operator commands |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
+//! | [`large_cluster`] | one client of 256 stub nodes |
 //! | [`scripts`] | sequences of faults that random runs rarely produce |
 //! | [`limit_scripts`] | requests and faults that test one rule of a limit type at a time |
+//! | [`lease_scripts`] | the same for the rules of leases |
 //! | [`invariants`] | what must hold in every run |
 //! | [`recorder`] | the violations and the coverage of one run |
 //!
@@ -25,6 +28,9 @@
 mod availability;
 mod disk;
 mod invariants;
+mod large_cluster;
+mod lease_scripts;
+mod lease_workload;
 mod limit_scripts;
 mod limit_workload;
 mod machine;

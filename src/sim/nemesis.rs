@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::seq::IteratorRandom;
 use rand::{random_bool, random_range};
 
+use super::limit_workload::choose;
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
 use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now};
 use super::world::{CLIENT_MACHINE, World};
-use super::{limit_workload, workload};
+use super::{lease_workload, limit_workload, workload};
 use crate::config::AfterPowerLoss;
 use crate::protocol::admin::NodeCommand;
 use crate::types::NodeId;
@@ -24,7 +25,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 26] = [
+const REQUIRED_COVERAGE: [&str; 31] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -42,6 +43,11 @@ const REQUIRED_COVERAGE: [&str; 26] = [
     "holder: abandoned",
     "holder: lost",
     "override: done",
+    "lease: spent locally",
+    "lease: refunded",
+    "lease holder: Pause",
+    "lease holder: Suspend",
+    "lease holder: crashed",
     "disk Write(PutStates)",
     "disk Write(DropJournal)",
     "crash at disk Write(Append)",
@@ -87,6 +93,13 @@ pub(super) enum Fault {
     Inspection,
 }
 
+/// The optional clients of a run.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Workloads {
+    pub(super) limit_types: bool,
+    pub(super) leases: bool,
+}
+
 /// Ends a fault.
 #[derive(Debug)]
 enum Repair {
@@ -109,11 +122,11 @@ pub(super) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
 }
 
 /// Runs a cluster under `faults`. If there are none, the seed selects some.
-pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], has_limit_types: bool) {
+pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workloads) {
     let quarantines = random_bool(0.3);
     let max_keys = if random_bool(0.3) { 16 } else { 100_000 };
     let checkpoint_interval = Duration::from_secs(random_range(1..=8));
-    let mut world = World::start(nodes, &policy_file(has_limit_types), move |options| {
+    let mut world = World::start(nodes, &policy_file(workloads), move |options| {
         options.cluster.replicas = replicas;
         options.cluster.repair_after = Duration::from_secs(10);
         options.drain_timeout = Duration::from_secs(5);
@@ -154,14 +167,17 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], has_limit_types: bo
         "starting the workload"
     );
     let is_running = workload::start(&world);
-    let limit_traffic = has_limit_types.then(|| limit_workload::start(&world));
+    let limit_traffic = workloads.limit_types.then(|| limit_workload::start(&world));
+    if workloads.leases {
+        lease_workload::start(&mut world, &is_running);
+    }
     let mut nemesis = Nemesis {
         world: &mut world,
         faults,
         quality,
         replicas,
         quarantines,
-        has_limit_types,
+        workloads,
         repairs: BTreeMap::new(),
         lost_node: None,
     };
@@ -181,10 +197,13 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], has_limit_types: bo
     workload::check_liveness(&mut world);
 }
 
-fn policy_file(has_limit_types: bool) -> String {
+fn policy_file(workloads: Workloads) -> String {
     let mut text = workload::policy_file();
-    if has_limit_types {
+    if workloads.limit_types {
         text.push_str(&limit_workload::policy_file(&limit_workload::POLICIES));
+    }
+    if workloads.leases {
+        text.push_str(&lease_workload::policy_file());
     }
     text
 }
@@ -196,7 +215,7 @@ struct Nemesis<'a> {
     quality: LinkQuality,
     replicas: u8,
     quarantines: bool,
-    has_limit_types: bool,
+    workloads: Workloads,
     /// By due time.
     repairs: BTreeMap<Millis, Vec<Repair>>,
     /// At most one node is lost per run: losing a quorum for good loses counts by design.
@@ -353,9 +372,9 @@ impl Nemesis<'_> {
                     .command(victim, NodeCommand::Replicas(self.replicas));
             }
             Fault::PolicyChange => {
-                let has_limit_types = self.has_limit_types;
+                let workloads = self.workloads;
                 self.world.admin(victim, async move |admin| {
-                    let file = policy_file(has_limit_types);
+                    let file = policy_file(workloads);
                     admin.apply_policies(&file).await.map(drop)
                 });
             }
@@ -456,8 +475,4 @@ impl Nemesis<'_> {
             self.remove_lost_node();
         }
     }
-}
-
-fn choose<T: Copy>(items: &[T]) -> T {
-    *items.choose(&mut rand::rng()).expect("not empty")
 }

@@ -76,6 +76,10 @@ pub(super) fn count(name: &str) {
     });
 }
 
+pub(super) fn count_of(name: &str) -> u64 {
+    OUTCOME.with_borrow(|outcome| outcome.coverage.0.get(name).copied().unwrap_or(0))
+}
+
 pub(super) fn violation(invariant: &str, details: impl fmt::Display) {
     tracing::error!("violation of {invariant}: {details}");
     OUTCOME.with_borrow_mut(|outcome| {

@@ -8,13 +8,14 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
 use super::availability::{self, NodeFailure};
+use super::lease_scripts::LeaseScript;
 use super::limit_scripts::LimitScript;
-use super::nemesis::{self, Fault};
+use super::nemesis::{self, Fault, Workloads};
 use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
-use super::{machine, world};
+use super::{large_cluster, machine, world};
 use crate::runtime::Mutation;
 use crate::types::{SLOT_COUNT, Slot};
 
@@ -39,6 +40,8 @@ pub enum Scenario {
     StableWithLoss,
     /// Ten minutes with a round trip of 80 ms
     StableWithLatency,
+    /// One client routes checks to 256 stub nodes
+    LargeCluster,
 }
 
 /// Everything that determines a run, apart from its seed.
@@ -62,12 +65,18 @@ pub struct Plan {
     /// Also use the other types of limit, overrides and blocks [default: with odd seeds]
     #[arg(long)]
     limit_types: Option<bool>,
+    /// Also run clients that spend leases [default: with every fourth seed]
+    #[arg(long)]
+    leases: Option<bool>,
     /// Inject this sequence of faults instead of random ones [default: 3 nodes, 3 replicas]
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults"])]
     script: Option<Script>,
     /// Run this sequence of requests and faults, on 3 nodes with 1 replica
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "nodes", "replicas"])]
     limit_script: Option<LimitScript>,
+    /// Run this sequence of leases and faults, on 3 nodes with 1 replica
+    #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "limit_script", "nodes", "replicas"])]
+    lease_script: Option<LeaseScript>,
     /// Disable this safeguard; some seeds should then fail
     #[arg(long, value_enum)]
     mutation: Option<Mutation>,
@@ -98,6 +107,9 @@ impl Plan {
         if let Some(script) = self.limit_script {
             return script.run();
         }
+        if let Some(script) = self.lease_script {
+            return script.run();
+        }
         match self.scenario {
             Scenario::Random => {
                 let nodes = self.nodes.unwrap_or(3 + (seed % 5) as u8);
@@ -106,7 +118,10 @@ impl Plan {
                     nodes,
                     self.replicas.unwrap_or(default_replicas),
                     &self.faults,
-                    self.limit_types.unwrap_or(seed % 2 == 1),
+                    Workloads {
+                        limit_types: self.limit_types.unwrap_or(seed % 2 == 1),
+                        leases: self.leases.unwrap_or(seed % 4 == 2),
+                    },
                 );
             }
             Scenario::Kill => availability::node_failure(NodeFailure::Killed),
@@ -120,6 +135,7 @@ impl Plan {
                 ..LinkQuality::default()
             }),
             Scenario::StableWithLatency => availability::stability(availability::distant()),
+            Scenario::LargeCluster => large_cluster::run(),
         }
     }
 
@@ -127,7 +143,9 @@ impl Plan {
     pub fn missing_coverage(&self, coverage: &Coverage) -> Vec<String> {
         let is_unrestricted = self.faults.is_empty()
             && self.limit_types != Some(false)
+            && self.leases != Some(false)
             && self.script.is_none()
+            && self.lease_script.is_none()
             && self.limit_script.is_none()
             && self.mutation.is_none();
         if self.scenario == Scenario::Random && is_unrestricted {
@@ -144,6 +162,7 @@ impl Plan {
             match machine::running() {
                 None => write!(writer, "world "),
                 Some(world::CLIENT_MACHINE) => write!(writer, "client"),
+                Some(id @ world::FIRST_EXTRA_CLIENT..) => write!(writer, "client {id}"),
                 Some(id) => write!(writer, "node {id}"),
             }
         };

@@ -30,6 +30,9 @@ const PORT: u16 = 7400;
 
 pub(super) const CLIENT_MACHINE: MachineId = 0;
 
+/// Clients that have a machine of their own run on this one and the following.
+pub(super) const FIRST_EXTRA_CLIENT: MachineId = 200;
+
 /// How long a cluster without faults may take to move all slots to their targets.
 const SETTLE_TIMEOUT: Millis = 120 * SECOND;
 
@@ -44,6 +47,7 @@ pub(super) struct World {
     client_machine: Rc<Machine>,
     client_process: Process,
     are_clients_paused: bool,
+    extra_clients: Vec<Process>,
     admin_credentials: Credentials,
 }
 
@@ -90,6 +94,7 @@ impl World {
             client_process: Process::start(&client_machine),
             client_machine,
             are_clients_paused: false,
+            extra_clients: Vec::new(),
         };
         for _ in 0..nodes {
             world.add_node();
@@ -168,6 +173,7 @@ impl World {
         if !self.are_clients_paused {
             self.client_process.take_turn();
         }
+        self.extra_clients.iter_mut().for_each(Process::take_turn);
         for server in self.servers.values_mut() {
             let Some(node) = &mut server.process else {
                 continue;
@@ -309,6 +315,21 @@ impl World {
         }
     }
 
+    /// Runs a task on a new machine, whose clocks run at `clock_speed` percent of true time.
+    pub(super) fn spawn_on_new_machine(
+        &mut self,
+        clock_speed: u64,
+        task: impl AsyncFnOnce(&Machine) + 'static,
+    ) -> Rc<Machine> {
+        let index = MachineId::try_from(self.extra_clients.len()).expect("they are few");
+        let machine = Machine::new(FIRST_EXTRA_CLIENT + index, &self.environment);
+        machine.set_clock_speed(clock_speed);
+        let (process, own_machine) = (Process::start(&machine), Rc::clone(&machine));
+        process.spawn(async move { task(&own_machine).await });
+        self.extra_clients.push(process);
+        machine
+    }
+
     /// Runs only the nodes.
     pub(super) fn pause_clients_for(&mut self, span: Millis) {
         self.are_clients_paused = true;
@@ -417,7 +438,7 @@ const fn address(id: MachineId) -> SocketAddr {
     SocketAddr::new(ip(id), PORT)
 }
 
-fn issue(
+pub(super) fn issue(
     issuer: &Rc<Machine>,
     authority: &CertificateAuthority,
     role: Role,

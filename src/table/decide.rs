@@ -13,7 +13,7 @@ use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
 use crate::algorithm::{
-    CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, Verdict, WallClock,
+    CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, LeaseTerms, Verdict, WallClock,
 };
 use crate::policy::{Limit, Limits, OverrideEntry, OverrideLimits};
 use crate::runtime::Mutation;
@@ -170,6 +170,41 @@ impl<'a> LockedKey<'a> {
             0 => self.decided(verdict, None),
             blocked_ms => self.decided(verdict.blocked_for(blocked_ms), None),
         })
+    }
+
+    /// Decides a check and, if it is granted, counts up to `wanted` further permits.
+    pub(super) fn lease(
+        &mut self,
+        wanted: u64,
+    ) -> Result<(CheckOutcome, LeaseTerms), CheckOutcome> {
+        let outcome = self.check()?;
+        let CheckOutcome::Decided { verdict, .. } = outcome else {
+            return Err(outcome);
+        };
+        // A check without a cost may not have created the key's record.
+        let (true, 1.., Some(index)) = (verdict.granted, self.query.cost, self.find()?) else {
+            return Err(outcome);
+        };
+        // A retired counter may return with buckets that end before the lease. And with `block_for`,
+        // a denial that is due to unspent permits would block the key.
+        let extended = self.extended(Some(index));
+        if extended.is_some_and(|state| state.has_retired_counters(self.now))
+            || self.query.policy.block_for.is_some()
+        {
+            return Err(outcome);
+        }
+        let effective = self.effective_limits(Some(index));
+        let (limits, context) = (effective.limits(), effective.context);
+        let terms = LeaseTerms::new(limits, wanted, verdict.remaining, self.now);
+        if terms.extra == 0 {
+            return Err(outcome);
+        }
+        let counted =
+            (self.stripe).modify(index, |state| state.check(limits, terms.extra, context));
+        let verdict = counted.ok().filter(|verdict| verdict.granted);
+        let verdict = verdict.expect("a lease takes no more than every limit has left");
+        let commit_seq = self.record_change(index, StateFlags::NONE);
+        Ok((self.decided(verdict, commit_seq), terms))
     }
 
     /// Returns the reservation's id unless the request was denied.

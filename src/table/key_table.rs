@@ -22,7 +22,7 @@ use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripes::{STRIPE_COUNT, Stripes};
 use crate::algorithm::layout::LayoutRegistry;
 use crate::algorithm::reservation::ReservationRequest;
-use crate::algorithm::{Quarantine, WallClock};
+use crate::algorithm::{LeaseTerms, Quarantine, WallClock};
 use crate::policy::OverrideEntry;
 use crate::runtime::Mutation;
 use crate::types::{
@@ -156,6 +156,18 @@ impl Table {
         key.map_or(CheckOutcome::NotServed, |mut key| {
             key.peek().unwrap_or_else(|outcome| outcome)
         })
+    }
+
+    /// Decides a check, and leases up to `wanted` further permits if it is granted.
+    pub(crate) fn lease(
+        &self,
+        now: SlotTime,
+        query: &KeyQuery<'_>,
+        wanted: u64,
+    ) -> (CheckOutcome, LeaseTerms) {
+        let result = self.lock_key(now, query).ok_or(CheckOutcome::NotServed);
+        let result = result.and_then(|mut key| key.lease(wanted));
+        result.unwrap_or_else(|outcome| (outcome, LeaseTerms::default()))
     }
 
     /// Decides a check, and opens a reservation if it is granted. A request that repeats an open

@@ -150,6 +150,9 @@ pub enum Source {
     /// the override expires, or a minute if the block has no expiry. A `block_for` block is
     /// reported as an ordinary denial instead.
     Blocked,
+    /// The client's [lease](crate::ClientBuilder::leases): permits that the owner counted in
+    /// advance. `remaining` is what the owner had left at that time, plus the rest of the lease.
+    Leased,
 }
 
 impl Source {
@@ -162,6 +165,7 @@ impl Source {
             Self::Degraded => "degraded",
             Self::Unlimited => "unlimited",
             Self::Blocked => "blocked",
+            Self::Leased => "leased",
         }
     }
 }

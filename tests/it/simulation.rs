@@ -80,6 +80,18 @@ const MUTATIONS: &[(&str, &str, &[&str])] = &[
     ("reset-clears-override", "--limit-script changed-override", &["L4"]),
     ("denials-cached-until-retry", "--limit-script changed-override", &["L4"]),
     ("block-not-committed", "--limit-script killed-owner", &["L6"]),
+
+    // Leases.
+    ("lease-fixed-ttl", "--lease-script two-windows", &["I1"]),
+    ("lease-longest-bucket", "--lease-script two-windows", &["I1"]),
+    ("lease-takes-all", "--lease-script shared-key", &["L7"]),
+    ("rebucket-clips-at-now", "--lease-script slow-holder", &["I1"]),
+    ("quarantine-ignores-leases", "--lease-script lost-lease", &["I1"]),
+    ("lease-timed-from-response", "--lease-script paused-holder", &["I1"]),
+    ("lease-without-drift-margin", "--lease-script slow-holder", &["I1"]),
+    ("lease-clock-stops-in-suspend", "--lease-script suspended-holder", &["I1"]),
+    ("lease-refunded-twice", "--lease-script shared-key", &["L8"]),
+    ("lease-spent-after-refund", "--lease-script shared-key", &["L8"]),
 ];
 
 /// Each mutation is caught by about one seed in three, or more often.
@@ -107,6 +119,17 @@ fn random_faults_break_no_invariant() {
 }
 
 #[test]
+fn leases_break_no_invariant_under_kills_quarantines_and_window_changes() {
+    let faults = "--nodes 3 --faults kill,power-loss,isolation,policy-change";
+    let search = "--seeds 3 --jobs 1 --limit-types false --coverage";
+    let output = assert_passes(&format!("--leases true {faults} {search}"));
+    let mut lines = output.lines();
+    let local = lines.find_map(|line| line.strip_suffix("lease: spent locally"));
+    let local: u64 = local.unwrap().trim().parse().unwrap();
+    assert!(local > 500, "{output}");
+}
+
+#[test]
 fn a_seed_replays_exactly_with_or_without_a_trace() {
     let run = |arguments| assert_passes(&format!("--nodes 3 --faults kill,pause {arguments}"));
     let (traced, untraced) = (run("--seed 1 --trace"), run("--seed 1"));
@@ -119,8 +142,9 @@ fn a_seed_replays_exactly_with_or_without_a_trace() {
 #[test]
 fn every_mutation_is_caught() {
     for (name, arguments, invariants) in MUTATIONS {
-        // With the other types of limit, their invariants could break before the expected one.
-        let search = format!("--seeds {MAX_SEEDS_PER_MUTATION} --jobs 1 --limit-types false");
+        // The invariants of the other workloads could break before the expected one.
+        let workloads = "--limit-types false --leases false";
+        let search = format!("--seeds {MAX_SEEDS_PER_MUTATION} --jobs 1 {workloads}");
         let (_, output) = simulate(&format!("--mutation {name} {arguments} {search}"));
         let is_broken = |invariant| output.contains(&format!("violation of {invariant}"));
         assert!(invariants.iter().any(is_broken), "{name}: {output}");
@@ -168,6 +192,11 @@ fn slots_with_a_quorum_are_unaffected_when_two_of_five_nodes_die() {
 fn no_check_fails_during_a_restart_or_join_with_40_ms_each_way() {
     assert_passes("--scenario distant-restart --seed 0");
     assert_passes("--scenario distant-join --seed 0");
+}
+
+#[test]
+fn a_client_sends_every_check_straight_to_its_owner_among_256_nodes() {
+    assert_passes("--scenario large-cluster --seed 0");
 }
 
 #[test]

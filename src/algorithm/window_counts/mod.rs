@@ -52,7 +52,8 @@ impl WindowCounts {
         let (&[limit], Some(buckets)) = (limits.as_slice(), self.lists.as_compact_mut()) else {
             return None;
         };
-        if cost == 0 {
+        // Just after a change of window, the newest bucket may not have begun yet.
+        if cost == 0 || buckets.newest_start() > now {
             return None;
         }
         let oldest = window::oldest_live_start(limit, now);

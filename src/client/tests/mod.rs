@@ -11,6 +11,7 @@ mod connecting;
 mod connection_loss;
 mod failover;
 pub(super) mod fake_node;
+mod leases;
 mod overrides;
 mod reservations;
 mod routing;

@@ -8,7 +8,7 @@
 //!   incarnation.
 //! - The new version and ballot are far above anything that the lost node can reach by restarting
 //!   on its own, so it steps down as soon as it sees them.
-//! - The slot starts empty and is quarantined for one window, which covers the forgotten grants.
+//! - The slot starts empty and is quarantined until the forgotten grants no longer count.
 //!
 //! One node, which must be connected to all remaining ones, recovers all such slots regardless of
 //! the targets. The rebalancer spreads them afterwards. If each node recovered its own targets, two

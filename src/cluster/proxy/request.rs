@@ -170,6 +170,7 @@ impl Request for Command {
             | RequestBody::ReplicaRoutes { .. } => SideEffect::None,
             RequestBody::Check(_)
             | RequestBody::Reserve { .. }
+            | RequestBody::Lease { .. }
             | RequestBody::Renew { .. }
             | RequestBody::Settle { .. }
             | RequestBody::Cancel { .. }
@@ -190,7 +191,9 @@ impl Request for Command {
     }
 
     fn decode_response(mut body: ResponseBody) -> Vec<Result<ResponseBody, WireError>> {
-        if let ResponseBody::Reserved { decision, .. } = &mut body {
+        if let ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } =
+            &mut body
+        {
             mark_proxied(decision);
         }
         vec![body.into_result()]
@@ -216,14 +219,15 @@ impl Request for Command {
     }
 
     fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<ResponseBody, WireError>> {
-        let RequestBody::Reserve { check, .. } = self.body() else {
-            return vec![Err(OWNER_UNREACHABLE)];
-        };
-        let result = limiter.owner_unreachable(&check);
-        vec![result.map(|decision| ResponseBody::Reserved {
-            decision,
-            reservation: None,
-        })]
+        vec![match self.body() {
+            RequestBody::Reserve { check, .. } => limiter
+                .owner_unreachable(&check)
+                .map(ResponseBody::unreserved),
+            RequestBody::Lease { check, .. } => limiter
+                .owner_unreachable(&check)
+                .map(ResponseBody::unleased),
+            _ => Err(OWNER_UNREACHABLE),
+        }]
     }
 }
 

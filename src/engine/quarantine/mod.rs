@@ -114,7 +114,7 @@ impl QuarantineManager {
         Ok(())
     }
 
-    /// Ends the slot quarantines that have lasted for `window_ms`. Blocks.
+    /// Ends the slot quarantines that have lasted for `window_ms` plus the longest lease. Blocks.
     ///
     /// The operator asserts that no longer window was active when the counts were lost. No node can
     /// know that: a lost node may have had inline policies that no other node has seen.

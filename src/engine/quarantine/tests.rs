@@ -13,7 +13,7 @@ use crate::engine::{
     CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted,
 };
 use crate::policy::RawLimit;
-use crate::policy::{Durability, MAX_WINDOW_MS, OnFailure, PolicySet};
+use crate::policy::{Durability, MAX_LEASE_MS, MAX_WINDOW_MS, OnFailure, PolicySet};
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
@@ -78,7 +78,7 @@ async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart()
         assert_eq!((count.allowed, count.denied), (0, expected), "{reason:?}");
     }
     let longest_ms = 3_600_000_u64.next_power_of_two();
-    let later = engine.now().plus_ms(longest_ms + 1);
+    let later = engine.now().plus_ms(longest_ms + MAX_LEASE_MS + 1);
     assert_eq!(engine.table().quarantined_count(later, MAX_WINDOW_MS), 0);
 }
 
@@ -107,7 +107,7 @@ async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_p
     check_hourly(&engine, "one").unwrap();
     let started = engine.now();
     engine.quarantine().begin(started);
-    while engine.now() <= started.plus_ms(1) {
+    while engine.now() <= started.plus_ms(1 + MAX_LEASE_MS) {
         thread::sleep(Duration::from_millis(1));
     }
     assert!(engine.quarantine().covers(engine.slot_of("key")));
@@ -184,7 +184,7 @@ async fn an_operator_can_end_the_quarantine_of_a_lost_slot() {
     engine.store().put_states(&rows).unwrap();
     // The hourly window was introduced after the loss, but no node can know that.
     for (after_ms, allowed) in [(LONGEST_MS, false), (LONGEST_MS + 1, true)] {
-        let now = lost_at.plus_ms(after_ms);
+        let now = lost_at.plus_ms(after_ms + MAX_LEASE_MS);
         engine.quarantine().end_older_than(LONGEST_MS, now).unwrap();
         let is_allowed = check_hourly(&engine, "one").is_ok_and(|decision| decision.allowed);
         assert_eq!(is_allowed, allowed, "{after_ms}");
@@ -208,7 +208,7 @@ async fn a_slot_quarantine_that_a_longer_window_revives_is_reported() {
     let later = lost_at.plus_ms(60_000);
     let quarantined = |window_ms| engine.table().quarantined_slots(later, window_ms);
     assert_eq!(quarantined(1000), (0, 0));
-    assert_eq!(quarantined(3_600_000), (1, 3_540_001));
+    assert_eq!(quarantined(3_600_000), (1, 3_540_001 + MAX_LEASE_MS));
 }
 
 #[tokio::test]

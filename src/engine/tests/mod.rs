@@ -1,6 +1,7 @@
 mod decide;
 mod eviction;
 mod follow;
+mod leases;
 mod limiter;
 mod overrides;
 mod reservations;

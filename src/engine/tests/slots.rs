@@ -10,6 +10,7 @@ use crate::engine::Engine;
 use crate::engine::slots::{Installation, SlotSource};
 use crate::engine::test_util::{check_all, lose_power, open_after, open_with, policies, rows_of};
 use crate::policy::Durability;
+use crate::policy::MAX_LEASE_MS;
 use crate::protocol::error::WireError;
 use crate::table::codec::Row;
 use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
@@ -179,7 +180,7 @@ async fn the_alert_about_lost_slots_outlasts_their_quarantine_a_restart_and_a_ha
     let engine = open(dir.path(), Durability::Process);
     engine.slots().freeze(&all()).await.unwrap();
     install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
-    let later = engine.now().plus_ms(1);
+    let later = engine.now().plus_ms(1 + MAX_LEASE_MS);
     engine.quarantine().end_older_than(0, later).unwrap();
     engine.table().purge_expired_quarantines(later);
     drop(engine);

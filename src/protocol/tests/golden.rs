@@ -227,6 +227,33 @@ fn override_encodings_are_stable() {
 }
 
 #[test]
+fn lease_encodings_are_stable() {
+    let check = CheckRequest::named("api", "k1", 1);
+    let body = RequestBody::Lease { check, want: 300 };
+    assert_request_encoding(body, "0f000000c801320f0003617069026b3101ac02");
+    let decision = WireDecision {
+        allowed: true,
+        shadow_denied: false,
+        limit: 100,
+        window_ms: 60_000,
+        remaining: 99,
+        reset_after_ms: 60_000,
+        retry_after_ms: 0,
+        source: WireSource::Owner,
+        granted_at_ms: Some(1),
+    };
+    let body = ResponseBody::Leased {
+        decision,
+        extra: 77,
+        valid_for_ms: 5,
+    };
+    assert_golden(
+        &Response { id: 200, body },
+        "13000000c80109010064e0d40363e0d403000001014d05",
+    );
+}
+
+#[test]
 fn response_encodings_are_stable() {
     let decision = |source, granted_at_ms| WireDecision {
         allowed: true,

@@ -1,14 +1,15 @@
-//! Checks what clients see of each type of limit, and of overrides and blocks (L1 to L6).
+//! Checks what clients see of each type of limit, and of overrides, blocks and leases (L1 to L8).
 //!
 //! As in [`super::history`], a grant counts towards an interval only if the whole time from its
-//! request to its response lies within it.
+//! request to its response lies within it. A leased permit counts when it is spent.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use super::History;
-use crate::policy::Durability;
-use crate::sim::recorder::violation;
+use crate::policy::{Durability, MAX_LEASE_MS};
+use crate::runtime::simulation::{LeaseChange, LeaseEvent};
+use crate::sim::recorder::{self, violation};
 use crate::sim::time::{MIDNIGHT, Millis, SECOND, now};
 use crate::{Decision, Source};
 
@@ -50,17 +51,25 @@ pub(in crate::sim) enum Guarantee {
 /// The history of each key of the [`LimitSpec`]s.
 #[derive(Debug, Default)]
 pub(in crate::sim) struct LimitHistory {
-    keys: BTreeMap<(&'static str, String), KeyHistory>,
+    keys: BTreeMap<(String, String), KeyHistory>,
 }
 
 impl LimitHistory {
     pub(in crate::sim) fn key(&mut self, policy: LimitSpec, key: &str) -> &mut KeyHistory {
-        let entry = self.keys.entry((policy.name, key.to_owned()));
+        let entry = self.keys.entry((policy.name.to_owned(), key.to_owned()));
         entry.or_insert_with(|| KeyHistory {
             name: format!("{}/{key}", policy.name),
             guarantees: policy.guarantees,
             ..KeyHistory::default()
         })
+    }
+
+    /// Clients send and refund leases unseen, so their owners report them.
+    pub(in crate::sim) fn observe(&mut self, event: &LeaseEvent) {
+        let key = (event.policy.clone(), event.key.clone());
+        if let Some(history) = self.keys.get_mut(&key) {
+            history.record_lease_change(event.change);
+        }
     }
 }
 
@@ -74,12 +83,17 @@ pub(in crate::sim) struct KeyHistory {
     blocks: Vec<RangeInclusive<Millis>>,
     /// Whether an admin may have lowered the usage. No limit holds after that.
     was_reset: bool,
+    /// The leased permits that no client has spent or refunded. `None` before the first lease.
+    unspent: Option<u64>,
+    lease_valid_until: Millis,
 }
 
 #[derive(Debug)]
 struct Grant {
     requested: Millis,
     acknowledged: Millis,
+    /// When the owner can have counted it.
+    counted: RangeInclusive<Millis>,
     cost: u64,
     /// The permits for which the client has requested a refund.
     refunded: u64,
@@ -121,22 +135,80 @@ impl KeyHistory {
             }
             return None;
         }
+        let is_leased = decision.source == Source::Leased;
+        let (requested, decided_since) = if is_leased {
+            self.use_leased(cost, "spent");
+            (now(), now().saturating_sub(MAX_LEASE_MS + 1))
+        } else {
+            (requested, requested)
+        };
         self.grants.push(Grant {
             requested,
             acknowledged: now(),
+            counted: decided_since..=now(),
             cost,
             refunded: 0,
             is_held: true,
         });
         for &guarantee in self.guarantees {
             if let Guarantee::Overrides { default, .. } = guarantee {
-                self.check_override(requested, decision.limit, default, faults);
+                self.check_override(decided_since, decision.limit, default, faults);
+                // Others may have been granted more since the lease, under a higher limit.
+                if is_leased {
+                    continue;
+                }
             }
             if !self.was_reset {
                 self.check_grant(guarantee, decision.limit, faults);
             }
         }
         Some(self.grants.len() - 1)
+    }
+
+    fn record_lease_change(&mut self, change: LeaseChange) {
+        tracing::debug!("{}: {change:?}", self.name);
+        match change {
+            LeaseChange::Granted {
+                extra,
+                remaining,
+                valid_for_ms,
+            } => {
+                if extra > remaining {
+                    let details = format!("{}: {change:?}", self.name);
+                    violation("L7: a lease takes at most half", details);
+                }
+                *self.unspent.get_or_insert(0) += extra;
+                self.lease_valid_until = now() + valid_for_ms;
+                // This counts for nothing, unless it is lost and its refund goes astray.
+                self.grants.push(Grant {
+                    requested: now(),
+                    acknowledged: now(),
+                    counted: now()..=now() + MAX_LEASE_MS,
+                    cost: extra,
+                    refunded: extra,
+                    is_held: false,
+                });
+            }
+            LeaseChange::Refunded(permits) if self.unspent.is_some() => {
+                recorder::count("lease: refunded");
+                self.use_leased(permits, "refunded");
+            }
+            LeaseChange::Refunded(_) => {}
+        }
+    }
+
+    fn use_leased(&mut self, permits: u64, how: &str) {
+        let unspent = self.unspent.unwrap_or(0);
+        if permits > unspent {
+            let details = format!("{}: {permits} {how}, but {unspent} left", self.name);
+            violation("L8: a leased permit is used once", details);
+        }
+        self.unspent = Some(unspent.saturating_sub(permits));
+    }
+
+    /// When the newest lease ends, according to the owner.
+    pub(in crate::sim) const fn lease_valid_until(&self) -> Millis {
+        self.lease_valid_until
     }
 
     /// Call this before the refund is sent: it may take effect even if it fails.
@@ -253,7 +325,10 @@ impl KeyHistory {
     fn permits_during(&self, interval: &RangeInclusive<Millis>, faults: &History) -> u64 {
         let (mut permits, mut stray_refunds) = (0, 0);
         for grant in &self.grants {
-            if faults.may_have_lost(Durability::Process, grant.requested..=grant.acknowledged) {
+            if grant.refunded == 0 && !grant.is_within(interval) {
+                continue;
+            }
+            if faults.may_have_lost(Durability::Process, grant.counted.clone()) {
                 // A refund of a grant that was lost takes the permits from other grants.
                 stray_refunds += grant.refunded;
             } else if grant.is_within(interval) {

@@ -20,6 +20,9 @@
 //!   in doubt. A cached denial may be one second behind.
 //! - **L5** A grant counts those that were made under earlier overrides.
 //! - **L6** Nothing is granted during a block that a denial has announced.
+//! - **L7** A lease takes at most half of what its check leaves.
+//! - **L8** Clients spend and refund no more permits than they have leased. For I1, a leased permit
+//!   counts at the time when it is spent; for L4, it may be one second behind.
 //! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
 //!   its owner promises a higher ballot.
 //! - **O3**, **R1** A replica acknowledges only commits that are in its WAL, and none that it has

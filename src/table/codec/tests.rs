@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::policy::MAX_WINDOW_MS;
-use crate::policy::{Limit, Limits};
+use crate::policy::{Limit, Limits, MAX_LEASE_MS};
 use crate::table::commit_record;
 use crate::table::commit_record::{
     CommitHeader, CommitWriter, EntryKind, SlotGroup, parse, split_groups, write_groups,
@@ -70,11 +70,11 @@ fn quarantine_row_format_is_stable() {
     let row = quarantine_row(ID, quarantine);
     assert_eq!(
         hex(&row),
-        "e182dbef02d18fd75c07000000d007000000000000d18fd75c0700000000"
+        "771e1cc002b993d75c07000000d007000000000000b993d75c0700000000"
     );
     let decoded = decode_row(ID, &row).unwrap();
     assert_eq!(decoded.quarantine, Some(quarantine));
-    let expiry = SlotTime::from_ms(2001).plus_ms(MAX_WINDOW_MS);
+    let expiry = SlotTime::from_ms(2001).plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS);
     assert_eq!(expires_at(&row), Some(expiry));
     assert!(decode_row(StateId::first_in_slot(ID.slot()), &row).is_err());
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::harness::{
     OWNER, SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, state_id,
 };
-use crate::policy::{KeyOverride, OverrideEntry};
+use crate::policy::{KeyOverride, MAX_LEASE_MS, OverrideEntry};
 use crate::table::{
     CheckOutcome, GroupOutcome, KeyUpdate, ReservationRequest, Table, UpdateError, commit_record,
 };
@@ -291,7 +291,7 @@ const LOSSES: [fn(&TestNode); 2] = [
 #[test]
 fn a_quarantine_lasts_until_anything_granted_before_it_has_lapsed() {
     for (text, max_ttl_s, length_ms) in [
-        ("5/min", None, MINUTE),
+        ("5/min", None, MINUTE + MAX_LEASE_MS),
         ("1/s burst 30", None, 30_000),
         ("5/calendar-day", None, 14 * HOUR),
         ("5 concurrent", None, DAY),

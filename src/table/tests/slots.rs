@@ -6,6 +6,7 @@ use super::harness::{
 use crate::algorithm::layout::WindowLayout;
 use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{KeyState, Quarantine};
+use crate::policy::MAX_LEASE_MS;
 use crate::policy::MAX_WINDOW_MS;
 use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{
@@ -88,14 +89,14 @@ fn a_dropped_slot_leaves_nothing_behind() {
 fn a_quarantine_is_purged_only_after_the_longest_possible_window() {
     const HOUR_MS: u64 = 3_600_000;
     let node = new_node();
-    let (table, hour_later) = (&node.table, START.plus_ms(HOUR_MS));
+    let (table, hour_later) = (&node.table, START.plus_ms(HOUR_MS + MAX_LEASE_MS));
     table.quarantine_slot(SLOT, MAX_WINDOW_MS, START);
     table.quarantine(state_id(1), START);
     assert_eq!(table.quarantined_count(hour_later, HOUR_MS), 2);
     assert_eq!(table.quarantined_count(hour_later.plus_ms(1), HOUR_MS), 0);
-    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS));
+    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS));
     assert_eq!(table.quarantined_count(hour_later, MAX_WINDOW_MS), 2);
-    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS + 1));
+    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS + 1));
     assert!(!has_quarantines(&node));
 }
 
@@ -113,7 +114,7 @@ fn a_quarantine_keeps_only_its_own_keys_off_the_fast_path_and_only_while_it_last
 
     node.table.quarantine_slot(SLOT, MAX_WINDOW_MS, START);
     assert!(!takes_fast_path(&node, 0));
-    node.now = START.plus_ms(1001);
+    node.now = START.plus_ms(1001 + MAX_LEASE_MS);
     assert!(takes_fast_path(&node, 0));
 }
 
@@ -158,20 +159,20 @@ fn a_quarantine_moves_with_its_slot_and_ends_by_the_slot_clock() {
     assert_eq!(
         target.check(4, 1),
         CheckOutcome::Quarantined {
-            retry_after_ms: 1001
+            retry_after_ms: 1001 + MAX_LEASE_MS
         }
     );
-    target.now = ms(91_003);
+    target.now = ms(91_003 + MAX_LEASE_MS);
     assert!(is_granted(target.check(4, 1)));
 }
 
 #[test]
-fn a_quarantined_slot_denies_all_its_keys_for_one_window() {
+fn a_quarantined_slot_denies_all_its_keys_for_one_window_and_a_lease() {
     let mut node = new_node();
     let id = StateId::first_in_slot(SLOT);
     let rows = [(id, quarantine_row(id, Quarantine::new(SlotTime::ZERO)))];
     node.take_over(SLOT, epoch(9), &rows, SlotTime::ZERO);
-    node.now = ms(1401);
+    node.now = ms(1401 + MAX_LEASE_MS);
     for key in [2, 4] {
         assert_eq!(
             node.check(key, 1),
@@ -179,7 +180,7 @@ fn a_quarantined_slot_denies_all_its_keys_for_one_window() {
         );
     }
     assert!(is_granted(node.check(1, 1)));
-    node.now = ms(1402);
+    node.now = ms(1402 + MAX_LEASE_MS);
     assert!(is_granted(node.check(2, 1)));
 }
 

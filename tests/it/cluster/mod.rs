@@ -6,6 +6,7 @@ mod conformance;
 mod convergence;
 mod disk_failures;
 mod failover;
+mod leases;
 mod limit_types;
 mod membership_changes;
 mod node_removal;

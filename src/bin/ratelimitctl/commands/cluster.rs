@@ -49,7 +49,7 @@ enum ClusterCommand {
     /// Change a cluster-wide setting
     #[command(subcommand)]
     Set(ClusterSetting),
-    /// End quarantines that have lasted at least WINDOW
+    /// End quarantines that have lasted at least WINDOW plus one second
     ///
     /// When a slot's counts are lost, for example because its only replica was removed, its keys
     /// are denied until one window of their policy has passed since the loss. For a token bucket
@@ -62,7 +62,8 @@ enum ClusterCommand {
     /// unless WINDOW is too short: calendar quotas would then start again from zero. To restore a
     /// key before its period ends, set its usage with `usage --set` instead.
     ///
-    /// Exits with 1 if any keys are still quarantined.
+    /// The command adds a second to WINDOW, because clients can spend leased permits for that long
+    /// after the loss. It exits with 1 if any keys are still quarantined.
     EndQuarantine {
         /// The longest window that was active when the counts were lost, such as 1h or 30d
         #[arg(value_parser = parse_duration)]
@@ -399,7 +400,7 @@ struct EndQuarantineOutput {
     nodes: usize,
     /// The nodes that did not, or whose state afterwards is unknown.
     missed: Vec<MissedNode>,
-    /// Quarantines that are younger than the window.
+    /// Quarantines that are younger than the window plus one second.
     remaining: Vec<RemainingQuarantine>,
 }
 

@@ -31,6 +31,9 @@ With --rate, requests follow a schedule. A request that is late because of a slo
 timed from its scheduled start, which avoids coordinated omission. Checks that are still overdue at
 the end are reported as not sent.
 
+With --leases, reading the clock would take as long as a check, so only one request in 17 is timed,
+unless --rate or --history is given.
+
 --history writes one JSON line per check, with these fields:
   policy, key, cost, sent_ns, received_ns, allowed, source, error
 The times are from a monotonic clock that all processes on the machine share.";
@@ -77,6 +80,9 @@ pub(crate) struct LoadArgs {
     /// Size of each connection's denial cache; with 0, every check reaches a node
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub(super) denial_cache: usize,
+    /// Grant checks of hot keys locally, from leased permits
+    #[arg(long, conflicts_with = "batch")]
+    pub(super) leases: bool,
     /// Record every check in this file, overwriting it
     #[arg(long, value_name = "FILE")]
     pub(super) history: Option<PathBuf>,
@@ -101,6 +107,16 @@ impl LoadArgs {
     pub(super) fn connections(&self) -> usize {
         let connections = self.connections.unwrap_or_else(|| self.threads());
         connections.min(self.concurrency)
+    }
+
+    /// Returns how many requests a worker sends untimed after each timed one.
+    pub(super) const fn untimed_requests(&self) -> usize {
+        // With a prime period, the timed requests do not fall in step with the scheduler's yields.
+        if self.leases && self.rate.is_none() && self.history.is_none() {
+            16
+        } else {
+            0
+        }
     }
 
     /// Returns the time between two requests of one worker, if `--rate` is set.

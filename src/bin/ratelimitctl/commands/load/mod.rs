@@ -183,6 +183,7 @@ impl<'a> LoadRun<'a> {
                     .connector
                     .client_builder(self.args.deadline)?
                     .routing(self.args.route.into())
+                    .leases(self.args.leases)
                     .denial_cache(self.args.denial_cache);
                 clients.push(builder.connect().await?);
             }

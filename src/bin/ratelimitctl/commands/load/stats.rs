@@ -148,6 +148,7 @@ impl OutcomeCounts {
 pub(super) struct LoadStats {
     latency_ns: Histogram<u64>,
     errors_by_label: BTreeMap<&'static str, u64>,
+    leased: u64,
     not_sent: u64,
 }
 
@@ -156,12 +157,18 @@ impl LoadStats {
         Self {
             latency_ns: Histogram::new_with_bounds(1, MAX_LATENCY_NS, 3).expect("valid bounds"),
             errors_by_label: BTreeMap::new(),
+            leased: 0,
             not_sent: 0,
         }
     }
 
-    pub(super) fn record_error(&mut self, label: &'static str) {
-        *self.errors_by_label.entry(label).or_default() += 1;
+    pub(super) fn record_outcome(&mut self, outcome: CheckOutcome) {
+        match outcome {
+            CheckOutcome::Decided { source, .. } => {
+                self.leased += u64::from(source == Source::Leased);
+            }
+            CheckOutcome::Failed(label) => *self.errors_by_label.entry(label).or_default() += 1,
+        }
     }
 
     pub(super) fn record_latency(&mut self, ns: u64) {
@@ -179,6 +186,7 @@ impl LoadStats {
         for (label, count) in &other.errors_by_label {
             *self.errors_by_label.entry(label).or_default() += count;
         }
+        self.leased += other.leased;
         self.not_sent += other.not_sent;
     }
 }
@@ -190,6 +198,8 @@ pub(super) struct LoadReport {
     checks_per_second: u64,
     seconds: f64,
     allowed: u64,
+    /// The allowed checks that were decided locally, from a lease.
+    leased: u64,
     denied: u64,
     errors: u64,
     errors_by_kind: BTreeMap<&'static str, u64>,
@@ -217,6 +227,7 @@ impl LoadReport {
             checks_per_second: per_second(counts.decided(), millis(elapsed)),
             seconds: elapsed.as_secs_f64(),
             allowed: counts.allowed,
+            leased: stats.leased,
             denied: counts.denied,
             errors: counts.errors,
             latency_us: LatencyPercentiles {
@@ -257,6 +268,9 @@ impl Render for LoadReport {
             ("denied", share(self.denied)),
             ("errors", number(self.errors)),
         ];
+        if self.leased > 0 {
+            fields.push(("leased", share(self.leased)));
+        }
         if self.not_sent > 0 {
             let overdue = format!("{} (behind schedule)", number(self.not_sent));
             fields.push(("not sent", page.paint(RED, &overdue)));

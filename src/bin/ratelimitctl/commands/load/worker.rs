@@ -59,15 +59,17 @@ impl ThreadContext {
         self.stats.into_inner()
     }
 
+    fn count(&self, batch: &CheckBatch) {
+        for &outcome in &batch.outcomes {
+            self.counters.record(outcome);
+            self.stats.borrow_mut().record_outcome(outcome);
+        }
+    }
+
     /// Records a request that has just completed.
     async fn record(&self, start: RequestStart, batch: &CheckBatch) -> Result<(), WriterStopped> {
         let received_ns = now_ns();
-        for &outcome in &batch.outcomes {
-            self.counters.record(outcome);
-            if let CheckOutcome::Failed(label) = outcome {
-                self.stats.borrow_mut().record_error(label);
-            }
-        }
+        self.count(batch);
         if batch.outcomes.iter().any(|outcome| outcome.has_latency()) {
             let latency_ns = received_ns - start.intended_ns;
             self.stats.borrow_mut().record_latency(latency_ns);
@@ -96,6 +98,7 @@ pub(super) struct Worker {
     client: Client,
     keys: KeyGenerator,
     batch: CheckBatch,
+    untimed_requests: usize,
     /// `None` without `--rate`.
     schedule: Option<Schedule>,
     /// Changes to the stop time when the run ends.
@@ -122,6 +125,7 @@ impl Worker {
             client,
             keys,
             batch: CheckBatch::new(args.batch),
+            untimed_requests: args.untimed_requests(),
             schedule,
             stopped,
         }
@@ -133,8 +137,15 @@ impl Worker {
             self.batch.draw_keys(&mut self.keys);
             self.batch.send(&self.client, &self.context).await;
             self.context.record(start, &self.batch).await?;
-            let is_error = |outcome: &CheckOutcome| matches!(outcome, CheckOutcome::Failed(_));
-            if self.batch.outcomes.iter().any(is_error) {
+            for _ in 0..self.untimed_requests {
+                if self.batch.has_error() || self.is_stopped() {
+                    break;
+                }
+                self.batch.draw_keys(&mut self.keys);
+                self.batch.send(&self.client, &self.context).await;
+                self.context.count(&self.batch);
+            }
+            if self.batch.has_error() {
                 self.sleep(ERROR_BACKOFF).await;
             }
         }
@@ -236,9 +247,16 @@ impl CheckBatch {
 
     fn draw_keys(&mut self, generator: &mut KeyGenerator) {
         for (key, name) in self.keys.iter_mut().zip(&mut self.key_names) {
-            *key = generator.next_key();
-            write_key_name(*key, name);
+            let previous = std::mem::replace(key, generator.next_key());
+            if *key != previous || name.is_empty() {
+                write_key_name(*key, name);
+            }
         }
+    }
+
+    fn has_error(&self) -> bool {
+        let is_error = |outcome: &CheckOutcome| matches!(outcome, CheckOutcome::Failed(_));
+        self.outcomes.iter().any(is_error)
     }
 
     async fn send(&mut self, client: &Client, context: &ThreadContext) {

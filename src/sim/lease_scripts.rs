@@ -1,0 +1,171 @@
+//! Short sequences of requests and faults for the rules of leases.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+
+use super::invariants::{Guarantee, LimitSpec};
+use super::lease_workload::{RESIZED, SLOWEST_CLOCK};
+use super::limit_scripts::{KEY, restart_owner, with_client};
+use super::limit_workload::{self, LimitCaller};
+use super::machine::{Crash, Freeze, Machine};
+use super::recorder::{self, violation};
+use super::time::{Millis, SECOND, now, sleep};
+use super::world::World;
+use crate::config::AfterPowerLoss;
+
+const SHARED_LIMIT: u64 = 8000;
+
+const SHARED: LimitSpec = LimitSpec {
+    name: "shared",
+    fields: r#"limit = "8000/1min""#,
+    guarantees: &[Guarantee::Window {
+        limit: SHARED_LIMIT,
+        window: 60 * SECOND,
+    }],
+};
+
+/// Its first bucket ends long before its second.
+const TWO_WINDOWS: LimitSpec = LimitSpec {
+    name: "two-windows",
+    fields: r#"limits = ["2000/12s", "100000/1h"]"#,
+    guarantees: &[Guarantee::Window {
+        limit: 2000,
+        window: 2 * SECOND,
+    }],
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum LeaseScript {
+    /// Three clients share a key, and take it beyond its limit
+    SharedKey,
+    /// A holder with a slow clock spends its lease to the end, while the window is shortened
+    SlowHolder,
+    /// The same, under two limits whose buckets differ
+    TwoWindows,
+    /// The same, but the holder is paused while its lease is on the way
+    PausedHolder,
+    /// The same, but the holder's machine is suspended
+    SuspendedHolder,
+    /// The same, but the owner loses the lease in a power loss
+    LostLease,
+}
+
+impl LeaseScript {
+    pub(super) fn run(self) {
+        let world = &mut World::start(3, &policy_file(), |options| {
+            options.cluster.replicas = 1;
+            options.after_power_loss = AfterPowerLoss::Quarantine;
+        });
+        let history = &world.environment().history;
+        history.borrow_mut().record_replicas(1, true);
+        match self {
+            Self::SharedKey => shared_key(world),
+            Self::SlowHolder => spend_late(world, RESIZED, |_, _| {}),
+            Self::TwoWindows => spend_late(world, TWO_WINDOWS, |_, _| {}),
+            Self::PausedHolder => spend_late(world, RESIZED, |_, holder| {
+                holder.freeze(Freeze::Pause, SECOND / 2);
+            }),
+            Self::SuspendedHolder => spend_late(world, RESIZED, |world, holder| {
+                world.run_for(10);
+                holder.freeze(Freeze::Suspend, SECOND / 2);
+            }),
+            Self::LostLease => spend_late(world, RESIZED, |world, _| {
+                world.run_for(10);
+                restart_owner(world, Crash::PowerLoss);
+            }),
+        }
+    }
+}
+
+/// The rates keep changing, so that leases run out early or have a rest to refund.
+fn shared_key(world: &mut World) {
+    let interval = Rc::new(Cell::new(1));
+    for clock_speed in [SLOWEST_CLOCK, 100, 110] {
+        start_holder(world, SHARED, clock_speed, &interval);
+    }
+    for next in [1, 5].repeat(18) {
+        interval.set(next);
+        world.run_for(230);
+    }
+    let local = recorder::count_of("lease: spent locally");
+    let remote = recorder::count_of("lease: granted by the owner");
+    let details = format!("{local} local and {remote} other grants, of {SHARED_LIMIT}");
+    if local < 9 * remote || local + remote < SHARED_LIMIT * 98 / 100 {
+        violation("nearly all permits are spent, and locally", &details);
+    }
+    recorder::measurement(details);
+}
+
+/// A holder gets a large lease, meets with `fault`, and spends slowly, so that it has permits left
+/// for as long as it trusts the lease. Meanwhile, another client takes each permit as soon as it is
+/// free. One permit that is spent too late then takes a window over its limit.
+fn spend_late(world: &mut World, policy: LimitSpec, fault: impl FnOnce(&mut World, &Machine)) {
+    let interval = Rc::new(Cell::new(2));
+    let holder = start_holder(world, policy, SLOWEST_CLOCK, &interval);
+    world.run_for(SECOND);
+    // Under two windows, only a faulty node grants a long lease.
+    if !await_lease(world, policy, 800) && !await_lease(world, policy, 80) {
+        violation("script", "the holder gets no lease");
+    }
+    interval.set(15);
+    fault(world, &holder);
+
+    // A short window has fine buckets, which hide no late permit, and is soon over.
+    world.admin(1, async |admin| {
+        let file = policy_file().replace("2000/2min", "2000/2s");
+        let file = file.replace("2000/12s", "2000/2s");
+        admin.apply_policies(&file).await.map(drop)
+    });
+    with_client(world, async move |caller| {
+        let (end, mut cost, mut taken) = (now() + 4 * SECOND, 1, 0);
+        while now() < end {
+            let decision = caller.decide(policy, KEY, cost).await;
+            taken += (decision.filter(|it| it.allowed)).map_or(0, |_| cost);
+            cost = decision.map_or(0, |it| it.remaining);
+            if cost == 0 {
+                cost = 1;
+                sleep(10).await;
+            }
+        }
+        if taken < 1500 {
+            violation("script", format!("only {taken} permits were granted"));
+        }
+    });
+}
+
+/// Starts a client that checks the key whenever `interval` has passed. Returns its machine.
+fn start_holder(
+    world: &mut World,
+    policy: LimitSpec,
+    clock_speed: u64,
+    interval: &Rc<Cell<Millis>>,
+) -> Rc<Machine> {
+    let builder = world.client().timeout(Duration::from_secs(5)).leases(true);
+    let (environment, interval) = (Rc::clone(world.environment()), Rc::clone(interval));
+    world.spawn_on_new_machine(clock_speed, async move |_| {
+        let caller = LimitCaller::new(builder, environment);
+        loop {
+            caller.decide(policy, KEY, 1).await;
+            sleep(interval.get()).await;
+        }
+    })
+}
+
+/// Runs until the owner has just granted a lease that is valid for at least `span`.
+fn await_lease(world: &mut World, policy: LimitSpec, span: Millis) -> bool {
+    let valid_until = |world: &World| {
+        let mut history = world.environment().limit_history.borrow_mut();
+        history.key(policy, KEY).lease_valid_until()
+    };
+    let previous = valid_until(world);
+    world.run_until(1500, |world| {
+        valid_until(world) != previous && valid_until(world) >= now() + span
+    })
+}
+
+fn policy_file() -> String {
+    limit_workload::policy_file(&[SHARED, RESIZED, TWO_WINDOWS])
+}

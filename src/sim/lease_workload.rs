@@ -1,0 +1,120 @@
+//! Clients that spend leases on hot keys. Each has a machine of its own, whose clocks drift, and
+//! which is paused and suspended.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use rand::{random_bool, random_range};
+
+use super::invariants::{Guarantee, LimitSpec};
+use super::limit_workload::{self, LimitCaller, choose, override_with};
+use super::machine::{Freeze, Machine};
+use super::recorder;
+use super::time::{SECOND, now, sleep};
+use super::world::World;
+use crate::client::Routing;
+use crate::policy::KeyOverride;
+
+/// The slowest clock that leases tolerate, in percent of true time.
+pub(super) const SLOWEST_CLOCK: u64 = 90;
+
+/// Its leases end with the shorter of two buckets.
+const LEASED: LimitSpec = LimitSpec {
+    name: "leased",
+    fields: r#"limits = ["2000/6s", "100000/2min"]"#,
+    guarantees: &[Guarantee::Window {
+        limit: 2000,
+        window: 6 * SECOND,
+    }],
+};
+
+/// The policy file changes its window. See [`WINDOWS`].
+pub(super) const RESIZED: LimitSpec = LimitSpec {
+    name: "resized",
+    fields: r#"limit = "2000/2min""#,
+    guarantees: &[Guarantee::Window {
+        limit: 2000,
+        window: 2 * SECOND,
+    }],
+};
+
+/// Overrides change its window, lower its limit and block it.
+const OVERRIDDEN: LimitSpec = LimitSpec {
+    name: "overridden",
+    fields: r#"limit = "1000/12s""#,
+    guarantees: &[
+        Guarantee::Window {
+            limit: 1000,
+            window: 2 * SECOND,
+        },
+        Guarantee::Overrides {
+            default: 1000,
+            window: 2 * SECOND,
+        },
+    ],
+};
+
+/// Their buckets are between 17 ms and a second wide.
+const WINDOWS: [&str; 4] = ["2s", "12s", "30s", "2min"];
+
+/// A random version of the policy file.
+pub(super) fn policy_file() -> String {
+    let resized = limit_workload::policy_file(&[RESIZED]).replace("2min", choose(&WINDOWS));
+    resized + &limit_workload::policy_file(&[LEASED, OVERRIDDEN])
+}
+
+/// Starts three clients, which run until `is_running` is cleared.
+pub(super) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
+    for clock_speed in [SLOWEST_CLOCK, random_range(SLOWEST_CLOCK..=110), 100] {
+        let routing = choose(&[Routing::Owners, Routing::Owners, Routing::NonOwners]);
+        let builder = world.client().routing(routing).leases(true);
+        let (environment, is_running) = (Rc::clone(world.environment()), Rc::clone(is_running));
+        world.spawn_on_new_machine(clock_speed, async move |machine| {
+            while is_running.get() {
+                let caller = LimitCaller::new(builder.clone(), Rc::clone(&environment));
+                while is_running.get() && random_bool(0.9) {
+                    random_spell(&caller, machine).await;
+                }
+                if random_bool(0.5) {
+                    caller.client.close().await.ok();
+                } else {
+                    recorder::count("lease holder: crashed");
+                    machine.close_sockets();
+                }
+            }
+        });
+    }
+}
+
+/// Checks one key at a steady rate for a while. Each policy has one key, which is named after it.
+async fn random_spell(caller: &LimitCaller, machine: &Machine) {
+    let policy = choose(&[LEASED, RESIZED, OVERRIDDEN]);
+    let (cost, concurrency) = (random_range(1..=3), choose(&[1, 1, 3]));
+    let (interval, end) = (random_range(2..10), now() + random_range(0..2 * SECOND));
+    while now() < end {
+        join_all((0..concurrency).map(|_| caller.decide(policy, policy.name, cost))).await;
+        if random_bool(0.005) {
+            let freeze = choose(&[Freeze::Pause, Freeze::Suspend]);
+            machine.freeze(freeze, random_range(1..=choose(&[100, 1500])));
+        }
+        if policy.name == OVERRIDDEN.name && random_bool(0.01) {
+            let caller = caller.clone();
+            tokio::task::spawn_local(async move {
+                let value = random_override();
+                caller.set_override(policy, policy.name, value).await;
+            });
+        }
+        sleep(interval).await;
+    }
+}
+
+fn random_override() -> Option<KeyOverride> {
+    let limit = match random_range(0..10) {
+        0 => return None,
+        1 => return Some(KeyOverride::blocked()),
+        2 | 3 => random_range(100..1000),
+        _ => 1000,
+    };
+    Some(override_with(&format!("{limit}/{}", choose(&WINDOWS))))
+}
