@@ -7,8 +7,8 @@ use super::conn::EstablishedSession;
 use crate::api::{Check, Error};
 use crate::policy::Limits;
 use crate::protocol::admin::{
-    ActivePolicies, AdminRequest, AdminResponse, HotKeys, KeyInspection, KeyOwner, NodeCommand,
-    NodeStatus, PolicySummary, RingStatus,
+    ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
+    KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, RingStatus,
 };
 use crate::protocol::client::PolicyKey;
 use crate::protocol::error::WireError;
@@ -110,6 +110,30 @@ impl Admin {
         }
     }
 
+    /// Returns the node's recent traffic, with at most `max_samples` samples.
+    pub async fn activity(&self, max_samples: u16) -> Result<NodeActivity, Error> {
+        match self.call(&AdminRequest::Activity { max_samples }).await? {
+            AdminResponse::Activity(activity) => Ok(*activity),
+            _ => Err(Error::UnexpectedResponse),
+        }
+    }
+
+    /// Creates a cluster from the nodes in this node's join list, unless there already is one.
+    /// Repeated and concurrent calls, at any nodes, create at most one cluster.
+    ///
+    /// # Errors
+    /// Fails with [`WireError::CommandRefused`] if the nodes' join lists disagree.
+    pub async fn init_cluster(&self) -> Result<InitOutcome, Error> {
+        self.init_step(InitStep::Request).await
+    }
+
+    pub(crate) async fn init_step(&self, step: InitStep<'_>) -> Result<InitOutcome, Error> {
+        match self.call(&AdminRequest::Init(step)).await? {
+            AdminResponse::Init(outcome) => Ok(outcome),
+            _ => Err(Error::UnexpectedResponse),
+        }
+    }
+
     /// Returns the node's view of the cluster.
     pub async fn ring(&self) -> Result<RingStatus, Error> {
         match self.call(&AdminRequest::RingStatus).await? {
@@ -201,6 +225,12 @@ impl Admin {
     /// Closes the connection, and returns once the node has been notified.
     pub async fn close(self) {
         self.session.connection.close_and_flush().await;
+    }
+
+    /// Counts acknowledgements too, so it tells a slow node from a dead one.
+    #[cfg(feature = "server")]
+    pub(super) fn datagrams_received(&self) -> u64 {
+        self.session.connection.quic.stats().udp_rx.datagrams
     }
 
     /// Sends a request, and converts an error response into `Err`.

@@ -10,6 +10,7 @@
 //   `route_table`, and it publishes a `topology`, which picks the connection for a request.
 // - `conn` is one self-reconnecting connection that batches the requests of many callers. `peer`
 //   reuses it to forward requests between nodes.
+// - `overview` polls all nodes through `admin` connections, for `ratelimitctl` and the console.
 
 mod admin;
 mod builder;
@@ -20,6 +21,9 @@ mod driver;
 mod layer;
 mod lease;
 mod options;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod overview;
 #[cfg(feature = "server")]
 pub(crate) mod peer;
 mod pool;
@@ -64,9 +68,9 @@ use crate::api::{Reservation, TokenKey};
 use crate::policy::KeyOverride;
 pub use crate::policy::{Limit, LimitError, Limits};
 pub use crate::protocol::admin::{
-    ActivePolicies, ClockHealth, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner,
-    LimitInspection, NodeCommand, NodeLoad, NodeState, NodeStatus, PolicySummary, RingNode,
-    RingStatus, StorageHealth,
+    ActivePolicies, ActivitySample, CheckCounts, ClockHealth, HandOff, HotKey, HotKeys,
+    InitOutcome, KeyInspection, KeyOwner, LimitInspection, NodeActivity, NodeCommand, NodeLoad,
+    NodeState, NodeStatus, PolicyActivity, PolicySummary, RingNode, RingStatus, StorageHealth,
 };
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};

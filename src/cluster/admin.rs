@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::activity::ActivityHistory;
 use super::controller::{self, ClusterHandle};
 use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
 use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
-use crate::engine::Engine;
+use crate::engine::{Engine, clock};
 use crate::protocol::admin::{
-    ActivePolicies, AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode,
+    ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeState, NodeStatus, RingNode,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::replicas::ReplicaLink;
@@ -25,10 +26,11 @@ pub(crate) struct AdminApi {
     cluster: Arc<ClusterHandle>,
     replicator: Arc<Replicator>,
     open_connections: AtomicU64,
+    activity: ActivityHistory,
 }
 
 impl AdminApi {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         engine: Arc<Engine>,
         cluster: Arc<ClusterHandle>,
         replicator: Arc<Replicator>,
@@ -38,7 +40,12 @@ impl AdminApi {
             cluster,
             replicator,
             open_connections: AtomicU64::new(0),
+            activity: ActivityHistory::default(),
         }
+    }
+
+    pub(crate) const fn activity(&self) -> &ActivityHistory {
+        &self.activity
     }
 
     /// Sets the number of client connections that the status reports.
@@ -65,6 +72,11 @@ impl AdminApi {
                 AdminResponse::NodeStatus(self.run_blocking(Self::status).await?.into())
             }
             AdminRequest::Hot => AdminResponse::Hot(engine.hot_keys().into()),
+            AdminRequest::Activity { max_samples } => {
+                let max_samples = usize::from(*max_samples);
+                AdminResponse::Activity(self.activity.report(clock::mono_now(), max_samples).into())
+            }
+            AdminRequest::Init(_) => AdminResponse::Init(InitOutcome::Exists),
             AdminRequest::RingStatus => {
                 AdminResponse::RingStatus(controller::ring_status(engine, cluster).await.into())
             }

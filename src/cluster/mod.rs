@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`proxy`] | forwards a check to the owner of its slot | yes |
 //! | [`admin`] | admin requests and node status | yes |
+//! | [`activity`] | the last 15 minutes of this node's traffic | no |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
 //! | [`transfer`] | slot snapshots, for nodes that catch up | yes |
 //! | [`replication`] | ships commits to replicas and tracks quorums | streams only |
@@ -31,6 +32,7 @@
 //! A failover runs steps 3 to 5 from a replica, after a pre-vote has confirmed that a quorum has
 //! lost contact with the owner.
 
+pub(crate) mod activity;
 pub(crate) mod admin;
 pub(crate) mod consensus;
 pub(crate) mod controller;

@@ -60,7 +60,7 @@ pub(crate) use self::commands::NotExecuted;
 pub(crate) use self::decide::OnEvicted;
 use self::decide::{Claim, Claimed, Decider, ResolvedCheck};
 pub use self::error::EngineError;
-use self::hot_keys::HotKeySampler;
+use self::hot_keys::HotKeyTracker;
 use self::incomplete::IncompleteSlots;
 pub(crate) use self::incomplete::StoredSlotState;
 use self::inline::InlinePolicies;
@@ -69,6 +69,7 @@ use self::metrics::CounterBatch;
 #[cfg(test)]
 pub(crate) use self::metrics::DegradedCounts;
 pub(crate) use self::metrics::{CommitLatencies, DegradedReason, EngineCounters, PolicyMetrics};
+pub(crate) use self::policies::INLINE_POLICIES_LABEL;
 use self::policies::{ActivePolicy, PolicyCache, PolicyRegistry};
 use self::quarantine::QuarantineManager;
 use self::quorum::NoReplicas;
@@ -94,7 +95,7 @@ use crate::policy::{
 };
 use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource, WireUsage,
 };
 use crate::protocol::error::WireError;
 use crate::routing::KeyHasher;
@@ -127,7 +128,7 @@ pub(crate) struct Engine {
     wall_clock: Arc<WallClockMonitor>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
-    hot_keys: HotKeySampler,
+    hot_keys: HotKeyTracker,
     stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
     incomplete_slots: IncompleteSlots,
 }
@@ -171,13 +172,13 @@ impl Engine {
             info: recovered.info,
             commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),
             decider,
+            hot_keys: HotKeyTracker::new(states.now()),
             slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
             states,
             quarantine,
             wall_clock,
             quorum,
             counters,
-            hot_keys: HotKeySampler::default(),
             stored_acceptor_states: recovered.acceptor_states,
             incomplete_slots: recovered.incomplete_slots,
         };
@@ -239,10 +240,13 @@ impl Engine {
         if mode == CheckMode::Consume {
             let decisions = &decisions[start..];
             record_policy_metrics(&checks, decisions, &deferred);
+            let denials = (0..decisions.len()).filter(|&index| is_denial(&decisions[index]));
+            let describe = |index: usize| {
+                let check = checks[index].as_ref().ok()?;
+                key_sample(requests[index].target.key, check, &decisions[index])
+            };
             self.hot_keys
-                .sample(requests.len(), context.now(), |index| {
-                    key_sample(&requests[index], &checks[index], &decisions[index])
-                });
+                .record(decisions.len(), denials, context.now(), describe);
         }
         deferred
     }
@@ -483,6 +487,9 @@ impl Engine {
         let pending = self.decider.decide(&check, &context);
         let pending = pending.ok_or(NotExecuted::Deferred)?;
         CounterBatch::default().record(&policy.counters, &pending.decision);
+        let denials = is_denial(&pending).then_some(0).into_iter();
+        let describe = |_| key_sample(request.target.key, &check, &pending);
+        self.hot_keys.record(1, denials, context.now(), describe);
         Ok((pending, context.claimed()))
     }
 
@@ -659,13 +666,6 @@ impl Engine {
             );
         }
         Ok(())
-    }
-
-    /// The limits that the named policy applies to `key`, unless the key has a stored override.
-    pub(crate) fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
-        let snapshot = self.policies.current();
-        let key = self.ipv6_prefix().group(key);
-        Ok(snapshot.named(policy)?.limits_for(&key).limits.clone())
     }
 
     /// How keys that are IPv6 addresses are grouped.
@@ -971,22 +971,30 @@ fn record_policy_metrics(
     }
 }
 
-/// Describes a check for the hot-key sampler, unless it failed or was deferred.
+/// Whether a check was denied by its counts or a block, or would have been without shadow mode.
+#[inline]
+fn is_denial(pending: &PendingDecision) -> bool {
+    match &pending.decision {
+        Ok(decision) => {
+            (!decision.allowed || decision.shadow_denied) && decision.source != WireSource::Degraded
+        }
+        Err(error) => matches!(error, WireError::CostAboveLimit { .. }),
+    }
+}
+
+/// Describes a check for the hot-key tracker, unless it failed or was deferred.
+#[inline]
 fn key_sample<'a>(
-    request: &'a CheckRequest<'_>,
-    check: &'a Result<ResolvedCheck<'_>, WireError>,
+    key: &'a str,
+    check: &ResolvedCheck<'a>,
     pending: &PendingDecision,
 ) -> Option<KeySample<'a>> {
-    let denied = match &pending.decision {
-        Ok(decision) => !decision.allowed || decision.shadow_denied,
-        Err(WireError::CostAboveLimit { .. }) => true,
-        Err(_) => return None,
-    };
-    let check = check.as_ref().ok()?;
-    Some(KeySample {
+    let denied = is_denial(pending);
+    (denied || pending.decision.is_ok()).then_some(KeySample {
         id: check.query.id,
         policy: &check.policy.name,
-        key: request.target.key,
+        policy_hash: check.policy.hash,
+        key,
         denied,
     })
 }

@@ -117,6 +117,7 @@ pub(super) fn node_status(
         disk_is_slow: !states.fail_stop().is_tripped() && committer.disk_is_slow(),
         clock,
         lost_slots: table.lost_slots(),
+        quarantined_slots: table.quarantined_served_slots(now, quarantine.longest_window_ms()),
         ..NodeStatus::default()
     }
 }

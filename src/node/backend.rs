@@ -41,6 +41,10 @@ impl NodeBackend {
         &self.engine
     }
 
+    pub(super) fn admin_api(&self) -> &AdminApi {
+        &self.admin
+    }
+
     pub(super) const fn router(&self) -> &RequestRouter {
         &self.router
     }
@@ -74,10 +78,6 @@ impl Backend for NodeBackend {
             key_secret: info.key_secret,
             max_in_flight: info.max_in_flight,
         }
-    }
-
-    fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
-        self.engine.limits(policy, key)
     }
 
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {

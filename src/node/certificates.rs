@@ -36,6 +36,10 @@ impl Certificates {
         })
     }
 
+    pub(super) const fn node(&self) -> &Credentials {
+        &self.node
+    }
+
     pub(super) const fn https(&self) -> Option<&Arc<WebTls>> {
         self.https.as_ref()
     }

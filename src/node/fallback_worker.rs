@@ -14,6 +14,7 @@ use futures_util::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::activity::sample_activity;
 use super::backend::NodeBackend;
 use super::http::HttpHandle;
 use super::listener::{Listeners, ServeFn};
@@ -34,7 +35,8 @@ pub(super) struct FallbackWorker {
 }
 
 impl FallbackWorker {
-    /// Starts the thread. It also runs the HTTP readiness probe, which a blocked worker could not.
+    /// Starts the thread. It also runs the HTTP readiness probe and samples the node's activity,
+    /// which a blocked worker could not.
     pub(super) fn start(
         backend: &Arc<NodeBackend>,
         server: &Arc<Server>,
@@ -54,6 +56,8 @@ impl FallbackWorker {
             drop(stopped.await);
         };
         let thread = Thread::spawn("fallback-worker", work)?;
+        let sample = sample_activity(Arc::clone(backend), Arc::clone(server));
+        thread.runtime().spawn(sample);
         if let Some(http) = http {
             let _guard = thread.runtime().enter();
             http.frontend()

@@ -48,6 +48,7 @@ impl HttpHandle {
             timeout: config.timeout,
             tls: certificates.https().cloned(),
             has_probe_listener: config.probe_listen.is_some(),
+            node_credentials: certificates.node().clone(),
             wall_ms: clock::wall_now_ms,
         };
         let frontend = HttpFrontend::new(&settings, Arc::new(metrics)).map_err(StartError::http)?;

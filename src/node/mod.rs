@@ -10,6 +10,7 @@
 //! | `maintenance` | checkpoints and eviction |
 //! | `fallback-worker` | TCP frontends while a slow disk blocks the workers |
 
+mod activity;
 mod backend;
 mod certificates;
 mod error;

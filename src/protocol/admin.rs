@@ -6,7 +6,10 @@
 //! `ratelimitctl -o json` prints several of these structs directly, so their field names are part
 //! of its interface.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +42,12 @@ pub(crate) enum AdminRequest<'a> {
     Hot,
     /// Like `PolicyApply`, but fails unless the active set has this `(version, hash)`.
     PolicyReplace((u64, u64), &'a str),
+    /// Reads the node's recent traffic, with at most this many samples.
+    Activity {
+        max_samples: u16,
+    },
+    /// A step of creating a cluster. Any member of a cluster returns [`InitOutcome::Exists`].
+    Init(#[serde(borrow)] InitStep<'a>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +65,35 @@ pub(crate) enum AdminResponse {
     Applied(ActivePolicies),
     Slot(Box<SlotView>),
     Hot(Box<HotKeys>),
+    Activity(Box<NodeActivity>),
+    Init(InitOutcome),
+}
+
+/// The steps by which nodes with empty data directories create a cluster. The *founder* is the
+/// node at the lowest address of the join list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum InitStep<'a> {
+    /// From an operator to any node, which passes it on to its founder as `Create`.
+    Request,
+    /// From a node to the founder at this address, which sends `Confirm` to all other seeds.
+    Create(&'a str),
+    /// From the founder at this address to a seed, which confirms that it waits for that founder.
+    Confirm(&'a str),
+}
+
+/// The result of [`Admin::init_cluster`](crate::client::Admin::init_cluster).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum InitOutcome {
+    /// There was no cluster, and the nodes at these addresses are now forming one.
+    Created(Vec<String>),
+    /// The node or one of its seeds already belongs to a cluster. Nothing has changed.
+    Exists,
+    /// No cluster can be created yet, for this reason. Nothing has changed; try again.
+    Pending(String),
+    /// A seed's consent to the founder. Only nodes receive this.
+    #[doc(hidden)]
+    Confirmed,
 }
 
 /// A command that changes cluster membership or settings. "The node" is the one that receives it.
@@ -266,18 +304,63 @@ pub struct KeyOwner {
     pub in_sync: Vec<u128>,
 }
 
-/// A node's most active keys, estimated from a sample of the checks that it decided.
+/// The most active keys among the checks that a node decided.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HotKeys {
-    /// The length of the sampled period; at most 20 seconds.
+    /// The length of the period: 60 to 90 seconds, unless the node started more recently.
     pub span_ms: u64,
-    /// One in this many checks was sampled. All counts are already scaled by it.
-    pub sampled: u64,
-    /// Up to 64 keys with the most checks, in descending order. Keys with few samples are omitted.
+    /// Up to 64 keys with the most checks, in descending order, estimated from one check in 128.
     pub requested: Vec<HotKey>,
-    /// The keys with the most denials. In this list `checks` counts denials.
+    /// Up to 64 keys with the most denials, in descending order. In this list `checks` counts
+    /// denials, exactly while they are rare. The policies share the list as in [`HotKeys::merge`].
     pub denied: Vec<HotKey>,
+}
+
+impl HotKeys {
+    /// Sums the reports of several nodes, and keeps at most `limit` keys in each list.
+    ///
+    /// `denied` is filled round-robin by policy, so that one with many denied keys cannot displace
+    /// the most denied key of another.
+    pub fn merge<'a>(reports: impl IntoIterator<Item = &'a Self>, limit: usize) -> Self {
+        let reports: Vec<_> = reports.into_iter().collect();
+        let mut requested = sum_by_key(reports.iter().flat_map(|report| &report.requested));
+        requested.truncate(limit);
+
+        let denied = sum_by_key(reports.iter().flat_map(|report| &report.denied));
+        let mut ranks = BTreeMap::new();
+        let mut turns: Vec<(usize, usize)> = Vec::new();
+        for (index, hot) in denied.iter().enumerate() {
+            let rank = ranks.entry(&hot.policy).or_insert(0);
+            *rank += 1;
+            turns.push((*rank, index));
+        }
+        turns.sort_unstable();
+        turns.truncate(limit);
+        turns.sort_unstable_by_key(|&(_, index)| index);
+        let spans = reports.iter().map(|report| report.span_ms);
+        Self {
+            span_ms: spans.max().unwrap_or(0),
+            requested,
+            denied: turns.iter().map(|&(_, n)| denied[n].clone()).collect(),
+        }
+    }
+}
+
+/// Returns one entry per policy and key, in descending order of checks.
+fn sum_by_key<'a>(keys: impl Iterator<Item = &'a HotKey>) -> Vec<HotKey> {
+    let mut sums: BTreeMap<_, HotKey> = BTreeMap::new();
+    for hot in keys {
+        sums.entry((&hot.policy, &hot.key))
+            .and_modify(|sum| {
+                sum.checks = sum.checks.saturating_add(hot.checks);
+                sum.denied = sum.denied.saturating_add(hot.denied);
+            })
+            .or_insert_with(|| hot.clone());
+    }
+    let mut sums: Vec<_> = sums.into_values().collect();
+    sums.sort_by_key(|hot| Reverse(hot.checks));
+    sums
 }
 
 /// One entry of [`HotKeys`].
@@ -288,12 +371,74 @@ pub struct HotKey {
     pub policy: String,
     /// The key.
     pub key: String,
-    /// The estimated number of checks in the sampled period.
+    /// The number of checks in the period.
     pub checks: u64,
-    /// The maximum overestimate of `checks`, inherited from keys that this one displaced.
-    pub error: u64,
-    /// How many of the checks were denied.
+    /// How many of the checks were denied, or would have been without shadow mode.
     pub denied: u64,
+}
+
+/// A node's recent traffic. Summed over all nodes, every check counts exactly once: at the node
+/// that its caller sent it to. Reservations count as checks; peeks and invalid checks do not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeActivity {
+    /// The latest samples of the last 15 minutes, oldest first, about 5 seconds each.
+    pub samples: Vec<ActivitySample>,
+    /// The checks of up to 256 of the busiest policies during the latest sample.
+    pub policies: Vec<PolicyActivity>,
+}
+
+/// A node's traffic during one period.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ActivitySample {
+    /// The time from the end of the period until the response was built.
+    pub age_ms: u64,
+    /// The length of the period.
+    pub span_ms: u64,
+    /// The checks of all policies.
+    pub checks: CheckCounts,
+    /// A histogram of request latencies: `(inclusive upper bound in µs, requests)`, in ascending
+    /// order and without empty buckets.
+    pub latencies: Vec<(u64, u64)>,
+}
+
+/// The checks of one policy during one period.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PolicyActivity {
+    /// The policy's name.
+    pub policy: String,
+    /// Its checks.
+    pub checks: CheckCounts,
+}
+
+/// Numbers of checks by outcome.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CheckCounts {
+    /// Allowed by the key's counts, or by shadow mode.
+    pub allowed: u64,
+    /// Denied by the key's counts, or because the key is blocked.
+    pub denied: u64,
+    /// Not decided by the key's counts: failed, or answered by the policy's `on_failure`.
+    pub unavailable: u64,
+}
+
+impl CheckCounts {
+    /// The number of checks with any outcome.
+    pub const fn total(self) -> u64 {
+        let decided = self.allowed.saturating_add(self.denied);
+        decided.saturating_add(self.unavailable)
+    }
+}
+
+impl AddAssign for CheckCounts {
+    fn add_assign(&mut self, other: Self) {
+        self.allowed = self.allowed.saturating_add(other.allowed);
+        self.denied = self.denied.saturating_add(other.denied);
+        self.unavailable = self.unavailable.saturating_add(other.unavailable);
+    }
 }
 
 /// The cluster's active policy set.
@@ -484,6 +629,8 @@ pub struct NodeStatus {
     /// Served slots that have lost data, and with it any stored overrides. They count until
     /// [`NodeCommand::AcknowledgeLoss`].
     pub lost_slots: u64,
+    /// Served slots that are quarantined, at least for the longest window.
+    pub quarantined_slots: u64,
 }
 
 /// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.

@@ -97,6 +97,23 @@ pub struct RingReplicas {
     pub behind: u32,
 }
 
+impl RingReplicas {
+    /// The number of slots that this node serves with fewer in-sync replicas than the cluster's
+    /// members allow. It is 0 in a cluster that is too small for replication.
+    pub fn under_replicated_slots(&self) -> u64 {
+        let lacks_replicas =
+            |group: &ReplicaGroup| group.in_sync.count_ones() < self.possible.into();
+        let runs = self.runs.iter();
+        runs.filter(|(_, group)| {
+            self.sets
+                .get(usize::from(*group))
+                .is_some_and(lacks_replicas)
+        })
+        .map(|&(slots, _)| u64::from(slots))
+        .sum()
+    }
+}
+
 /// The state of the replication stream to one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -117,6 +134,24 @@ mod tests {
     use super::*;
     use crate::protocol::admin::{AdminRequest, AdminResponse, KeyOwner, RingNode, RingStatus};
     use crate::protocol::tests::assert_golden;
+
+    #[test]
+    fn slots_are_under_replicated_only_if_the_cluster_could_replicate_them() {
+        let group = |in_sync| ReplicaGroup {
+            replicas: vec![1, 2, 3],
+            in_sync,
+        };
+        for (possible, expected) in [(3, 1000), (1, 0)] {
+            let replicas = RingReplicas {
+                wanted: 3,
+                possible,
+                sets: vec![group(0b111), group(0b001)],
+                runs: vec![(3000, 0), (1000, 1), (96, u16::MAX)],
+                ..RingReplicas::default()
+            };
+            assert_eq!(replicas.under_replicated_slots(), expected);
+        }
+    }
 
     fn epoch(counter: u64) -> SlotEpoch {
         SlotEpoch { counter, node: 1 }

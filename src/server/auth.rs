@@ -59,12 +59,19 @@ pub(super) enum AccessError {
         "this token is limited to some policies; the request needs an admin token without `policies`"
     )]
     Limited,
+    #[error(
+        "missing or invalid token; send Authorization: Bearer TOKEN, or use the address in probe_listen"
+    )]
+    MonitoringNeedsToken,
 }
 
 impl AccessError {
     /// Whether the caller is unknown (401), as opposed to known and not permitted (403).
     pub(super) const fn is_unauthenticated(&self) -> bool {
-        matches!(self, Self::MissingToken | Self::InvalidToken)
+        matches!(
+            self,
+            Self::MissingToken | Self::InvalidToken | Self::MonitoringNeedsToken
+        )
     }
 }
 
@@ -184,6 +191,25 @@ impl Caller {
             Some(_) => token.refuse(AccessError::Limited),
             None => Ok(()),
         }
+    }
+
+    /// Permits requests whose response is then reduced to the policies that the caller
+    /// [covers](Self::covers).
+    pub(super) fn require_any_admin_token(&self) -> Result<(), AccessError> {
+        self.admin_token().map(|_| ())
+    }
+
+    /// Permits reading the state of the cluster where that needs a token. Any token will do.
+    pub(super) const fn may_monitor(&self) -> Result<(), AccessError> {
+        match self.0 {
+            Identity::Anonymous(_) => Err(AccessError::MonitoringNeedsToken),
+            Identity::Token(_) => Ok(()),
+        }
+    }
+
+    /// Returns whether the caller has a token for `policy`.
+    pub(super) fn covers(&self, policy: &str) -> bool {
+        matches!(&self.0, Identity::Token(token) if token.covers(policy))
     }
 
     fn admin_token(&self) -> Result<&KnownToken, AccessError> {

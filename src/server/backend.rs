@@ -48,9 +48,6 @@ pub(crate) trait Backend: Debug + Send + Sync + 'static {
     /// Builds the reply to a hello that negotiated protocol `version`.
     fn welcome(&self, version: u16) -> Welcome;
 
-    /// Returns the limits that `policy` applies to `key`.
-    fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError>;
-
     /// Returns the limits that apply to `check`, or the error that deciding it would give whatever
     /// the counts are. Works for the keys of any node, and counts nothing.
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError>;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::task::yield_now;
 
+use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::backend::Backend;
 use super::per_host::ConnectionPermit;
@@ -62,6 +63,7 @@ struct DispatcherInner {
     admission: Admission,
     clock: fn() -> MonoTime,
     latencies: [StripedHistogram; FRONTEND_COUNT],
+    activity: ActivityRecorder,
     /// Serializes updates of the connection count, so that a stale count cannot overwrite a newer
     /// one.
     connection_count_lock: Mutex<()>,
@@ -80,6 +82,7 @@ impl Dispatcher {
             admission: Admission::new(limits),
             clock,
             latencies: Default::default(),
+            activity: ActivityRecorder::default(),
             connection_count_lock: Mutex::default(),
             denial_hints: DenialHints::default(),
             token_key: OnceLock::new(),
@@ -104,6 +107,10 @@ impl Dispatcher {
 
     pub(super) fn admission(&self) -> &Admission {
         &self.inner.admission
+    }
+
+    pub(crate) fn activity(&self) -> &ActivityRecorder {
+        &self.inner.activity
     }
 
     pub(super) fn limits(&self) -> &ServerLimits {
@@ -132,12 +139,17 @@ impl Dispatcher {
         if checks.is_empty() {
             return Vec::new();
         }
+        let call = self.activity().start_call(match mode {
+            CheckMode::Consume => CheckPolicies::of(checks),
+            CheckMode::Peek => CheckPolicies::default(),
+        });
         if !self.admission().has_capacity() {
             return vec![Err(self.reject_overloaded()); checks.len()];
         }
         let started = self.now();
         let results = self.decide_admitted(checks, mode, timeout).await;
-        self.record_latency(1, started);
+        let latency = self.record_latency(1, started);
+        call.finish(results.iter().map(CheckOutcome::of), latency);
         results
     }
 
@@ -230,10 +242,12 @@ impl Dispatcher {
 
     /// Executes a request other than a check or a peek, and resolves once its effect is durable.
     pub(super) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
+        let call = self.activity().start_call(CheckPolicies::of_command(body));
         if !self.admission().has_capacity() {
             return ResponseBody::Failed(self.reject_overloaded());
         }
-        match self.backend().command(body, timeout, Hop::Client) {
+        let started = self.now();
+        let response = match self.backend().command(body, timeout, Hop::Client) {
             CommandResponse::Ready(body, barrier) => {
                 self.release_command(body, barrier, timeout).await
             }
@@ -244,7 +258,10 @@ impl Dispatcher {
                 let _permit = self.admission().track_deferred(1);
                 task.await
             }
-        }
+        };
+        let outcome = CheckOutcome::of_reservation(&response);
+        call.finish([outcome], self.now().since(started));
+        response
     }
 
     /// Counts all of `checks` or none. If the future is dropped, the call finishes in the
@@ -356,12 +373,12 @@ impl Dispatcher {
         OVERLOADED
     }
 
-    /// Records that `requests` which arrived together at `started` are complete.
-    pub(super) fn record_latency(&self, requests: usize, started: MonoTime) {
-        if requests > 0 {
-            let histogram = &self.inner.latencies[self.frontend as usize];
-            histogram.record_many(requests as u64, self.now().since(started));
-        }
+    /// Records that `requests` which arrived together at `started` are complete, and returns how
+    /// long they took.
+    pub(super) fn record_latency(&self, requests: usize, started: MonoTime) -> Duration {
+        let latency = self.now().since(started);
+        self.inner.latencies[self.frontend as usize].record_many(requests as u64, latency);
+        latency
     }
 
     pub(super) fn latencies(&self, frontend: Frontend) -> HistogramSnapshot {

@@ -3,7 +3,7 @@
 //! | module | protocol |
 //! |---|---|
 //! | [`quic`] | the native protocol, used by the Rust client, `ratelimitctl` and other nodes |
-//! | [`http`] | the REST API, health probes, metrics and the status page |
+//! | [`http`] | the REST API, health probes, metrics and the web console |
 //! | [`grpc`] | Envoy's rate limit service and Gubernator's API, on the HTTP listener |
 //! | [`resp`] | the Redis protocol |
 //!
@@ -15,6 +15,7 @@
 //! Every queue and buffer is bounded by [`ServerLimits`], and [`per_host`] keeps a single host from
 //! using up a limit. Invalid input ends the offending stream or connection and affects no other.
 
+mod activity;
 mod admission;
 mod auth;
 mod backend;

@@ -382,6 +382,7 @@ impl Nemesis<'_> {
                 admin.status().await?;
                 admin.ring().await?;
                 admin.hot_keys().await?;
+                admin.activity(u16::MAX).await?;
                 admin.policies().await?;
                 admin.slot(admin.owner("key-0").await?.slot).await?;
                 admin.inspect("counter", "key-0").await.map(drop)

@@ -703,6 +703,13 @@ impl Table {
             })
     }
 
+    /// The number of served slots that are still quarantined for a window of `window_ms`.
+    pub(crate) fn quarantined_served_slots(&self, now: SlotTime, window_ms: u64) -> u64 {
+        let served = Slot::all().filter(|&slot| self.is_served(slot));
+        let left_ms = served.map(|slot| self.slot_quarantine_left_ms(slot, window_ms, now));
+        left_ms.filter(|&left_ms| left_ms > 0).count() as u64
+    }
+
     /// The number of keys and slots that are still quarantined for a window of `window_ms`.
     pub(crate) fn quarantined_count(&self, now: SlotTime, window_ms: u64) -> u64 {
         let per_stripe = self.stripes.lock_each().map(|stripe| {

@@ -6,7 +6,7 @@
 //! that count as its error.
 //!
 //! **Invariant**: `count - error <= true count <= count` for every entry, and every key that
-//! accounts for more than an eighth of its set's samples has an entry.
+//! accounts for more than an eighth of its set's weight has an entry.
 
 use crate::types::StateId;
 
@@ -22,15 +22,24 @@ pub(crate) struct TopKeys {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TopKey {
-    id: u128,
+    pub(crate) id: u128,
     pub(crate) policy: String,
     pub(crate) key: String,
-    /// An upper bound on the key's samples, or 0 if the entry is free.
-    pub(crate) count: u64,
+    /// An upper bound on the key's weight, or 0 if the entry is free.
+    count: u64,
     /// The maximum overestimate in `count`.
-    pub(crate) error: u64,
-    /// The denied samples since the key received this entry.
+    error: u64,
+    /// The number of samples since the key received this entry.
+    pub(crate) samples: u64,
+    /// The weight of the denied ones among them.
     pub(crate) denials: u64,
+}
+
+impl TopKey {
+    /// The weight of the samples since the key received this entry.
+    pub(crate) const fn weight(&self) -> u64 {
+        self.count - self.error
+    }
 }
 
 /// One sampled check.
@@ -38,6 +47,7 @@ pub(crate) struct TopKey {
 pub(crate) struct KeySample<'a> {
     pub(crate) id: StateId,
     pub(crate) policy: &'a str,
+    pub(crate) policy_hash: u64,
     pub(crate) key: &'a str,
     pub(crate) denied: bool,
 }
@@ -51,7 +61,8 @@ impl Default for TopKeys {
 }
 
 impl TopKeys {
-    pub(crate) fn record(&mut self, sample: &KeySample<'_>) {
+    /// Records a sample that stands for `weight` checks.
+    pub(crate) fn record(&mut self, sample: &KeySample<'_>, weight: u64) {
         let id = sample.id.0;
         // The low bits depend on both the key and the policy.
         let set_index = usize::from(id.to_le_bytes()[0]) % SETS;
@@ -67,22 +78,17 @@ impl TopKeys {
             sample.policy.clone_into(&mut entry.policy);
             sample.key.clone_into(&mut entry.key);
             entry.error = entry.count;
+            entry.samples = 0;
             entry.denials = 0;
         }
-        entry.count += 1;
-        entry.denials += u64::from(sample.denied);
+        entry.count += weight;
+        entry.samples += 1;
+        entry.denials += weight * u64::from(sample.denied);
     }
 
     /// The occupied entries, in arbitrary order.
     pub(crate) fn entries(&self) -> impl Iterator<Item = &TopKey> {
         self.entries.iter().filter(|entry| entry.count > 0)
-    }
-
-    /// Frees all entries, keeping their string buffers for reuse.
-    pub(crate) fn clear(&mut self) {
-        for entry in &mut self.entries {
-            entry.count = 0;
-        }
     }
 }
 
@@ -98,6 +104,7 @@ mod tests {
         KeySample {
             id: StateId(name.0),
             policy: "p",
+            policy_hash: 0,
             key: &name.1,
             denied: name.0.is_multiple_of(3),
         }
@@ -111,12 +118,13 @@ mod tests {
             let mut top = TopKeys::default();
             let mut exact: BTreeMap<u128, u64> = BTreeMap::new();
             for id in &keys {
-                top.record(&sample(&(*id, format!("k{id}"))));
-                *exact.entry(*id).or_default() += 1;
+                let weight = if id.is_multiple_of(5) { 4 } else { 1 };
+                top.record(&sample(&(*id, format!("k{id}"))), weight);
+                *exact.entry(*id).or_default() += weight;
             }
             for entry in top.entries() {
                 let id: u128 = entry.key[1..].parse().unwrap();
-                prop_assert!(entry.count - entry.error <= exact[&id] && exact[&id] <= entry.count);
+                prop_assert!(entry.weight() <= exact[&id] && exact[&id] <= entry.count);
                 prop_assert!(entry.denials <= exact[&id] && (entry.denials == 0 || id.is_multiple_of(3)));
             }
             let in_set = |set| exact.iter().filter(move |(id, _)| *id % 32 == set);
@@ -127,27 +135,23 @@ mod tests {
                     prop_assert!(top.entries().any(|entry| entry.key == key), "{key} is missing");
                 }
             }
-            top.clear();
-            prop_assert_eq!(top.entries().count(), 0);
         }
     }
 
     #[test]
-    fn few_keys_are_counted_exactly_and_again_after_a_clear() {
+    fn few_keys_are_counted_exactly() {
         let mut top = TopKeys::default();
-        for _ in 0..2 {
-            for n in 0..100_u128 {
-                for _ in 0..=n {
-                    top.record(&sample(&(n, n.to_string())));
-                }
+        for n in 0..100_u128 {
+            for _ in 0..=n {
+                top.record(&sample(&(n, n.to_string())), 2);
             }
-            for entry in top.entries() {
-                let n: u64 = entry.key.parse().unwrap();
-                assert_eq!((entry.count, entry.error), (n + 1, 0));
-                assert_eq!(entry.denials, if n.is_multiple_of(3) { n + 1 } else { 0 });
-            }
-            assert_eq!(top.entries().count(), 100);
-            top.clear();
         }
+        for entry in top.entries() {
+            let n: u64 = entry.key.parse().unwrap();
+            let weight = 2 * (n + 1);
+            assert_eq!((entry.samples, entry.weight()), (n + 1, weight));
+            assert_eq!(entry.denials, if n.is_multiple_of(3) { weight } else { 0 });
+        }
+        assert_eq!(top.entries().count(), 100);
     }
 }

@@ -37,7 +37,8 @@ impl Histogram {
         self.record_many(1, duration);
     }
 
-    fn record_many(&self, count: u64, duration: Duration) {
+    /// Records `count` events that each took `duration`.
+    pub(crate) fn record_many(&self, count: u64, duration: Duration) {
         let ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let us = ns.div_ceil(1000);
         let bucket = BUCKET_BOUNDS_US.partition_point(|bound| *bound < us);
@@ -54,12 +55,17 @@ impl Histogram {
     }
 }
 
-const STRIPES: usize = 16;
+pub(crate) const STRIPES: usize = 16;
 
 static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     static THREAD_STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES;
+}
+
+/// The calling thread's index below [`STRIPES`].
+pub(crate) fn thread_stripe() -> usize {
+    THREAD_STRIPE.with(|&stripe| stripe)
 }
 
 /// A histogram for hot paths. Threads record into separate stripes to avoid cache-line contention.
@@ -69,7 +75,7 @@ pub(crate) struct StripedHistogram([CachePadded<Histogram>; STRIPES]);
 impl StripedHistogram {
     /// Records `count` events that each took `duration`.
     pub(crate) fn record_many(&self, count: u64, duration: Duration) {
-        THREAD_STRIPE.with(|&stripe| self.0[stripe].record_many(count, duration));
+        self.0[thread_stripe()].record_many(count, duration);
     }
 
     pub(crate) fn snapshot(&self) -> HistogramSnapshot {

@@ -15,7 +15,7 @@ mod writer;
 
 #[cfg(feature = "server")]
 pub(crate) use self::histogram::{
-    BUCKET_BOUNDS_US, Histogram, HistogramSnapshot, StripedHistogram,
+    BUCKET_BOUNDS_US, Histogram, HistogramSnapshot, STRIPES, StripedHistogram, thread_stripe,
 };
 #[cfg(feature = "server")]
 pub use self::logging::{LogError, LogFormat, TraceGuard, check_level, init, init_with_traces};

@@ -12,7 +12,7 @@ pub(super) const MAX_NAME_BYTES: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Role {
-    /// Be a member of the cluster, and do everything that a client may.
+    /// Be a member of the cluster, and do everything that an admin may.
     Node,
     /// Check, refund, reserve, settle and reset.
     Client,

@@ -91,19 +91,16 @@ impl Connector {
         timeout: Duration,
         f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
     ) -> Result<T, CliError> {
-        use_and_close(self.admin_at(address, timeout).await?, f).await
+        let admin = self.connect_admin(&[address.to_owned()], timeout).await?;
+        use_and_close(admin, f).await
     }
 
-    /// Opens an admin connection to the node at `address`. The caller must close it.
-    pub(crate) async fn admin_at(
+    /// Opens an admin connection to the first of `seeds` that responds. The caller must close it.
+    pub(crate) async fn connect_admin(
         &self,
-        address: &str,
+        seeds: &[String],
         timeout: Duration,
     ) -> Result<Admin, CliError> {
-        self.connect_admin(&[address.to_owned()], timeout).await
-    }
-
-    async fn connect_admin(&self, seeds: &[String], timeout: Duration) -> Result<Admin, CliError> {
         let builder = Client::builder()
             .seeds(seeds)
             .tls(self.admin_credentials()?)

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use distributed_rate_limiter::client::overview::PollError;
 use distributed_rate_limiter::client::{ConnectError, Error};
 
 use crate::output::{self, StdoutError};
@@ -116,6 +117,16 @@ impl From<Error> for CliError {
             _ => Exit::Internal,
         };
         Self::new(exit, error)
+    }
+}
+
+impl From<PollError> for CliError {
+    fn from(error: PollError) -> Self {
+        match error {
+            PollError::Connect(error) => error.into(),
+            PollError::Request(error) => error.into(),
+            PollError::Silent | PollError::DifferentNode(_) => Self::new(Exit::Unreachable, error),
+        }
     }
 }
 

@@ -13,5 +13,6 @@ mod failover;
 pub(super) mod fake_node;
 mod leases;
 mod overrides;
+mod poller;
 mod reservations;
 mod routing;

@@ -20,7 +20,7 @@ use crate::runtime::Mutation;
 use crate::types::Slot;
 
 /// The metric label that all inline policies share. It is not a valid policy name.
-pub(super) const INLINE_POLICIES_LABEL: &str = "(from requests)";
+pub(crate) const INLINE_POLICIES_LABEL: &str = "(from requests)";
 
 /// Limits together with their interned window layout.
 #[derive(Debug, Clone)]

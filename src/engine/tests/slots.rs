@@ -206,6 +206,7 @@ async fn acknowledging_a_loss_durably_clears_the_alert_but_ends_no_quarantine() 
     install_and_serve(&engine, 8, |_| (SlotSource::Local, SlotTime::from_ms(5)));
     let status = engine.status();
     assert_eq!((status.lost_slots, status.quarantined_keys), (0, 4096));
+    assert_eq!(status.quarantined_slots, 4096);
 }
 
 #[tokio::test]

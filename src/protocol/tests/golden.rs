@@ -7,8 +7,9 @@ use serde::Serialize;
 use super::{assert_golden, hex};
 use crate::policy::{CalendarPeriod, KeyOverride, LimitKind, OverrideEntry, RawLimit};
 use crate::protocol::admin::{
-    AdminRequest, AdminResponse, HotKey, HotKeys, KeyInspection, LimitInspection, NodeCommand,
-    NodeStatus, PolicySummary,
+    ActivitySample, AdminRequest, AdminResponse, CheckCounts, HotKey, HotKeys, InitOutcome,
+    InitStep, KeyInspection, LimitInspection, NodeActivity, NodeCommand, NodeStatus,
+    PolicyActivity, PolicySummary,
 };
 use crate::protocol::client::{
     CheckRequest, EarlyDecision, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
@@ -428,6 +429,11 @@ fn admin_request_encodings_are_stable() {
         ),
         (AdminRequest::Hot, "0100000009"),
         (
+            AdminRequest::Init(InitStep::Create("a")),
+            "040000000c010161",
+        ),
+        (AdminRequest::Activity { max_samples: 2 }, "020000000b02"),
+        (
             AdminRequest::PolicyReplace((4, 300), "a"),
             "060000000a04ac020161",
         ),
@@ -482,16 +488,20 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),
-            "3e0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
-             01652223017201240125262701017728000329",
+            "3f0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
+             016522230172012401252627010177280003292a",
         ),
         (
             AdminResponse::Failed(WireError::Unavailable),
             "020000000306",
         ),
         (
+            AdminResponse::Init(InitOutcome::Created(vec!["a".to_owned()])),
+            "050000000c00010161",
+        ),
+        (
             AdminResponse::Hot(Box::new(hot_keys())),
-            "0f0000000a01020103617069026b3103040500",
+            "0d0000000a010103617069026b31030500",
         ),
     ];
     for (response, golden) in cases {
@@ -499,15 +509,38 @@ fn admin_response_encodings_are_stable() {
     }
 }
 
+#[test]
+fn activity_has_a_stable_encoding() {
+    let checks = |allowed| CheckCounts {
+        allowed,
+        denied: allowed + 1,
+        unavailable: allowed + 2,
+    };
+    let activity = NodeActivity {
+        samples: vec![ActivitySample {
+            age_ms: 1,
+            span_ms: 2,
+            checks: checks(3),
+            latencies: vec![(6, 7)],
+        }],
+        policies: vec![PolicyActivity {
+            policy: "api".to_owned(),
+            checks: checks(8),
+        }],
+    };
+    assert_golden(
+        &AdminResponse::Activity(Box::new(activity)),
+        "120000000b010102030405010607010361706908090a",
+    );
+}
+
 fn hot_keys() -> HotKeys {
     HotKeys {
         span_ms: 1,
-        sampled: 2,
         requested: vec![HotKey {
             policy: "api".to_owned(),
             key: "k1".to_owned(),
             checks: 3,
-            error: 4,
             denied: 5,
         }],
         denied: Vec::new(),
@@ -563,5 +596,6 @@ fn status() -> NodeStatus {
         disk_is_slow: false,
         clock: crate::protocol::admin::ClockHealth::Skewed,
         lost_slots: 41,
+        quarantined_slots: 42,
     }
 }

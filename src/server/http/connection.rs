@@ -367,7 +367,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for BudgetedReader<R> {
 struct TrackedBody {
     inner: Body,
     activity: Arc<Activity>,
-    /// Held while hyper waits for the next chunk, as it does between server-sent events.
+    /// Held while hyper waits for the next chunk, as it does between the messages of a gRPC stream.
     waiting: Option<BusyGuard>,
 }
 

@@ -1,5 +1,5 @@
 //! The liveness and readiness endpoints, and the [`StatusProbe`] that they share with the metrics
-//! and the status page.
+//! and the console.
 
 use std::fmt::Debug;
 use std::pin::pin;
@@ -20,7 +20,6 @@ use crate::engine::{CommitLatencies, PolicyMetrics};
 use crate::protocol::admin::{
     AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
 };
-use crate::protocol::routes::NO_INDEX;
 use crate::server::dispatch::Dispatcher;
 use crate::server::shutdown::ShutdownSignal;
 use crate::transport::tls::CertExpiry;
@@ -143,23 +142,6 @@ impl StatusProbe {
     }
 }
 
-/// Counts the slots that this node serves with fewer in-sync replicas than configured, if it
-/// reports replication.
-pub(super) fn under_replicated_slots(ring: &RingStatus) -> Option<u64> {
-    let replicas = &ring.replicas;
-    if replicas.wanted == 0 {
-        return None;
-    }
-    let under_replicated = replicas.runs.iter().filter(|&&(_, group)| {
-        group != NO_INDEX
-            && replicas
-                .sets
-                .get(usize::from(group))
-                .is_some_and(|group| group.in_sync.count_ones() < u32::from(replicas.wanted))
-    });
-    Some(under_replicated.map(|&(slots, _)| u64::from(slots)).sum())
-}
-
 /// Decides whether the node should receive traffic.
 #[derive(Debug, Clone)]
 pub(super) struct Readiness {
@@ -279,7 +261,7 @@ fn isolated(ring: &RingStatus) -> Option<String> {
     let is_alone = down > 0 && down == peer_count;
     let is_minority = 2 * down > peer_count + 1;
     let mut owners = (ring.runs.iter()).filter_map(|run| ring.nodes.get(usize::from(run.1)));
-    let lacks_owners_or_quorum = owners.any(is_down) || (is_alone && ring.replicas.wanted > 1);
+    let lacks_owners_or_quorum = owners.any(is_down) || (is_alone && ring.replicas.possible > 1);
     ((is_minority && lacks_owners_or_quorum) || (is_alone && ring.load.slots == 0))
         .then(|| format!("the node cannot reach {down} of its {peer_count} peers"))
 }
@@ -397,7 +379,7 @@ mod tests {
             let mut ring = ring(Alive, peers);
             let owner = u16::try_from(if has_moved { peers.len() } else { 0 }).unwrap();
             ring.runs = vec![(4096, owner, owner)];
-            (ring.load.slots, ring.replicas.wanted) = (1, replicas);
+            (ring.load.slots, ring.replicas.possible) = (1, replicas);
             let is_ready = isolated(&ring).is_none();
             assert_eq!(is_ready, ready, "{peers:?} {replicas} {has_moved}");
         }

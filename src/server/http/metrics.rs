@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::health::{NodeMetrics, StatusProbe, StatusSnapshot, under_replicated_slots};
+use super::health::{NodeMetrics, StatusProbe, StatusSnapshot};
 use super::problem::{ApiError, HttpCounters, Problem};
 use crate::engine::{DegradedReason, PolicyMetrics};
 use crate::protocol::admin::{NodeState, NodeStatus, RingStatus};
@@ -122,7 +122,8 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
 
 #[rustfmt::skip]
 fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
-    let file_differs = status.policy_file_differs || !status.policy_file_error.is_empty();
+    let file_invalid = !status.policy_file_error.is_empty();
+    let file_differs = status.policy_file_differs || file_invalid;
     let blocks = node.policies.iter()
         .map(|policy| ([("policy", policy.policy.as_str())], policy.blocks_started));
     out.counters("ratelimit_checks", by_policy(node, "outcome", check_outcomes),
@@ -151,6 +152,8 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
         "Maximum number of active policies.")?;
     out.gauge("ratelimit_policies_version", node.policies_version,
         "Version of the active policy set. All nodes of a cluster converge on the same version.")?;
+    out.gauge("ratelimit_policy_file_invalid", file_invalid.into(),
+        "1 if the policy file cannot be used, in which case the previous policies stay active.")?;
     out.gauge("ratelimit_policy_file_differs", file_differs.into(),
         "1 if the policy file is invalid or differs from the active policies.")
 }
@@ -275,8 +278,8 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
         "Slots of which this node is, or should be, a replica but not the owner.")?;
     out.gauges("ratelimit_slots_behind", if_reported(replicas.behind),
         "Replica slots that are not receiving commits.")?;
-    out.gauges("ratelimit_slots_under_replicated", sample(under_replicated_slots(ring)),
-        "Served slots with fewer in-sync replicas than configured. One more failure may make them unavailable.")?;
+    out.gauges("ratelimit_slots_under_replicated", sample((ring.replicas.wanted > 0).then(|| ring.replicas.under_replicated_slots())),
+        "Served slots with fewer in-sync replicas than configured, if there are enough nodes for that. One more failure may make them unavailable.")?;
     out.gauge("ratelimit_slots_without_majority", status.without_majority,
         "Served slots that grant nothing because they have no quorum.")?;
     out.gauge("ratelimit_hand_offs", ring.hand_offs.len() as u64, "Incoming hand-offs in progress.")?;

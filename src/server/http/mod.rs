@@ -2,10 +2,13 @@
 //!
 //! Every connection starts on the [`fast_path`], which handles simple checks, and moves to hyper
 //! ([`connection`]) at the first other request. The router serves the REST [`api`], the [`health`]
-//! probes, [`metrics`], the [`status_page`], the [`openapi`] document and the gRPC services.
+//! probes, [`metrics`], the [`console`] with its view of the [`cluster`], the [`openapi`] document
+//! and the gRPC services.
 
 mod api;
+mod cluster;
 mod connection;
+mod console;
 mod fast_path;
 mod health;
 mod key_source;
@@ -14,7 +17,6 @@ mod openapi;
 mod problem;
 mod request;
 mod response;
-mod status_page;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +27,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, delete, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
@@ -37,6 +40,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use self::api::{RestApi, checks, keys, overrides, policies, reservations};
+use self::cluster::ClusterMonitor;
 use self::connection::HyperServer;
 use self::fast_path::FastPath;
 pub(crate) use self::health::{MetricsSource, NodeMetrics};
@@ -47,22 +51,26 @@ use self::openapi::OpenApiDocument;
 use self::problem::{ApiError, HttpCounters, Problem};
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
-use self::status_page::StatusFeed;
 use super::auth::{AccessToken, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
 use super::shutdown::ShutdownSignal;
 use super::tcp::TcpFrontend;
 use crate::telemetry::LogThrottle;
+use crate::transport::tls::Credentials;
 use crate::transport::tls::web::WebTls;
 use crate::types::{HeaderStyle, KeyFrom};
 
 /// Served on both listeners, because load balancers probe the port that they send requests to.
 const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 
-/// These need no token and name policies and nodes, so they move to the probe listener if there is
+/// This needs no token and names policies and nodes, so it moves to the probe listener if there is
 /// one.
-const MONITORING_PATHS: [&str; 3] = ["/metrics", "/", "/v1/events"];
+const METRICS_PATH: &str = "/metrics";
+
+/// Like the metrics, but the main listener keeps it for callers with a token, so that the console
+/// works there too.
+const CLUSTER_PATH: &str = "/v1/cluster";
 
 /// The configuration of the HTTP listener.
 #[derive(Debug, Clone)]
@@ -81,8 +89,10 @@ pub(crate) struct HttpSettings {
     pub(crate) timeout: Duration,
     /// `None` serves plain HTTP.
     pub(crate) tls: Option<Arc<WebTls>>,
-    /// Whether a [`ProbeFrontend`] serves the metrics and the status page instead.
+    /// Whether a [`ProbeFrontend`] serves the metrics instead.
     pub(crate) has_probe_listener: bool,
+    /// The node's own certificate, with which it polls its peers for the console.
+    pub(crate) node_credentials: Credentials,
     /// Returns milliseconds since the Unix epoch.
     pub(crate) wall_ms: fn() -> u64,
 }
@@ -106,6 +116,7 @@ pub(crate) struct HttpFrontend {
     tls: Option<Arc<WebTls>>,
     handshake_log: Mutex<LogThrottle>,
     has_probe_listener: bool,
+    node_credentials: Credentials,
     wall_ms: fn() -> u64,
     metrics_source: Arc<dyn MetricsSource>,
     counters: Arc<HttpCounters>,
@@ -152,6 +163,7 @@ impl HttpFrontend {
             tls: settings.tls.clone(),
             handshake_log: Mutex::default(),
             has_probe_listener: settings.has_probe_listener,
+            node_credentials: settings.node_credentials.clone(),
             wall_ms: settings.wall_ms,
             metrics_source,
             counters: Arc::default(),
@@ -190,14 +202,21 @@ impl HttpFrontend {
     /// Returns the routes of the main listener and those of the probe listener.
     fn split_routes(&self, mut routes: Vec<Route>) -> (Vec<Route>, Vec<Route>) {
         let mut probes = routes.clone();
-        probes.retain(|(path, ..)| PROBE_PATHS.contains(path) || MONITORING_PATHS.contains(path));
-        for (path, _, handlers) in &mut routes {
-            if self.has_probe_listener && MONITORING_PATHS.contains(path) {
+        probes.retain(|(path, ..)| {
+            PROBE_PATHS.contains(path) || [METRICS_PATH, CLUSTER_PATH].contains(path)
+        });
+        for (path, _, handlers) in routes.iter_mut().filter(|_| self.has_probe_listener) {
+            if *path == METRICS_PATH {
                 *handlers = get(|| async {
                     Problem::NotFound.with_detail("this has moved to the address in probe_listen")
                 });
+            } else if *path == CLUSTER_PATH {
+                let guard = from_fn_with_state(self.auth.clone(), cluster::require_token);
+                *handlers = handlers.clone().route_layer(guard);
             }
         }
+        routes.extend(console::routes());
+        probes.extend(console::routes());
         (routes, probes)
     }
 
@@ -242,7 +261,8 @@ impl HttpFrontend {
         };
         let counters = Arc::clone(&self.counters);
         let metrics = MetricsEndpoint::new(probe.clone(), dispatcher.clone(), counters, envoy);
-        let feed = StatusFeed::new(probe, dispatcher.clone(), shutdown.clone());
+        let (auth, credentials) = (self.auth.clone(), self.node_credentials.clone());
+        let monitor = ClusterMonitor::new(probe, dispatcher.clone(), auth, credentials);
         let key_required = self.key_source.is_empty();
         let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
 
@@ -265,12 +285,12 @@ impl HttpFrontend {
             ("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),
             ("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
             ("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
+            (CLUSTER_PATH, "GET", get(cluster::get).with_state(Arc::clone(&monitor))),
+            ("/v1/hot-keys", "GET", get(cluster::hot_keys).with_state(monitor)),
             ("/healthz", "GET, HEAD", get(health::healthz)),
             ("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),
-            ("/metrics", "GET, HEAD", get(metrics::scrape).with_state(metrics)),
+            (METRICS_PATH, "GET, HEAD", get(metrics::scrape).with_state(metrics)),
             ("/openapi.json", "GET, HEAD", get(openapi::document).with_state(document)),
-            ("/", "GET, HEAD", get(status_page::page)),
-            ("/v1/events", "GET, HEAD", get(status_page::events).with_state(feed)),
         ];
         (routes, grpc_setup)
     }
@@ -316,7 +336,7 @@ async fn accept_tls(tls: &WebTls, stream: TcpStream) -> io::Result<Option<TlsStr
         .map(Some)
 }
 
-/// Serves the probes, the metrics and the status page of an [`HttpFrontend`] over plain HTTP, for
+/// Serves the probes, the metrics and the console of an [`HttpFrontend`] over plain HTTP, for
 /// callers that have no client certificate.
 #[derive(Debug)]
 pub(crate) struct ProbeFrontend(pub(crate) Arc<HttpFrontend>);

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::time::Duration;
+use std::{iter, mem};
 
 use super::framing::{encode_decisions, encode_error, encode_response};
 use super::pending::{DecisionIndex, MAX_COUPLING, PendingResponses};
@@ -12,6 +13,7 @@ use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
 use crate::protocol::client::{CheckRequest, Namespace, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
+use crate::server::activity::{CheckOutcome, CheckPolicies};
 use crate::server::dispatch::Dispatcher;
 use crate::transport::Role;
 use crate::transport::tls::RemoteIdentity;
@@ -70,6 +72,7 @@ struct AdmittedRequest {
     id: u64,
     timeout: Duration,
     body: AdmittedBody,
+    policies: CheckPolicies,
 }
 
 #[derive(Debug)]
@@ -114,7 +117,7 @@ impl RequestBatch {
         self.arrived = arrived;
         self.in_flight = 0;
         self.queued_ms = u64::try_from(queued.as_millis()).unwrap_or(u64::MAX);
-        let mut batch = std::mem::take(&mut self.spare).recycle();
+        let mut batch = mem::take(&mut self.spare).recycle();
         let mut frames = input.frames();
         let framing = frames.try_for_each(|frame| {
             let frame = frame.map_err(|_| BadFrame)?;
@@ -153,6 +156,12 @@ impl RequestBatch {
             }
         };
         let id = request.id;
+        let mut policies = match &request.body {
+            // The node that the client is connected to counts the request.
+            _ if self.hop != Hop::Client => CheckPolicies::default(),
+            BatchedBody::Command(command) => CheckPolicies::of_command(command),
+            _ => CheckPolicies::of(&batch.checks[checks_before..]),
+        };
         let in_flight = pending.in_flight() + self.in_flight;
         let result = self
             .authorize(
@@ -161,8 +170,11 @@ impl RequestBatch {
                 &batch.peeks[peeks_before..],
             )
             .and_then(|()| self.admit(&request, in_flight))
-            .and_then(|timeout| self.enqueue(request, timeout, pending));
+            .and_then(|timeout| self.enqueue(request, timeout, &mut policies, pending));
         if let Err(error) = result {
+            let outcomes = iter::repeat(CheckOutcome::of_error(&error));
+            let activity = self.dispatcher.activity();
+            activity.stripe().record(&policies, outcomes);
             batch.checks.truncate(checks_before);
             batch.peeks.truncate(peeks_before);
             encode_error(id, error, output);
@@ -227,6 +239,7 @@ impl RequestBatch {
         &mut self,
         request: BatchedRequest<'_>,
         timeout: Duration,
+        policies: &mut CheckPolicies,
         pending: &mut PendingResponses,
     ) -> Result<(), WireError> {
         let id = request.id;
@@ -241,7 +254,7 @@ impl RequestBatch {
                 {
                     CommandResponse::Ready(body, barrier) => AdmittedBody::Command(body, barrier),
                     CommandResponse::Deferred(task) => {
-                        return pending.push_command(id, task, self.arrived);
+                        return pending.push_command(id, policies.clone(), task, self.arrived);
                     }
                     CommandResponse::LongPoll(task) => {
                         return pending.push_long_poll(id, task, self.arrived);
@@ -253,7 +266,12 @@ impl RequestBatch {
             AdmittedBody::Checks(_, range) => range.len().max(1),
             AdmittedBody::Command(..) => 1,
         };
-        self.requests.push(AdmittedRequest { id, timeout, body });
+        self.requests.push(AdmittedRequest {
+            id,
+            timeout,
+            body,
+            policies: mem::take(policies),
+        });
         Ok(())
     }
 
@@ -288,7 +306,8 @@ impl RequestBatch {
                 AdmittedBody::Checks(mode, range) => (*mode, range),
                 AdmittedBody::Command(body, barrier) => {
                     if is_slow {
-                        pending.push_executed(id, body.clone(), *barrier, self.arrived, timeout);
+                        let (policies, body) = (request.policies.clone(), body.clone());
+                        pending.push_executed(id, policies, body, *barrier, self.arrived, timeout);
                     }
                     return !is_slow;
                 }
@@ -302,6 +321,7 @@ impl RequestBatch {
             }
             let key = pending.push_checks(
                 id,
+                request.policies.clone(),
                 self.decisions.of(request).to_vec(),
                 indices.iter().map(|index| index - range.start),
                 self.arrived,
@@ -352,9 +372,29 @@ impl RequestBatch {
             self.encode(output);
             pending.encode_early(output);
         }
-        self.dispatcher
-            .record_latency(self.requests.len(), self.arrived);
+        if !self.requests.is_empty() {
+            self.record_responses();
+        }
         self.clear();
+    }
+
+    /// Records the latency and the results of the requests still in the batch.
+    fn record_responses(&self) {
+        let dispatcher = &self.dispatcher;
+        let latency = dispatcher.record_latency(self.requests.len(), self.arrived);
+        let mut stripe = dispatcher.activity().stripe();
+        let mut counted = 0;
+        for request in self.requests.iter().filter(|it| !it.policies.is_empty()) {
+            counted += 1;
+            if let AdmittedBody::Command(body, _) = &request.body {
+                stripe.record(&request.policies, [CheckOutcome::of_reservation(body)]);
+            } else {
+                let decisions = self.decisions.of(request).iter();
+                let outcomes = decisions.map(|pending| CheckOutcome::of(&pending.decision));
+                stripe.record(&request.policies, outcomes);
+            }
+        }
+        stripe.record_latency(counted, latency);
     }
 
     fn encode(&self, output: &mut Vec<u8>) {

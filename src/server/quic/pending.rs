@@ -21,6 +21,7 @@ use crate::engine::{CommitBarrier, PendingDecision};
 use crate::protocol::client::{EarlyDecision, Response, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
+use crate::server::activity::{CheckOutcome, CheckPolicies};
 use crate::server::admission::Permit;
 use crate::server::dispatch::{Dispatcher, poll_once};
 use crate::types::MonoTime;
@@ -63,6 +64,7 @@ struct PendingRequest {
     /// When its local grants stop waiting.
     deadline: MonoTime,
     is_long_poll: bool,
+    policies: CheckPolicies,
     /// Empty for a command.
     decisions: Vec<PendingDecision>,
     /// The number of `decisions` that are deferred or have a barrier.
@@ -85,6 +87,16 @@ impl PendingRequest {
             weight: 1,
             ..Self::default()
         }
+    }
+
+    /// The outcome of each check if the request ends now. A command has one.
+    fn outcomes(&self) -> impl Iterator<Item = CheckOutcome> {
+        let checks = self.decisions.iter().map(|pending| match pending.barrier {
+            None => CheckOutcome::of(&pending.decision),
+            Some(_) => CheckOutcome::Unavailable,
+        });
+        let is_command = self.decisions.is_empty();
+        checks.chain(is_command.then_some(CheckOutcome::Unavailable))
     }
 }
 
@@ -148,6 +160,7 @@ impl PendingResponses {
     pub(super) fn push_checks(
         &mut self,
         id: u64,
+        policies: CheckPolicies,
         decisions: Vec<PendingDecision>,
         deferred: impl ExactSizeIterator<Item = usize>,
         arrived: MonoTime,
@@ -174,6 +187,7 @@ impl PendingResponses {
             arrived,
             deadline,
             is_long_poll: false,
+            policies,
             outstanding: decisions.len() - unsent.len(),
             weight: decisions.len(),
             decisions,
@@ -224,12 +238,16 @@ impl PendingResponses {
     pub(super) fn push_executed(
         &mut self,
         id: u64,
+        policies: CheckPolicies,
         body: ResponseBody,
         barrier: Option<CommitBarrier>,
         arrived: MonoTime,
         timeout: Duration,
     ) {
-        let key = self.insert(PendingRequest::command(id, arrived));
+        let key = self.insert(PendingRequest {
+            policies,
+            ..PendingRequest::command(id, arrived)
+        });
         let dispatcher = self.dispatcher.clone();
         self.tasks.push(command_task(key, async move {
             dispatcher.release_command(body, barrier, timeout).await
@@ -240,6 +258,7 @@ impl PendingResponses {
     pub(super) fn push_command(
         &mut self,
         id: u64,
+        policies: CheckPolicies,
         task: BoxedTask<ResponseBody>,
         arrived: MonoTime,
     ) -> Result<(), WireError> {
@@ -249,6 +268,7 @@ impl PendingResponses {
         }
         let permit = Some(admission.track_deferred(1));
         let key = self.insert(PendingRequest {
+            policies,
             permit,
             ..PendingRequest::command(id, arrived)
         });
@@ -315,7 +335,11 @@ impl PendingResponses {
                 // An answer by `on_failure` is useless once the client has timed out.
                 self.watch_grants(interval.min(time_left));
             }
-            Completion::Command(key, body) => encode_response(self.remove(key).id, body, output),
+            Completion::Command(key, body) => {
+                let request = self.remove(key);
+                self.record_response(&request, [CheckOutcome::of_reservation(&body)]);
+                encode_response(request.id, body, output);
+            }
             Completion::SendEarly => self.encode_early(output),
         }
         if self.tasks.is_empty() {
@@ -428,7 +452,24 @@ impl PendingResponses {
             request.decisions.iter().all(is_final),
             "a grant is not durable"
         );
+        self.record_response(&request, request.outcomes());
         encode_decisions(request.id, &request.decisions, output);
+    }
+
+    fn record_response(
+        &self,
+        request: &PendingRequest,
+        outcomes: impl IntoIterator<Item = CheckOutcome>,
+    ) {
+        if request.is_long_poll {
+            return;
+        }
+        let latency = self.dispatcher.record_latency(1, request.arrived);
+        if !request.policies.is_empty() {
+            let mut stripe = self.dispatcher.activity().stripe();
+            stripe.record(&request.policies, outcomes);
+            stripe.record_latency(1, latency);
+        }
     }
 
     fn insert(&mut self, request: PendingRequest) -> RequestKey {
@@ -442,9 +483,6 @@ impl PendingResponses {
     fn remove(&mut self, key: RequestKey) -> PendingRequest {
         let request = self.requests.remove(&key).expect("the request is pending");
         self.in_flight -= request.weight;
-        if !request.is_long_poll {
-            self.dispatcher.record_latency(1, request.arrived);
-        }
         request
     }
 
@@ -453,6 +491,16 @@ impl PendingResponses {
             .iter()
             .filter_map(|(&key, request)| predicate(request).then_some(key))
             .collect()
+    }
+}
+
+impl Drop for PendingResponses {
+    /// Counts the checks that a lost stream leaves unanswered.
+    fn drop(&mut self) {
+        let mut stripe = self.dispatcher.activity().stripe();
+        for request in self.requests.values() {
+            stripe.record(&request.policies, request.outcomes());
+        }
     }
 }
 

@@ -63,7 +63,7 @@ pub(crate) struct FakeBackend {
     pub(crate) overloads: Mutex<usize>,
     pub(super) late_errors: Mutex<usize>,
     pub(super) connections: watch::Sender<usize>,
-    pub(super) policies: Mutex<Vec<PolicySummary>>,
+    pub(in crate::server) policies: Mutex<Vec<PolicySummary>>,
     /// Each status query takes one permit, and blocks if there is none.
     pub(in crate::server) status_permits: Semaphore,
     /// The keys and commands whose deferred tasks may complete.
@@ -320,11 +320,6 @@ impl Backend for FakeBackend {
             key_secret: [0; 16],
             max_in_flight: 0,
         }
-    }
-
-    fn limits(&self, policy: &str, _key: &str) -> Result<Limits, WireError> {
-        let name = policy.to_owned();
-        Err(WireError::UnknownPolicy { name })
     }
 
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {

@@ -1,6 +1,7 @@
 //! Tests of the QUIC frontend, the dispatcher and the TCP accept loop, against a [`FakeBackend`] on
 //! loopback.
 
+mod activity;
 mod admin;
 mod bad_input;
 mod deferred;

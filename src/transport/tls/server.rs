@@ -82,12 +82,13 @@ impl Alpn {
         }
     }
 
-    /// Whether `remote` may use this protocol. Every role may act as a client.
+    /// Whether `remote` may use this protocol. Every role may act as a client. A node may also act
+    /// as an admin, which gives it no power that it lacks as a peer.
     pub(crate) fn allows(self, remote: RemoteIdentity) -> bool {
         match remote {
             RemoteIdentity::Anonymous => self == Self::Client,
             RemoteIdentity::Authenticated(role) => {
-                self == Self::Client || role == self.required_role()
+                self == Self::Client || role == Role::Node || role == self.required_role()
             }
             RemoteIdentity::WithoutRole => false,
         }

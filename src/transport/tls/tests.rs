@@ -56,7 +56,7 @@ async fn each_alpn_protocol_allows_only_its_roles() {
         (ALPN_CLIENT, Some(Role::Client), true),
         (ALPN_CLIENT, Some(Role::Admin), true),
         (ALPN_ADMIN, None, false),
-        (ALPN_ADMIN, Some(Role::Node), false),
+        (ALPN_ADMIN, Some(Role::Node), true),
         (ALPN_ADMIN, Some(Role::Client), false),
         (ALPN_ADMIN, Some(Role::Admin), true),
         (ALPN_PEER, None, false),

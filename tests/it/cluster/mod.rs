@@ -1,11 +1,13 @@
 //! Clusters of real nodes under load, verified from the history that their clients observed.
 
+mod activity;
 mod atomic;
 mod chaos;
 mod conformance;
 mod convergence;
 mod disk_failures;
 mod failover;
+mod health;
 mod leases;
 mod limit_types;
 mod membership_changes;

@@ -9,11 +9,11 @@ use distributed_rate_limiter::node::clock::mono_now;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary, lost_slots_warning};
+use crate::cluster::{ClusterClient, ClusterSnapshot, Health, HealthState, NodeReply, NodeSummary};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, duration, escape, millis, number, plural};
-use crate::output::{self, GREEN, Output, Page, RED, Render};
+use crate::format::{NodeId, duration, escape, join, millis, number, plural};
+use crate::output::{self, GREEN, Output, Page, RED, Render, YELLOW};
 use crate::prompt::confirm;
 use crate::stall::{POLL_INTERVAL, StallDetector};
 use crate::watch::WatchArgs;
@@ -116,7 +116,8 @@ impl ClusterArgs {
                     let mut tolerant = false;
                     let fetch = async || {
                         let status = FaultTolerance::new(&cluster.poll().await?);
-                        tolerant = status.may_lose_one;
+                        let is_healthy = status.health.state == HealthState::Healthy;
+                        tolerant = status.may_lose_one || (is_healthy && status.nodes.len() == 1);
                         Ok(status)
                     };
                     watch.print(output, fetch).await?;
@@ -167,6 +168,7 @@ impl ClusterArgs {
 /// The output of `cluster status`.
 #[derive(Debug, Serialize)]
 struct FaultTolerance {
+    health: Health,
     may_lose_one: bool,
     summary: String,
     /// Names the nodes between which replication is down, if any.
@@ -200,11 +202,7 @@ impl FaultTolerance {
     fn new(replies: &[NodeReply]) -> Self {
         let cluster = ClusterSnapshot::new(replies);
         let redundancy = &cluster.redundancy;
-        let address = |id: NodeId| {
-            let mut nodes = cluster.nodes.iter();
-            let node = nodes.find(|node| node.id == id && !node.address.is_empty());
-            node.map_or_else(|| id.to_string(), |node| escape(&node.address))
-        };
+        let address = |id| cluster.name(id);
         let health = |node: &NodeSummary<'_>| {
             let reply = replies.iter().find(|reply| reply.node == node.id);
             let status = node.report.and_then(|report| report.status.as_ref());
@@ -224,6 +222,7 @@ impl FaultTolerance {
         let statuses = cluster.reports.iter().filter_map(|r| r.status.as_ref());
         let node_ids = cluster.reports.iter().map(|r| r.ring.remaining_node_ids());
         Self {
+            health: Health::new(&cluster),
             may_lose_one: redundancy.tolerates_node_loss(),
             summary: redundancy.summary(address),
             broken_links: redundancy.disconnection_warning(address),
@@ -242,25 +241,23 @@ impl FaultTolerance {
 
 impl Render for FaultTolerance {
     fn render(&self, page: &mut Page) {
-        page.styled_line(if self.may_lose_one { GREEN } else { RED }, &self.summary);
-        if let Some(warning) = &self.broken_links {
+        let health = &self.health;
+        let style = match health.state {
+            HealthState::Healthy => GREEN,
+            HealthState::Warning | HealthState::UnderReplicated => YELLOW,
+            HealthState::Unavailable => RED,
+        };
+        let verdict = [&health.summary].into_iter().chain(&health.action);
+        page.styled_line(style, &join(verdict, " "));
+        for warning in &health.warnings {
             page.line(warning);
         }
-        if let Some(warning) = lost_slots_warning(self.lost_slots) {
-            page.styled_line(RED, &warning);
+        if self.nodes.len() > 1 {
+            page.line(&self.summary);
         }
         for node in &self.nodes {
-            let address = &node.address;
             if let Some(reason) = &node.unreachable {
-                page.line(&format!("{address} is unreachable: {reason}"));
-            }
-            if node.disk_is_slow {
-                page.line(&format!(
-                    "{address}: the disk is slow; requests that wait for it may fail"
-                ));
-            }
-            if let Some(problem) = node.clock.problem() {
-                page.line(&format!("{address}: {problem}"));
+                page.line(&format!("{} is unreachable: {reason}", node.address));
             }
         }
         if let Some(count) = self.new_nodes_possible.filter(|&n| n < LOW_NODE_IDS) {
@@ -548,14 +545,19 @@ mod tests {
         let status = FaultTolerance::new(&replies);
         assert_eq!(
             status.to_plain_text(None),
-            "1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
+            "25 % of keys may be unavailable, because 10.0.0.4:7400 does not respond. Check \
+             10.0.0.4:7400, and the network between here and it.\n\
+             Replication is down between 10.0.0.1:7400 and 10.0.0.2:7400. Check the network \
+             between them, and their logs.\n\
+             The disk of 10.0.0.2:7400 is slow. Check the disk: requests that wait for it may \
+             fail.\n\
+             1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
              than 3 in-sync replicas); losing 10.0.0.2:7400 would stop 1,024 slots, losing \
              10.0.0.3:7400 would stop 1,024 slots\n\
-             replication is down between 10.0.0.1:7400 and 10.0.0.2:7400; see their logs\n\
-             10.0.0.2:7400: the disk is slow; requests that wait for it may fail\n\
              10.0.0.4:7400 is unreachable: timeout\n"
         );
         let json = serde_json::to_value(&status).unwrap();
+        assert_eq!(json["health"]["state"], "unavailable");
         assert_eq!(json["may_lose_one"], false);
         assert_eq!(json["under_replicated"], 1024);
         assert_eq!(json["nodes"][1]["stops"], 1024);
@@ -569,7 +571,7 @@ mod tests {
         let status = FaultTolerance::new(&replies);
         let text = status.to_plain_text(None);
         assert!(
-            text.contains("10.0.0.2:7400: calendar quotas are"),
+            text.contains("10.0.0.2:7400, calendar quotas are"),
             "{text}"
         );
         let json = serde_json::to_value(&status).unwrap();

@@ -1,15 +1,12 @@
 //! `hot`: shows the most requested and most denied keys of the cluster.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-
 use distributed_rate_limiter::client::{HotKey, HotKeys};
 use serde::Serialize;
 
 use crate::cluster::{ClusterClient, NodeReply, UnreachableNode};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{duration, escape, escape_truncated, number, per_second, plural};
+use crate::format::{duration, escape, escape_truncated, number, per_second, percent, plural};
 use crate::output::{Column, Output, Page, RED, Render};
 use crate::watch::WatchArgs;
 
@@ -19,9 +16,11 @@ Examples:
   ratelimitctl hot --limit 5 --watch
   ratelimitctl hot -o json | jq -r '.denied[0].key'
 
-The rates are estimates. Each node samples 1 in 128 checks and tracks the most frequent keys of the
-last 10 to 20 seconds. Keys sampled fewer than four times are not shown. Checks that a client denies
-from its denial cache never reach a node, so they are not included.
+Covers the last 60 to 90 seconds. Denials include blocked keys and shadow mode. They are counted
+exactly while they are rare and estimated during a flood, and each policy gets its share of the list.
+The most requested keys are estimated from 1 in 128 checks.
+
+Checks that the Rust client denies from its denial cache never reach a node and are not included.
 
 Requires an admin certificate.";
 
@@ -55,62 +54,61 @@ impl HotArgs {
 struct HotOutput {
     /// The number of nodes that responded.
     nodes: usize,
-    /// The longest sampling period of any node.
+    /// The longest period of any node.
     span_ms: u64,
     requested: Vec<KeyRate>,
     denied: Vec<KeyRate>,
     unreachable: Vec<UnreachableNode>,
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Serialize)]
 struct KeyRate {
     policy: String,
     key: String,
     /// Checks, or denials in the list of denied keys.
+    count: u64,
+    denied: u64,
+    /// `count` and `denied`, averaged over the period.
     per_second: u64,
-    /// The most by which the top-k sketch can have overestimated `per_second`. Used for ranking.
-    #[serde(skip)]
-    error_per_second: u64,
     denied_per_second: u64,
 }
 
 impl HotOutput {
     fn new(replies: &[NodeReply<HotKeys>], limit: usize) -> Self {
-        let samples: Vec<&HotKeys> = replies.iter().filter_map(NodeReply::response).collect();
+        let reports: Vec<&HotKeys> = replies.iter().filter_map(NodeReply::response).collect();
+        let nodes = reports.len();
+        let merged = HotKeys::merge(reports, limit);
+        let span_ms = merged.span_ms;
+        let rate = |hot: HotKey| KeyRate {
+            policy: hot.policy,
+            key: hot.key,
+            count: hot.checks,
+            denied: hot.denied,
+            per_second: per_second(hot.checks, span_ms.max(1000)),
+            denied_per_second: per_second(hot.denied, span_ms.max(1000)),
+        };
         Self {
-            nodes: samples.len(),
-            span_ms: samples.iter().map(|s| s.span_ms).max().unwrap_or(0),
-            requested: top_keys(&samples, |sample| &sample.requested, limit),
-            denied: top_keys(&samples, |sample| &sample.denied, limit),
+            nodes,
+            span_ms,
+            requested: merged.requested.into_iter().map(rate).collect(),
+            denied: merged.denied.into_iter().map(rate).collect(),
             unreachable: replies.iter().filter_map(NodeReply::unreachable).collect(),
         }
     }
 }
 
-/// Sums the rates in each node's `list` and returns the `limit` highest.
-fn top_keys(samples: &[&HotKeys], list: fn(&HotKeys) -> &[HotKey], limit: usize) -> Vec<KeyRate> {
-    let mut rates = BTreeMap::new();
-    for sample in samples {
-        let add = |total: &mut u64, count| {
-            *total = total.saturating_add(per_second(count, sample.span_ms.max(1000)));
-        };
-        for hot in list(sample) {
-            let rate = rates
-                .entry((&hot.policy, &hot.key))
-                .or_insert_with(|| KeyRate {
-                    policy: hot.policy.clone(),
-                    key: hot.key.clone(),
-                    ..KeyRate::default()
-                });
-            add(&mut rate.per_second, hot.checks);
-            add(&mut rate.error_per_second, hot.error);
-            add(&mut rate.denied_per_second, hot.denied);
-        }
+impl KeyRate {
+    fn cells(&self) -> Vec<String> {
+        vec![
+            escape_truncated(&self.key, MAX_KEY_CHARS),
+            escape(&self.policy),
+            number(self.count),
+            match self.per_second {
+                0 => "<1".to_owned(),
+                rate => number(rate),
+            },
+        ]
     }
-    let mut rates: Vec<KeyRate> = rates.into_values().collect();
-    rates.sort_by_key(|rate| Reverse(rate.per_second.saturating_sub(rate.error_per_second)));
-    rates.truncate(limit);
-    rates
 }
 
 impl Render for HotOutput {
@@ -118,35 +116,36 @@ impl Render for HotOutput {
         for node in &self.unreachable {
             page.styled_line(RED, &node.to_string());
         }
+        let (span, nodes) = (duration(self.span_ms), plural(self.nodes as u64, "node"));
         if self.requested.is_empty() && self.denied.is_empty() {
-            page.line("no hot keys: no key was sampled often enough recently");
+            page.line(&format!(
+                "no key was denied or checked often in the last {span} on {nodes}"
+            ));
             return;
         }
         page.line(&format!(
-            "estimated from 1 in 128 checks over the last {} on {}",
-            duration(self.span_ms),
-            plural(self.nodes as u64, "node")
+            "the last {span} on {nodes}; large numbers are estimates"
         ));
-        for (title, rates) in [
-            ("MOST REQUESTED", &self.requested),
-            ("MOST DENIED", &self.denied),
-        ] {
-            if rates.is_empty() {
-                continue;
-            }
-            let columns = [
+        let columns = |title, count| {
+            vec![
                 Column::left(title),
                 Column::left("POLICY"),
-                Column::right("PER SECOND"),
-                Column::right("DENIED/S").optional(1),
-            ];
-            let rows = rates.iter().map(|rate| {
-                vec![
-                    escape_truncated(&rate.key, MAX_KEY_CHARS),
-                    escape(&rate.policy),
-                    number(rate.per_second),
-                    number(rate.denied_per_second),
-                ]
+                Column::right(count),
+                Column::right("PER SECOND").optional(1),
+            ]
+        };
+        if !self.denied.is_empty() {
+            page.line("");
+            let rows = self.denied.iter().map(KeyRate::cells);
+            page.table(&columns("MOST DENIED", "DENIALS"), rows);
+        }
+        if !self.requested.is_empty() {
+            let mut columns = columns("MOST REQUESTED", "CHECKS");
+            columns.push(Column::right("DENIED").optional(2));
+            let rows = self.requested.iter().map(|rate| {
+                let mut cells = rate.cells();
+                cells.push(percent(rate.denied, rate.count));
+                cells
             });
             page.line("");
             page.table(&columns, rows);
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_summed_over_all_nodes() {
+    fn counts_are_summed_over_all_nodes() {
         let replies = [
             sample(10_000, &[("a", 1000, 500), ("b", 3000, 0)]),
             sample(20_000, &[("a", 8000, 2000), ("c", 20, 0)]),
@@ -186,17 +185,31 @@ mod tests {
         let rates: Vec<_> = rates
             .map(|rate| (rate.key.as_str(), rate.per_second, rate.denied_per_second))
             .collect();
-        assert_eq!(rates, [("a", 500, 150), ("b", 300, 0)]);
+        assert_eq!(rates, [("a", 450, 125), ("b", 150, 0)]);
         assert_eq!((hot.nodes, hot.span_ms, hot.denied.len()), (2, 20_000, 0));
     }
 
     #[test]
-    fn denied_keys_are_shown_even_without_requested_keys() {
-        let mut reply = sample(10_000, &[("a", 1000, 1000)]);
-        let keys = reply.result.as_mut().unwrap();
-        keys.denied = std::mem::take(&mut keys.requested);
-        let text = HotOutput::new(&[reply], 1).to_plain_text(None);
-        assert!(text.contains("MOST DENIED"), "{text}");
+    fn a_rarely_denied_key_is_shown_next_to_a_flooded_policy() {
+        let flood = [("a", 9000, 9000), ("b", 8000, 8000), ("c", 7000, 7000)];
+        let mut replies = [sample(60_000, &flood), sample(60_000, &[("eve\n", 50, 50)])];
+        for (reply, policy) in replies.iter_mut().zip(["api", "login"]) {
+            let keys = reply.result.as_mut().unwrap();
+            keys.denied = std::mem::take(&mut keys.requested);
+            for hot in &mut keys.denied {
+                hot.policy = policy.into();
+            }
+        }
+        let text = HotOutput::new(&replies, 3).to_plain_text(None);
+        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        let lines: Vec<_> = text.lines().skip(2).map(words).collect();
+        let expected = [
+            "MOST DENIED POLICY DENIALS PER SECOND",
+            "a api 9,000 150",
+            "b api 8,000 133",
+            "eve\\n login 50 <1",
+        ];
+        assert_eq!(lines, expected);
     }
 
     #[test]

@@ -181,7 +181,8 @@ impl RingOutput {
     }
 
     fn has_replicas(&self) -> bool {
-        self.replicas_wanted > 1 || self.nodes.iter().any(|node| node.replica_slots > Some(0))
+        let expects_replicas = self.replicas_wanted > 1 && self.nodes.len() > 1;
+        expects_replicas || self.nodes.iter().any(|node| node.replica_slots > Some(0))
     }
 
     fn columns(&self) -> Vec<Column<'static>> {

@@ -267,7 +267,8 @@ impl ClusterSection {
             ("policies", policies),
         ]);
         let replicas = &self.replicas;
-        if replicas.wanted > 1 || replicas.held > 0 || !status.replica_links.is_empty() {
+        let expects_replicas = replicas.wanted > 1 && self.nodes > 1;
+        if expects_replicas || replicas.held > 0 || !status.replica_links.is_empty() {
             replicas.render(status, page);
         }
     }
@@ -279,7 +280,7 @@ struct ReplicaSection {
     wanted: u8,
     /// The number of replicas that the current members allow.
     possible: u8,
-    /// Slots served here that have fewer in-sync replicas than `wanted`.
+    /// Slots served here that have fewer in-sync replicas than `possible`.
     under_replicated: u64,
     /// Slots that this node replicates for other owners.
     held: u32,
@@ -289,18 +290,10 @@ struct ReplicaSection {
 
 impl ReplicaSection {
     fn new(replicas: &RingReplicas) -> Self {
-        let is_under_replicated = |group: u16| {
-            let group = replicas.sets.get(usize::from(group));
-            group.is_some_and(|group| group.in_sync.count_ones() < replicas.wanted.into())
-        };
-        let runs = replicas.runs.iter();
         Self {
             wanted: replicas.wanted,
             possible: replicas.possible,
-            under_replicated: runs
-                .filter(|(_, group)| is_under_replicated(*group))
-                .map(|(slots, _)| u64::from(*slots))
-                .sum(),
+            under_replicated: replicas.under_replicated_slots(),
             held: replicas.held,
             behind: replicas.behind,
         }
@@ -429,6 +422,17 @@ mod tests {
     }
 
     #[test]
+    fn too_few_nodes_for_replication_are_mentioned_unless_there_is_only_one() {
+        for (members, is_mentioned) in [(&[1][..], false), (&[1, 2], true)] {
+            let mut ring = ring(1, members, &[(4096, 0, 0)]);
+            (ring.replicas.wanted, ring.replicas.possible) = (3, 1);
+            let text = output(NodeStatus::default(), Some(&ring)).to_plain_text(None);
+            let expected = "3 per slot, but only enough nodes for 1";
+            assert_eq!(text.contains(expected), is_mentioned, "{text}");
+        }
+    }
+
+    #[test]
     fn a_replicated_cluster_has_a_replica_section() {
         let mut ring = ring(1, &[1, 2], &[(4096, 0, 0)]);
         let groups = [0b001, 0b111].map(|in_sync| {
@@ -438,7 +442,7 @@ mod tests {
         });
         ring.replicas.sets = groups.to_vec();
         ring.replicas.runs = vec![(1000, 0), (3096, 1)];
-        (ring.replicas.wanted, ring.replicas.possible) = (3, 1);
+        (ring.replicas.wanted, ring.replicas.possible) = (3, 3);
         (ring.replicas.held, ring.replicas.behind) = (7, 2);
         let mut status = NodeStatus::default();
         status.without_majority = 5;
@@ -449,7 +453,7 @@ mod tests {
         let output = output(status, Some(&ring));
         assert_eq!(
             section(&output, "replicas"),
-            "configured        3 per slot, but only enough nodes for 1\n\
+            "configured        3 per slot\n\
              under-replicated  1,000 slots\n\
              without quorum    5 slots\n\
              held as replica   7 slots\n\

@@ -258,13 +258,9 @@ impl Backend for RouterBackend {
         welcome()
     }
 
-    fn limits(&self, policy: &str, _key: &str) -> Result<Limits, WireError> {
-        let name = policy.to_owned();
-        Err(WireError::UnknownPolicy { name })
-    }
-
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
-        self.limits(check.target.policy.name(), check.target.key)
+        let name = check.target.policy.name().to_owned();
+        Err(WireError::UnknownPolicy { name })
     }
 
     fn ipv6_prefix(&self) -> Ipv6Prefix {

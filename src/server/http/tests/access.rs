@@ -66,6 +66,10 @@ impl TestNode {
     /// Starts a node with a client and an admin token for `search-*`, each in a file that is named
     /// after it.
     fn with_tokens() -> (Self, TempDir) {
+        Self::with_tokens_and(|_| {})
+    }
+
+    fn with_tokens_and(configure: impl FnOnce(&mut HttpConfig)) -> (Self, TempDir) {
         let dir = TempDir::new().unwrap();
         let roles = [
             (SEARCH, TokenRole::Client),
@@ -78,7 +82,11 @@ impl TestNode {
                 ..TokenConfig::new(dir.path().join(token), role)
             }
         });
-        (Self::start(|http| http.tokens = tokens.into()), dir)
+        let node = Self::start(|http| {
+            http.tokens = tokens.into();
+            configure(http);
+        });
+        (node, dir)
     }
 
     async fn send(&self, start: &str, token: Option<&str>, body: Option<&Value>) -> Reply {
@@ -329,8 +337,10 @@ async fn the_probe_listener_takes_over_monitoring_and_decides_no_checks() {
         ("GET /healthz", [true, true]),
         ("GET /readyz", [true, true]),
         ("GET /metrics", [false, true]),
-        ("GET /", [false, true]),
-        ("HEAD /v1/events", [false, true]),
+        ("GET /", [true, true]),
+        ("GET /console.js", [true, true]),
+        ("GET /v1/cluster", [true, true]),
+        ("GET /v1/hot-keys", [true, false]),
         ("GET /v1/check/billing?key=k", [true, false]),
         ("DELETE /v1/keys/billing/k", [true, false]),
         ("POST /v1/GetRateLimits", [true, false]),
@@ -341,4 +351,42 @@ async fn the_probe_listener_takes_over_monitoring_and_decides_no_checks() {
             assert_eq!(reply.status != 404, is_served, "{start} at {address}");
         }
     }
+}
+
+#[tokio::test]
+async fn the_cluster_view_needs_a_token_only_where_a_probe_listener_replaces_it() {
+    let start = "GET /v1/cluster";
+    let (node, _dir) = TestNode::with_tokens();
+    assert_eq!(node.send(start, None, None).await.status, 200);
+
+    let node = TestNode::start(|http| {
+        http.probe_listen = ANY_PORT.parse().ok();
+        http.token = BearerToken::parse(TOKEN).ok();
+    });
+    for (token, status) in [(None, 401), (Some(UNKNOWN), 401), (Some(TOKEN), 200)] {
+        assert_eq!(node.send(start, token, None).await.status, status);
+    }
+    let mut probes = RawConnection::connect(node.server.node().probe_address().unwrap()).await;
+    assert_eq!(probes.request(&bodiless(start, &[])).await.status, 200);
+}
+
+#[tokio::test]
+async fn hot_keys_are_shown_only_to_an_admin_of_their_policy() {
+    let (node, _dir) =
+        TestNode::with_tokens_and(|http| http.token = BearerToken::parse(TOKEN).ok());
+    for policy in ["search-eu", "billing"].repeat(7) {
+        let start = format!("GET /v1/check/{policy}?key=alice");
+        node.send(&start, Some(TOKEN), None).await;
+    }
+    let start = "GET /v1/hot-keys";
+    assert_eq!(node.send(start, None, None).await.status, 401);
+    assert_eq!(node.send(start, Some(SEARCH), None).await.status, 403);
+    let limited = node.send(start, Some(SEARCH_ADMIN), None).await.json();
+    let expected = json!([{"policy": "search-eu", "key": "alice", "denials": 5}]);
+    assert_eq!(limited["denied"], expected);
+    assert!(!limited.to_string().contains("billing"), "{limited}");
+    let all = node.send(start, Some(TOKEN), None).await.json();
+    assert_eq!(all["denied"].as_array().unwrap().len(), 2, "{all}");
+    let cluster = node.send("GET /v1/cluster", None, None).await.json();
+    assert!(!cluster.to_string().contains("alice"), "{cluster}");
 }

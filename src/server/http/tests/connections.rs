@@ -2,8 +2,8 @@
 
 use tokio::sync::Semaphore;
 
-use super::status_page::HugeMetrics;
 use super::*;
+use crate::protocol::admin::PolicySummary;
 
 #[tokio::test]
 async fn connection_supports_keep_alive_and_pipelining() {
@@ -142,6 +142,39 @@ async fn http2_client_that_never_opens_its_window_is_closed() {
     }
 }
 
+/// Makes the response to `GET /v1/cluster` larger than the kernel's socket buffers.
+fn inflate_cluster_view(server: &TestServer) {
+    server.backend.policies.lock().push(PolicySummary {
+        name: "p".repeat(16 << 20),
+        limits: Vec::new(),
+        on_failure: String::new(),
+        durability: String::new(),
+        shadow: false,
+        overrides: 0,
+        tiers: Vec::new(),
+        timezone: String::new(),
+        block_for_ms: None,
+        max_ttl_ms: None,
+    });
+}
+
+#[tokio::test]
+async fn client_that_does_not_read_does_not_delay_shutdown() {
+    let server = TestServer::start().await;
+    inflate_cluster_view(&server);
+    let mut http_1 = server.connect().await;
+    let request = bodiless("GET /v1/cluster", &[]);
+    http_1.send(request.as_bytes()).await;
+    http_1.read_more().await.unwrap();
+    let mut http_2 = server.connect().await;
+    // A flow control window of zero bytes.
+    http_2.start_http2(&[0, 4, 0, 0, 0, 0]).await;
+    http_2.send(&get(1, "/v1/cluster")).await;
+    while next_frame(&mut http_2).await.0 != 1 {}
+    server.server.shutdown(LONG);
+    server.running.await.unwrap();
+}
+
 #[tokio::test]
 async fn exceeding_the_unread_quota_closes_the_connection_immediately() {
     let server_limits = ServerLimits {
@@ -150,20 +183,21 @@ async fn exceeding_the_unread_quota_closes_the_connection_immediately() {
     };
     let server = TestServer::with_server_limits(
         server_limits,
-        Arc::new(HugeMetrics),
+        Arc::new(FixedMetrics),
         &settings(),
         HttpLimits::default(),
     )
     .await;
+    inflate_cluster_view(&server);
     let mut http_1 = server.connect().await;
-    let one = bodiless("GET /v1/events?timeout_ms=1", &[]);
+    let one = bodiless("GET /v1/cluster", &[]);
     http_1.send(one.as_bytes()).await;
     let mut http_2 = server.connect().await;
     http_2.start_http2(&[0, 4, 0, 0, 0, 1]).await;
     http_2.send(&get(1, "/openapi.json")).await;
     assert!(
         http_1.closed().await.len() < 16 << 20,
-        "the whole event was sent"
+        "the whole response was sent"
     );
     http_2.closed().await;
     let read = server.request(&bodiless("GET /openapi.json", &[])).await;

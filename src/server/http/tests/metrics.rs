@@ -298,6 +298,10 @@ async fn dashboard_uses_only_existing_metrics() {
         "ratelimit_degraded_answers_total",
         "ratelimit_envoy_unknown_domain_requests_total",
         "ratelimit_slots_under_replicated",
+        "ratelimit_clock_untrusted",
+        "ratelimit_slots_lost",
+        "ratelimit_blocks_started_total",
+        "ratelimit_key_changes_total",
     ] {
         assert!(referenced.contains(required), "{required} is not shown");
     }

@@ -4,6 +4,7 @@ mod access;
 mod addresses;
 mod bad_input;
 mod checks;
+mod cluster;
 mod connections;
 mod groups;
 mod guides;
@@ -15,7 +16,6 @@ mod overrides;
 mod pipelining;
 mod policies;
 mod reservations;
-mod status_page;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -36,6 +36,9 @@ use crate::server::tests::serve_on_loopback;
 use crate::server::{AccessToken, FakeBackend, Server, ServerLimits};
 use crate::telemetry::HistogramSnapshot;
 use crate::testing;
+use crate::transport::Role;
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::tls::Credentials;
 use crate::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime};
 
 const TOKEN: &str = "0123456789abcdef";
@@ -44,6 +47,8 @@ const JSON: &str = "Content-Type: application/json";
 const LONG: Duration = Duration::from_secs(3600);
 
 fn settings() -> HttpSettings {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let issued = authority.issue(Role::Admin, "someone", &[]).unwrap();
     HttpSettings {
         headers: HeaderStyle::Both,
         deny_status: 429,
@@ -56,6 +61,7 @@ fn settings() -> HttpSettings {
         timeout: Duration::from_secs(30),
         tls: None,
         has_probe_listener: false,
+        node_credentials: Credentials::issued(&authority, &issued).unwrap(),
         wall_ms: || 0,
     }
 }

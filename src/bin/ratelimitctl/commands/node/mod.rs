@@ -197,7 +197,7 @@ async fn remove(
 ) -> Result<NodeOutput, CliError> {
     let ring = admin.ring().await?;
     let member = resolve_node(&ring, name)?;
-    let replies = ClusterClient::scope(connector, ClusterClient::poll).await?;
+    let replies = ClusterClient::scope(connector, ClusterClient::poll_with_full_timeout).await?;
     let removal = Removal::new(&ring, member, &replies);
     removal.check(force)?;
     // Printed separately, so that it also appears with --yes.

@@ -1,11 +1,10 @@
-//! Builds node reports for tests. Nodes are numbered from 1.
+//! Builds node reports for the tests of this module and of `ratelimitctl`, which includes this
+//! file. Nodes are numbered from 1.
 
-use distributed_rate_limiter::client::{
+use super::client::overview::{NodeId, NodeReply, NodeReport};
+use super::client::{
     HandOff, NodeState, NodeStatus, ReplicaGroup, ReplicaLink, RingNode, RingStatus,
 };
-
-use super::report::{CounterSample, NodeReply, NodeReport};
-use crate::format::NodeId;
 
 /// The index in a run that stands for no node or replica group.
 pub(crate) const NONE: u16 = u16::MAX;
@@ -40,10 +39,9 @@ pub(crate) fn reply(ring: RingStatus) -> NodeReply {
         node: NodeId(ring.node),
         address: "10.0.0.99:7400".to_owned(),
         result: Ok(NodeReport {
-            rates: CounterSample::new(&ring.load, None).rates_since(None),
             ring,
-            status: None,
             round_trip_us: 500,
+            ..NodeReport::default()
         }),
     }
 }
@@ -68,7 +66,10 @@ pub(crate) fn healthy(count: u16) -> Vec<NodeReply> {
         ring.load.proxied = 10_000;
         ring.load.uptime_ms = 10_000;
         ring.load.unsynced_commits = 3;
-        reply(ring)
+        let mut reply = reply(ring);
+        let rates = &mut reply.result.as_mut().unwrap().rates;
+        (rates.checks, rates.proxied) = (9000, 1000);
+        reply
     };
     members.iter().map(node_reply).collect()
 }
@@ -80,6 +81,7 @@ pub(crate) fn replicated(count: u16) -> Vec<NodeReply> {
         let mut group = ReplicaGroup::default();
         group.replicas = (0..3).map(|i| node_id((index + i) % count + 1)).collect();
         group.in_sync = 0b111;
+        *status_mut(reply) = NodeStatus::default();
         let ring = ring_mut(reply);
         let group_index = |owner| if owner == index { 0 } else { NONE };
         let runs = ring.runs.iter();

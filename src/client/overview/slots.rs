@@ -3,41 +3,41 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use distributed_rate_limiter::client::RingStatus;
 use serde::Serialize;
 
-use crate::format::NodeId;
+use super::format::NodeId;
+use crate::client::RingStatus;
 
 /// Bounds the memory that a bogus response can claim. It is ten times the real number of slots.
 const MAX_SLOTS: usize = 40_960;
 
 /// The owner and the target of each slot. The target is the node that the hash ring selects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct SlotAssignment {
-    pub(crate) owners: Vec<Option<NodeId>>,
-    pub(crate) targets: Vec<Option<NodeId>>,
+pub struct SlotAssignment {
+    pub owners: Vec<Option<NodeId>>,
+    pub targets: Vec<Option<NodeId>>,
 }
 
 /// Consecutive slots with the same owner and target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) struct SlotRange {
-    pub(crate) first: usize,
-    pub(crate) last: usize,
-    pub(crate) owner: Option<NodeId>,
-    pub(crate) target: Option<NodeId>,
+pub struct SlotRange {
+    pub first: usize,
+    pub last: usize,
+    pub owner: Option<NodeId>,
+    pub target: Option<NodeId>,
 }
 
 /// A number of slots whose owner is not their target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) struct SlotMove {
-    pub(crate) from: Option<NodeId>,
-    pub(crate) to: NodeId,
-    pub(crate) slots: u64,
+pub struct SlotMove {
+    pub from: Option<NodeId>,
+    pub to: NodeId,
+    pub slots: u64,
 }
 
 impl SlotAssignment {
     /// Expands the run-length encoding in one node's view.
-    pub(crate) fn from_ring(ring: &RingStatus) -> Self {
+    pub fn from_ring(ring: &RingStatus) -> Self {
         let node = |index: u16| Some(NodeId(ring.nodes.get(usize::from(index))?.node));
         let mut slots = Self::default();
         for &(count, owner, target) in &ring.runs {
@@ -62,11 +62,11 @@ impl SlotAssignment {
         }
     }
 
-    pub(crate) fn slot_count(&self) -> u64 {
+    pub fn slot_count(&self) -> u64 {
         self.owners.len() as u64
     }
 
-    pub(crate) fn owned_by(&self, node: NodeId) -> u64 {
+    pub fn owned_by(&self, node: NodeId) -> u64 {
         count_equal(&self.owners, Some(node))
     }
 
@@ -74,11 +74,11 @@ impl SlotAssignment {
         count_equal(&self.targets, Some(node))
     }
 
-    pub(crate) fn unowned(&self) -> u64 {
+    pub fn unowned(&self) -> u64 {
         count_equal(&self.owners, None)
     }
 
-    pub(crate) fn ranges(&self) -> Vec<SlotRange> {
+    pub fn ranges(&self) -> Vec<SlotRange> {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for (slot, (&owner, &target)) in self.owners.iter().zip(&self.targets).enumerate() {
             match ranges.last_mut() {
@@ -95,7 +95,7 @@ impl SlotAssignment {
     }
 
     /// Returns the pending moves, largest first.
-    pub(crate) fn moves(&self) -> Vec<SlotMove> {
+    pub fn moves(&self) -> Vec<SlotMove> {
         let mut counts = BTreeMap::new();
         for (&owner, &target) in self.owners.iter().zip(&self.targets) {
             if let Some(target) = target
@@ -133,7 +133,7 @@ pub(super) fn most_common<T: PartialEq>(items: impl IntoIterator<Item = T>) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::fixtures::{NONE, node_id, ring};
+    use crate::client::overview::fixtures::{NONE, node_id, ring};
 
     const A: NodeId = NodeId(node_id(1));
     const B: NodeId = NodeId(node_id(2));

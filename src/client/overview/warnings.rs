@@ -3,18 +3,17 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use distributed_rate_limiter::client::{NodeState, StorageHealth};
-
+use super::format::{NodeId, escape, join, number, plural};
 use super::report::{NodeReport, find_member};
 use super::slots::most_common;
 use super::snapshot::{ClusterSnapshot, NodeSummary};
-use crate::format::{NodeId, escape, join, number, plural};
+use crate::client::{NodeState, StorageHealth};
 
 /// Further warnings of the same kind are only counted.
 const MAX_PER_KIND: usize = 8;
 
 /// Returns one line per problem, most severe first.
-pub(crate) fn warnings(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
+pub fn warnings(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     let kinds = [
         cluster
             .unreachable
@@ -55,7 +54,7 @@ fn failed_storage(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 }
 
 /// The alert about slots whose loss nobody has acknowledged, if there are any.
-pub(crate) fn lost_slots_warning(count: u64) -> Option<String> {
+pub fn lost_slots_warning(count: u64) -> Option<String> {
     (count > 0).then(|| {
         format!(
             "{} lost data, including any stored overrides; restore those from an export with \
@@ -160,18 +159,23 @@ fn wrongly_suspected(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     lines
 }
 
+fn knows(report: &NodeReport, node: NodeId) -> bool {
+    find_member(&report.ring, node).is_some()
+}
+
+/// Returns two responding nodes that do not know each other.
+pub(super) fn different_clusters(cluster: &ClusterSnapshot<'_>) -> Option<(NodeId, NodeId)> {
+    let (first, rest) = cluster.reports.split_first()?;
+    let mut rest = rest.iter();
+    let other = rest.find(|other| !knows(first, other.node()) && !knows(other, first.node()))?;
+    Some((first.node(), other.node()))
+}
+
 fn unknown_members(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
-    let knows = |report: &NodeReport, node: NodeId| find_member(&report.ring, node).is_some();
     let mut lines = Vec::new();
-    if let Some((first, rest)) = cluster.reports.split_first()
-        && let Some(other) = rest
-            .iter()
-            .find(|other| !knows(first, other.node()) && !knows(other, first.node()))
-    {
+    if let Some((one, other)) = different_clusters(cluster) {
         lines.push(format!(
-            "{} and {} are in different clusters; were both started with --create?",
-            first.node(),
-            other.node()
+            "{one} and {other} are in different clusters; were both started with --create?"
         ));
     }
     for report in &cluster.reports {
@@ -198,7 +202,7 @@ fn serving_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     cluster.nodes.iter().filter_map(warn).collect()
 }
 
-fn policy_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
+pub(super) fn policy_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     let nodes = cluster.nodes.iter();
     let nodes = nodes.filter(|node| node.report.is_some() && node.policies.is_known());
     let Some(common) = most_common(nodes.clone().map(|node| node.policies)) else {
@@ -216,8 +220,8 @@ fn policy_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::NodeReply;
-    use crate::cluster::fixtures::{NONE, healthy, reply, ring, ring_mut, status_mut};
+    use crate::client::overview::NodeReply;
+    use crate::client::overview::fixtures::{NONE, healthy, reply, ring, ring_mut, status_mut};
 
     /// Applies `change` to a healthy cluster of three nodes and checks the outcome.
     #[track_caller]

@@ -1,12 +1,15 @@
 //! `top`: a live dashboard. One thread polls the cluster while the main thread draws and reads
 //! keys.
 
+mod traffic;
+
 use std::io::{self, IsTerminal};
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError};
 use std::thread;
 use std::time::Duration;
 
+use distributed_rate_limiter::client::Admin;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::Stylize;
@@ -18,6 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use self::traffic::Traffic;
 use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary, warnings};
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, Exit};
@@ -29,8 +33,12 @@ Examples:
   ratelimitctl top
   ratelimitctl top --endpoint limits-1.example:7400,limits-2.example:7400
 
-Polls every node once a second. Scroll with the arrow keys, PageUp, PageDown, Home and End. Quit
-with q, Esc or Ctrl-C. In scripts, use `ring --watch -o json` instead.
+Polls every node once a second. Latency and the rates of policies are those of the latest 5 seconds,
+and the keys are those that `hot` lists. Unavailable checks have failed or were answered by their
+policy's on_failure.
+
+Scroll through the nodes with the arrow keys, PageUp, PageDown, Home and End. Quit with q, Esc or
+Ctrl-C. In scripts, use `ring --watch -o json` and `hot -o json` instead.
 
 Requires an admin certificate.";
 
@@ -38,6 +46,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for a key before redrawing.
 const INPUT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// With fewer lines between the title and the footer, only the nodes are shown.
+const MIN_HEIGHT_FOR_TRAFFIC: u16 = 14;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -52,11 +63,8 @@ pub(crate) fn run(connector: &Connector, output: Output) -> Result<Exit, CliErro
         return Err(CliError::message(Exit::Usage, "top requires a terminal").hint(hint));
     }
     // Poll before taking over the terminal, so that an unreachable cluster is an ordinary error.
-    let first = block_on(ClusterClient::scope(
-        connector,
-        ClusterClient::poll_with_rates,
-    ))?;
-    let mut screen = Screen::new(&first);
+    let first = block_on(ClusterClient::scope(connector, Dashboard::poll))?;
+    let mut screen = Screen::new(first);
     let (updates_tx, updates) = mpsc::sync_channel(1);
     let quit = Notify::new();
     thread::scope(|scope| {
@@ -79,13 +87,13 @@ async fn poll_until_quit(
     quit: &Notify,
 ) -> Result<Exit, CliError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(CliError::internal)?;
-    let mut hangup = signal(SignalKind::hangup()).map_err(CliError::internal)?;
+    // SIGHUP must end the process, because crossterm spins forever on a closed terminal.
     ClusterClient::scope(connector, async |cluster| {
         let poll_forever = async {
             loop {
-                let replies = cluster.poll_with_rates().await;
+                let update = Dashboard::poll(cluster).await;
                 // If the UI is behind, it can skip this update.
-                updates.try_send(replies.map(|r| Dashboard::new(&r))).ok();
+                updates.try_send(update).ok();
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -93,7 +101,6 @@ async fn poll_until_quit(
             () = poll_forever => {}
             () = quit.notified() => {}
             _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
         }
     })
     .await;
@@ -153,6 +160,7 @@ struct Dashboard {
     nodes: Vec<DashboardRow>,
     /// Hand-offs and warnings, shown below the nodes.
     notes: Vec<String>,
+    traffic: Traffic,
 }
 
 #[derive(Debug)]
@@ -163,7 +171,17 @@ struct DashboardRow {
 }
 
 impl Dashboard {
-    fn new(replies: &[NodeReply]) -> Self {
+    async fn poll(cluster: &mut ClusterClient<'_>) -> Update {
+        let replies = cluster.poll_with_rates().await?;
+        let request = async |admin: &Admin| Ok((admin.activity(1).await?, admin.hot_keys().await?));
+        let traffic = cluster.request_each(replies.clone(), request).await?;
+        let traffic: Vec<_> = (traffic.into_iter())
+            .filter_map(|reply| reply.result.ok())
+            .collect();
+        Ok(Self::new(&replies, Traffic::new(&traffic)))
+    }
+
+    fn new(replies: &[NodeReply], traffic: Traffic) -> Self {
         let cluster = ClusterSnapshot::new(replies);
         let reports = || cluster.reports.iter();
         let checks = reports()
@@ -196,6 +214,7 @@ impl Dashboard {
             ),
             nodes: cluster.nodes.iter().map(DashboardRow::new).collect(),
             notes,
+            traffic,
         }
     }
 
@@ -210,9 +229,7 @@ impl Dashboard {
         let row = |cells: &[String]| {
             let cells = COLUMNS.iter().zip(cells).filter(|(column, _)| fits(column));
             Row::new(cells.map(|(column, text)| {
-                let width = usize::from(column.width);
-                let ellipsis = usize::from(text.chars().count() > width);
-                Line::from(escape_truncated(text, width - ellipsis)).alignment(column.alignment)
+                Line::from(ellipsize(text, column.width)).alignment(column.alignment)
             }))
         };
         let rows = nodes.map(|node| {
@@ -228,6 +245,13 @@ impl Dashboard {
         let notes = self.notes[first_note..].join("\n");
         frame.render_widget(Paragraph::new(notes), notes_area);
     }
+}
+
+/// Escapes `text`, and ends it with an ellipsis if it has more than `width` characters.
+fn ellipsize(text: &str, width: u16) -> String {
+    let (text, width) = (escape(text), usize::from(width));
+    let ellipsis = usize::from(text.chars().count() > width);
+    escape_truncated(&text, width.saturating_sub(ellipsis))
 }
 
 impl DashboardRow {
@@ -271,9 +295,9 @@ struct Screen {
 }
 
 impl Screen {
-    fn new(replies: &[NodeReply]) -> Self {
+    fn new(dashboard: Dashboard) -> Self {
         Self {
-            dashboard: Dashboard::new(replies),
+            dashboard,
             error: None,
             viewport: Viewport::default(),
         }
@@ -319,6 +343,10 @@ impl Screen {
         frame.render_widget(Line::from(title).bold(), title_area);
 
         let rows = self.dashboard.nodes.len() + self.dashboard.notes.len();
+        let (body, traffic_area) = self.split_body(body, rows);
+        if !traffic_area.is_empty() {
+            self.dashboard.traffic.draw(frame, traffic_area);
+        }
         // The table header does not scroll.
         let height = usize::from(body.height.saturating_sub(1));
         let visible = self.viewport.resize(rows, height);
@@ -330,6 +358,19 @@ impl Screen {
         };
         self.dashboard.draw(visible, frame, body);
         frame.render_widget(Line::from(footer).dim(), footer_area);
+    }
+
+    /// Returns the areas of the `rows` of nodes and notes, and of the traffic. The nodes give way
+    /// only beyond half of the lines.
+    fn split_body(&self, body: Rect, rows: usize) -> (Rect, Rect) {
+        if body.height < MIN_HEIGHT_FOR_TRAFFIC {
+            return (body, Rect::ZERO);
+        }
+        let spare = body.height.saturating_sub(self.dashboard.traffic.height());
+        let wanted = u16::try_from(rows + 1).unwrap_or(u16::MAX);
+        let height = wanted.min(spare.max(body.height / 2));
+        let [nodes, traffic] = Layout::vertical([height, body.height - height]).areas(body);
+        (nodes, traffic)
     }
 }
 
@@ -370,12 +411,46 @@ impl Viewport {
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::client::{
+        ActivitySample, HotKey, HotKeys, NodeActivity, PolicyActivity,
+    };
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
     use ratatui::buffer::Cell;
 
     use super::*;
     use crate::cluster::fixtures::{hand_off, healthy, ring_mut};
+
+    /// One node's traffic: 30 policies and a flood of `api`, next to a few denied logins.
+    fn node_traffic() -> (NodeActivity, HotKeys) {
+        let (mut activity, mut hot) = (NodeActivity::default(), HotKeys::default());
+        let mut sample = ActivitySample::default();
+        for n in 0..30 {
+            let mut policy = PolicyActivity::default();
+            policy.policy = format!("policy-{n}");
+            policy.checks.allowed = 500 * n;
+            policy.checks.unavailable = u64::from(n == 29);
+            sample.checks += policy.checks;
+            activity.policies.push(policy);
+
+            let mut key = HotKey::default();
+            (key.policy, key.key, key.checks) = ("api".into(), format!("key-{n}"), 1000 * n);
+            hot.requested.push(key.clone());
+            if n == 0 {
+                (key.policy, key.key, key.checks) = ("login".into(), "\x1b[2Jeve".into(), 25);
+            }
+            hot.denied.push(key);
+        }
+        (sample.span_ms, hot.span_ms) = (5000, 75_000);
+        sample.latencies = vec![(200, 60), (2000, 39), (500_000, 1)];
+        activity.samples.push(sample);
+        (activity, hot)
+    }
+
+    fn new_screen(replies: &[NodeReply]) -> Screen {
+        let traffic = Traffic::new(&[node_traffic(), node_traffic()]);
+        Screen::new(Dashboard::new(replies, traffic))
+    }
 
     fn draw(screen: &mut Screen, width: u16, height: u16) -> Vec<String> {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
@@ -420,12 +495,41 @@ mod tests {
             "",
             "q: quit",
         ];
-        assert_eq!(draw(&mut Screen::new(&replies), 80, 12), expected);
+        assert_eq!(draw(&mut new_screen(&replies), 80, 12), expected);
+    }
+
+    #[test]
+    fn latency_policies_and_keys_fit_into_80_by_24() {
+        let lines = draw(&mut new_screen(&healthy(3)), 80, 24);
+        let words = |line: &String| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        let lines: Vec<_> = lines.iter().map(words).collect();
+        let expected = [
+            "",
+            "latency p50 ≤ 200 µs p99 ≤ 2 ms",
+            "POLICY ALLOWED/S DENIED/S UNAVAILABLE/S",
+            "(all) 87,000 0 <1",
+            "policy-29 5,800 0 <1",
+            "policy-28 5,600 0 0",
+            "policy-27 5,400 0 0",
+            "policy-26 5,200 0 0",
+            "policy-25 5,000 0 0",
+            "",
+            "MOST DENIED POLICY LAST 75 s MOST REQUESTED POLICY LAST 75 s",
+            "key-29 api 58,000 key-29 api 58,000",
+            "key-28 api 56,000 key-28 api 56,000",
+            "key-27 api 54,000 key-27 api 54,000",
+            "key-26 api 52,000 key-26 api 52,000",
+            "key-25 api 50,000 key-25 api 50,000",
+            "\\u{1b}[2Jeve login 50 key-24 api 48,000",
+            "q: quit",
+        ];
+        assert!(lines[5].starts_with("00000003"), "{lines:#?}");
+        assert_eq!(lines[6..], expected);
     }
 
     #[test]
     fn a_long_list_scrolls_under_a_fixed_header() {
-        let mut screen = Screen::new(&healthy(30));
+        let mut screen = new_screen(&healthy(30));
         for (key, shows_first, shows_last) in [
             (KeyCode::Null, true, false),
             (KeyCode::End, false, true),
@@ -450,7 +554,7 @@ mod tests {
         ] {
             let mut replies = healthy(1);
             ring_mut(&mut replies[0]).nodes[0].address = address.into();
-            let lines = draw(&mut Screen::new(&replies), 80, 12);
+            let lines = draw(&mut new_screen(&replies), 80, 12);
             assert!(lines[3].contains(expected), "{lines:?}");
         }
     }
@@ -459,7 +563,7 @@ mod tests {
     fn draws_in_a_terminal_of_any_size() {
         for count in [1, 3, 30] {
             for (width, height) in [(1, 1), (20, 5), (60, 24), (100, 24), (200, 60)] {
-                let lines = draw(&mut Screen::new(&healthy(count)), width, height);
+                let lines = draw(&mut new_screen(&healthy(count)), width, height);
                 assert_eq!(lines.len(), usize::from(height));
                 if width >= 60 {
                     assert!(lines[0].contains("checks/s"), "{lines:?}");
@@ -472,7 +576,7 @@ mod tests {
 
     #[test]
     fn a_failed_poll_keeps_the_previous_table() {
-        let mut screen = Screen::new(&healthy(1));
+        let mut screen = new_screen(&healthy(1));
         screen.error = Some("no node is reachable".into());
         let lines = draw(&mut screen, 60, 8);
         assert_eq!(lines[0], "update failed: no node is reachable");

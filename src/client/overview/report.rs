@@ -2,27 +2,27 @@
 
 use std::fmt;
 
-use distributed_rate_limiter::client::{NodeLoad, NodeState, NodeStatus, RingNode, RingStatus};
 use serde::Serialize;
 
-use crate::format::{NodeId, escape, per_second};
+use super::format::{NodeId, escape, per_second};
+use crate::client::{NodeLoad, NodeState, NodeStatus, RingNode, RingStatus};
 
 /// One node's reply to a request that was sent to all nodes.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeReply<T = NodeReport> {
-    pub(crate) node: NodeId,
+pub struct NodeReply<T = NodeReport> {
+    pub node: NodeId,
     /// The node's advertised address.
-    pub(crate) address: String,
+    pub address: String,
     /// The response, or the reason why there was none.
-    pub(crate) result: Result<T, String>,
+    pub result: Result<T, String>,
 }
 
 impl<T> NodeReply<T> {
-    pub(crate) fn response(&self) -> Option<&T> {
+    pub fn response(&self) -> Option<&T> {
         self.result.as_ref().ok()
     }
 
-    pub(crate) fn unreachable(&self) -> Option<UnreachableNode> {
+    pub fn unreachable(&self) -> Option<UnreachableNode> {
         let reason = self.result.as_ref().err()?;
         Some(UnreachableNode {
             node: self.node,
@@ -33,7 +33,7 @@ impl<T> NodeReply<T> {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct UnreachableNode {
+pub struct UnreachableNode {
     node: NodeId,
     address: String,
     reason: String,
@@ -48,44 +48,44 @@ impl fmt::Display for UnreachableNode {
 
 /// A node's view of the ring, and its own status.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NodeReport {
-    pub(crate) ring: RingStatus,
+pub struct NodeReport {
+    pub ring: RingStatus,
     /// `None` if that request failed.
-    pub(crate) status: Option<NodeStatus>,
-    pub(crate) round_trip_us: u64,
-    pub(crate) rates: CheckCounts,
+    pub status: Option<NodeStatus>,
+    pub round_trip_us: u64,
+    pub rates: CheckRates,
 }
 
 impl NodeReport {
-    pub(crate) const fn node(&self) -> NodeId {
+    pub const fn node(&self) -> NodeId {
         NodeId(self.ring.node)
     }
 }
 
 /// Numbers of checks, either in total or per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct CheckCounts {
+pub struct CheckRates {
     /// Decided by this node.
-    pub(crate) checks: u64,
+    pub checks: u64,
     /// Forwarded to the owner.
-    pub(crate) proxied: u64,
-    pub(crate) degraded: u64,
-    pub(crate) grants: u64,
-    pub(crate) denials: u64,
+    pub proxied: u64,
+    pub degraded: u64,
+    pub grants: u64,
+    pub denials: u64,
 }
 
 /// A node's totals at one point of its uptime.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CounterSample {
     uptime_ms: u64,
-    totals: CheckCounts,
+    totals: CheckRates,
 }
 
 impl CounterSample {
     pub(super) fn new(load: &NodeLoad, status: Option<&NodeStatus>) -> Self {
         Self {
             uptime_ms: load.uptime_ms,
-            totals: CheckCounts {
+            totals: CheckRates {
                 checks: load.checks,
                 proxied: load.proxied,
                 degraded: load.degraded,
@@ -97,14 +97,14 @@ impl CounterSample {
 
     /// Returns the rates since `previous`. If there is no previous sample or the node has restarted
     /// since, returns the rates since its start.
-    pub(super) fn rates_since(&self, previous: Option<Self>) -> CheckCounts {
+    pub(super) fn rates_since(&self, previous: Option<Self>) -> CheckRates {
         let previous = previous
             .filter(|previous| previous.uptime_ms < self.uptime_ms)
             .unwrap_or_default();
         let elapsed_ms = self.uptime_ms - previous.uptime_ms;
         let rate = |now: u64, before: u64| per_second(now.saturating_sub(before), elapsed_ms);
         let (now, before) = (self.totals, previous.totals);
-        CheckCounts {
+        CheckRates {
             checks: rate(now.checks, before.checks),
             proxied: rate(now.proxied, before.proxied),
             degraded: rate(now.degraded, before.degraded),
@@ -115,11 +115,11 @@ impl CounterSample {
 }
 
 /// Returns whether a node is no longer a member. The ring lists such nodes forever.
-pub(crate) const fn has_departed(state: NodeState) -> bool {
+pub const fn has_departed(state: NodeState) -> bool {
     matches!(state, NodeState::Left | NodeState::Removed)
 }
 
-pub(crate) fn find_member(ring: &RingStatus, node: NodeId) -> Option<&RingNode> {
+pub fn find_member(ring: &RingStatus, node: NodeId) -> Option<&RingNode> {
     ring.nodes.iter().find(|member| member.node == node.0)
 }
 
@@ -143,14 +143,14 @@ mod tests {
             // No time has passed.
             (Some(now), 500, 10),
         ] {
-            let expected = CheckCounts {
+            let expected = CheckRates {
                 checks,
                 proxied,
-                ..CheckCounts::default()
+                ..CheckRates::default()
             };
             assert_eq!(now.rates_since(previous), expected, "{previous:?}");
         }
         let at_start = CounterSample::default().rates_since(None);
-        assert_eq!(at_start, CheckCounts::default());
+        assert_eq!(at_start, CheckRates::default());
     }
 }

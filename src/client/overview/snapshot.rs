@@ -2,30 +2,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use distributed_rate_limiter::client::{HandOff, NodeState};
-
+use super::format::{NodeId, PolicyHash, escape};
 use super::redundancy::Redundancy;
 use super::report::{NodeReply, NodeReport, UnreachableNode, find_member, has_departed};
 use super::slots::{SlotAssignment, most_common};
-use crate::format::{NodeId, PolicyHash};
+use crate::client::{HandOff, NodeState};
 
 /// The cluster as most of its nodes see it.
 #[derive(Debug)]
-pub(crate) struct ClusterSnapshot<'a> {
+pub struct ClusterSnapshot<'a> {
     /// The reports of the nodes that responded.
-    pub(crate) reports: Vec<&'a NodeReport>,
+    pub reports: Vec<&'a NodeReport>,
     /// The slots according to each of `reports`.
-    pub(crate) views: Vec<SlotAssignment>,
-    pub(crate) unreachable: Vec<UnreachableNode>,
+    pub views: Vec<SlotAssignment>,
+    pub unreachable: Vec<UnreachableNode>,
     /// Sorted by address. Includes departed nodes only while they own slots.
-    pub(crate) nodes: Vec<NodeSummary<'a>>,
-    pub(crate) slots: SlotAssignment,
-    pub(crate) hand_offs: Vec<&'a HandOff>,
-    pub(crate) redundancy: Redundancy,
+    pub nodes: Vec<NodeSummary<'a>>,
+    pub slots: SlotAssignment,
+    pub hand_offs: Vec<&'a HandOff>,
+    pub redundancy: Redundancy,
 }
 
 impl<'a> ClusterSnapshot<'a> {
-    pub(crate) fn new(replies: &'a [NodeReply]) -> Self {
+    pub fn new(replies: &'a [NodeReply]) -> Self {
         let reports: Vec<_> = replies.iter().filter_map(NodeReply::response).collect();
         let views: Vec<_> = reports
             .iter()
@@ -55,8 +54,14 @@ impl<'a> ClusterSnapshot<'a> {
         }
     }
 
+    /// Returns a node's [name](NodeSummary::name).
+    pub fn name(&self, id: NodeId) -> String {
+        let node = self.nodes.iter().find(|node| node.id == id);
+        node.map_or_else(|| id.to_string(), NodeSummary::name)
+    }
+
     /// Returns whether all nodes responded and agree on the owner of every slot.
-    pub(crate) fn is_consistent(&self) -> bool {
+    pub fn is_consistent(&self) -> bool {
         let agrees = |view: &SlotAssignment| view.owners == self.slots.owners;
         self.unreachable.is_empty() && self.views.iter().all(agrees)
     }
@@ -64,18 +69,18 @@ impl<'a> ClusterSnapshot<'a> {
 
 /// One node, according to its own report or else to most other nodes.
 #[derive(Debug)]
-pub(crate) struct NodeSummary<'a> {
-    pub(crate) id: NodeId,
-    pub(crate) address: String,
+pub struct NodeSummary<'a> {
+    pub id: NodeId,
+    pub address: String,
     /// `None` if no ring lists the node.
-    pub(crate) state: Option<NodeState>,
-    pub(crate) boots: u64,
-    pub(crate) weight: u32,
-    pub(crate) policies: PolicyHash,
-    pub(crate) slots: u64,
-    pub(crate) target_slots: u64,
+    pub state: Option<NodeState>,
+    pub boots: u64,
+    pub weight: u32,
+    pub policies: PolicyHash,
+    pub slots: u64,
+    pub target_slots: u64,
     /// `None` if the node did not respond.
-    pub(crate) report: Option<&'a NodeReport>,
+    pub report: Option<&'a NodeReport>,
 }
 
 impl<'a> NodeSummary<'a> {
@@ -107,7 +112,16 @@ impl<'a> NodeSummary<'a> {
         }
     }
 
-    pub(crate) fn state_name(&self) -> &'static str {
+    /// Returns the address for display, or the ID if that is unknown.
+    pub fn name(&self) -> String {
+        if self.address.is_empty() {
+            self.id.to_string()
+        } else {
+            escape(&self.address)
+        }
+    }
+
+    pub fn state_name(&self) -> &'static str {
         self.state.map_or("unknown", NodeState::as_str)
     }
 }
@@ -149,7 +163,7 @@ fn natural_sort_key(mut text: &str) -> Vec<(u64, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::fixtures::{hand_off, healthy, node_id, ring_mut};
+    use crate::client::overview::fixtures::{hand_off, healthy, node_id, ring_mut};
 
     #[test]
     fn a_healthy_cluster_is_consistent_and_sorted_by_address() {

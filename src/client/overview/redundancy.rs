@@ -3,11 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use distributed_rate_limiter::client::{ReplicaGroup, RingReplicas};
-
+use super::format::{NodeId, join, plural};
 use super::report::{NodeReply, NodeReport, has_departed};
 use super::slots::{SlotAssignment, most_common};
-use crate::format::{NodeId, join, plural};
+use crate::client::{ReplicaGroup, RingReplicas};
 
 /// A message names at most this many nodes or pairs, and counts the rest.
 const MAX_LISTED: usize = 3;
@@ -19,21 +18,23 @@ const NO_REDUNDANCY: &str = "if a node fails, its keys are unavailable until it 
 /// A slot survives the loss of a node if a quorum of in-sync replicas remains. Lagging replicas do
 /// not count, even though they may catch up soon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Redundancy {
+pub struct Redundancy {
     /// The configured number of replicas, or 0 if no node reported it.
-    pub(crate) wanted: u8,
+    pub wanted: u8,
     /// The number of replicas that the current members allow.
-    pub(crate) possible: u8,
+    pub possible: u8,
     /// Nodes that accept slots.
-    pub(crate) members: u32,
+    pub members: u32,
     slot_count: u64,
-    /// Served slots with fewer in-sync replicas than `wanted`.
-    pub(crate) under_replicated: u64,
+    /// Served slots with fewer in-sync replicas than `possible`.
+    pub under_replicated: u64,
     /// Slots that no responding node serves.
-    pub(crate) unserved: u64,
-    pub(crate) without_quorum: u64,
+    pub unserved: u64,
+    pub without_quorum: u64,
     /// For each node, the number of slots that its loss would stop, if any.
-    pub(crate) critical_slots: BTreeMap<NodeId, u64>,
+    pub critical_slots: BTreeMap<NodeId, u64>,
+    served_by_node: BTreeMap<NodeId, u64>,
+    unserved_by_owner: BTreeMap<Option<NodeId>, u64>,
     has_unreachable_nodes: bool,
     /// Pairs of responding members whose replication stream is down.
     disconnected: BTreeSet<(NodeId, NodeId)>,
@@ -57,25 +58,34 @@ impl Redundancy {
             disconnected: disconnected_pairs(&reports),
             ..Self::default()
         };
-        if this.wanted == 0 {
-            return this;
-        }
         let mut groups = vec![None; slots.owners.len()];
         for report in &reports {
             for (slot, group) in served_slots(&report.ring.replicas, groups.len()) {
                 // If two nodes claim to serve a slot, believe the one that most call its owner.
                 if groups[slot].is_none() || slots.owners[slot] == Some(report.node()) {
-                    groups[slot] = Some(group);
+                    groups[slot] = Some((report.node(), group));
                 }
             }
         }
-        for group in groups {
-            match group {
-                Some(group) => this.add_served_slot(group),
-                None => this.unserved += 1,
+        for (group, &owner) in groups.into_iter().zip(&slots.owners) {
+            if let Some((node, group)) = group {
+                *this.served_by_node.entry(node).or_default() += 1;
+                this.add_served_slot(group);
+            } else {
+                *this.unserved_by_owner.entry(owner).or_default() += 1;
+                this.unserved += u64::from(this.wanted > 0);
             }
         }
         this
+    }
+
+    pub(super) fn served_by(&self, node: NodeId) -> u64 {
+        self.served_by_node.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Returns how many slots of `owner` no responding node lists as served.
+    pub(super) fn unserved_of(&self, owner: Option<NodeId>) -> u64 {
+        self.unserved_by_owner.get(&owner).copied().unwrap_or(0)
     }
 
     fn add_served_slot(&mut self, group: &ReplicaGroup) {
@@ -84,7 +94,7 @@ impl Redundancy {
             .filter(|(bit, _)| group.in_sync & (1 << bit) != 0)
             .map(|(_, node)| NodeId(*node))
             .collect();
-        if in_sync.len() < usize::from(self.wanted) {
+        if in_sync.len() < usize::from(self.possible) {
             self.under_replicated += 1;
         }
         let quorum = group.replicas.len() / 2 + 1;
@@ -96,7 +106,7 @@ impl Redundancy {
     }
 
     /// Returns whether every slot would survive the loss of any one node.
-    pub(crate) fn tolerates_node_loss(&self) -> bool {
+    pub fn tolerates_node_loss(&self) -> bool {
         self.wanted > 1
             && self.unserved == 0
             && self.without_quorum == 0
@@ -104,7 +114,7 @@ impl Redundancy {
     }
 
     /// Describes the fault tolerance in one line, calling each node by `name`.
-    pub(crate) fn summary(&self, name: impl Fn(NodeId) -> String) -> String {
+    pub fn summary(&self, name: impl Fn(NodeId) -> String) -> String {
         let mut parts = Vec::new();
         if self.unserved > 0 {
             let node = if self.has_unreachable_nodes {
@@ -136,10 +146,17 @@ impl Redundancy {
         })
     }
 
-    pub(crate) fn disconnection_warning(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
+    pub fn disconnection_warning(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
+        let pairs = self.disconnected_pairs(name)?;
+        Some(format!(
+            "replication is down between {pairs}; see their logs"
+        ))
+    }
+
+    pub(super) fn disconnected_pairs(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
         let pairs = self.disconnected.iter();
         let pairs = abbreviate(pairs.map(|&(a, b)| format!("{} and {}", name(a), name(b))));
-        (!pairs.is_empty()).then(|| format!("replication is down between {pairs}; see their logs"))
+        (!pairs.is_empty()).then_some(pairs)
     }
 
     fn describe_served_slots(&self, name: impl Fn(NodeId) -> String, all_served: bool) -> String {
@@ -175,7 +192,7 @@ impl Redundancy {
     }
 }
 
-fn abbreviate(items: impl ExactSizeIterator<Item = String>) -> String {
+pub(super) fn abbreviate(items: impl ExactSizeIterator<Item = String>) -> String {
     let omitted = items.len().saturating_sub(MAX_LISTED);
     let more = (omitted > 0).then(|| format!("… and {omitted} more"));
     join(items.take(MAX_LISTED).chain(more), ", ")
@@ -217,11 +234,11 @@ fn served_slots(replicas: &RingReplicas, slot_count: usize) -> Vec<(usize, &Repl
 
 #[cfg(test)]
 mod tests {
-    use distributed_rate_limiter::client::NodeState;
+    use crate::client::NodeState;
 
     use super::*;
-    use crate::cluster::ClusterSnapshot;
-    use crate::cluster::fixtures::{NONE, disconnect, healthy, replicated, ring_mut};
+    use crate::client::overview::ClusterSnapshot;
+    use crate::client::overview::fixtures::{NONE, disconnect, healthy, replicated, ring_mut};
 
     fn redundancy(replies: &[NodeReply]) -> Redundancy {
         ClusterSnapshot::new(replies).redundancy

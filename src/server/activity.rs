@@ -1,0 +1,237 @@
+//! Counts checks by policy and outcome, as their callers see them.
+//!
+//! A check is counted when its result is final, and only by the node that its caller is connected
+//! to. So it counts once in the cluster, however often nodes forward or retry it, and a grant that
+//! is replaced because it did not become durable counts as unavailable. The engine's metrics count
+//! decisions where they are made instead.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use std::{iter, mem};
+
+use crossbeam::utils::CachePadded;
+use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
+
+use crate::engine::{CheckResult, INLINE_POLICIES_LABEL};
+use crate::policy::MAX_POLICY_NAME_BYTES;
+use crate::protocol::admin::{ActivitySample, CheckCounts, PolicyActivity};
+use crate::protocol::client::{
+    CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+};
+use crate::protocol::error::WireError;
+use crate::telemetry::{BUCKET_BOUNDS_US, Histogram, STRIPES, thread_stripe};
+
+/// The checks of any further policies count only in the total. Busy policies are rarely among
+/// those, because they appear early in each sample.
+const MAX_POLICIES_PER_STRIPE: usize = 16_384;
+
+type PolicyName = SmallVec<[u8; 32]>;
+
+/// How a check ended. See [`CheckCounts`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CheckOutcome {
+    Allowed,
+    Denied,
+    Unavailable,
+    /// The caller is at fault, so it is not counted.
+    Invalid,
+}
+
+impl CheckOutcome {
+    #[inline]
+    pub(super) const fn of(result: &CheckResult) -> Self {
+        match result {
+            Ok(decision) => Self::of_decision(decision),
+            Err(error) => Self::of_error(error),
+        }
+    }
+
+    pub(super) const fn of_reservation(response: &ResponseBody) -> Self {
+        match response {
+            ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
+                Self::of_decision(decision)
+            }
+            ResponseBody::Failed(error) => Self::of_error(error),
+            _ => Self::Invalid,
+        }
+    }
+
+    const fn of_decision(decision: &WireDecision) -> Self {
+        match decision.source {
+            WireSource::Degraded => Self::Unavailable,
+            _ if decision.allowed => Self::Allowed,
+            _ => Self::Denied,
+        }
+    }
+
+    pub(super) const fn of_error(error: &WireError) -> Self {
+        match error {
+            WireError::CostAboveLimit { .. } => Self::Denied,
+            WireError::Overloaded { .. } | WireError::DeadlineExceeded | WireError::Unavailable => {
+                Self::Unavailable
+            }
+            _ if error.is_outage() => Self::Unavailable,
+            _ => Self::Invalid,
+        }
+    }
+}
+
+/// The policies of a request's checks, as runs of `(name, checks)`. They outlive the buffer that
+/// the request borrows from. Empty if the request is not counted.
+#[derive(Debug, Clone, Default)]
+pub(super) struct CheckPolicies(SmallVec<[(PolicyName, usize); 1]>);
+
+impl CheckPolicies {
+    #[inline]
+    pub(super) fn of(checks: &[CheckRequest<'_>]) -> Self {
+        let mut policies = Self::default();
+        for check in checks {
+            let name = match check.target.policy {
+                PolicyRef::Named(name) if name.len() <= MAX_POLICY_NAME_BYTES => name.as_bytes(),
+                PolicyRef::Named(_) => &[],
+                PolicyRef::Inline { .. } => INLINE_POLICIES_LABEL.as_bytes(),
+            };
+            match policies.0.last_mut() {
+                Some((last, count)) if last.as_slice() == name => *count += 1,
+                _ => policies.0.push((PolicyName::from_slice(name), 1)),
+            }
+        }
+        policies
+    }
+
+    /// Reservations and leases are the only commands that count as a check.
+    pub(super) fn of_command(command: &RequestBody<'_>) -> Self {
+        Self::of(command.claimed_check().map_or(&[], std::slice::from_ref))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// The node's traffic since it was last [taken](Self::take). Each thread has its own stripe.
+#[derive(Debug, Default)]
+pub(crate) struct ActivityRecorder([CachePadded<Mutex<ActivityStripe>>; STRIPES]);
+
+impl ActivityRecorder {
+    /// Locks the calling thread's stripe.
+    pub(super) fn stripe(&self) -> MutexGuard<'_, ActivityStripe> {
+        self.0[thread_stripe()].lock()
+    }
+
+    /// Starts a call whose checks count as unavailable unless it is finished.
+    pub(super) const fn start_call(&self, policies: CheckPolicies) -> InFlightCall<'_> {
+        InFlightCall {
+            recorder: self,
+            policies,
+        }
+    }
+
+    /// Returns and resets the counts. The sample's times are zero.
+    ///
+    /// The policies are those that were named in requests, sorted by name. They need not exist,
+    /// because an overloaded node rejects a request without validating it.
+    pub(crate) fn take(&self) -> (ActivitySample, Vec<PolicyActivity>) {
+        let mut checks = CheckCounts::default();
+        let mut by_policy: BTreeMap<PolicyName, CheckCounts> = BTreeMap::new();
+        let mut latencies: BTreeMap<u64, u64> = BTreeMap::new();
+        for stripe in &self.0 {
+            let stripe = mem::take(&mut *stripe.lock());
+            checks += stripe.total;
+            for (name, counts) in stripe.by_policy {
+                *by_policy.entry(name).or_default() += counts;
+            }
+            for (bucket, count) in stripe.latencies.snapshot().counts.into_iter().enumerate() {
+                if count > 0 {
+                    // The unbounded bucket joins the one before it.
+                    let bound = BUCKET_BOUNDS_US[bucket.min(BUCKET_BOUNDS_US.len() - 1)];
+                    *latencies.entry(bound).or_default() += count;
+                }
+            }
+        }
+        let sample = ActivitySample {
+            checks,
+            latencies: latencies.into_iter().collect(),
+            ..ActivitySample::default()
+        };
+        let policies = by_policy.into_iter().map(|(name, checks)| PolicyActivity {
+            policy: String::from_utf8_lossy(&name).into_owned(),
+            checks,
+        });
+        (sample, policies.collect())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ActivityStripe {
+    total: CheckCounts,
+    by_policy: BTreeMap<PolicyName, CheckCounts>,
+    latencies: Histogram,
+}
+
+impl ActivityStripe {
+    /// Counts the checks of one request. `outcomes` has one item for each, in order.
+    #[inline]
+    pub(super) fn record(
+        &mut self,
+        policies: &CheckPolicies,
+        outcomes: impl IntoIterator<Item = CheckOutcome>,
+    ) {
+        let mut outcomes = outcomes.into_iter();
+        for (name, checks) in &policies.0 {
+            let mut counts = CheckCounts::default();
+            for outcome in outcomes.by_ref().take(*checks) {
+                match outcome {
+                    CheckOutcome::Allowed => counts.allowed += 1,
+                    CheckOutcome::Denied => counts.denied += 1,
+                    CheckOutcome::Unavailable => counts.unavailable += 1,
+                    CheckOutcome::Invalid => {}
+                }
+            }
+            self.total += counts;
+            if let Some(sum) = self.by_policy.get_mut(name) {
+                *sum += counts;
+            } else if counts.total() > 0 && self.by_policy.len() < MAX_POLICIES_PER_STRIPE {
+                self.by_policy.insert(name.clone(), counts);
+            }
+        }
+    }
+
+    /// Records that `requests` with checks were answered after `latency`.
+    pub(super) fn record_latency(&self, requests: usize, latency: Duration) {
+        self.latencies.record_many(requests as u64, latency);
+    }
+}
+
+/// Checks whose caller is waiting. Dropping it counts them as unavailable: they were shed, or the
+/// caller has given up, as Envoy does after its timeout.
+#[derive(Debug)]
+pub(super) struct InFlightCall<'a> {
+    recorder: &'a ActivityRecorder,
+    policies: CheckPolicies,
+}
+
+impl InFlightCall<'_> {
+    pub(super) fn finish(
+        mut self,
+        outcomes: impl IntoIterator<Item = CheckOutcome>,
+        latency: Duration,
+    ) {
+        let policies = mem::take(&mut self.policies);
+        if !policies.is_empty() {
+            let mut stripe = self.recorder.stripe();
+            stripe.record(&policies, outcomes);
+            stripe.record_latency(1, latency);
+        }
+    }
+}
+
+impl Drop for InFlightCall<'_> {
+    fn drop(&mut self) {
+        if !self.policies.is_empty() {
+            let outcomes = iter::repeat(CheckOutcome::Unavailable);
+            self.recorder.stripe().record(&self.policies, outcomes);
+        }
+    }
+}

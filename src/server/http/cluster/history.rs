@@ -1,0 +1,330 @@
+//! The recent traffic of all nodes, on one time axis.
+//!
+//! Nodes report the ages of their samples, which are converted to this node's monotonic clock on
+//! arrival. No wall clock is involved.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::Serialize;
+
+use crate::client::overview::NodeId;
+use crate::protocol::admin::{ActivitySample, CheckCounts, NodeActivity, PolicyActivity};
+
+/// The distance between points, which is about the length of a sample.
+pub(super) const INTERVAL_MS: i64 = 5000;
+
+const WINDOW_MS: i64 = 15 * 60 * 1000;
+
+/// Enough samples to cover all of [`WINDOW_MS`].
+const MAX_SAMPLES: u16 = 256;
+
+/// Network delays shift samples, so a gap this short between two is no gap in the traffic.
+const MAX_JITTER_MS: i64 = 2000;
+
+/// For how long a node's latest sample stands in for the one that it is still collecting.
+const MAX_SAMPLE_AGE_MS: i64 = 3 * INTERVAL_MS;
+
+/// What a node reported in one poll.
+#[derive(Debug)]
+pub(super) struct NodeTraffic {
+    pub(super) boot_counter: u64,
+    pub(super) uptime_ms: u64,
+    pub(super) activity: NodeActivity,
+}
+
+/// Checks per second.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+pub(super) struct Rates {
+    allowed: f64,
+    denied: f64,
+    unavailable: f64,
+}
+
+impl Rates {
+    #[expect(clippy::cast_precision_loss, reason = "rates are approximate")]
+    fn add(&mut self, checks: CheckCounts, span_ms: u64) {
+        let rate = |count: u64| count as f64 * 1000.0 / span_ms.max(1) as f64;
+        self.allowed += rate(checks.allowed);
+        self.denied += rate(checks.denied);
+        self.unavailable += rate(checks.unavailable);
+    }
+
+    pub(super) fn total(self) -> f64 {
+        self.allowed + self.denied + self.unavailable
+    }
+}
+
+/// The traffic of the whole cluster at one time.
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct Point {
+    age_ms: i64,
+    #[serde(flatten)]
+    rates: Rates,
+    p50_us: Option<u64>,
+    p99_us: Option<u64>,
+}
+
+/// The samples of all nodes. They outlive the node that reported them.
+#[derive(Debug, Default)]
+pub(super) struct History(BTreeMap<NodeId, NodeHistory>);
+
+#[derive(Debug, Default)]
+struct NodeHistory {
+    /// The samples, oldest first, each with the time at which it ended.
+    samples: VecDeque<(i64, ActivitySample)>,
+    /// The checks during the latest sample, or `None` if the node missed the last poll.
+    policies: Option<Vec<PolicyActivity>>,
+    boot_counter: u64,
+    polled_ms: Option<i64>,
+    /// Samples before this time may have been lost before they were fetched.
+    incomplete_until_ms: Option<i64>,
+}
+
+impl History {
+    /// Returns how many of a node's latest samples may be new.
+    pub(super) fn samples_wanted(&self, node: NodeId, now_ms: i64) -> u16 {
+        let latest = self.0.get(&node).and_then(|node| node.samples.back());
+        let missed = latest.and_then(|(end, _)| u16::try_from((now_ms - end) / INTERVAL_MS).ok());
+        missed.map_or(MAX_SAMPLES, |missed| missed.min(MAX_SAMPLES) + 2)
+    }
+
+    /// Records the result of polling `node`; `None` if it did not respond.
+    pub(super) fn record(&mut self, node: NodeId, now_ms: i64, traffic: Option<NodeTraffic>) {
+        let node = self.0.entry(node).or_default();
+        let previous_poll = node.polled_ms.replace(now_ms);
+        let was_watched = previous_poll.is_some_and(|at| now_ms - at <= MAX_SAMPLE_AGE_MS);
+        let Some(traffic) = traffic else {
+            node.policies = None;
+            if !was_watched {
+                node.incomplete_until_ms = Some(now_ms);
+            }
+            return;
+        };
+        if !was_watched && traffic.boot_counter > node.boot_counter.max(1) {
+            node.incomplete_until_ms = Some(now_ms - clamp(traffic.uptime_ms));
+        }
+        node.boot_counter = traffic.boot_counter;
+        node.policies = Some(traffic.activity.policies);
+        for sample in traffic.activity.samples {
+            let end = now_ms - clamp(sample.age_ms);
+            let middle = end - clamp(sample.span_ms) / 2;
+            if node.samples.back().is_none_or(|(last, _)| middle > *last) {
+                node.samples.push_back((end, sample));
+            }
+        }
+    }
+
+    /// Forgets everything that is too old to be shown.
+    pub(super) fn expire(&mut self, now_ms: i64) {
+        let oldest = now_ms - WINDOW_MS;
+        self.0.retain(|_, node| {
+            node.samples.retain(|(end, _)| *end > oldest);
+            node.incomplete_until_ms.take_if(|until| *until <= oldest);
+            // The node has left the cluster.
+            if node.polled_ms < Some(now_ms - MAX_SAMPLE_AGE_MS) {
+                node.policies = None;
+            }
+            node.polled_ms > Some(oldest)
+        });
+    }
+
+    /// Returns whether some of the node's traffic is not in [`Self::points`].
+    pub(super) fn is_incomplete(&self, node: NodeId) -> bool {
+        let node = self.0.get(&node);
+        node.is_none_or(|node| node.incomplete_until_ms.is_some())
+    }
+
+    /// Returns the points since the first sample, oldest first. The last one is always at `now_ms`.
+    pub(super) fn points(&self, now_ms: i64) -> Vec<Point> {
+        let mut points = Vec::new();
+        for age_ms in (0..WINDOW_MS / INTERVAL_MS).rev().map(|n| n * INTERVAL_MS) {
+            let nodes = self.0.values();
+            let samples: Vec<_> = nodes.filter_map(|n| n.sample_at(now_ms - age_ms)).collect();
+            if !samples.is_empty() || !points.is_empty() || age_ms == 0 {
+                points.push(Point::new(age_ms, &samples));
+            }
+        }
+        points
+    }
+
+    /// Returns the current rates of a node that responds.
+    pub(super) fn node_rates(&self, node: NodeId) -> Option<Rates> {
+        let node = self.0.get(&node).filter(|node| node.policies.is_some())?;
+        let mut rates = Rates::default();
+        if let Some((_, sample)) = node.samples.back() {
+            rates.add(sample.checks, sample.span_ms);
+        }
+        Some(rates)
+    }
+
+    /// Returns the current rates of the busiest policies, by name.
+    pub(super) fn policy_rates(&self) -> BTreeMap<&str, Rates> {
+        let mut rates: BTreeMap<&str, Rates> = BTreeMap::new();
+        for node in self.0.values() {
+            if let (Some(policies), Some((_, sample))) = (&node.policies, node.samples.back()) {
+                for PolicyActivity { policy, checks } in policies {
+                    rates
+                        .entry(policy)
+                        .or_default()
+                        .add(*checks, sample.span_ms);
+                }
+            }
+        }
+        rates
+    }
+}
+
+impl NodeHistory {
+    /// Nodes end their samples at different times. Without extending the latest one, the newest
+    /// point would lack the traffic of some of them.
+    fn sample_at(&self, time_ms: i64) -> Option<&ActivitySample> {
+        let index = self.samples.partition_point(|(end, _)| *end < time_ms);
+        if let Some((end, sample)) = self.samples.get(index) {
+            return (end - time_ms < clamp(sample.span_ms) + MAX_JITTER_MS).then_some(sample);
+        }
+        let (end, sample) = self.samples.back()?;
+        (self.policies.is_some() && time_ms - end <= MAX_SAMPLE_AGE_MS).then_some(sample)
+    }
+}
+
+impl Point {
+    fn new(age_ms: i64, samples: &[&ActivitySample]) -> Self {
+        let mut rates = Rates::default();
+        let mut latencies = Vec::new();
+        for sample in samples {
+            rates.add(sample.checks, sample.span_ms);
+            latencies.extend(&sample.latencies);
+        }
+        latencies.sort_unstable();
+        Self {
+            age_ms,
+            rates,
+            p50_us: percentile(&latencies, 50),
+            p99_us: percentile(&latencies, 99),
+        }
+    }
+}
+
+/// Returns the upper bound of the bucket that contains the percentile.
+fn percentile(buckets: &[(u64, u64)], percent: u128) -> Option<u64> {
+    let total: u128 = buckets.iter().map(|&(_, count)| u128::from(count)).sum();
+    let mut seen = 0;
+    buckets.iter().find_map(|&(bound, count)| {
+        seen += u128::from(count);
+        (seen * 100 >= total * percent).then_some(bound)
+    })
+}
+
+/// Converts a duration from a peer, so that no arithmetic on it overflows.
+fn clamp(ms: u64) -> i64 {
+    i64::try_from(ms).map_or(2 * WINDOW_MS, |ms| ms.min(2 * WINDOW_MS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    /// Returns consecutive samples with these allowed checks per second. The last is `age_ms` old.
+    fn traffic(boot_counter: u64, age_ms: u64, rates: &[u64]) -> NodeTraffic {
+        let checks = |rate: u64| CheckCounts {
+            allowed: rate * 5,
+            ..CheckCounts::default()
+        };
+        let ages = (0..rates.len() as u64).rev().map(|n| age_ms + n * 5000);
+        let samples = ages.zip(rates).map(|(age_ms, &rate)| ActivitySample {
+            age_ms,
+            span_ms: 5000,
+            checks: checks(rate),
+            latencies: vec![(rate, rate)],
+        });
+        let policy = PolicyActivity {
+            policy: "api".to_owned(),
+            checks: checks(*rates.last().unwrap()),
+        };
+        NodeTraffic {
+            boot_counter,
+            uptime_ms: age_ms + 5000 * rates.len() as u64,
+            activity: NodeActivity {
+                samples: samples.collect(),
+                policies: vec![policy],
+            },
+        }
+    }
+
+    fn allowed(history: &History, now_ms: i64) -> Vec<f64> {
+        let points = history.points(now_ms);
+        points.iter().map(|point| point.rates.allowed).collect()
+    }
+
+    #[test]
+    fn nodes_that_sample_at_different_times_add_up_to_a_steady_rate() {
+        for (age_a, age_b) in [(0, 4999), (100, 2500), (4900, 4900)] {
+            let mut history = History::default();
+            history.record(A, 0, Some(traffic(1, age_a, &[100; 9])));
+            history.record(B, 0, Some(traffic(1, age_b, &[1; 9])));
+            let rates = allowed(&history, 0);
+            assert_eq!(rates[rates.len() - 8..], [101.0; 8], "{age_a} {age_b}");
+            let newest = history.points(0).pop().unwrap();
+            assert_eq!((newest.age_ms, newest.p50_us), (0, Some(100)));
+            assert_eq!(history.policy_rates()["api"], newest.rates);
+        }
+    }
+
+    #[test]
+    fn a_sample_that_is_fetched_again_counts_once() {
+        let mut history = History::default();
+        assert_eq!(history.samples_wanted(A, 0), MAX_SAMPLES);
+        history.record(A, 0, Some(traffic(1, 2500, &[1, 2])));
+        assert_eq!(history.samples_wanted(A, 5000), 3);
+        // The response took 300 ms longer this time.
+        history.record(A, 5300, Some(traffic(1, 2500, &[1, 2, 3])));
+        assert_eq!(history.0[&A].samples.len(), 3);
+        assert_eq!(allowed(&history, 5000), [1.0, 2.0, 3.0, 3.0]);
+    }
+
+    #[test]
+    fn fetched_samples_outlive_a_restart_until_they_expire() {
+        let mut history = History::default();
+        history.record(A, 0, Some(traffic(1, 2500, &[1, 2])));
+        history.record(A, 10_000, None);
+        assert_eq!(allowed(&history, 10_000), [1.0, 2.0, 0.0, 0.0, 0.0]);
+        assert!(history.policy_rates().is_empty() && history.node_rates(A).is_none());
+        history.record(A, 20_000, Some(traffic(2, 2500, &[7])));
+        let expected = [1.0, 2.0, 0.0, 0.0, 0.0, 7.0, 7.0];
+        assert_eq!(allowed(&history, 20_000), expected);
+        assert!(!history.is_incomplete(A));
+
+        history.expire(WINDOW_MS);
+        assert_eq!(history.0[&A].samples.len(), 1);
+        history.expire(WINDOW_MS + 20_000);
+        assert!(history.0.is_empty());
+        assert_eq!(history.points(0), [Point::new(0, &[])]);
+    }
+
+    #[test]
+    fn a_node_that_died_or_restarted_while_nobody_asked_is_incomplete() {
+        for (later, is_incomplete) in [
+            (None, true),
+            (Some(traffic(2, 0, &[1])), true),
+            (Some(traffic(1, 0, &[1])), false),
+            // It restarted too long ago to matter.
+            (Some(traffic(2, 0, &[1; 181])), false),
+        ] {
+            let mut history = History::default();
+            history.record(A, 0, later);
+            history.expire(0);
+            assert_eq!(history.is_incomplete(A), is_incomplete);
+        }
+    }
+
+    #[test]
+    fn a_percentile_is_the_bound_of_its_bucket() {
+        let buckets = [(100, 50), (200, 48), (900, 1), (5000, 1)];
+        assert_eq!(percentile(&buckets, 50), Some(100));
+        assert_eq!(percentile(&buckets, 99), Some(900));
+        assert_eq!(percentile(&[], 50), None);
+    }
+}

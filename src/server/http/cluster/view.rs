@@ -1,0 +1,189 @@
+//! The response bodies, as `openapi.json` describes them.
+
+use serde::Serialize;
+
+use super::history::{History, INTERVAL_MS, Point, Rates};
+use crate::client::overview::{ClusterSnapshot, Health, NodeId, NodeSummary};
+use crate::protocol::admin::{HotKeys, PolicySummary};
+
+/// The number of policies shown, out of possibly tens of thousands.
+const MAX_POLICIES: usize = 50;
+
+/// The body of `GET /v1/cluster`. It may be read without a token, so it must contain no keys.
+#[derive(Debug, Serialize)]
+pub(super) struct ClusterView<'a> {
+    node: String,
+    version: &'static str,
+    health: Health,
+    replicas: u8,
+    nodes: Vec<NodeView<'a>>,
+    slot_count: u64,
+    hand_offs: Vec<HandOffView>,
+    history: HistoryView<'a>,
+    policy_count: usize,
+    policies: Vec<PolicyView<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeView<'a> {
+    id: String,
+    address: &'a str,
+    state: &'static str,
+    reachable: bool,
+    slots: u64,
+    target_slots: u64,
+    version: Option<&'a str>,
+    uptime_ms: Option<u64>,
+    keys: Option<u64>,
+    memory_bytes: Option<u64>,
+    checks_per_second: Option<f64>,
+}
+
+#[derive(Debug, Serialize)]
+struct HandOffView {
+    from: String,
+    to: String,
+    slots: u32,
+}
+
+#[derive(Debug, Serialize)]
+struct HistoryView<'a> {
+    interval_ms: i64,
+    missing_nodes: Vec<&'a str>,
+    points: Vec<Point>,
+}
+
+#[derive(Debug, Serialize)]
+struct PolicyView<'a> {
+    name: &'a str,
+    limits: &'a [String],
+    shadow: bool,
+    #[serde(flatten)]
+    rates: Rates,
+}
+
+impl<'a> ClusterView<'a> {
+    /// `policies` must be sorted by name.
+    pub(super) fn new(
+        local: NodeId,
+        cluster: &'a ClusterSnapshot<'_>,
+        history: &'a History,
+        policies: &'a [PolicySummary],
+        now_ms: i64,
+    ) -> Self {
+        let nodes = cluster.nodes.iter();
+        let missing = nodes.clone().filter(|node| history.is_incomplete(node.id));
+        let hand_offs = cluster.hand_offs.iter().map(|hand_off| HandOffView {
+            from: hex_id(hand_off.from),
+            to: hex_id(hand_off.to),
+            slots: hand_off.slots,
+        });
+        Self {
+            node: hex_id(local.0),
+            version: env!("CARGO_PKG_VERSION"),
+            health: Health::new(cluster),
+            replicas: cluster.redundancy.wanted,
+            nodes: nodes.map(|node| NodeView::new(node, history)).collect(),
+            slot_count: cluster.slots.slot_count(),
+            hand_offs: hand_offs.collect(),
+            history: HistoryView {
+                interval_ms: INTERVAL_MS,
+                missing_nodes: missing.map(|node| node.address.as_str()).collect(),
+                points: history.points(now_ms),
+            },
+            policy_count: policies.len(),
+            policies: busiest_policies(history, policies),
+        }
+    }
+}
+
+impl<'a> NodeView<'a> {
+    fn new(node: &'a NodeSummary<'_>, history: &History) -> Self {
+        let status = node.report.and_then(|report| report.status.as_ref());
+        Self {
+            id: hex_id(node.id.0),
+            address: &node.address,
+            state: node.state_name(),
+            reachable: node.report.is_some(),
+            slots: node.slots,
+            target_slots: node.target_slots,
+            version: status.map(|status| status.version.as_str()),
+            uptime_ms: status.map(|status| status.uptime_ms),
+            keys: status.map(|status| status.keys),
+            memory_bytes: status.map(|status| status.resident_bytes),
+            checks_per_second: history.node_rates(node.id).map(Rates::total),
+        }
+    }
+}
+
+/// Ranks the policies by their checks, and fills the list with idle ones by name.
+fn busiest_policies<'a>(
+    history: &'a History,
+    policies: &'a [PolicySummary],
+) -> Vec<PolicyView<'a>> {
+    let mut rates = history.policy_rates();
+    for policy in policies.iter().take(MAX_POLICIES) {
+        rates.entry(&policy.name).or_default();
+    }
+    let mut ranked: Vec<_> = rates.into_iter().collect();
+    ranked.sort_by(|(_, a), (_, b)| b.total().total_cmp(&a.total()));
+    ranked.truncate(MAX_POLICIES);
+    let view = |(name, rates): (&'a str, Rates)| {
+        // The entry that stands for all inline policies is not configured.
+        let index = policies.binary_search_by_key(&name, |policy| policy.name.as_str());
+        let policy = index.ok().map(|index| &policies[index]);
+        PolicyView {
+            name,
+            limits: policy.map(|p| p.limits.as_slice()).unwrap_or_default(),
+            shadow: policy.is_some_and(|policy| policy.shadow),
+            rates,
+        }
+    };
+    ranked.into_iter().map(view).collect()
+}
+
+fn hex_id(node: u128) -> String {
+    format!("{node:032x}")
+}
+
+/// The body of `GET /v1/hot-keys`.
+#[derive(Debug, Serialize)]
+pub(super) struct HotKeysView<'a> {
+    span_ms: u64,
+    denied: Vec<DeniedKey<'a>>,
+    requested: Vec<RequestedKey<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct DeniedKey<'a> {
+    policy: &'a str,
+    key: &'a str,
+    denials: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct RequestedKey<'a> {
+    policy: &'a str,
+    key: &'a str,
+    checks: u64,
+}
+
+impl<'a> HotKeysView<'a> {
+    pub(super) fn new(keys: &'a HotKeys) -> Self {
+        let denied = keys.denied.iter().map(|hot| DeniedKey {
+            policy: &hot.policy,
+            key: &hot.key,
+            denials: hot.checks,
+        });
+        let requested = keys.requested.iter().map(|hot| RequestedKey {
+            policy: &hot.policy,
+            key: &hot.key,
+            checks: hot.checks,
+        });
+        Self {
+            span_ms: keys.span_ms,
+            denied: denied.collect(),
+            requested: requested.collect(),
+        }
+    }
+}

@@ -1,0 +1,44 @@
+// Calls the HTTP API of the node that serves the console.
+
+const TIMEOUT_MS = 8000;
+const TOKEN_ITEM = "ratelimit-token";
+
+/** The token of this tab. It is never put in a cookie, so no other site can make use of it. */
+export const token = {
+  get: () => sessionStorage.getItem(TOKEN_ITEM),
+  set: (value) => sessionStorage.setItem(TOKEN_ITEM, value),
+  clear: () => sessionStorage.removeItem(TOKEN_ITEM),
+};
+
+/**
+ * Sends a request, and never throws. Returns `{ ok, status, body }`, and after a failure also the
+ * problem's `code` and a `message`. The status is 0 if there was no usable response.
+ */
+export async function request(path, { method = "GET", body, bearer = token.get() } = {}) {
+  const headers = {};
+  if (bearer) headers.Authorization = `Bearer ${bearer}`;
+  if (body) headers["Content-Type"] = "application/json";
+  try {
+    const response = await fetch(path, {
+      method,
+      headers,
+      body: JSON.stringify(body),
+      cache: "no-store",
+      signal: AbortSignal.timeout(TIMEOUT_MS),
+    });
+    const { ok, status } = response;
+    const text = await response.text();
+    if (ok) return { ok, status, body: method === "GET" ? JSON.parse(text) : null };
+    // A proxy in front of the node does not answer with problem details.
+    const isProblem = text && response.headers.get("Content-Type")?.includes("json");
+    const { code, detail = `the response has status ${status}` } = isProblem ? JSON.parse(text) : {};
+    return { ok, status, code, message: `${detail[0].toUpperCase()}${detail.slice(1)}.` };
+  } catch {
+    return { ok: false, status: 0, message: "The node did not answer." };
+  }
+}
+
+/** The key goes in the query, because browsers remove the path segments `.` and `..`. */
+export function keyPath(resource, { policy, key }) {
+  return `v1/${resource}/${encodeURIComponent(policy)}?key=${encodeURIComponent(key)}`;
+}

@@ -1,0 +1,230 @@
+// The console's entry point: polling, the health banner, signing in, and the most denied keys.
+
+import { request, token } from "./console/api.js";
+import { closeDialog, openDialog } from "./console/dialog.js";
+import { bar, byId, html, sentence, svg, update } from "./console/dom.js";
+import * as format from "./console/format.js";
+import { lookUp, refreshLookup, setLookupRole } from "./console/lookup.js";
+import { showNodes } from "./console/nodes.js";
+import { showTraffic } from "./console/traffic.js";
+
+const POLL_INTERVAL_MS = 2000;
+
+const ICONS = {
+  check: "M12 3a9 9 0 1 0 0 18a9 9 0 0 0 0-18M8 12.5l3 3l5-6",
+  triangle: "M12 3.5L2.5 20h19zM12 10v4.5M12 17.2v.1",
+  cross: "M8.3 3h7.4L21 8.3v7.4L15.7 21H8.3L3 15.7V8.3zM9 9l6 6M15 9l-6 6",
+  lock: "M5 11h14v10H5zM8 11V7a4 4 0 0 1 8 0v4",
+};
+
+/** The server's health states, followed by those of the console itself. */
+const STATES = {
+  healthy: { label: "Healthy", tone: "good", icon: ICONS.check },
+  warning: { label: "Warning", tone: "warn", icon: ICONS.triangle },
+  under_replicated: { label: "Under-replicated", tone: "warn", icon: ICONS.triangle },
+  unavailable: { label: "Unavailable", tone: "bad", icon: ICONS.cross },
+  disconnected: { label: "No connection", tone: "bad", icon: ICONS.cross },
+  locked: { label: "Token required", tone: "", icon: ICONS.lock },
+};
+
+/**
+ * What the user may do with keys: `admin`, `client` or `anonymous`. It is `unknown` until a stored
+ * token has been tried, and `probe` on the probe listener, which has no API for keys.
+ */
+let role = "unknown";
+/** When the numbers on the page were received, or `null` if there are none. */
+let updatedAt = null;
+/** Whether the node refused to show the cluster without a token. */
+let isLocked = false;
+
+function showBanner({ state, summary, action, warnings = [] }) {
+  const { label, tone, icon } = STATES[state];
+  const banner = byId("banner");
+  banner.className = tone;
+  banner.dataset.state = state;
+  update(
+    banner,
+    svg("svg", { viewBox: "0 0 24 24", "aria-hidden": true }, svg("path", { d: icon })),
+    html(
+      "div",
+      {},
+      html("p", { class: "summary" }, html("strong", {}, label), " ", html("span", {}, sentence(summary))),
+      action && html("p", { class: "action" }, sentence(action)),
+      warnings.length > 0 && html("ul", {}, warnings.map((text) => html("li", {}, sentence(text)))),
+    ),
+  );
+  document.title = `${label} · Rate limiter console`;
+}
+
+/** `data` is `live`, `stale` or `none`. The style sheet greys out or hides the numbers by it. */
+function showFreshness(data) {
+  document.body.dataset.numbers = data;
+  const text = { live: "Live", stale: `Stale since ${format.time(updatedAt)}`, none: null };
+  update(byId("freshness"), text[data]);
+}
+
+async function refreshCluster() {
+  if (isLocked && !token.get()) return;
+  const bearer = token.get();
+  const response = await request("v1/cluster", { bearer });
+  if (bearer !== token.get()) return;
+  isLocked = response.status === 401;
+  if (response.ok) {
+    const cluster = response.body;
+    updatedAt = Date.now();
+    showFreshness("live");
+    showBanner(cluster.health);
+    showTraffic(cluster, updatedAt);
+    showNodes(cluster);
+    update(byId("served-by"), `Served by node ${cluster.node.slice(0, 8)}, version ${cluster.version}`);
+  } else if (isLocked) {
+    if (bearer) signOut();
+    updatedAt = null;
+    showFreshness("none");
+    showBanner({
+      state: "locked",
+      summary: "This address shows the cluster only with a token.",
+      action: "Sign in, or open the console at the node's `probe_listen` address.",
+    });
+  } else {
+    showFreshness(updatedAt ? "stale" : "none");
+    const problem = response.status ? "cannot report on the cluster" : "is not answering";
+    const age = updatedAt ? ` The numbers below are from ${format.time(updatedAt)}.` : "";
+    showBanner({
+      state: "disconnected",
+      summary: `The node at ${location.host} ${problem}.${age}`,
+      action: "Open the console on another node, or run `ratelimitctl cluster status`. This page keeps trying.",
+      warnings: response.status ? [response.message] : [],
+    });
+  }
+}
+
+/** Only an admin token may list hot keys, so the response also reveals the token's role. */
+function roleOf(hotKeys) {
+  if (hotKeys.ok) return "admin";
+  if (hotKeys.code === "forbidden") return "client";
+  if (hotKeys.status === 401 || hotKeys.code === "no-token") return "anonymous";
+  return "unknown";
+}
+
+async function refreshHotKeys() {
+  const bearer = token.get();
+  if (!bearer || (role !== "admin" && role !== "unknown")) return;
+  const response = await request("v1/hot-keys", { bearer });
+  if (bearer !== token.get()) return;
+  const found = roleOf(response);
+  if (found === "anonymous") return signOut();
+  if (found !== "unknown" && found !== role) setRole(found);
+  if (response.ok) showHotKeys(response.body);
+  // If the node does not answer at all, the banner says so and the keys are greyed out.
+  else if (found === "unknown" && response.status) update(byId("hot-keys-body"), placeholder(response.message));
+}
+
+function showHotKeys({ denied, span_ms }) {
+  update(byId("hot-keys-caption"), `last ${format.duration(span_ms)}`);
+  const max = Math.max(...denied.map(({ denials }) => denials));
+  const row = ({ policy, key, denials }) => {
+    const link = { type: "button", class: "link key", title: key, "data-policy": policy, "data-key": key };
+    return html(
+      "tr",
+      { "data-id": JSON.stringify([policy, key]) },
+      html("th", { scope: "row" }, html("button", link, key)),
+      html("td", {}, policy),
+      html("td", { class: "number" }, format.count(denials), bar(denials / max, "denied")),
+    );
+  };
+  const column = (name, className) => html("th", { scope: "col", class: className }, name);
+  const table = html(
+    "table",
+    {},
+    html("thead", {}, html("tr", {}, column("Key"), column("Policy"), column("Denials", "number"))),
+    html("tbody", {}, denied.map(row)),
+  );
+  update(byId("hot-keys-body"), denied.length > 0 ? table : placeholder("No key was denied."));
+}
+
+function placeholder(text, hasSignIn = false) {
+  const signIn = html("button", { type: "button", "data-sign-in": true }, "Sign in");
+  return html("div", { class: "placeholder" }, html("p", {}, sentence(text)), hasSignIn && signIn);
+}
+
+function setRole(value) {
+  role = value;
+  const isSignedIn = role === "admin" || role === "client";
+  byId("role").hidden = !isSignedIn;
+  byId("role").textContent = role;
+  byId("session").hidden = role === "probe";
+  byId("session").textContent = token.get() ? "Sign out" : "Sign in";
+  setLookupRole(role);
+
+  const reason = {
+    probe: "Keys are available in the console at the node's main HTTP address.",
+    anonymous: "Keys are shown only with a token.",
+    client: "This list needs an admin token.",
+  };
+  const explanation = () => placeholder(reason[role] ?? "Loading…", role === "anonymous");
+  update(byId("hot-keys-caption"));
+  update(byId("hot-keys-body"), explanation());
+  update(byId("lookup-locked"), !isSignedIn && explanation());
+}
+
+function signIn() {
+  const text = "An admin token can see and change keys. A client token can read their usage. The token is kept in this tab only.";
+  openDialog({
+    title: "Sign in",
+    text: [html("p", {}, text)],
+    fields: "sign-in-fields",
+    button: "Sign in",
+    submit: async (values) => {
+      const bearer = values.token.trim();
+      const response = await request("v1/hot-keys", { bearer });
+      if (response.status === 401) return "This is not one of the node's tokens.";
+      const found = roleOf(response);
+      if (found !== "admin" && found !== "client") return response.message;
+      token.set(bearer);
+      setRole(found);
+      if (response.ok) showHotKeys(response.body);
+      if (isLocked) refreshCluster();
+      return null;
+    },
+  });
+}
+
+function signOut() {
+  token.clear();
+  closeDialog();
+  setRole("anonymous");
+}
+
+/** Waits for each refresh to finish, so that requests cannot pile up at a slow node. */
+async function poll(refresh) {
+  try {
+    if (!document.hidden) await refresh();
+  } finally {
+    setTimeout(poll, POLL_INTERVAL_MS, refresh);
+  }
+}
+
+byId("session").addEventListener("click", () => (token.get() ? signOut() : signIn()));
+
+document.addEventListener("click", ({ target: { dataset } }) => {
+  if (dataset.signIn) signIn();
+  if (dataset.key) lookUp(dataset.policy, dataset.key);
+});
+
+// A hidden tab does not poll, so its numbers are old when it comes back.
+document.addEventListener("visibilitychange", () => {
+  if (document.hidden) return;
+  if (updatedAt && Date.now() - updatedAt > 5 * POLL_INTERVAL_MS) showFreshness("stale");
+  refreshCluster();
+});
+
+showFreshness("none");
+setRole(role);
+poll(refreshCluster);
+// Only the main listener serves the API's description.
+const { status } = await request("openapi.json", { method: "HEAD", bearer: null });
+if (status === 404) setRole("probe");
+else if (!token.get()) setRole("anonymous");
+poll(refreshHotKeys);
+poll(refreshLookup);

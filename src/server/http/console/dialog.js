@@ -1,0 +1,55 @@
+// The modal dialog, for signing in and for confirming an action.
+
+import { byId, sentence } from "./dom.js";
+
+const dialog = byId("dialog");
+const form = dialog.querySelector("form");
+
+/** The open dialog's `submit`, or `null` while it is running. */
+let onSubmit = null;
+/** Gets the focus if the action removes the button that opened the dialog. */
+let container = null;
+
+/**
+ * Opens the dialog. `fields` is the id of a template, and `values` has initial values by name.
+ * `submit` receives the entered values. It resolves to an error message, which keeps the dialog
+ * open, or to nothing.
+ */
+export function openDialog({ title, text, fields, values = {}, button, isDestructive, submit }) {
+  byId("dialog-title").textContent = title;
+  byId("dialog-text").replaceChildren(...text);
+  byId("dialog-fields").replaceChildren(fields ? byId(fields).content.cloneNode(true) : "");
+  byId("dialog-error").replaceChildren();
+  byId("dialog-submit").textContent = button;
+  byId("dialog-submit").className = isDestructive ? "primary danger" : "primary";
+  for (const [name, value] of Object.entries(values)) form.elements[name].value = value ?? "";
+  onSubmit = submit;
+  container = document.activeElement.closest("[tabindex]");
+  dialog.showModal();
+}
+
+export function closeDialog() {
+  if (!dialog.open) return;
+  dialog.close();
+  if (!document.activeElement.closest(".top, main")) container?.focus({ preventScroll: true });
+  // They may hold a token or a key.
+  for (const id of ["dialog-text", "dialog-fields", "dialog-error"]) byId(id).replaceChildren();
+}
+
+form.addEventListener("submit", async (event) => {
+  event.preventDefault();
+  const submit = onSubmit;
+  if (!submit) return;
+  onSubmit = null;
+  form.ariaBusy = "true";
+  const error = await submit(Object.fromEntries(new FormData(form)));
+  form.ariaBusy = null;
+  // The user may have moved on to another dialog.
+  if (onSubmit || !dialog.open) return;
+  onSubmit = submit;
+  if (error) byId("dialog-error").replaceChildren(...sentence(error));
+  else closeDialog();
+});
+
+byId("dialog-cancel").addEventListener("click", closeDialog);
+dialog.addEventListener("cancel", closeDialog);

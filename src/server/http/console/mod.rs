@@ -1,0 +1,42 @@
+//! The files of the web console, which are embedded in the binary.
+
+use axum::routing::get;
+use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+
+use super::Route;
+
+const HTML: &str = "text/html; charset=utf-8";
+const CSS: &str = "text/css; charset=utf-8";
+const JS: &str = "text/javascript; charset=utf-8";
+
+/// The path, content type and content of each file.
+const FILES: &[(&str, &str, &str)] = &[
+    ("/", HTML, include_str!("index.html")),
+    ("/console.css", CSS, include_str!("console.css")),
+    ("/console.js", JS, include_str!("console.js")),
+    ("/console/api.js", JS, include_str!("api.js")),
+    ("/console/chart.js", JS, include_str!("chart.js")),
+    ("/console/dialog.js", JS, include_str!("dialog.js")),
+    ("/console/dom.js", JS, include_str!("dom.js")),
+    ("/console/format.js", JS, include_str!("format.js")),
+    ("/console/lookup.js", JS, include_str!("lookup.js")),
+    ("/console/nodes.js", JS, include_str!("nodes.js")),
+    ("/console/traffic.js", JS, include_str!("traffic.js")),
+];
+
+/// The console loads nothing from elsewhere, and no other site may frame it.
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+                   connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+pub(super) fn routes() -> impl Iterator<Item = Route> {
+    FILES.iter().map(|&(path, content_type, content)| {
+        let headers = [
+            (CONTENT_TYPE, content_type),
+            (CONTENT_SECURITY_POLICY, CSP),
+            (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (CACHE_CONTROL, "no-cache"),
+        ];
+        let handler = move || std::future::ready((headers.clone(), content));
+        (path, "GET, HEAD", get(handler))
+    })
+}

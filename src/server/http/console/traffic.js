@@ -1,0 +1,87 @@
+// The current numbers, the graphs and the table of policies.
+
+import { Chart } from "./chart.js";
+import { byId, html, update } from "./dom.js";
+import * as format from "./format.js";
+
+const OUTCOMES = [
+  { field: "allowed", label: "Allowed", className: "allowed", isFilled: true },
+  { field: "denied", label: "Denied", className: "denied" },
+  { field: "unavailable", label: "Unavailable", className: "unavailable" },
+];
+
+const PERCENTILES = [
+  { field: "p50_us", label: "p50", className: "p50", detail: "median", isFilled: true },
+  { field: "p99_us", label: "p99", className: "p99", detail: "99th percentile" },
+];
+
+const charts = [
+  new Chart(byId("checks-chart"), {
+    title: "Checks",
+    unit: "per second",
+    series: OUTCOMES,
+    formatTick: format.compact,
+    formatValue: format.rate,
+  }),
+  new Chart(byId("latency-chart"), {
+    title: "Latency",
+    unit: "per check",
+    series: PERCENTILES,
+    formatTick: format.latency,
+    formatValue: format.latency,
+  }),
+];
+
+/** `receivedAt` is the time that the ages in the history refer to. */
+export function showTraffic({ history, policies, policy_count }, receivedAt) {
+  showNumbers(history.points.at(-1));
+  const points = history.points.map((point) => ({ ...point, time: receivedAt - point.age_ms }));
+  for (const chart of charts) chart.show(points);
+  const missing = history.missing_nodes.join(", ");
+  update(byId("history-note"), missing !== "" && `The graphs lack the traffic of ${missing}.`);
+
+  update(byId("policy-rows"), policies.map(policyRow));
+  const shown = policies.length < policy_count ? `the busiest ${policies.length} of ${policy_count}, ` : "";
+  update(byId("policies-caption"), `${shown}checks per second`);
+  const names = policies.map(({ name }) => name).sort();
+  update(byId("policy-names"), names.map((value) => html("option", { value })));
+}
+
+function showNumbers(now) {
+  const total = now ? now.allowed + now.denied + now.unavailable : 0;
+  const tile = (id, label, value, detail, isAlarming) =>
+    html(
+      "div",
+      { id, class: isAlarming && "alarming" },
+      html("dt", {}, label),
+      html("dd", { class: "value" }, value),
+      html("dd", { class: "caption" }, detail),
+    );
+  const outcome = ({ field, label }) =>
+    tile(
+      field,
+      label,
+      [format.rate(now?.[field]), html("small", {}, "/s")],
+      total > 0 ? `${format.percent(now[field] / total)} of checks` : "no checks",
+      field === "unavailable" && now?.unavailable > 0,
+    );
+  const percentile = ({ field, label, detail }) =>
+    tile(label, `Latency ${label}`, format.latency(now?.[field]), detail, false);
+  update(byId("numbers"), OUTCOMES.map(outcome), PERCENTILES.map(percentile));
+}
+
+function policyRow(policy) {
+  const cell = ({ field }) => {
+    const emphasis = policy[field] === 0 ? "muted" : field === "unavailable" ? "alarming" : "";
+    return html("td", { class: `number ${emphasis}` }, format.rate(policy[field]));
+  };
+  const name = html(
+    "th",
+    { scope: "row" },
+    html("b", {}, policy.name),
+    " ",
+    policy.shadow && html("span", { class: "tag", title: "Denials are not enforced" }, "shadow"),
+    html("div", { class: "caption" }, policy.limits.join(", ")),
+  );
+  return html("tr", { "data-id": policy.name }, name, OUTCOMES.map(cell));
+}

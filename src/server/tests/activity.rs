@@ -1,0 +1,136 @@
+//! Each check counts once, by the result that its caller gets.
+
+use std::time::Duration;
+
+use super::*;
+use crate::engine::CheckMode;
+use crate::protocol::admin::CheckCounts;
+use crate::server::Dispatcher;
+use crate::server::dispatch::poll_once;
+
+const LONG: Duration = Duration::from_secs(3600);
+
+/// Takes the counts, as `policy allowed/denied/unavailable`, and the number of latencies.
+fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
+    let (sample, policies) = dispatcher.activity().take();
+    let mut total = CheckCounts::default();
+    let mut lines = Vec::new();
+    for policy in policies {
+        let (name, it) = (policy.policy, policy.checks);
+        total += it;
+        lines.push(format!(
+            "{name} {}/{}/{}",
+            it.allowed, it.denied, it.unavailable
+        ));
+    }
+    assert_eq!(sample.checks, total);
+    (lines, sample.latencies.iter().map(|(_, count)| count).sum())
+}
+
+fn reserve(policy: &'static str) -> RequestBody<'static> {
+    RequestBody::Reserve {
+        check: single_check(policy, "k"),
+        ttl_ms: 1000,
+        id: 1,
+        idempotency_key: None,
+    }
+}
+
+#[tokio::test]
+async fn checks_count_by_their_final_result_on_every_frontend() {
+    let node = TestNode::start(ServerLimits::default());
+    let dispatcher = node.server.dispatcher();
+    node.backend.open_gate("k");
+    // The grants of `process` and `open` do not reach a quorum.
+    node.backend.in_doubt_slots.lock().insert(1);
+    let immediate = ["free", "free", "deny", "unknown", "degraded", "failed-open"];
+    let delayed = ["deferred", "free", "process", "open", "lost"];
+    let expected = [
+        "deferred 1/0/0",
+        "degraded 0/0/1",
+        "deny 0/1/0",
+        "failed-open 0/0/1",
+        "free 3/0/0",
+        "lost 0/0/1",
+        "open 0/0/1",
+        "process 0/0/1",
+    ];
+    let expected = (expected.map(String::from).to_vec(), 2);
+
+    for policies in [&immediate[..], &delayed] {
+        let checks: Vec<_> = policies.iter().map(|it| single_check(it, "k")).collect();
+        dispatcher.decide(&checks, CheckMode::Consume, LONG).await;
+        dispatcher.decide(&checks, CheckMode::Peek, LONG).await;
+    }
+    assert_eq!(take(dispatcher), expected);
+
+    let mut client = node.client().await;
+    let peek = request(3, RequestBody::Peek(vec![single_check("free", "k")]));
+    client
+        .send_frames(&[check(1, &immediate), check(2, &delayed), peek])
+        .await;
+    client.responses(3).await;
+    assert_eq!(take(dispatcher), expected);
+}
+
+#[tokio::test]
+async fn shed_and_expired_checks_are_unavailable_and_have_no_latency() {
+    let node = TestNode::start(ServerLimits {
+        max_total_in_flight: 1,
+        ..ServerLimits::default()
+    });
+    let dispatcher = node.server.dispatcher();
+    let mut client = node.client().await;
+    let mut expired = check(1, &["free"]);
+    expired.deadline_ms = 0;
+    client.send_frames(&[expired]).await;
+    client.response().await;
+
+    let _permit = dispatcher.admission().track_in_flight(1);
+    let requests = [check(2, &["deny", "deny"]), request(3, reserve("open"))];
+    client.send_frames(&requests).await;
+    client.responses(2).await;
+    let checks = [single_check("deny", "k")];
+    dispatcher.decide(&checks, CheckMode::Consume, LONG).await;
+    dispatcher.command(&reserve("open"), LONG).await;
+    let (counts, latencies) = take(dispatcher);
+    assert_eq!(counts, ["deny 0/0/3", "free 0/0/1", "open 0/0/2"]);
+    assert_eq!(latencies, 0);
+}
+
+#[tokio::test]
+async fn a_check_whose_caller_gives_up_is_unavailable() {
+    let node = TestNode::start(ServerLimits::default());
+    let dispatcher = node.server.dispatcher();
+    let checks = [single_check("deferred", "k")];
+    let call = dispatcher.decide(&checks, CheckMode::Consume, LONG);
+    assert_eq!(poll_once(call).await, None);
+    assert_eq!(take(dispatcher).0, ["deferred 0/0/1"]);
+
+    let mut client = node.client().await;
+    client
+        .send_frames(&[check(1, &["deferred", "deferred"])])
+        .await;
+    node.backend.wait_for_batch(2).await;
+    client.connection.close(VarInt::from_u32(0), b"");
+    let mut counts = Vec::new();
+    for _ in 0..10_000 {
+        counts = take(dispatcher).0;
+        if !counts.is_empty() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(counts, ["deferred 0/0/2"]);
+}
+
+#[tokio::test]
+async fn checks_that_another_node_relays_are_not_counted() {
+    let node = TestNode::start(ServerLimits::default());
+    let connection = node.try_connect(node.config(Role::Node, ALPN_CLIENT)).await;
+    let mut peer = TestClient::handshake(connection.unwrap()).await;
+    let requests = [check(1, &["free", "degraded"]), check(2, &["fsync"])];
+    peer.send_frames(&requests).await;
+    peer.responses(2).await;
+    assert_eq!(take(node.server.dispatcher()), (Vec::new(), 0));
+}
