@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`proxy`] | forwards a check to the owner of its slot | yes |
 //! | [`admin`] | admin requests and node status | yes |
+//! | [`init`] | creates a cluster from nodes that wait for one | yes |
 //! | [`activity`] | the last 15 minutes of this node's traffic | no |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
 //! | [`transfer`] | slot snapshots, for nodes that catch up | yes |
@@ -37,6 +38,7 @@ pub(crate) mod admin;
 pub(crate) mod consensus;
 pub(crate) mod controller;
 pub(crate) mod gossip;
+pub(crate) mod init;
 pub(crate) mod peer;
 pub(crate) mod proxy;
 pub(crate) mod replication;

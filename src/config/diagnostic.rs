@@ -76,7 +76,7 @@ impl Excerpt {
 pub struct Diagnostic {
     /// Whether this is an error or a warning.
     pub severity: Severity,
-    /// The file name, or the command-line flag that the setting came from.
+    /// The file name, or the flag or environment variable that the setting came from.
     pub file: String,
     /// The position in the file, if the problem has one.
     pub location: Option<SourceLocation>,

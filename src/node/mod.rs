@@ -15,6 +15,7 @@ mod backend;
 mod certificates;
 mod error;
 mod fallback_worker;
+mod first_start;
 mod http;
 mod listener;
 mod options;

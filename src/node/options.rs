@@ -29,6 +29,9 @@ pub struct NodeOptions {
     /// How this node and the others find each other. By default a new node creates its own cluster,
     /// and a restarted one rejoins the cluster recorded in its data directory.
     pub cluster: ClusterConfig,
+    /// Apply changes of this node's policies to the whole cluster, both at startup and through
+    /// [`Node::set_policies`](super::Node::set_policies). Default: false.
+    pub follow_policies: bool,
     /// Maximum time for handing slots off at shutdown. Default: 30 s.
     pub drain_timeout: Duration,
     /// Maximum number of keys in memory. Default: 10 million.
@@ -66,6 +69,7 @@ impl NodeOptions {
             data_dir: None,
             create: false,
             cluster: ClusterConfig::default(),
+            follow_policies: false,
             drain_timeout: Duration::from_secs(30),
             max_keys: 10_000_000,
             max_memory_bytes: 2 << 30,
@@ -105,14 +109,15 @@ impl NodeOptions {
             advertise,
             source_ip: Some(bound.ip()).filter(|ip| !ip.is_unspecified()),
             max_forwarded_checks: self.server_limits().max_deferred_per_owner(),
+            follow_policies: self.follow_policies,
         }
     }
 
-    pub(super) fn engine_options(&self, role: NodeRole) -> EngineOptions {
+    pub(super) fn engine_options(&self, role: NodeRole, is_new: bool) -> EngineOptions {
         EngineOptions {
             data_dir: self.data_dir.clone(),
-            // A node that joins always starts with a new data directory.
-            create: self.create || matches!(role, NodeRole::Join { .. }),
+            // A new node with seeds gets here only once it has a cluster.
+            create: self.create || (is_new && !self.cluster.join.is_empty()),
             role,
             max_keys: self.max_keys,
             max_bytes: self.max_memory_bytes,

@@ -8,18 +8,19 @@ use super::backend::NodeBackend;
 use super::certificates::{Certificates, persist_reset_secret};
 use super::error::StartError;
 use super::fallback_worker::FallbackWorker;
+use super::first_start::wait_for_cluster;
 use super::http::{HttpHandle, NodeMetricsSource};
 use super::listener::Listeners;
 use super::options::NodeOptions;
 use super::resp::RespHandle;
 use super::workers::Workers;
 use crate::cluster::admin::AdminApi;
-use crate::cluster::controller::{ControllerThread, LoadedPolicyFile, bootstrap, to_versioned_set};
+use crate::cluster::controller::{ControllerThread, LoadedPolicyFile, to_versioned_set};
 use crate::cluster::gossip::policies::selector::PolicyFileState;
 use crate::cluster::open_engine;
 use crate::cluster::proxy::RequestRouter;
 use crate::engine::maintenance::MaintenanceThread;
-use crate::engine::{Engine, EngineError, EngineOptions, OpenedStore, clock, open_store};
+use crate::engine::{Engine, EngineError, EngineOptions, NodeRole, OpenedStore, clock, open_store};
 use crate::policy::PolicySet;
 use crate::protocol::error::WireError;
 use crate::runtime::block_on;
@@ -51,7 +52,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node and blocks until it serves requests.
+    /// Starts a node and blocks until it serves requests. With an empty data directory and a join
+    /// list, that is once it has joined a cluster or been told to create one, however long it takes.
     ///
     /// `policies` is the content of its policy file. A single node activates them; in a larger
     /// cluster the cluster's stored policies apply instead.
@@ -110,11 +112,20 @@ impl Node {
         let resp_password = options.resp.load_password()?;
 
         let cluster_options = options.cluster_options(address);
-        let role = bootstrap(&cluster_options, is_new).await?;
+        let role = if is_new && !options.cluster.join.is_empty() {
+            Box::pin(wait_for_cluster(
+                &cluster_options,
+                &sockets,
+                &endpoint_config,
+            ))
+            .await?
+        } else {
+            NodeRole::Bootstrap
+        };
         // The controller activates the stored policies before anything is served.
         let no_policies = PolicySet::default();
         let policies = policy_file.unwrap_or(&no_policies);
-        let engine_options = options.engine_options(role);
+        let engine_options = options.engine_options(role, is_new);
         let store = open_store(&engine_options)?;
         let (engine, replicator) = open_engine(store, &engine_options, policies)?;
         persist_reset_secret(
@@ -215,9 +226,9 @@ impl Node {
 
     /// Passes the node the new content of its policy file.
     ///
-    /// A single node activates the policies if the file has changed. A larger cluster keeps its
-    /// policies until `ratelimitctl policy apply`. Counts belong to policy names, so they carry
-    /// over.
+    /// A single node activates the policies if the file has changed. A larger cluster does so only
+    /// with [`NodeOptions::follow_policies`], and otherwise keeps its policies until
+    /// `ratelimitctl policy apply`. Counts belong to policy names, so they carry over.
     ///
     /// Returns whether the file now matches the active policies. If not, the log and the status say
     /// why.

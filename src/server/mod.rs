@@ -47,6 +47,7 @@ pub(crate) use self::http::{
     HttpFrontend, HttpSettings, MetricsSource, NodeMetrics, ProbeFrontend,
 };
 use self::quic::QuicFrontend;
+pub(crate) use self::quic::serve_uninitialized;
 pub(crate) use self::resp::RespFrontend;
 pub(crate) use self::shutdown::ShutdownSignal;
 pub(crate) use self::tcp::TcpFrontend;

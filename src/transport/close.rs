@@ -34,10 +34,13 @@ pub(crate) enum CloseCode {
     Replaced = 10,
     /// The node has reached its connection limit. Reconnect elsewhere or later.
     Full = 11,
+    /// The node has an empty data directory and has not joined a cluster yet. Reconnect elsewhere or
+    /// later.
+    Uninitialized = 12,
 }
 
 impl CloseCode {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Done,
         Self::ShuttingDown,
         Self::NoHello,
@@ -50,6 +53,7 @@ impl CloseCode {
         Self::NotAdmitted,
         Self::Replaced,
         Self::Full,
+        Self::Uninitialized,
     ];
 
     pub(crate) const fn number(self) -> VarInt {
@@ -76,6 +80,10 @@ impl CloseCode {
             Self::NotAdmitted => "the peer was not admitted to the cluster",
             Self::Replaced => "replaced by a newer connection",
             Self::Full => "the node has reached its connection limit",
+            Self::Uninitialized => {
+                "the node is waiting to join a cluster; if the cluster is new, run \
+                 `ratelimitctl cluster init`"
+            }
         }
     }
 }
@@ -97,6 +105,6 @@ mod tests {
             assert_eq!(code.number(), number);
             assert_eq!(CloseCode::from_number(number), Some(code));
         }
-        assert_eq!(CloseCode::from_number(VarInt::from_u32(12)), None);
+        assert_eq!(CloseCode::from_number(VarInt::from_u32(13)), None);
     }
 }

@@ -139,6 +139,7 @@ fn a_node_warns_if_its_certificate_lacks_the_advertised_host() {
 fn dev_nodes_join_each_other_on_any_address() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
     command.args(["dev", "--nodes", "2", "--listen", "127.0.0.2:0"]);
+    command.args(["--log-level", "info"]);
     command.env_remove("RUST_LOG");
     let mut node = Node::spawn(command, SocketAddr::from(([127, 0, 0, 2], 0)));
     assert!(node.log().wait_for("joined the cluster").is_some());

@@ -1,54 +1,20 @@
 //! The HTTP API of `ratelimitd dev`, tested with raw requests.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
 
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::support::http::get;
-use crate::support::{Sandbox, eventually, field};
+use crate::support::{DevCluster, Sandbox, eventually, field};
 
-/// A `ratelimitd dev` cluster.
-struct Dev {
-    child: Child,
-    /// The printed `export` line, with the endpoints and the certificate directory.
-    export: String,
-    http: String,
-    /// Contains the cluster's own temporary directory, which a kill would leave behind.
-    _temporary: TempDir,
-}
+/// The HTTP address of a node.
+struct RawClient(SocketAddr);
 
-impl Dev {
-    fn start(listen: &str, arguments: &[&str]) -> Self {
-        let temporary = TempDir::new().unwrap();
-        let mut child = Command::new(env!("CARGO_BIN_EXE_ratelimitd"))
-            .args(["dev", "--listen", listen, "--log-level", "warn"])
-            .args(arguments)
-            .env("TMPDIR", temporary.path())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut lines = lines.map_while(Result::ok);
-        // Use the lines that a user would copy.
-        let export = lines.find(|line| line.contains("export ")).unwrap();
-        let line = lines.find(|line| line.contains("curl -i")).unwrap();
-        let rest = line.split_once("http://").unwrap().1;
-        let http = rest.split('/').next().unwrap().to_owned();
-        assert!(line.contains("/v1/check/api?key=user-42"), "{line}");
-        Self {
-            child,
-            export,
-            http,
-            _temporary: temporary,
-        }
-    }
-
+impl RawClient {
     /// Sends a raw request. Returns the status, the headers in lower case, and the body.
     fn send(&self, request: &str) -> (u16, String, String) {
-        let mut stream = TcpStream::connect(&self.http).unwrap();
+        let mut stream = TcpStream::connect(self.0).unwrap();
         let close = request.replacen("\r\n", "\r\nHost: h\r\nConnection: close\r\n", 1);
         stream.write_all(close.as_bytes()).unwrap();
         let mut response = String::new();
@@ -63,16 +29,10 @@ impl Dev {
     }
 }
 
-impl Drop for Dev {
-    fn drop(&mut self) {
-        self.child.kill().ok();
-        self.child.wait().ok();
-    }
-}
-
 #[test]
-fn the_printed_curl_command_works_and_forwarded_checks_are_limited() {
-    let dev = Dev::start("127.0.0.1:0", &["--nodes", "3"]);
+fn forwarded_checks_are_limited() {
+    let cluster = DevCluster::start("127.0.0.1:0", &["--nodes", "2"]);
+    let dev = RawClient(cluster.addresses("HTTP")[0]);
     let mut n = 0;
     eventually("a key is owned by another node", || {
         n += 1;
@@ -102,10 +62,7 @@ fn the_printed_curl_command_works_and_forwarded_checks_are_limited() {
     assert_eq!(status, 404, "{body}");
     assert!(head.contains("application/problem+json"), "{head}");
     let (status, _, body) = dev.send("DELETE /v1/keys/api/user-1 HTTP/1.1\r\n\r\n");
-    assert!(
-        status == 403 && body.contains("token_file"),
-        "{status} {body}"
-    );
+    assert_eq!(status, 401, "{body}");
     let (status, _, page) = dev.get("/metrics");
     assert_eq!(status, 200);
     assert!(
@@ -120,16 +77,14 @@ fn the_printed_curl_command_works_and_forwarded_checks_are_limited() {
 
 #[test]
 fn the_printed_endpoints_work_when_listening_on_all_addresses() {
-    let dev = Dev::start("0.0.0.0:0", &["--nodes", "2"]);
-    let (endpoints, certs) = dev.export.split_once(" RATELIMIT_CERTS=").unwrap();
-    let endpoints = endpoints.split_once("RATELIMIT_ENDPOINT=").unwrap().1;
+    let dev = DevCluster::start("0.0.0.0:0", &["--nodes", "2"]);
+    let endpoints = dev.value("RATELIMIT_ENDPOINT=");
+    let endpoints = endpoints.trim_matches('\'');
     assert_eq!(endpoints.split(',').count(), 2, "{endpoints}");
     for endpoint in endpoints.split(',') {
-        let mut peek = Command::new(env!("CARGO_BIN_EXE_ratelimitctl"));
-        peek.args(["check", "api", "user-42", "--peek"]);
-        peek.args(["--endpoint", endpoint, "--certs", certs]);
+        let peek = format!("ratelimitctl check api user-42 --peek --endpoint {endpoint}");
         eventually(&format!("{endpoint} answers"), || {
-            peek.output().unwrap().status.success()
+            dev.shell(&peek).status.success()
         });
     }
 }

@@ -132,7 +132,7 @@ fn waits_to_join(options: &[&str]) -> (Sandbox, Node) {
     joins.args(["--join", "127.0.0.1:9"]).env_remove("RUST_LOG");
     joins.args(options);
     let node = Node::spawn(joins, listen);
-    let line = node.log().wait_for("joining the cluster").unwrap();
+    let line = node.log().wait_for("waiting to join a cluster").unwrap();
     assert_eq!(field(&line, "seeds"), "127.0.0.1:9");
     (sandbox, node)
 }
@@ -157,10 +157,11 @@ fn a_joining_node_accepts_no_redis_connections() {
 fn a_dev_cluster_can_be_stopped_during_start_up() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
     command.args(["dev", "--nodes", "9", "--listen", "127.0.0.1:0"]);
+    command.args(["--log-level", "info"]);
     command.env_remove("RUST_LOG");
     let mut node = Node::spawn(command, ([127, 0, 0, 1], 0).into());
     // The second node logs this, so seven have yet to start.
-    let joins = node.log().wait_for("joining the cluster");
+    let joins = node.log().wait_for("waiting to join a cluster");
     assert!(joins.is_some());
     node.stop();
     assert!(node.log().wait_for("startup interrupted").is_some());
@@ -170,12 +171,13 @@ fn a_dev_cluster_can_be_stopped_during_start_up() {
 fn a_dev_cluster_exits_on_sighup_unless_the_signal_is_ignored() {
     let mut dev = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
     dev.args(["dev", "--nodes", "2", "--listen", "127.0.0.1:0"]);
+    dev.args(["--log-level", "info"]);
     let hung_up = |option: &str| {
         let mut env = Command::new("env");
         env.arg(option);
         let node = Node::spawn(wrap_command(env, &dev), ([127, 0, 0, 1], 0).into());
         // The second node logs this, so the signal handlers are installed.
-        let joins = node.log().wait_for("joining the cluster");
+        let joins = node.log().wait_for("waiting to join a cluster");
         assert!(joins.is_some());
         node.signal("HUP");
         node

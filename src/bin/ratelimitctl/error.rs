@@ -75,6 +75,11 @@ impl CliError {
         self
     }
 
+    /// Whether no node could be reached, so that trying again may help.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.exit == Exit::Unreachable
+    }
+
     /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self) -> Exit {
         // A closed pipe is the normal way to end `--watch | head`.

@@ -89,7 +89,7 @@ enum Command {
     Owner(commands::owner::OwnerArgs),
     /// Compare the state of a slot across its replicas
     Slot(commands::slot::SlotArgs),
-    /// Check fault tolerance, set the replica count, or recover from a data loss
+    /// Create a cluster, check its health, set its replica count, or recover from a data loss
     Cluster(commands::cluster::ClusterArgs),
     /// Show the most requested and most denied keys
     Hot(commands::hot::HotArgs),

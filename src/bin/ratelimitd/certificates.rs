@@ -26,28 +26,7 @@ pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Issues a node certificate for `host` and loopback from the CA in `ca_dir`, and saves it in
-/// `node_dir`.
-pub(crate) fn generate_for_node(
-    ca_dir: &Path,
-    node_dir: &Path,
-    name: &str,
-    host: &str,
-) -> anyhow::Result<Credentials> {
-    let context = || format!("cannot generate a certificate in {}", node_dir.display());
-    let authority = CertificateAuthority::load(ca_dir).with_context(context)?;
-    let issued = authority.issue(Role::Node, name, &[host.to_owned()]);
-    let issued = issued.with_context(context)?;
-    issued
-        .save(node_dir, IfExists::Refuse)
-        .with_context(context)?;
-    authority
-        .save_cert(node_dir, IfExists::Refuse)
-        .with_context(context)?;
-    Credentials::load(node_dir, Role::Node).with_context(context)
-}
-
-/// Loads the node's credentials, generating them first if it creates a cluster and has none.
+/// Loads the node's credentials, generating them first if it has `--create` and there are none.
 ///
 /// An expired certificate is logged but still used. Otherwise nodes whose certificates were issued
 /// on the same day would all stay down after a restart.
@@ -77,8 +56,8 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
             || !no_certificates
             || config.certs.is_some()
             || is_initialized(&config.data_dir),
-        "data directory {} is empty; mount its disk, or pass --create to start a new cluster or \
-                 --join ADDR to join one",
+        "data directory {} is empty; mount its disk, or pass --create to start a single node or \
+                 --join ADDR to join a cluster",
         config.data_dir.display()
     );
     let dir_name = dir.display();

@@ -1,281 +1,487 @@
-//! `ratelimitd dev`: runs throwaway nodes in a temporary directory.
+//! `ratelimitd dev`: runs throwaway `ratelimitd serve` processes in a temporary directory.
 
+use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::ops::Range;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
+use std::{env, thread};
 
 use anyhow::Context as _;
-use distributed_rate_limiter::config::{PolicyFile, PolicyFileWatcher};
-use distributed_rate_limiter::node::{Node, NodeOptions};
-use distributed_rate_limiter::policy::PolicySet;
-use distributed_rate_limiter::telemetry;
-use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::tls::Credentials;
+use distributed_rate_limiter::client::{Admin, RingStatus};
+use distributed_rate_limiter::config::PolicyFile;
+use distributed_rate_limiter::{Client, Credentials, Role, telemetry};
+use rustix::process::{Pid, Signal, getpid, kill_process};
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+use toml_writer::ToTomlValue as _;
 
 use crate::arguments::Dev;
-use crate::serve::Startup;
-use crate::signals::{self, SignalListener};
-use crate::{certificates, files, serve};
+use crate::certificates;
+use crate::signals::{self, SignalAction, SignalListener, Signals};
 
 const SAMPLE: &str = include_str!("../../../config/limits.toml");
 
-const MIN_NODES_FOR_REPLICATION: usize = 3;
+/// The hourly limit of the sample policy `demo`. An hour leaves time to try the banner's commands.
+const DEMO_PERMITS: u64 = 10;
 
 /// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;
 
-/// Short, because the nodes' data is discarded anyway.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The sample policies with inline limits enabled, so that every feature can be tried.
+/// The sample policies, with inline limits enabled so that every feature can be tried.
 fn sample() -> String {
-    SAMPLE.replace(
+    let sample = SAMPLE.replace(
         "\nallow_request_limits = false\n",
         "\nallow_request_limits = true\n",
-    )
+    );
+    format!("{sample}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
 }
 
-/// Runs the nodes until they are stopped.
+/// Runs the nodes until a signal stops them.
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
-    let level = arguments.log_level.as_deref().unwrap_or("info");
-    telemetry::init(arguments.log_format.unwrap_or_default(), level)?;
-    let temp_dir = tempfile::Builder::new()
-        .prefix("ratelimit-dev-")
-        .tempdir()?;
-    let certs = temp_dir.path().join("certs");
-    certificates::generate(&certs, &[arguments.listen.ip().to_string()])?;
-    let file = if let Some(file) = &arguments.policies {
-        file.clone()
-    } else {
-        let file = temp_dir.path().join("limits.toml");
-        std::fs::write(&file, sample()).context("cannot write the sample policies")?;
-        file
+    let format = arguments.log_format.unwrap_or_default();
+    telemetry::init(format, &arguments.log_level)?;
+    let SignalListener {
+        runtime,
+        mut signals,
+    } = SignalListener::start(signals::on_closed_terminal())?;
+    let mut cluster = DevCluster::new(arguments)?;
+    runtime.block_on(cluster.supervise(&mut signals))
+}
+
+/// Makes a supervised node end with its supervisor, which holds the other end of stdin. The kernel
+/// closes that even if the supervisor is killed.
+pub(crate) fn exit_with_supervisor() -> anyhow::Result<()> {
+    let watch = || {
+        io::copy(&mut io::stdin(), &mut io::sink()).ok();
+        kill_process(getpid(), Signal::KILL).ok();
     };
-    let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&file));
-    let mut policies = watcher.load()?;
-    let mut listener = SignalListener::start(signals::on_closed_terminal())?;
-    let mut nodes: Vec<Node> = Vec::new();
-    for index in 0..arguments.nodes {
-        let first = nodes.first().map(|node| connect_address(node.address()));
-        let options = options(arguments, temp_dir.path(), index, first)?;
-        let startup = serve::start_interruptible(options, Ok(policies.clone()), &mut listener)
-            .with_context(|| format!("cannot start node {} of {}", index + 1, arguments.nodes))?;
-        match startup {
-            Startup::Serving(node) => nodes.push(node),
-            Startup::Interrupted(node) => {
-                nodes.extend(node);
-                return serve::stop(nodes, STOP_TIMEOUT, listener);
+    let thread = thread::Builder::new().name("supervisor".to_owned());
+    thread.spawn(watch).context("cannot start a thread")?;
+    Ok(())
+}
+
+/// The nodes and their files. Dropping it kills the nodes and deletes the files.
+struct DevCluster<'a> {
+    arguments: &'a Dev,
+    program: PathBuf,
+    dir: TempDir,
+    policies: PathBuf,
+    /// The policy that the banner's commands use, and the cost of their first check.
+    example: (String, u64),
+    token: String,
+    nodes: Vec<DevNode>,
+}
+
+struct DevNode {
+    /// Counted from 1.
+    number: u16,
+    config: PathBuf,
+    quic: SocketAddr,
+    http: SocketAddr,
+    resp: Option<SocketAddr>,
+    process: Option<Child>,
+}
+
+impl<'a> DevCluster<'a> {
+    /// Writes the files that the nodes share.
+    fn new(arguments: &'a Dev) -> anyhow::Result<Self> {
+        let dir = tempfile::Builder::new()
+            .prefix("ratelimit-dev-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()
+            .context("cannot create a temporary directory")?;
+        let host = arguments.listen.ip().to_string();
+        certificates::generate(&dir.path().join("certs"), &[host])?;
+        let token = format!("{:032x}", rand::random::<u128>());
+        write(&dir.path().join("token"), &token)?;
+        let (policies, example) = if let Some(file) = &arguments.policies {
+            let set = PolicyFile::new(file).load()?.value;
+            let first = set.policies.keys().next().map_or("api", String::as_str);
+            (std::path::absolute(file)?, (first.to_owned(), 1))
+        } else {
+            let file = dir.path().join("limits.toml");
+            write(&file, &sample())?;
+            (file, ("demo".to_owned(), DEMO_PERMITS))
+        };
+        Ok(Self {
+            arguments,
+            program: env::current_exe().context("cannot find the path of ratelimitd")?,
+            dir,
+            policies,
+            example,
+            token,
+            nodes: Vec::new(),
+        })
+    }
+
+    async fn supervise(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
+        let mut exits = signal(SignalKind::child())?;
+        let mut restarts = signal(SignalKind::user_defined1())?;
+        tokio::select! {
+            banner = timeout(STARTUP_TIMEOUT, self.start()) => {
+                let hint = "the cluster did not become ready; try again with --log-level info";
+                print(&banner.context(hint)??);
+            }
+            signal = signals.next_stop() => {
+                tracing::info!(signal, "startup interrupted");
+                return Ok(());
             }
         }
-        // The first node has logged them.
-        policies.warnings.clear();
+        loop {
+            tokio::select! {
+                action = signals.next() => match action {
+                    SignalAction::Reload => self.nodes.iter().for_each(DevNode::reload),
+                    SignalAction::Stop(_) => return Ok(()),
+                },
+                _ = exits.recv() => self.report_exits(),
+                _ = restarts.recv() => self.restart(),
+            }
+        }
     }
-    print_banner(&Banner {
-        addresses: nodes
-            .iter()
-            .map(|node| connect_address(node.address()))
-            .collect(),
-        certs,
-        policies: file,
-        policy: first_policy(&policies.value),
-        replicas: arguments.replicas,
-        http: nodes
-            .first()
-            .and_then(Node::http_address)
-            .map(connect_address),
-        resp: nodes
-            .first()
-            .and_then(Node::resp_address)
-            .map(connect_address),
-    });
-    serve::run_until_stopped(&nodes, &mut watcher, &mut listener);
-    serve::stop(nodes, STOP_TIMEOUT, listener)
+
+    /// Starts the nodes one by one, waits until the cluster has settled, and returns the banner.
+    async fn start(&mut self) -> anyhow::Result<String> {
+        let credentials = Credentials::load(self.dir.path().join("certs"), Role::Admin)?;
+        let mut admins = Vec::new();
+        for index in 0..self.arguments.nodes {
+            let mut node = self.configure(index)?;
+            node.spawn(&self.program)?;
+            let (quic, http) = (connect_address(node.quic), connect_address(node.http));
+            self.nodes.push(node);
+            let client = Client::builder()
+                .seeds([quic.to_string()])
+                .tls(credentials.clone());
+            // A node opens its HTTP port when it is a member of the cluster.
+            let connect = async || {
+                TcpStream::connect(http).await.ok()?;
+                client.clone().connect_admin().await.ok()
+            };
+            admins.push(self.poll(connect).await?);
+        }
+        let (key, owner) = self.poll(async || example_key(&admins).await).await?;
+        for admin in admins {
+            admin.close().await;
+        }
+        Ok(self.banner(&key, &owner))
+    }
+
+    /// Repeats `attempt` until it returns a value. Fails if a node exits.
+    async fn poll<T>(&mut self, attempt: impl AsyncFn() -> Option<T>) -> anyhow::Result<T> {
+        loop {
+            let result = attempt().await;
+            for node in &mut self.nodes {
+                if let Some(status) = node.take_exit() {
+                    let number = node.number;
+                    anyhow::bail!("cannot start node {number} ({status}); see its log above");
+                }
+            }
+            if let Some(value) = result {
+                return Ok(value);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Chooses a node's addresses and writes its settings. The first node creates the cluster.
+    fn configure(&self, index: u16) -> anyhow::Result<DevNode> {
+        let arguments = self.arguments;
+        let udp = |address: SocketAddr| UdpSocket::bind(address)?.local_addr();
+        let tcp = |address: SocketAddr| TcpListener::bind(address)?.local_addr();
+        let quic = nth_address(arguments.listen, index, udp)?;
+        let http = nth_address(first_http_address(arguments), index, tcp)?;
+        let resp = arguments.resp.map(|first| nth_address(first, index, tcp));
+        let resp = resp.transpose()?;
+        let seed = self.nodes.first().map(|first| connect_address(first.quic));
+        let number = index + 1;
+        let settings = format!(
+            "data_dir = \"node-{number}\"\n\
+             listen = \"{quic}\"\n\
+             certs = \"certs\"\n\
+             policies = {policies}\n\
+             follow_policies = true\n\
+             create = {create}\n\
+             workers = {workers}\n\
+             cluster.join = [{join}]\n\
+             cluster.advertise = \"{advertise}\"\n\
+             cluster.replicas = {replicas}\n\
+             server.max_connections = 2000\n\
+             log.format = \"{format}\"\n\
+             log.level = {level}\n\
+             http.listen = \"{http}\"\n\
+             http.token_file = \"token\"\n\
+             {resp}",
+            policies = self.policies.display().to_string().to_toml_value(),
+            create = seed.is_none(),
+            workers = arguments
+                .workers
+                .unwrap_or_else(|| usize::from(arguments.nodes > 1)),
+            join = seed.map_or_else(String::new, |seed| format!("\"{seed}\"")),
+            advertise = connect_address(quic),
+            replicas = arguments.replicas,
+            format = arguments.log_format.unwrap_or_default(),
+            level = arguments.log_level.to_toml_value(),
+            resp = resp.map_or_else(String::new, |resp| format!("resp.listen = \"{resp}\"\n")),
+        );
+        let config = self.dir.path().join(format!("node-{number}.toml"));
+        write(&config, &settings)?;
+        Ok(DevNode {
+            number,
+            config,
+            quic,
+            http,
+            resp,
+            process: None,
+        })
+    }
+
+    fn report_exits(&mut self) {
+        for node in &mut self.nodes {
+            if let Some(status) = node.take_exit() {
+                let (number, restart) = (node.number, restart_command());
+                print(&format!(
+                    "Node {number} has stopped ({status}). To restart it: {restart}"
+                ));
+            }
+        }
+    }
+
+    /// Restarts the nodes that have stopped.
+    fn restart(&mut self) {
+        self.report_exits();
+        for node in self.nodes.iter_mut().filter(|node| node.process.is_none()) {
+            match node.spawn(&self.program) {
+                Ok(()) => print(&format!(
+                    "Node {} is restarting: {}",
+                    node.number,
+                    node.describe()
+                )),
+                Err(error) => tracing::error!("{error:#}"),
+            }
+        }
+    }
+
+    /// Commands are indented and have no comments, so that any shell accepts them as they are.
+    fn banner(&self, key: &str, owner: &str) -> String {
+        let first = &self.nodes[0];
+        let http = connect_address(first.http);
+        let (policy, cost) = &self.example;
+        let endpoint = |node: &DevNode| connect_address(node.quic).to_string();
+        let endpoints: Vec<_> = self.nodes.iter().map(endpoint).collect();
+        let mut lines = vec![
+            format!("Console      http://{http}/"),
+            format!("Admin token  {}", self.token),
+            format!(
+                "Policies     {} (reloaded when it changes)",
+                self.policies.display()
+            ),
+        ];
+        let describe = |node: &DevNode| format!("Node {}       {}", node.number, node.describe());
+        lines.extend(self.nodes.iter().map(describe));
+        lines.extend([
+            "\nIn another terminal, spend a key's permits:".to_owned(),
+            format!(
+                "  export PATH={}:\"$PATH\"",
+                quote(self.program.parent().unwrap_or(&self.program))
+            ),
+            format!("  export RATELIMIT_ENDPOINT='{}'", endpoints.join(",")),
+            format!(
+                "  export RATELIMIT_CERTS={}",
+                quote(&self.dir.path().join("certs"))
+            ),
+            format!("  ratelimitctl check {policy} {key} --cost {cost}"),
+        ]);
+        let is_replicated = self.arguments.replicas > 1 && self.nodes.len() >= 3;
+        let owner = self.nodes.iter().find(|node| endpoint(node) == owner);
+        let victim = owner.filter(|_| is_replicated);
+        if let Some(node) = victim {
+            lines.push(format!(
+                "\nKill node {}, which owns that key, and see that the counts survive:\n  kill -9 {}",
+                node.number,
+                node.pid()
+            ));
+        }
+        lines.push(format!(
+            "  curl -i 'http://{http}/v1/check/{policy}?key={key}'"
+        ));
+        lines.push(format!("  ratelimitctl usage {policy} {key}"));
+        if let Some(resp) = first.resp.map(connect_address) {
+            let (ip, port) = (resp.ip(), resp.port());
+            lines.push(format!(
+                "  redis-cli -h {ip} -p {port} RATELIMIT {policy} {key}"
+            ));
+        }
+        if victim.is_some() {
+            lines.push(format!("\nRestart it:\n  {}", restart_command()));
+        }
+        lines.push("\nCtrl-C stops all nodes and deletes their data.".to_owned());
+        lines.join("\n")
+    }
 }
 
-/// Options for the node with the given zero-based index. Node 0 creates the cluster and the others
-/// join it at `first`.
-fn options(
-    arguments: &Dev,
-    temp_dir: &Path,
-    index: u16,
-    first: Option<SocketAddr>,
-) -> anyhow::Result<NodeOptions> {
-    let certs = temp_dir.join("certs");
-    let node_dir = temp_dir.join(format!("node-{}", index + 1));
-    let credentials = match first {
-        None => Credentials::load(&certs, Role::Node)?,
-        Some(_) => certificates::generate_for_node(
-            &certs,
-            &node_dir.join("certs"),
-            &format!("node-{}", index + 1),
-            &arguments.listen.ip().to_string(),
-        )?,
-    };
-    let mut options = NodeOptions::new(credentials);
-    options.listen = nth_address(arguments.listen, index)?;
-    options.cluster.advertise = Some(connect_address(options.listen).to_string());
-    options.workers = match (arguments.workers, arguments.nodes) {
-        (Some(workers), _) => workers,
-        (None, 1) => 0,
-        (None, _) => 1,
-    };
-    options.data_dir = Some(node_dir.join("data"));
-    options.create = first.is_none();
-    options.cluster.replicas = arguments.replicas;
-    options.cluster.join = first.iter().map(ToString::to_string).collect();
-    options.drain_timeout = STOP_TIMEOUT;
-    let fd_limit = files::max_tcp_connections(arguments.nodes);
-    options.max_tcp_connections = options.max_tcp_connections.min(fd_limit);
-    options.http.listen = first.is_none().then(|| http_address(arguments));
-    options.resp.listen = arguments
-        .resp
-        .map(|first| nth_address(first, index))
-        .transpose()?;
-    Ok(options)
+impl Drop for DevCluster<'_> {
+    fn drop(&mut self) {
+        // The data is discarded, so a graceful shutdown would only take longer.
+        let nodes = self.nodes.iter_mut();
+        let mut processes: Vec<_> = nodes.filter_map(|node| node.process.take()).collect();
+        for process in &mut processes {
+            process.kill().ok();
+        }
+        for process in &mut processes {
+            process.wait().ok();
+        }
+    }
 }
 
-/// The HTTP address of the first node.
-fn http_address(arguments: &Dev) -> SocketAddr {
-    let first = arguments.resp.map_or(0, |resp| resp.port());
-    let resp = first..first.saturating_add(arguments.nodes);
-    let default = SocketAddr::from((
-        Ipv4Addr::LOCALHOST,
-        http_port(arguments.listen.port(), &resp),
-    ));
+impl DevNode {
+    fn spawn(&mut self, program: &Path) -> anyhow::Result<()> {
+        let mut command = Command::new(program);
+        command.args(["serve", "--supervised", "--config"]);
+        command.arg(&self.config).stdin(Stdio::piped());
+        // In a process group of its own, the node does not receive the terminal's Ctrl-C.
+        command.process_group(0);
+        for (name, _) in env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"RATELIMITD_") {
+                command.env_remove(name);
+            }
+        }
+        let context = || format!("cannot run {}", program.display());
+        self.process = Some(command.spawn().with_context(context)?);
+        Ok(())
+    }
+
+    /// Returns the exit status once, if the process has ended.
+    fn take_exit(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut()?.try_wait().ok()??;
+        self.process = None;
+        Some(status)
+    }
+
+    fn reload(&self) {
+        if let Some(process) = &self.process {
+            kill_process(Pid::from_child(process), Signal::HUP).ok();
+        }
+    }
+
+    fn pid(&self) -> u32 {
+        self.process.as_ref().expect("the node is running").id()
+    }
+
+    fn describe(&self) -> String {
+        let resp = self
+            .resp
+            .map_or_else(String::new, |resp| format!(", Redis {resp}"));
+        format!(
+            "pid {}, QUIC {}, HTTP {}{resp}",
+            self.pid(),
+            self.quic,
+            self.http
+        )
+    }
+}
+
+/// Returns a key and its owner's address, or `None` until the cluster has settled. If possible the
+/// owner is not the first node, so that the console stays up when the owner is killed.
+async fn example_key(admins: &[Admin]) -> Option<(String, String)> {
+    for admin in admins {
+        if !is_settled(&admin.ring().await.ok()?, admins.len()) {
+            return None;
+        }
+    }
+    let first = admins.first()?;
+    for number in 42..1000 {
+        let key = format!("user-{number}");
+        let owner = first.owner(&key).await.ok()?;
+        if !owner.served || admins.len() == 1 {
+            return Some((key, owner.owner_address));
+        }
+    }
+    None
+}
+
+/// Whether the reporting node knows all `nodes`, sees every slot at its final owner, and serves its
+/// own slots with all replicas in sync.
+fn is_settled(ring: &RingStatus, nodes: usize) -> bool {
+    let replicas = &ring.replicas;
+    let is_placed =
+        |&(_, owner, target): &(u16, u16, u16)| owner == target && usize::from(owner) < nodes;
+    let mut in_sync = replicas.sets.iter().map(|set| set.in_sync.count_ones());
+    usize::try_from(replicas.members) == Ok(nodes)
+        && ring.runs.iter().all(is_placed)
+        && ring.hand_offs.is_empty()
+        && ring.load.slots == ring.owned()
+        && in_sync.all(|count| count >= u32::from(replicas.possible))
+}
+
+/// By default, the HTTP ports are at a fixed distance from the QUIC ports, or after the Redis ports
+/// if they would overlap. They are any free ports if the QUIC ports are.
+fn first_http_address(arguments: &Dev) -> SocketAddr {
+    let (quic, nodes) = (arguments.listen.port(), arguments.nodes);
+    let port = quic.checked_add(HTTP_PORT_OFFSET).filter(|_| quic > 0);
+    let port = match (port, arguments.resp.map(|resp| resp.port())) {
+        (Some(port), Some(resp)) if port.abs_diff(resp) < nodes => resp.checked_add(nodes),
+        _ => port,
+    };
+    let default = SocketAddr::from((Ipv4Addr::LOCALHOST, port.unwrap_or(0)));
     arguments.http.unwrap_or(default)
 }
 
-/// The default HTTP port for a QUIC port, skipping the Redis ports in `resp`. Returns 0 (any free
-/// port) if there is none.
-fn http_port(listen: u16, resp: &Range<u16>) -> u16 {
-    match listen.checked_add(HTTP_PORT_OFFSET) {
-        Some(port) if listen > 0 && resp.contains(&port) => resp.end,
-        Some(port) if listen > 0 => port,
-        Some(_) | None => 0,
+/// Nodes use consecutive ports starting at `first`. If that is 0, `bind` finds a free port now, so
+/// that the node keeps it across restarts.
+fn nth_address(
+    first: SocketAddr,
+    index: u16,
+    bind: impl Fn(SocketAddr) -> io::Result<SocketAddr>,
+) -> anyhow::Result<SocketAddr> {
+    if first.port() == 0 {
+        return bind(first).with_context(|| format!("cannot listen on {first}"));
     }
-}
-
-/// Nodes use consecutive ports starting at `first`, or any free port if that is 0.
-fn nth_address(first: SocketAddr, index: u16) -> anyhow::Result<SocketAddr> {
-    let port = match first.port() {
-        0 => Some(0),
-        port => port.checked_add(index),
-    };
-    let port = port.context("not enough ports above the --listen port")?;
+    let port = first.port().checked_add(index);
+    let port = port.with_context(|| format!("not enough ports above {first} for all nodes"))?;
     Ok(SocketAddr::new(first.ip(), port))
 }
 
 /// Replaces a wildcard listen address with loopback.
 fn connect_address(address: SocketAddr) -> SocketAddr {
-    if !address.ip().is_unspecified() {
-        return address;
-    }
-    if address.is_ipv4() {
-        SocketAddr::from((Ipv4Addr::LOCALHOST, address.port()))
-    } else {
-        SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()))
+    match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, address.port()).into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+        _ => address,
     }
 }
 
-fn first_policy(set: &PolicySet) -> String {
-    let first = set.policies.keys().next();
-    first.map_or("api", String::as_str).to_owned()
+fn restart_command() -> String {
+    format!("kill -USR1 {}", std::process::id())
 }
 
-/// The usage hints that are printed after startup.
-struct Banner {
-    addresses: Vec<SocketAddr>,
-    certs: PathBuf,
-    policies: PathBuf,
-    policy: String,
-    replicas: u8,
-    http: Option<SocketAddr>,
-    resp: Option<SocketAddr>,
+/// Quotes a path for a POSIX shell.
+fn quote(path: &Path) -> String {
+    format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }
 
-fn print_banner(banner: &Banner) {
-    let exe_dir = std::env::current_exe()
-        .ok()
-        .and_then(|exe| Some(exe.parent()?.to_owned()));
-    let ctl = exe_dir
-        .map(|dir| dir.join("ratelimitctl"))
-        .filter(|ctl| ctl.exists());
-    let ctl = ctl.map_or_else(
-        || "ratelimitctl".to_owned(),
-        |ctl| ctl.display().to_string(),
-    );
-    // A closed pipe, as with `| head`, must not stop the nodes.
-    writeln!(io::stdout(), "{}", banner.text(&ctl)).ok();
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-impl Banner {
-    fn text(&self, ctl: &str) -> String {
-        let addresses: Vec<_> = self.addresses.iter().map(ToString::to_string).collect();
-        let several = addresses.len() > 1;
-        let subject = if several {
-            format!("A development cluster of {} nodes", addresses.len())
-        } else {
-            "A development node".to_owned()
-        };
-        let policy = &self.policy;
-        let policies = self.policies.display();
-        let mut lines = vec![
-            format!("{ctl} check {policy} user-42"),
-            format!("{ctl} inspect {policy} user-42"),
-            format!("{ctl} status"),
-            format!("{ctl} load --policy {policy} --keys 1000 --concurrency 64 --duration 5s"),
-        ];
-        if let Some(http) = self.http {
-            lines.push(format!(
-                "curl -i 'http://{http}/v1/check/{policy}?key=user-42'"
-            ));
-        }
-        if let Some(resp) = self.resp {
-            let (ip, port) = (resp.ip(), resp.port());
-            lines.push(format!(
-                "redis-cli -h {ip} -p {port} RATELIMIT {policy} user-42"
-            ));
-        }
-        let policy_hint = if several {
-            lines.push(format!("{ctl} ring"));
-            lines.push(format!("{ctl} owner user-42"));
-            lines.push(format!("{ctl} top"));
-            // Draining needs a node to spare.
-            if let Some(last) = addresses.last()
-                && (self.replicas == 1 || addresses.len() > MIN_NODES_FOR_REPLICATION)
-            {
-                lines.push(format!("{ctl} node drain --node {last}"));
-                lines.push(format!("{ctl} node resume --node {last}"));
-            }
-            if self.replicas > 1 {
-                lines.push(format!("{ctl} cluster status"));
-                lines.push(format!("{ctl} slot --key user-42"));
-                lines.push(format!("{ctl} cluster set replicas 1"));
-            } else if addresses.len() >= MIN_NODES_FOR_REPLICATION {
-                lines.push(format!("{ctl} cluster set replicas 3"));
-            }
-            format!("Policies: {policies} (after editing, run: {ctl} policy apply {policies})")
-        } else {
-            format!("Policies: {policies} (reloaded when the file changes)")
-        };
-        format!(
-            "{subject} is running. Its data is deleted when it stops (Ctrl-C).\n\
-                         {policy_hint}\n\
-                         \n\
-                         Try it from another terminal:\n\
-             \n  export RATELIMIT_ENDPOINT={endpoint} RATELIMIT_CERTS={certs}\n  {lines}\n",
-            endpoint = addresses.join(","),
-            certs = self.certs.display(),
-            lines = lines.join("\n  "),
-        )
-    }
+/// Ignores errors, because a closed pipe, as with `| head`, must not stop the nodes.
+fn print(text: &str) {
+    writeln!(io::stdout(), "{text}").ok();
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+    use crate::arguments::{self, Arguments};
 
     #[test]
     fn nodes_use_consecutive_ports() {
@@ -283,11 +489,11 @@ mod tests {
         for (first, index, expected) in [
             ("127.0.0.1:7400", 0, Some("127.0.0.1:7400")),
             ("[::1]:7400", 2, Some("[::1]:7402")),
-            ("127.0.0.1:0", 2, Some("127.0.0.1:0")),
+            ("127.0.0.1:0", 2, Some("127.0.0.1:40000")),
             ("127.0.0.1:65535", 1, None),
         ] {
-            let actual = nth_address(address(first), index).ok();
-            assert_eq!(actual, expected.map(address), "{first} {index}");
+            let actual = nth_address(address(first), index, |_| Ok(address("127.0.0.1:40000")));
+            assert_eq!(actual.ok(), expected.map(address), "{first} {index}");
         }
     }
 
@@ -304,15 +510,23 @@ mod tests {
     }
 
     #[test]
-    fn the_http_port_skips_the_redis_ports() {
-        for (listen, resp, expected) in [
-            (7400, 0..3, 7480),
-            (7400, 7479..7482, 7482),
-            (7400, 7481..7484, 7480),
-            (0, 0..3, 0),
-            (65_500, 0..1, 0),
+    fn the_http_ports_skip_the_redis_ports() {
+        for (options, expected) in [
+            ("", 7480),
+            ("--resp 127.0.0.1:7477", 7480),
+            ("--resp 127.0.0.1:7479", 7482),
+            ("--resp 127.0.0.1:7482", 7485),
+            ("--resp 127.0.0.1:7483", 7480),
+            ("--listen 127.0.0.1:0", 0),
+            ("--listen 127.0.0.1:65500", 0),
+            ("--http 127.0.0.1:8000", 8000),
         ] {
-            assert_eq!(http_port(listen, &resp), expected, "{listen} {resp:?}");
+            let line = format!("ratelimitd dev --nodes 3 {options}");
+            let parsed = Arguments::parse_from(line.split_whitespace());
+            let arguments::Command::Dev(dev) = parsed.command else {
+                panic!("{line}");
+            };
+            assert_eq!(first_http_address(&dev).port(), expected, "{options}");
         }
     }
 
@@ -320,47 +534,5 @@ mod tests {
     fn the_sample_allows_inline_limits() {
         assert!(!SAMPLE.contains("\nallow_request_limits = true\n"));
         assert!(sample().contains("\nallow_request_limits = true\n"));
-    }
-
-    #[test]
-    fn the_banner_lists_all_nodes_and_the_applicable_commands() {
-        let banner = |count: u16, replicas: u8| Banner {
-            addresses: (0..count)
-                .map(|index| nth_address(SocketAddr::from(([127, 0, 0, 1], 7400)), index).unwrap())
-                .collect(),
-            certs: "/c".into(),
-            policies: "/p".into(),
-            policy: "api".into(),
-            replicas,
-            http: Some(SocketAddr::from(([127, 0, 0, 1], 7480))),
-            resp: None,
-        };
-        let one = banner(1, 1).text("ctl");
-        assert!(!one.contains("ctl ring"), "{one}");
-        assert!(one.contains("RATELIMIT_ENDPOINT=127.0.0.1:7400 "), "{one}");
-        let three = banner(3, 1).text("ctl");
-        for expected in [
-            "cluster of 3 nodes",
-            "curl -i 'http://127.0.0.1:7480/v1/check/api?key=user-42'",
-            "RATELIMIT_ENDPOINT=127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402 ",
-            "\n  ctl ring\n",
-            "ctl node drain --node 127.0.0.1:7402",
-            "ctl policy apply /p",
-            "\n  ctl cluster set replicas 3\n",
-        ] {
-            assert!(three.contains(expected), "{expected} in {three}");
-        }
-        let replicated = banner(3, 3).text("ctl");
-        for expected in [
-            "cluster status",
-            "slot --key user-42",
-            "cluster set replicas 1",
-        ] {
-            assert!(
-                replicated.contains(&format!("\n  ctl {expected}\n")),
-                "{replicated}"
-            );
-        }
-        assert!(!banner(2, 1).text("ctl").contains("replicas"));
     }
 }

@@ -3,13 +3,12 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors per node for everything else: up to 256 SST files, files being written, QUIC sockets
+/// Descriptors for everything else: up to 256 SST files, files being written, QUIC sockets
 /// and system libraries.
 const RESERVED: u64 = 448;
 
-/// Raises the open-file limit to its hard limit, and returns how many TCP connections that allows
-/// for each of `nodes`.
-pub(crate) fn max_tcp_connections(nodes: u16) -> usize {
+/// Raises the open-file limit to its hard limit, and returns how many TCP connections that allows.
+pub(crate) fn max_tcp_connections() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -19,7 +18,6 @@ pub(crate) fn max_tcp_connections(nodes: u16) -> usize {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,
     };
-    let per_node = files.unwrap_or(u64::MAX) / u64::from(nodes.max(1));
-    let connections = per_node.saturating_sub(RESERVED).max(1);
+    let connections = files.unwrap_or(u64::MAX).saturating_sub(RESERVED).max(1);
     usize::try_from(connections).unwrap_or(usize::MAX)
 }

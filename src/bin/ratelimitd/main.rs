@@ -1,5 +1,6 @@
 //! `ratelimitd`, the rate limiter's server process.
 
+mod advertise;
 mod arguments;
 mod certificates;
 mod dev;
@@ -10,9 +11,10 @@ mod pages;
 mod serve;
 mod signals;
 
+use std::env;
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -28,6 +30,9 @@ fn main() -> ExitCode {
     memory::configure_allocator();
     let arguments = Arguments::parse();
     let result = match &arguments.command {
+        Command::Serve(serve) if arguments.supervised => {
+            dev::exit_with_supervisor().and_then(|()| serve::run(serve))
+        }
         Command::Serve(arguments) => serve::run(arguments),
         Command::Dev(arguments) => dev::run(arguments),
         Command::Completions(arguments) => arguments
@@ -52,8 +57,10 @@ fn main() -> ExitCode {
 fn log_format(command: &Command) -> LogFormat {
     let format = match command {
         Command::Serve(serve) => {
-            let from_file = || log_format_in_file(serve.config.as_deref()?);
-            serve.log_format.or_else(from_file)
+            let from_env = || env::var("RATELIMITD_LOG_FORMAT").ok()?.parse().ok();
+            let file_in_env = || env::var_os("RATELIMITD_CONFIG").map(PathBuf::from);
+            let from_file = || log_format_in_file(&serve.config.clone().or_else(file_in_env)?);
+            serve.log_format.or_else(from_env).or_else(from_file)
         }
         Command::Dev(dev) => dev.log_format,
         Command::Completions(_) | Command::Man(_) => None,

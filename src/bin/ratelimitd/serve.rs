@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::signals::{SignalAction, SignalListener};
-use crate::{certificates, files, memory};
+use crate::{advertise, certificates, files, memory};
 
 /// After a stop signal during startup, the node gets this long to finish starting so that it can
 /// close its storage cleanly. Otherwise the next start could mistake a reboot for a power loss.
@@ -23,15 +23,17 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
+    let variables: Vec<_> = std::env::vars_os().collect();
     let Validated {
-        value: config,
+        value: mut config,
         warnings,
         ..
-    } = NodeConfig::load(arguments.clone())?;
+    } = NodeConfig::load_with_env(arguments.clone(), &variables)?;
     let log = &config.log;
     // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
     warn(&warnings);
+    advertise::infer(&mut config)?;
     let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
     let policies = match watcher.load() {
         // With no stored policies to fall back on, fail before creating any files.
@@ -41,7 +43,7 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
     let mut listener = SignalListener::start(SignalAction::Reload)?;
     let node = match start_interruptible(options(&config)?, policies, &mut listener)? {
         Startup::Serving(node) => node,
-        Startup::Interrupted(Some(node)) => return stop(vec![node], Duration::ZERO, listener),
+        Startup::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
         Startup::Interrupted(None) => return Ok(()),
     };
     tracing::info!(
@@ -66,13 +68,12 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
              --advertise HOST:PORT"
         );
     }
-    let nodes = vec![node];
-    run_until_stopped(&nodes, &mut watcher, &mut listener);
-    stop(nodes, config.server.drain_timeout, listener)
+    run_until_stopped(&node, &mut watcher, &mut listener);
+    stop(node, config.server.drain_timeout, listener)
 }
 
 /// The outcome of [`start_interruptible`].
-pub(crate) enum Startup {
+enum Startup {
     Serving(Node),
     /// A stop signal arrived first. If the node did not finish starting either, it has granted
     /// nothing and can simply end with the process.
@@ -80,7 +81,7 @@ pub(crate) enum Startup {
 }
 
 /// Starts a node while listening for stop signals, since joining or recovery can take a long time.
-pub(crate) fn start_interruptible(
+fn start_interruptible(
     options: NodeOptions,
     policies: Result<Validated<PolicySet>, ConfigError>,
     listener: &mut SignalListener,
@@ -133,6 +134,7 @@ fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
     options.data_dir = Some(config.data_dir.clone());
     options.create = config.create;
     options.cluster = config.cluster.clone();
+    options.follow_policies = config.follow_policies;
     options.drain_timeout = config.server.drain_timeout;
     options.max_keys = config.table.max_keys;
     options.max_memory_bytes = memory::table_budget(config, options.max_memory_bytes);
@@ -150,7 +152,7 @@ fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
 /// `max_connections`, capped by the open-file limit.
 fn tcp_connections(config: &NodeConfig) -> usize {
     let configured = config.server.max_connections;
-    let fd_limit = files::max_tcp_connections(1);
+    let fd_limit = files::max_tcp_connections();
     let has_tcp = config.http.listen.is_some() || config.resp.listen.is_some();
     if fd_limit < configured && has_tcp {
         tracing::warn!(
@@ -169,13 +171,9 @@ fn warn(warnings: &[Diagnostic]) {
     }
 }
 
-/// Blocks until a stop signal arrives or a node steps down. Meanwhile reloads policies and secrets,
+/// Blocks until a stop signal arrives or the node steps down. Meanwhile reloads policies and secrets,
 /// and warns about expiring certificates.
-pub(crate) fn run_until_stopped(
-    nodes: &[Node],
-    watcher: &mut PolicyFileWatcher,
-    listener: &mut SignalListener,
-) {
+fn run_until_stopped(node: &Node, watcher: &mut PolicyFileWatcher, listener: &mut SignalListener) {
     let SignalListener { runtime, signals } = listener;
     runtime.block_on(async {
         // The first tick fires immediately.
@@ -184,7 +182,7 @@ pub(crate) fn run_until_stopped(
             let loaded = tokio::select! {
                 action = signals.next() => match action {
                     SignalAction::Reload => {
-                        reload_secrets(nodes);
+                        reload_secrets(node);
                         watcher.load()
                     }
                     SignalAction::Stop(signal) => {
@@ -193,33 +191,26 @@ pub(crate) fn run_until_stopped(
                     }
                 },
                 loaded = watcher.changed() => loaded,
-                () = any_stepped_down(nodes) => return,
+                // The node logs the reason.
+                () = node.stepped_down() => return,
                 _now = certificate_checks.tick() => {
-                    nodes.iter().for_each(Node::log_certificate_warnings);
+                    node.log_certificate_warnings();
                     continue;
                 }
             };
-            apply_policies(nodes, loaded);
+            apply_policies(node, loaded);
         }
     });
 }
 
-/// Resolves when any node steps down. The node logs the reason.
-async fn any_stepped_down(nodes: &[Node]) {
-    let all = nodes.iter().map(|node| Box::pin(node.stepped_down()));
-    futures_util::future::select_all(all).await;
-}
-
 /// Reloads certificates, tokens and password. Whatever fails to load keeps its old value.
-fn reload_secrets(nodes: &[Node]) {
-    let results = nodes.iter().flat_map(|node| {
-        [
-            ("the node certificate", node.reload_certificate()),
-            ("the HTTPS certificate", node.reload_http_certificate()),
-            ("the bearer tokens", node.reload_tokens()),
-            ("the [resp] password", node.reload_password()),
-        ]
-    });
+fn reload_secrets(node: &Node) {
+    let results = [
+        ("the node certificate", node.reload_certificate()),
+        ("the HTTPS certificate", node.reload_http_certificate()),
+        ("the bearer tokens", node.reload_tokens()),
+        ("the [resp] password", node.reload_password()),
+    ];
     for (secret, result) in results {
         match result {
             Ok(true) => tracing::info!("reloaded {secret}"),
@@ -231,26 +222,21 @@ fn reload_secrets(nodes: &[Node]) {
             }
         }
     }
-    nodes.iter().for_each(Node::log_certificate_warnings);
+    node.log_certificate_warnings();
 }
 
-/// Passes a reloaded policy file to the nodes. If it is invalid, the old policies stay active.
-fn apply_policies(nodes: &[Node], loaded: Result<Validated<PolicySet>, ConfigError>) {
+/// Passes a reloaded policy file to the node. If it is invalid, the old policies stay active.
+fn apply_policies(node: &Node, loaded: Result<Validated<PolicySet>, ConfigError>) {
     let policies = match loaded {
         Ok(policies) => policies,
         Err(error) => {
-            // The nodes log the error.
-            let message = error.to_string();
-            for node in nodes {
-                node.report_policy_file_error(&message);
-            }
+            // The node logs the error.
+            node.report_policy_file_error(&error.to_string());
             return;
         }
     };
     warn(&policies.warnings);
-    let apply = |all, node: &Node| Ok(node.set_policies(&policies.value)? && all);
-    let all_active: Result<bool, StartError> = nodes.iter().try_fold(true, apply);
-    match all_active {
+    match node.set_policies(&policies.value) {
         Ok(true) => tracing::info!(
             policies = policies.value.policies.len(),
             "policies reloaded"
@@ -263,12 +249,8 @@ fn apply_policies(nodes: &[Node], loaded: Result<Validated<PolicySet>, ConfigErr
     }
 }
 
-/// Stops the nodes in reverse order. A second signal exits the process immediately.
-pub(crate) fn stop(
-    nodes: Vec<Node>,
-    drain: Duration,
-    listener: SignalListener,
-) -> anyhow::Result<()> {
+/// Stops the node. A second signal exits the process immediately.
+fn stop(node: Node, drain: Duration, listener: SignalListener) -> anyhow::Result<()> {
     let SignalListener {
         runtime,
         mut signals,
@@ -285,9 +267,7 @@ pub(crate) fn stop(
             #[expect(clippy::exit, reason = "a second signal must not wait for shutdown")]
             std::process::exit(1);
         });
-    for node in nodes.into_iter().rev() {
-        node.stop(drain).context("the node did not stop cleanly")?;
-    }
+    node.stop(drain).context("the node did not stop cleanly")?;
     tracing::info!("stopped; all counts are synced");
     Ok(())
 }

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::cluster::gossip::cluster_settings::InvalidReplicaCount;
 use crate::cluster::gossip::policies::change::PolicyChange;
+use crate::cluster::gossip::policies::history::HISTORY_META_NAME;
 use crate::cluster::gossip::policies::selector::{
     PolicyApplyError, PolicyEffect, PolicyFileState, PolicySelector,
 };
@@ -291,6 +292,10 @@ impl ClusterHandle {
                         return;
                     }
                 }
+                PolicyEffect::StoreHistory(history) => {
+                    // A failure stops the node, and the set itself is already stored.
+                    engine.put_meta(HISTORY_META_NAME, &history.encode()).ok();
+                }
                 PolicyEffect::Activate(change) => match engine.activate_policies(&change.set.set) {
                     Ok(()) => log_activation(&change),
                     Err(error) => {
@@ -308,7 +313,9 @@ impl ClusterHandle {
                     self.forwarder.set_policies(set.hash, set.set.ipv6_prefix);
                     should_broadcast = true;
                 }
-                PolicyEffect::LogFileState(state) => log_file_state(&state),
+                PolicyEffect::LogFileState(state) => {
+                    log_file_state(&state, policies.is_following());
+                }
                 PolicyEffect::LogReplaced { old, new } => tracing::warn!(
                     replaced = old,
                     policy_version = new,
@@ -337,11 +344,16 @@ fn log_activation(change: &PolicyChange) {
     );
 }
 
-fn log_file_state(state: &PolicyFileState) {
+fn log_file_state(state: &PolicyFileState, is_following: bool) {
     match state {
         PolicyFileState::Same => {
             tracing::info!("the policy file matches the cluster's active policies");
         }
+        // This is routine while a change reaches the nodes' files one by one.
+        PolicyFileState::Differs if is_following => tracing::info!(
+            "the policy file differs from the cluster's active policies; if it does not catch up, \
+             compare them with `ratelimitctl policy diff`"
+        ),
         PolicyFileState::Differs => tracing::warn!(
             "the policy file differs from the cluster's active policies; compare them with \
              `ratelimitctl policy diff`, and activate the file with `ratelimitctl policy apply`"

@@ -30,7 +30,7 @@ mod unsynced;
 
 pub(crate) use handle::ClusterHandle;
 pub(crate) use startup::{
-    ClusterOptions, ClusterStartError, LoadedPolicyFile, bootstrap, to_versioned_set,
+    ClusterOptions, ClusterStartError, LoadedPolicyFile, join_cluster, to_versioned_set,
 };
 pub(crate) use status::{key_owner, ring_status};
 pub(crate) use thread::ControllerThread;

@@ -169,8 +169,10 @@ impl Placement {
             return;
         }
         let replicas = new.replica_count();
-        if replicas != new.desired_replicas {
-            tracing::warn!(
+        // A single node is a deployment of its own, not a cluster that lacks nodes.
+        if replicas != new.desired_replicas && new.nodes.len() > 1 {
+            // Every new cluster passes through this state.
+            tracing::info!(
                 desired = new.desired_replicas,
                 nodes = new.nodes.len(),
                 "slots are not replicated until the cluster has {MIN_NODES_FOR_REPLICATION} nodes; \

@@ -8,10 +8,11 @@ use std::time::Duration;
 use crate::cluster::consensus::{AcceptorState, Consensus};
 use crate::cluster::gossip::cluster_settings::ClusterSettings;
 use crate::cluster::gossip::identity::Address;
+use crate::cluster::gossip::policies::history::{FileHistory, HISTORY_META_NAME};
 use crate::cluster::gossip::policies::selector::{ClusterSize, PolicyEffect, PolicySelector};
 use crate::cluster::gossip::policies::versioned::{META_NAME, VersionedPolicies};
 use crate::cluster::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster, RosterEntry};
-use crate::cluster::peer::{JoiningNode, join};
+use crate::cluster::peer::{JoinError, JoiningNode, join};
 use crate::config::{ClusterConfig, render_policies};
 use crate::engine::{Engine, NodeInfo, NodeRole, clock};
 use crate::policy::PolicySet;
@@ -19,14 +20,14 @@ use crate::protocol::peer::PeerRejection;
 use crate::runtime::Mutation;
 use crate::storage::store::StoreError;
 use crate::transport::tls::Credentials;
-use crate::transport::{CertError, certs};
+use crate::transport::{CertError, certs, error_chain};
 use crate::types::{BootCounter, NodeId, Slot};
 
 // Every certificate name must fit into a roster entry.
 const _: () = assert!(certs::MAX_NAME_BYTES <= MAX_NAME_BYTES);
 
-/// How long a new node keeps trying its seeds.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a new node warns that it has not joined yet.
+const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Metadata key of the roster.
 pub(super) const ROSTER_KEY: &str = "roster";
@@ -84,6 +85,8 @@ pub(crate) struct ClusterOptions<'a> {
     pub(crate) source_ip: Option<IpAddr>,
     /// Limit on the checks that are in flight to any one peer.
     pub(crate) max_forwarded_checks: usize,
+    /// Apply changes of the policy file to the whole cluster.
+    pub(crate) follow_policies: bool,
 }
 
 impl ClusterOptions<'_> {
@@ -101,18 +104,13 @@ impl ClusterOptions<'_> {
     }
 }
 
-/// Determines how a new data directory is to be initialized. If the directory is new and seeds are
-/// configured, this waits until a seed has admitted the node.
+/// Waits until a seed admits this node, however long that takes. Cancel safe.
 ///
 /// # Errors
-/// If an address is invalid or joining fails. Nothing has changed on any node.
-pub(crate) async fn bootstrap(
+/// If an address is invalid, or a seed rejects the node. Nothing has changed on any node.
+pub(crate) async fn join_cluster(
     options: &ClusterOptions<'_>,
-    is_new: bool,
 ) -> Result<NodeRole, ClusterStartError> {
-    if !is_new || options.config.join.is_empty() {
-        return Ok(NodeRole::Bootstrap);
-    }
     let mut node = NodeId(rand::random());
     if Mutation::WipedDiskUnderOldId.is_active() {
         node = NodeId(xxhash_rust::xxh3::xxh3_128(options.advertise.as_bytes()));
@@ -123,10 +121,13 @@ pub(crate) async fn bootstrap(
         boot: BootCounter(1),
     };
     let seeds = options.seeds()?;
-    tracing::info!(seeds = %options.config.join.join(", "), timeout = ?JOIN_TIMEOUT, "joining the cluster");
-    let joined = join(&seeds, options.credentials, &local, JOIN_TIMEOUT)
-        .await
-        .map_err(|error| ClusterStartError::Join(Box::new(error)))?;
+    let joined = loop {
+        match join(&seeds, options.credentials, &local, JOIN_WARNING_INTERVAL).await {
+            Ok(joined) => break joined,
+            Err(error @ JoinError::Unreachable { .. }) => tracing::warn!("{}", error_chain(&error)),
+            Err(error) => return Err(ClusterStartError::Join(Box::new(error))),
+        }
+    };
     tracing::info!(peer = %joined.seed.node, "joined the cluster");
     Ok(NodeRole::Join {
         node: local.node,
@@ -242,18 +243,31 @@ pub(super) fn load_policies(
     engine: &Engine,
     roster: &Roster,
     file: LoadedPolicyFile<'_>,
+    follow: bool,
 ) -> Result<(PolicySelector, Vec<PolicyEffect>), ClusterStartError> {
     let stored = (engine.store().meta(META_NAME)?)
         .map(|bytes| VersionedPolicies::decode(&bytes))
         .transpose()
         .map_err(|error| ClusterStartError::Policies(Box::new(error)))?;
+    let history = if follow {
+        let bytes = engine.store().meta(HISTORY_META_NAME)?;
+        Some(FileHistory::decode(&bytes.unwrap_or_default()))
+    } else {
+        None
+    };
     let size = cluster_size(roster, engine.info());
     match (file, stored) {
-        (Ok(file), stored) => Ok(PolicySelector::start(size, stored, to_versioned_set(file)?)),
+        (Ok(file), stored) => Ok(PolicySelector::start(
+            size,
+            stored,
+            to_versioned_set(file)?,
+            history,
+        )),
         (Err(error), Some(stored)) => Ok(PolicySelector::start_without_file(
             size,
             stored,
             error.into(),
+            history,
         )),
         (Err(_), None) => Err(ClusterStartError::NoStoredPolicies),
     }

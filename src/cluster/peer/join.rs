@@ -50,7 +50,7 @@ pub(crate) enum JoinError {
         #[source]
         cause: PeerDialError,
     },
-    #[error("no seed responded within {} s; check that the seeds are running and reachable", timeout.as_secs())]
+    #[error("no seed has admitted this node for {} s; check that the seeds are running and reachable, or run `ratelimitctl cluster init` if the cluster is new", timeout.as_secs())]
     Unreachable {
         timeout: Duration,
         #[source]
@@ -107,7 +107,7 @@ pub(crate) async fn join(
         }
         if !std::mem::replace(&mut warned, true) {
             let cause = error_chain(&last);
-            tracing::warn!(cause, "no seed has responded yet; still trying");
+            tracing::info!(cause, "no seed has admitted this node yet; still trying");
         }
         tokio::time::sleep(backoff.next_delay()).await;
     }

@@ -20,6 +20,8 @@ pub(super) struct SettingProblem {
     key: String,
     message: String,
     hint: Option<String>,
+    /// The key that `key` conflicts with.
+    other_key: Option<&'static str>,
 }
 
 impl SettingProblem {
@@ -29,6 +31,7 @@ impl SettingProblem {
             key: key.to_owned(),
             message: message.into(),
             hint: None,
+            other_key: None,
         }
     }
 
@@ -43,16 +46,23 @@ impl SettingProblem {
         self.hint = Some(hint.into());
         self
     }
+
+    /// Records the other key of a conflict, so that the diagnostic names its flag or variable too.
+    pub(super) const fn conflicts_with(mut self, other_key: &'static str) -> Self {
+        self.other_key = Some(other_key);
+        self
+    }
 }
 
-/// Records where each setting came from, so that a [`SettingProblem`] can point to its line or
-/// flag.
+/// Records where each setting came from, so that a [`SettingProblem`] can point to its line, flag
+/// or environment variable.
 #[derive(Debug, Default)]
 pub(super) struct Origins {
     source: Option<SourceFile>,
     /// By dotted key. Array elements are keyed by index, as in `cluster.join.0`.
     spans: BTreeMap<String, Span>,
-    flags: BTreeMap<&'static str, &'static str>,
+    /// The name of the flag or variable, by dotted key.
+    overrides: BTreeMap<String, String>,
 }
 
 impl Origins {
@@ -60,28 +70,33 @@ impl Origins {
         Self {
             source: Some(source),
             spans,
-            flags: BTreeMap::new(),
+            overrides: BTreeMap::new(),
         }
     }
 
-    /// Records that `flag` has overridden `key`.
-    pub(super) fn set_by_flag(&mut self, key: &'static str, flag: &'static str) {
-        self.flags.insert(key, flag);
+    /// Records that the flag or variable `name` has overridden `key`.
+    pub(super) fn set_override(&mut self, key: &str, name: &str) {
+        self.overrides.insert(key.to_owned(), name.to_owned());
     }
 
     pub(super) fn diagnose(&self, problems: Vec<SettingProblem>) -> Vec<Diagnostic> {
         let diagnose = |problem: SettingProblem| {
-            let (message, hint) = (&problem.message, problem.hint.as_deref());
+            let (mut message, hint) = (problem.message, problem.hint.as_deref());
+            if let Some(key) = problem.other_key
+                && let Some(name) = self.overrides.get(key)
+            {
+                message = format!("{message} (`{key}` is set by {name})");
+            }
             let without_index = problem.key.trim_end_matches(|c: char| c.is_ascii_digit());
-            let flag = self.flags.get(without_index.trim_end_matches('.'));
-            if flag.is_none()
+            let name = self.overrides.get(without_index.trim_end_matches('.'));
+            if name.is_none()
                 && let Some(source) = &self.source
                 && let Some(span) = self.spans.get(&problem.key)
             {
-                return source.diagnostic(problem.severity, span, message, hint);
+                return source.diagnostic(problem.severity, span, &message, hint);
             }
-            let origin = flag.unwrap_or(&"settings");
-            Diagnostic::new(problem.severity, origin, None, message, hint)
+            let origin = name.map_or("settings", String::as_str);
+            Diagnostic::new(problem.severity, origin, None, &message, hint)
         };
         problems.into_iter().map(diagnose).collect()
     }
@@ -145,31 +160,28 @@ pub(super) fn check_join(
 ) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
     let loopback = |address: &str| ip_and_port(address).map(is_loopback);
+    let has_own_port =
+        |seed: &String| parse_host_port(seed).is_some_and(|(_, port)| port == listen.port());
     match advertised {
+        // The node looks for its own address in the list when it starts.
+        None if cluster.join.iter().any(has_own_port) => {}
         None => {
             let message =
                 format!("other nodes cannot reach this node: `listen` is the wildcard {listen}");
             let hint = "set `advertise`, or pass --advertise HOST:PORT";
-            problems.push(SettingProblem::error("listen", message).hint(hint));
+            let problem = SettingProblem::error("listen", message).hint(hint);
+            problems.push(problem.conflicts_with("cluster.join"));
         }
         Some(advertised) if loopback(advertised) == Some(true) => {
             let is_remote = |seed: &&String| loopback(seed) == Some(false);
             if let Some(seed) = cluster.join.iter().find(is_remote) {
                 let message = format!("{seed} cannot reach this node at {advertised}");
                 let hint = "listen on a non-loopback address, or set `advertise` to one";
-                problems.push(SettingProblem::error("listen", message).hint(hint));
+                let problem = SettingProblem::error("listen", message).hint(hint);
+                problems.push(problem.conflicts_with("cluster.join"));
             }
         }
         Some(_) => {}
-    }
-    let is_this_node = |seed: &String| {
-        cluster.advertise.as_ref() == Some(seed)
-            || ip_and_port(seed).is_some_and(|seed| reaches_listener(seed, listen))
-    };
-    if cluster.join.iter().all(is_this_node) {
-        let message = format!("`join` lists only this node: {}", cluster.join.join(", "));
-        let hint = "add a running node, or start a new cluster with --create";
-        problems.push(SettingProblem::error("cluster.join", message).hint(hint));
     }
     problems
 }
@@ -182,12 +194,6 @@ fn ip_and_port(address: &str) -> Option<SocketAddr> {
         host => host.parse().ok()?,
     };
     Some(SocketAddr::new(ip, port))
-}
-
-fn reaches_listener(address: SocketAddr, listen: SocketAddr) -> bool {
-    let is_local = address.ip().is_loopback() || address.ip().is_unspecified();
-    address == listen
-        || (address.port() == listen.port() && listen.ip().is_unspecified() && is_local)
 }
 
 pub(super) fn is_loopback(address: SocketAddr) -> bool {
@@ -225,7 +231,8 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
     if http.probe_listen.is_some_and(|at| at.port() != 0) && http.probe_listen == http.listen {
         let message = "`probe_listen` is the same address as `listen`";
         let hint = "choose another port, or remove it to serve everything on one";
-        problems.push(SettingProblem::error("http.probe_listen", message).hint(hint));
+        let problem = SettingProblem::error("http.probe_listen", message).hint(hint);
+        problems.push(problem.conflicts_with("http.listen"));
     }
     for (index, token) in http.tokens.iter().enumerate() {
         if token.policies.as_ref().is_some_and(Vec::is_empty) {
@@ -246,7 +253,8 @@ fn check_key_from(http: &HttpConfig, needs_token: bool) -> Vec<SettingProblem> {
         let message = "the key cannot come from `Authorization`, which carries the client token";
         let hint =
             "have the proxy copy its client's header to another, such as \"header:x-api-key\"";
-        problems.push(SettingProblem::error("http.key_from", message).hint(hint));
+        let problem = SettingProblem::error("http.key_from", message).hint(hint);
+        problems.push(problem.conflicts_with("http.tokens"));
     }
     if uses_header("forwarded") || uses_header("x-forwarded-for") {
         let message = "clients can choose their own key by sending this header themselves";
@@ -256,7 +264,8 @@ fn check_key_from(http: &HttpConfig, needs_token: bool) -> Vec<SettingProblem> {
     if http.trusted_proxies == 0 && uses(KeyFrom::Forwarded) {
         let message = "\"forwarded\" requires `trusted_proxies`";
         let hint = "set it to the number of your proxies that append to `Forwarded`";
-        problems.push(SettingProblem::error("http.key_from", message).hint(hint));
+        let problem = SettingProblem::error("http.key_from", message).hint(hint);
+        problems.push(problem.conflicts_with("http.trusted_proxies"));
     }
     if http.trusted_proxies > 0 && !uses(KeyFrom::ClientAddress) && !uses(KeyFrom::Forwarded) {
         let message = "`trusted_proxies` has no effect unless `key_from` is \"client-address\" or \

@@ -1,9 +1,11 @@
 //! `node.toml`: the settings of one node.
 //!
 //! Loading has three steps: serde deserializes the file and stops at the first invalid value, the
-//! command-line flags are applied on top, and [`checks`] validates the result as a whole.
+//! [`environment`] and then the command-line flags are applied on top, and [`checks`] validates the
+//! result as a whole.
 
 mod checks;
+mod environment;
 mod overrides;
 mod sections;
 #[cfg(test)]
@@ -11,10 +13,12 @@ mod tests;
 mod values;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use checks::{Origins, SettingProblem};
+use environment::Environment;
 pub use overrides::NodeOverrides;
 pub use sections::{
     ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
@@ -29,11 +33,12 @@ use crate::telemetry::check_level;
 
 #[rustfmt::skip]
 pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
-    "data_dir", "listen", "policies", "certs", "insecure", "create", "workers", "after_power_loss",
-    "cluster", "table", "storage", "clock", "server", "log", "http", "resp",
+    "data_dir", "listen", "policies", "follow_policies", "certs", "insecure", "create", "workers",
+    "after_power_loss", "cluster", "table", "storage", "clock", "server", "log", "http", "resp",
 ];
 
-/// The keys of each table, for suggestions. A test compares them with `config/node.toml`.
+/// The keys of each table, for suggestions and environment variables. A test compares them with
+/// `config/node.toml`.
 #[rustfmt::skip]
 const TABLES: &[TableKeys<'_>] = &[
     ("", TOP_LEVEL_KEYS),
@@ -70,6 +75,9 @@ pub struct NodeConfig {
     /// The policy file. Default: `limits.toml`.
     #[serde(deserialize_with = "values::path")]
     pub policies: PathBuf,
+    /// Apply changes of the policy file to the whole cluster. Default: `false`, with which only a
+    /// single node applies them.
+    pub follow_policies: bool,
     /// The certificate directory. See [`Self::certs_dir`] for the default.
     #[serde(deserialize_with = "values::path")]
     pub certs: Option<PathBuf>,
@@ -107,6 +115,7 @@ impl Default for NodeConfig {
             data_dir: PathBuf::from("./data"),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 7400)),
             policies: PathBuf::from("limits.toml"),
+            follow_policies: false,
             certs: None,
             insecure: false,
             create: false,
@@ -125,17 +134,41 @@ impl Default for NodeConfig {
 }
 
 impl NodeConfig {
-    /// Reads the file named by `overrides.config`, if any, applies the other overrides and
-    /// validates the result.
+    /// Like [`Self::load_with_env`], without environment variables.
     ///
     /// # Errors
     /// Returns [`ConfigError`] if the file is unreadable or the settings are invalid.
     #[doc(hidden)]
     pub fn load(overrides: NodeOverrides) -> Result<Validated<Self>, ConfigError> {
-        let (mut config, mut origins) = (Self::default(), Origins::default());
-        if let Some(path) = &overrides.config {
-            (config, origins) = parse(&SourceFile::read(path)?)?;
-            config.resolve_paths(path.parent().unwrap_or_else(|| Path::new("")));
+        Self::load_with_env(overrides, &[])
+    }
+
+    /// Reads the file named by `overrides.config` or `RATELIMITD_CONFIG`, if any, applies the
+    /// `RATELIMITD_*` entries of `variables` and then the other overrides, and validates the
+    /// result.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError`] if the file is unreadable, a variable is unknown, or the settings
+    /// are invalid.
+    #[doc(hidden)]
+    pub fn load_with_env(
+        overrides: NodeOverrides,
+        variables: &[(OsString, OsString)],
+    ) -> Result<Validated<Self>, ConfigError> {
+        let environment = Environment::parse(variables)?;
+        let (source, base) = match (&overrides.config, environment.config_file()) {
+            (Some(path), _) => (SourceFile::read(path)?, path.parent()),
+            (None, Some(path)) => (environment::read_config_file(path)?, path.parent()),
+            (None, None) => (SourceFile::new("", ""), None),
+        };
+        // The file must be valid on its own.
+        let (_, mut origins) = parse(&source)?;
+        let mut config = environment.overlay(&source)?;
+        for key in environment.keys() {
+            origins.set_override(key, &environment::variable_name(key));
+        }
+        if let Some(base) = base {
+            config.resolve_paths(base, &environment);
         }
         config.apply(overrides, &mut origins);
         let diagnostics = origins.diagnose(config.problems());
@@ -167,20 +200,26 @@ impl NodeConfig {
         self.cluster.advertise.clone().or(listen)
     }
 
-    fn resolve_paths(&mut self, base: &Path) {
+    /// Resolves the paths that `environment` has not set against `base`.
+    fn resolve_paths(&mut self, base: &Path, environment: &Environment<'_>) {
         let paths = [
-            Some(&mut self.data_dir),
-            Some(&mut self.policies),
-            self.certs.as_mut(),
-            self.http.token_file.as_mut(),
-            self.http.tls_cert.as_mut(),
-            self.http.tls_key.as_mut(),
-            self.http.tls_client_ca.as_mut(),
-            self.resp.password_file.as_mut(),
+            ("data_dir", Some(&mut self.data_dir)),
+            ("policies", Some(&mut self.policies)),
+            ("certs", self.certs.as_mut()),
+            ("http.token_file", self.http.token_file.as_mut()),
+            ("http.tls_cert", self.http.tls_cert.as_mut()),
+            ("http.tls_key", self.http.tls_key.as_mut()),
+            ("http.tls_client_ca", self.http.tls_client_ca.as_mut()),
+            ("resp.password_file", self.resp.password_file.as_mut()),
         ];
-        let token_files = self.http.tokens.iter_mut().map(|token| &mut token.file);
-        for path in paths.into_iter().flatten().chain(token_files) {
-            *path = base.join(&path);
+        let tokens = self.http.tokens.iter_mut();
+        let token_files = tokens.map(|token| ("http.tokens", Some(&mut token.file)));
+        for (key, path) in paths.into_iter().chain(token_files) {
+            if let Some(path) = path
+                && environment.keys().all(|set| set != key)
+            {
+                *path = base.join(&path);
+            }
         }
     }
 
@@ -191,13 +230,18 @@ impl NodeConfig {
                 if let Some(value) = $value {
                     self.$first $(. $rest)? = value.into();
                     let key = concat!(stringify!($first) $(, ".", stringify!($rest))?);
-                    origins.set_by_flag(key, $flag);
+                    origins.set_override(key, $flag);
                 }
             };
         }
         set!(data_dir, "--data-dir", flags.data_dir);
         set!(listen, "--listen", flags.listen);
         set!(policies, "--policies", flags.policies);
+        set!(
+            follow_policies,
+            "--follow-policies",
+            flags.follow_policies.then_some(true)
+        );
         set!(certs, "--certs", flags.certs);
         set!(create, "--create", flags.create.then_some(true));
         set!(insecure, "--insecure", flags.insecure.then_some(true));
@@ -236,8 +280,9 @@ impl NodeConfig {
         let mut problems = Vec::new();
         if self.create {
             let message = "`create` and `join` cannot be used together";
-            let hint = "start the first node with --create and all others with --join";
-            problems.push(SettingProblem::error("cluster.join", message).hint(hint));
+            let hint = "--create is for a single node; for a cluster, pass only --join, and run `ratelimitctl cluster init` once";
+            let problem = SettingProblem::error("cluster.join", message).hint(hint);
+            problems.push(problem.conflicts_with("create"));
         }
         let advertised = self.advertised_address();
         problems.extend(checks::check_join(

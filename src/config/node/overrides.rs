@@ -22,25 +22,29 @@ pub struct NodeOverrides {
     /// Policy file [default: limits.toml]
     #[arg(long, value_name = "FILE")]
     pub policies: Option<PathBuf>,
+    /// Apply changes of the policy file to the whole cluster
+    #[arg(long)]
+    pub follow_policies: bool,
     /// Certificate directory [default: certs in the data directory]
     #[arg(long, value_name = "DIR")]
     pub certs: Option<PathBuf>,
-    /// Create a new cluster if the data directory is missing or empty, and generate certificates if
-    /// there are none
+    /// Start a single node on a missing or empty data directory, and generate certificates if there
+    /// are none
     #[arg(long)]
     pub create: bool,
-    /// Join an existing cluster through these seed nodes, creating the data directory if needed;
-    /// one reachable seed is enough
+    /// The cluster's first nodes, at least three; the same list on every node. A node with an empty data
+    /// directory waits until it can join one of them, or for `ratelimitctl cluster init`
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// The host:port at which clients and other nodes reach this node [default: same as --listen]
+    /// The host:port at which clients and other nodes reach this node [default: --listen, or if that
+    /// is a wildcard, this machine's address in --join]
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<String>,
     /// This node's share of the slots relative to other nodes, 1 to 16 [default: 1]
     #[arg(long, value_name = "N")]
     pub weight: Option<u32>,
-    /// With --create: replicas per slot, 1 or 3; takes effect once there are enough nodes
-    /// [default: 1]
+    /// Replicas per slot in a new cluster, 1 or 3; takes effect once there are three nodes
+    /// [default: 3]
     #[arg(long, value_name = "N")]
     pub replicas: Option<u8>,
     /// Failure domain of this node; replicas are spread across zones where possible
@@ -64,7 +68,7 @@ pub struct NodeOverrides {
     /// Serve HTTP, gRPC and metrics on this address; port 0 picks a free port [default: off]
     #[arg(long, value_name = "ADDR")]
     pub http: Option<SocketAddr>,
-    /// Move metrics and the status page to this address, and serve the probes there too, always
+    /// Move metrics to this address, and serve the probes and the console there too, always
     /// over plain HTTP [default: off]
     #[arg(long, value_name = "ADDR")]
     pub probes: Option<SocketAddr>,

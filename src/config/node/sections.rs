@@ -29,7 +29,8 @@ pub struct ClusterConfig {
     #[serde(deserialize_with = "values::integer::<_, _, 1, { MAX_WEIGHT as u64 }>")]
     pub weight: u32,
     /// Replicas per slot, 1 or 3. Used only when the cluster is created;
-    /// `ratelimitctl cluster set replicas` changes it later. Default: 1.
+    /// `ratelimitctl cluster set replicas` changes it later. With fewer than three nodes, each slot
+    /// has one replica. Default: 3.
     #[serde(deserialize_with = "values::integer::<_, _, 1, 3>")]
     pub replicas: u8,
     /// The node's failure domain, at most 64 bytes. A slot's replicas are spread across zones where
@@ -52,7 +53,7 @@ impl Default for ClusterConfig {
             join: Vec::new(),
             advertise: None,
             weight: 1,
-            replicas: 1,
+            replicas: 3,
             zone: String::new(),
             repair_after: Duration::from_secs(600),
             hand_off_bytes_per_second: 64 * MIB,
@@ -206,8 +207,8 @@ pub struct HttpConfig {
     /// The TCP address to listen on. Default: `None`, which disables HTTP.
     #[serde(deserialize_with = "values::socket_address")]
     pub listen: Option<SocketAddr>,
-    /// A second TCP address that serves the probes, `/metrics` and the status page over plain HTTP.
-    /// `listen` then serves neither metrics nor the status page. Default: `None`.
+    /// A second TCP address that serves the probes, `/metrics` and the console over plain HTTP.
+    /// `listen` then serves no metrics, and its console needs a token. Default: `None`.
     #[serde(deserialize_with = "values::socket_address")]
     pub probe_listen: Option<SocketAddr>,
     /// The rate limit headers in responses. Default: `"ietf"`.

@@ -1,4 +1,5 @@
 use std::fs;
+use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -68,6 +69,7 @@ const EVERY_KEY: &str = r#"
     data_dir = "d"
     listen = "[::1]:1"
     policies = "/etc/p.toml"
+    follow_policies = true
     certs = "../c"
     insecure = true
     create = false
@@ -120,6 +122,7 @@ fn a_file_can_set_every_key() {
         data_dir: dir.path().join("d"),
         listen: "[::1]:1".parse().unwrap(),
         policies: "/etc/p.toml".into(),
+        follow_policies: true,
         certs: Some(dir.path().join("../c")),
         insecure: true,
         create: false,
@@ -183,16 +186,15 @@ fn a_file_can_set_every_key() {
     assert_eq!(loaded.warnings, []);
 }
 
-#[test]
-fn the_sample_shows_every_key_with_its_default() {
-    let sample = include_str!("../../../config/node.toml");
-    assert_eq!(parse_text(sample).unwrap(), NodeConfig::default());
+const SAMPLE: &str = include_str!("../../../config/node.toml");
 
+/// The sample, with the keys that it comments out.
+fn uncommented_sample() -> SourceFile {
     let is_assignment = |line: &&str| {
         let is_key = |key: &str| key.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
         *line == "[[http.tokens]]" || line.split_once(" = ").is_some_and(|(key, _)| is_key(key))
     };
-    let uncommented: Vec<&str> = sample
+    let uncommented: Vec<&str> = SAMPLE
         .lines()
         .map(|line| {
             line.strip_prefix("# ")
@@ -200,7 +202,14 @@ fn the_sample_shows_every_key_with_its_default() {
                 .unwrap_or(line)
         })
         .collect();
-    let source = SourceFile::new("node.toml", &uncommented.join("\n"));
+    SourceFile::new("node.toml", &uncommented.join("\n"))
+}
+
+#[test]
+fn the_sample_shows_every_key_with_its_default() {
+    assert_eq!(parse_text(SAMPLE).unwrap(), NodeConfig::default());
+
+    let source = uncommented_sample();
     assert_eq!(validate(&source).unwrap(), []);
     let (config, default) = (parse(&source).unwrap().0, NodeConfig::default());
     assert_eq!(config.certs_dir(), default.certs_dir());
@@ -377,35 +386,11 @@ fn create_and_join_conflict_only_on_the_first_start() {
 }
 
 #[test]
-fn a_node_cannot_join_only_itself() {
-    let name = Some("a.example:7400");
-    for (listen, advertise, seeds, is_self) in [
-        ("127.0.0.1:7400", None, "127.0.0.1:7400", true),
-        ("127.0.0.1:7400", None, "localhost:7400", true),
-        ("127.0.0.1:7400", None, "127.0.0.1:7401", false),
-        ("127.0.0.1:7400", None, "localhost:7400,b:7400", false),
-        ("0.0.0.0:7400", name, "a.example:7400", true),
-        ("0.0.0.0:7400", name, "localhost:7400", true),
-        ("0.0.0.0:7400", name, "b.example:7400", false),
-        ("10.0.0.1:7400", None, "10.0.0.1:7400,10.0.0.1:7400", true),
-        ("[::1]:7400", None, "[::1]:7400", true),
-    ] {
-        let diagnostics = flag_diagnostics(false, |flags| {
-            flags.listen = Some(listen.parse().unwrap());
-            flags.advertise = advertise.map(str::to_owned);
-            flags.join = Some(seeds.split(',').map(str::to_owned).collect());
-        });
-        let expected = is_self.then_some("--join: error: `join` lists only this node");
-        assert_prefixes(&diagnostics, expected.as_slice());
-    }
-}
-
-#[test]
 fn a_joining_node_must_be_reachable_by_its_seeds() {
     let join_from_wildcard = |advertise: Option<&str>| {
         flag_diagnostics(false, |flags| {
             flags.listen = Some("0.0.0.0:7400".parse().unwrap());
-            flags.join = Some(vec!["b.example:7400".into()]);
+            flags.join = Some(vec!["b.example:7401".into()]);
             flags.advertise = advertise.map(str::to_owned);
         })
     };
@@ -413,7 +398,7 @@ fn a_joining_node_must_be_reachable_by_its_seeds() {
         join_from_wildcard(None),
         [
             "--listen: error: other nodes cannot reach this node: `listen` is the wildcard \
-             0.0.0.0:7400 | set `advertise`, or pass --advertise HOST:PORT"
+             0.0.0.0:7400 (`cluster.join` is set by --join) | set `advertise`, or pass --advertise HOST:PORT"
         ]
     );
     assert_prefixes(&join_from_wildcard(Some("a.example:7400")), &[]);
@@ -666,6 +651,239 @@ fn diagnostics_never_contain_passwords_or_tokens() {
         assert!(output.contains(" | "), "no excerpt in {output}");
         assert!(!output.contains("1234567"), "{output}");
     }
+}
+
+fn load_env(
+    overrides: NodeOverrides,
+    variables: &[(&str, &str)],
+) -> Result<Validated<NodeConfig>, ConfigError> {
+    let variables = variables
+        .iter()
+        .map(|&(name, value)| (name.into(), value.into()));
+    NodeConfig::load_with_env(overrides, &variables.collect::<Vec<_>>())
+}
+
+fn env_diagnostics(variables: &[(&str, &str)]) -> Vec<String> {
+    summarize(load_env(NodeOverrides::default(), variables))
+}
+
+/// Translates a table of `source` into variables, as the manual describes.
+fn to_variables(
+    prefix: &str,
+    table: &DeTable<'_>,
+    source: &SourceFile,
+) -> Vec<(OsString, OsString)> {
+    let text = |value: &toml::Spanned<DeValue<'_>>| source.text()[value.span()].to_owned();
+    let unquoted = |value: &toml::Spanned<DeValue<'_>>| text(value).trim_matches('"').to_owned();
+    let inline_table = |value: &toml::Spanned<DeValue<'_>>| {
+        let fields = value.get_ref().as_table().unwrap().iter();
+        let fields = fields.map(|(key, value)| format!("{} = {}", key.get_ref(), text(value)));
+        format!("{{ {} }}", fields.collect::<Vec<_>>().join(", "))
+    };
+    let mut variables = Vec::new();
+    for (key, value) in table {
+        let name = format!("{prefix}_{}", key.get_ref().to_uppercase());
+        let value = match value.get_ref() {
+            DeValue::Table(table) => {
+                variables.extend(to_variables(&name, table, source));
+                continue;
+            }
+            DeValue::Array(items) if items.iter().any(|item| item.get_ref().is_table()) => {
+                format!(
+                    "[{}]",
+                    items
+                        .iter()
+                        .map(inline_table)
+                        .collect::<Vec<_>>()
+                        .join(", ")
+                )
+            }
+            DeValue::Array(items) => items.iter().map(unquoted).collect::<Vec<_>>().join(","),
+            _ => unquoted(value),
+        };
+        variables.push((name.into(), value.into()));
+    }
+    variables
+}
+
+#[test]
+fn a_variable_can_set_every_key() {
+    // The sample has every key, and `EVERY_KEY` has values other than the defaults.
+    for source in [uncommented_sample(), SourceFile::new("f", EVERY_KEY)] {
+        let variables = to_variables("RATELIMITD", source.parse().0.get_ref(), &source);
+        let loaded = NodeConfig::load_with_env(NodeOverrides::default(), &variables);
+        assert_eq!(loaded.unwrap().value, parse(&source).unwrap().0);
+    }
+}
+
+#[test]
+fn a_variable_overrides_the_file_and_a_flag_overrides_both() {
+    let (dir, file) = write_config(
+        "workers = 1\ndata_dir = 'd'\ncerts = 'c'\ninsecure = true\n\
+         [log]\nlevel = 'warn'\nformat = 'json'\n[[http.tokens]]\nfile = 'a'\nrole = 'admin'",
+    );
+    let path = file.config.unwrap();
+    let variables = [
+        ("RATELIMITD_CONFIG", path.to_str().unwrap()),
+        ("RATELIMITD_WORKERS", "2"),
+        ("RATELIMITD_DATA_DIR", "e"),
+        ("RATELIMITD_INSECURE", "false"),
+        ("RATELIMITD_LOG_LEVEL", "error"),
+        (
+            "RATELIMITD_HTTP_TOKENS",
+            "[{ file = 'b', role = 'client' }]",
+        ),
+        ("RATELIMIT_WORKERS", "not ours"),
+    ];
+    let mut flags = NodeOverrides {
+        workers: Some(3),
+        ..NodeOverrides::default()
+    };
+    let config = load_env(flags.clone(), &variables).unwrap().value;
+    assert_eq!(config.workers, 3);
+    assert!(!config.insecure);
+    assert_eq!(config.log.level, "error");
+    assert_eq!(config.log.format, LogFormat::Json);
+    // Only the file's paths are relative to the file.
+    assert_eq!(config.certs, Some(dir.path().join("c")));
+    assert_eq!(config.data_dir, Path::new("e"));
+    assert_eq!(
+        config.http.tokens,
+        [TokenConfig::new("b", TokenRole::Client)]
+    );
+
+    let (_other_dir, other) = write_config("");
+    flags.config = other.config;
+    assert_eq!(load_env(flags, &variables).unwrap().value.certs, None);
+}
+
+#[test]
+fn the_key_determines_the_type_of_a_variable() {
+    let variables = [
+        ("RATELIMITD_CLUSTER_ZONE", "1"),
+        ("RATELIMITD_RESP_PASSWORD", "[\"a\", 1]"),
+        ("RATELIMITD_LOG_LEVEL", "info,quinn=warn"),
+        (
+            "RATELIMITD_HTTP_KEY_FROM",
+            "header:x-api-key, client-address",
+        ),
+    ];
+    let config = load_env(NodeOverrides::default(), &variables)
+        .unwrap()
+        .value;
+    assert_eq!(config.cluster.zone, "1");
+    assert_eq!(config.resp.password.unwrap().expose_secret(), "[\"a\", 1]");
+    assert_eq!(config.log.level, "info,quinn=warn");
+    assert_eq!(config.http.key_from.len(), 2);
+    for (text, expected) in [
+        ("", &[][..]),
+        ("[::1]:1", &["[::1]:1"]),
+        ("[::1]:1, b:2", &["[::1]:1", "b:2"]),
+        ("['a:1', 'b:2']", &["a:1", "b:2"]),
+    ] {
+        let variables = [("RATELIMITD_CLUSTER_JOIN", text)];
+        let config = load_env(NodeOverrides::default(), &variables)
+            .unwrap()
+            .value;
+        assert_eq!(config.cluster.join, expected, "{text}");
+    }
+}
+
+#[test]
+fn all_unknown_variables_are_reported_with_hints() {
+    let cases = [
+        ("RATELIMITD_DATADIR", "did you mean `RATELIMITD_DATA_DIR`?"),
+        ("RATELIMITD_workers", "did you mean `RATELIMITD_WORKERS`?"),
+        ("RATELIMITD_CONFG", "did you mean `RATELIMITD_CONFIG`?"),
+        ("RATELIMITD_JOIN", "did you mean `RATELIMITD_CLUSTER_JOIN`?"),
+        ("RATELIMITD_HTTP", "the prefix RATELIMITD_ is reserved"),
+        ("RATELIMITD_PORT", "the prefix RATELIMITD_ is reserved"),
+        ("RATELIMITD_", "the prefix RATELIMITD_ is reserved"),
+    ];
+    let expected =
+        cases.map(|(name, hint)| format!("{name}: error: unknown environment variable | {hint}"));
+    assert_prefixes(
+        &env_diagnostics(&cases.map(|(name, _)| (name, "1"))),
+        &expected.each_ref().map(String::as_str),
+    );
+}
+
+#[test]
+fn an_invalid_variable_is_named_in_the_error() {
+    #[rustfmt::skip]
+    let cases = [
+        ("WORKERS", "many", "expected an integer from 0 to 1024"),
+        ("WORKERS", "1025", "expected an integer from 0 to 1024"),
+        ("WORKERS", "", "expected an integer from 0 to 1024"),
+        ("INSECURE", "1", "expected `true` or `false`"),
+        ("DATA_DIR", "", "the path is empty"),
+        ("HTTP_TIMEOUT", "2min", "must be from 1ms to 1min"),
+        ("HTTP_TIMEOUT", "2", "expected a duration"),
+        ("HTTP_TOKENS", "[{ file = 't' }]", "missing field `role`"),
+        ("HTTP_TOKENS", "[{ file = ", "expected an array in TOML syntax"),
+        ("HTTP_TOKENS", "[{ file = 't', role = 'client', policies = [] }]", "`policies` is empty"),
+        ("HTTP_TLS_KEY", "k", "`tls_key` requires `tls_cert`"),
+        ("CLUSTER_JOIN", "a:1,b", "address \"b\" has no port"),
+        ("RESP_LISTEN", "0.0.0.0:1", "a password is required"),
+        ("CONFIG", "no/such/file", "cannot read \"no/such/file\""),
+    ];
+    for (suffix, value, cause) in cases {
+        let name = format!("RATELIMITD_{suffix}");
+        let diagnostics = env_diagnostics(&[(&name, value)]);
+        assert_prefixes(&diagnostics, &[&format!("{name}: error: ")]);
+        assert!(diagnostics[0].contains(cause), "{diagnostics:?}");
+    }
+}
+
+#[test]
+fn a_conflict_with_the_file_names_the_variable() {
+    let (_dir, file) = write_config("http.probe_listen = '[::1]:1'");
+    assert_prefixes(
+        &summarize(load_env(file, &[("RATELIMITD_HTTP_LISTEN", "[::1]:1")])),
+        &[
+            "1:21: error: `probe_listen` is the same address as `listen` (`http.listen` is set by \
+           RATELIMITD_HTTP_LISTEN)",
+        ],
+    );
+}
+
+#[test]
+fn errors_about_variables_never_contain_passwords_or_tokens() {
+    let too_long = "1234567".repeat(100);
+    for variable in [
+        ("RATELIMITD_RESP_PASSWORD", too_long.as_str()),
+        ("RATELIMITD_RESP_PASWORD", "1234567"),
+        ("RATELIMITD_HTTP_TOKEN", "1234567"),
+        ("RATELIMITD_HTTP_TOKENS", "1234567"),
+        ("RATELIMITD_HTTP_TOKENS", "x1234567"),
+        ("RATELIMITD_HTTP_TOKENS", "['1234567']"),
+        ("RATELIMITD_HTTP_TOKENS", "[{ token = '1234567' }]"),
+    ] {
+        let error = load_env(NodeOverrides::default(), &[variable]).unwrap_err();
+        let output = format!("{error} {error:?}");
+        assert!(output.starts_with(variable.0), "{output}");
+        assert!(!output.contains("1234567"), "{output}");
+    }
+}
+
+#[test]
+fn invalid_utf8_is_an_error_only_in_our_variables() {
+    let invalid = |prefix: &str| OsString::from_vec([prefix.as_bytes(), &[0xff]].concat());
+    let variables = [
+        (invalid("OTHER"), invalid("")),
+        ("RATELIMITD_DATA_DIR".into(), invalid("")),
+        (invalid("RATELIMITD_"), "1".into()),
+    ];
+    assert_prefixes(
+        &summarize(NodeConfig::load_with_env(
+            NodeOverrides::default(),
+            &variables,
+        )),
+        &[
+            "RATELIMITD_DATA_DIR: error: the value is not valid UTF-8",
+            "RATELIMITD_\u{fffd}: error: unknown environment variable",
+        ],
+    );
 }
 
 proptest! {

@@ -17,6 +17,7 @@ mod batch;
 mod framing;
 mod pending;
 mod stream;
+mod uninitialized;
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -31,6 +32,7 @@ use tokio::time::timeout;
 
 use self::framing::{FrameReadError, read_frame};
 use self::stream::{RequestStream, StreamEnd, serve_admin_stream};
+pub(crate) use self::uninitialized::serve_uninitialized;
 use super::admission::Admit;
 use super::dispatch::Dispatcher;
 use super::per_host::ConnectionPermit;
@@ -39,7 +41,7 @@ use crate::cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
 use crate::cluster::proxy::Hop;
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::hello::{Hello, HelloResponse, VERSIONS, negotiate_version};
+use crate::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
 use crate::transport::tls::{Alpn, RemoteIdentity};
 use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert, with_ping_replies};
 
@@ -283,54 +285,17 @@ impl QuicFrontend {
         connection: &Connection,
         shutdown: &ShutdownSignal,
     ) -> Result<HelloStream, CloseCode> {
-        let hello_timeout = self.dispatcher.limits().hello_timeout;
+        let limits = self.dispatcher.limits();
+        let welcome = |version| Welcome {
+            max_in_flight: u32::try_from(limits.max_in_flight).unwrap_or(u32::MAX),
+            ..self.dispatcher.backend().welcome(version)
+        };
         tokio::select! {
-            result = timeout(hello_timeout, self.reply_to_hello(connection)) => {
+            result = timeout(limits.hello_timeout, reply_to_hello(connection, welcome)) => {
                 result.unwrap_or(Err(CloseCode::NoHello))
             }
             () = shutdown.triggered() => Err(CloseCode::ShuttingDown),
         }
-    }
-
-    async fn reply_to_hello(&self, connection: &Connection) -> Result<HelloStream, CloseCode> {
-        let (mut send, mut recv) = connection.accept_bi().await.map_err(|_| CloseCode::Done)?;
-        let mut buffer = FrameBuffer::default();
-        let hello: Option<Hello> = match read_frame(&mut recv, &mut buffer).await {
-            Ok(frame) => decode(frame).ok(),
-            Err(FrameReadError::TooLarge) => None,
-            Err(FrameReadError::Truncated) => return Err(CloseCode::NoHello),
-            Err(FrameReadError::Lost) => return Err(CloseCode::Done),
-        };
-        let response = self.hello_response(hello.as_ref(), connection.remote_address());
-        let mut frame = Vec::new();
-        encode(&response, &mut frame).map_err(|_| CloseCode::Interrupted)?;
-        send.write_all(&frame).await.map_err(|_| CloseCode::Done)?;
-        let code = match response {
-            Ok(_) => return Ok((send, recv, buffer)),
-            Err(WireError::VersionMismatch { .. }) => CloseCode::VersionMismatch,
-            Err(_) => CloseCode::NoHello,
-        };
-        // Closing the connection immediately could discard the error before the client reads it.
-        if send.finish().is_ok() {
-            drop(send.stopped().await);
-        }
-        Err(code)
-    }
-
-    fn hello_response(&self, hello: Option<&Hello>, address: SocketAddr) -> HelloResponse {
-        let hello = hello.ok_or_else(|| WireError::Malformed {
-            reason: "the first frame must be a hello".to_owned(),
-        })?;
-        let Some(version) = negotiate_version(hello.oldest, hello.newest) else {
-            let (oldest, newest) = VERSIONS;
-            return Err(WireError::VersionMismatch { oldest, newest });
-        };
-        let agent = sanitize_agent(&hello.agent);
-        tracing::debug!(%address, agent, protocol_version = version, "hello received");
-        let mut welcome = self.dispatcher.backend().welcome(version);
-        welcome.max_in_flight =
-            u32::try_from(self.dispatcher.limits().max_in_flight).unwrap_or(u32::MAX);
-        Ok(welcome)
     }
 
     /// Spawns a task for each stream until the connection ends or `shutdown` is triggered.
@@ -382,6 +347,49 @@ impl QuicFrontend {
         }
         Some(CloseCode::ShuttingDown)
     }
+}
+
+/// Reads the hello on the first stream and replies with `welcome` of the negotiated version.
+async fn reply_to_hello(
+    connection: &Connection,
+    welcome: impl FnOnce(u16) -> Welcome,
+) -> Result<HelloStream, CloseCode> {
+    let (mut send, mut recv) = connection.accept_bi().await.map_err(|_| CloseCode::Done)?;
+    let mut buffer = FrameBuffer::default();
+    let hello: Option<Hello> = match read_frame(&mut recv, &mut buffer).await {
+        Ok(frame) => decode(frame).ok(),
+        Err(FrameReadError::TooLarge) => None,
+        Err(FrameReadError::Truncated) => return Err(CloseCode::NoHello),
+        Err(FrameReadError::Lost) => return Err(CloseCode::Done),
+    };
+    let response = accept_hello(hello.as_ref(), connection.remote_address()).map(welcome);
+    let mut frame = Vec::new();
+    encode(&response, &mut frame).map_err(|_| CloseCode::Interrupted)?;
+    send.write_all(&frame).await.map_err(|_| CloseCode::Done)?;
+    let code = match response {
+        Ok(_) => return Ok((send, recv, buffer)),
+        Err(WireError::VersionMismatch { .. }) => CloseCode::VersionMismatch,
+        Err(_) => CloseCode::NoHello,
+    };
+    // Closing the connection immediately could discard the error before the client reads it.
+    if send.finish().is_ok() {
+        drop(send.stopped().await);
+    }
+    Err(code)
+}
+
+/// Returns the protocol version to use.
+fn accept_hello(hello: Option<&Hello>, address: SocketAddr) -> Result<u16, WireError> {
+    let hello = hello.ok_or_else(|| WireError::Malformed {
+        reason: "the first frame must be a hello".to_owned(),
+    })?;
+    let Some(version) = negotiate_version(hello.oldest, hello.newest) else {
+        let (oldest, newest) = VERSIONS;
+        return Err(WireError::VersionMismatch { oldest, newest });
+    };
+    let agent = sanitize_agent(&hello.agent);
+    tracing::debug!(%address, agent, protocol_version = version, "hello received");
+    Ok(version)
 }
 
 /// Returns the negotiated protocol if the role in the remote certificate may use it.

@@ -17,6 +17,7 @@ use crate::protocol::frame::{
     FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
     encode_within,
 };
+use crate::server::admission::ServerLimits;
 use crate::server::dispatch::{Dispatcher, poll_once};
 use crate::server::shutdown::ShutdownSignal;
 use crate::transport::CloseCode;
@@ -338,20 +339,38 @@ pub(super) async fn serve_admin_stream(
 ) -> StreamEnd {
     let limits = dispatcher.limits();
     let mut buffer = FrameBuffer::with_max(MAX_ADMIN_REQUEST_BYTES);
-    let read = timeout(
-        limits.slow_frame_timeout,
-        read_frame(&mut recv, &mut buffer),
-    );
-    let frame = match read.await {
-        Ok(Ok(frame)) => frame,
-        Ok(Err(FrameReadError::Lost)) => return StreamEnd::Lost,
-        Ok(Err(_)) => return reset(&mut send, CloseCode::BadFrame),
-        Err(_) => return reset(&mut send, CloseCode::SlowFrame),
+    let frame = match read_admin_request(limits, &mut send, &mut recv, &mut buffer).await {
+        Ok(frame) => frame,
+        Err(end) => return end,
     };
     let response = match decode::<AdminRequest<'_>>(frame) {
         Ok(request) => dispatcher.backend().admin(&request).await,
         Err(error) => admin_error(error.to_string()),
     };
+    write_admin_response(limits, &mut send, response).await
+}
+
+/// Reads the frame of an admin request, or resets the stream.
+pub(super) async fn read_admin_request<'a>(
+    limits: &ServerLimits,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+    buffer: &'a mut FrameBuffer,
+) -> Result<&'a [u8], StreamEnd> {
+    match timeout(limits.slow_frame_timeout, read_frame(recv, buffer)).await {
+        Ok(Ok(frame)) => Ok(frame),
+        Ok(Err(FrameReadError::Lost)) => Err(StreamEnd::Lost),
+        Ok(Err(_)) => Err(reset(send, CloseCode::BadFrame)),
+        Err(_) => Err(reset(send, CloseCode::SlowFrame)),
+    }
+}
+
+/// Sends an admin response, and waits until the client has received it.
+pub(super) async fn write_admin_response(
+    limits: &ServerLimits,
+    send: &mut SendStream,
+    response: AdminResponse,
+) -> StreamEnd {
     let encoded = encode_admin_response(&response);
     // The response can be large, so do not keep both copies while the client reads.
     drop(response);

@@ -169,10 +169,8 @@ async fn missing_or_invalid_hello_closes_the_connection_with_a_reason() {
 #[tokio::test]
 async fn unauthorized_role_is_refused() {
     let node = TestNode::start(ServerLimits::default());
-    for role in [Role::Client, Role::Node] {
-        let config = node.config(role, ALPN_ADMIN);
-        let connection = node.try_connect(config).await.unwrap();
-        let client = TestClient::open(connection).await;
-        assert_eq!(client.closed().await, CloseCode::RoleRefused, "{role}");
-    }
+    let config = node.config(Role::Client, ALPN_ADMIN);
+    let connection = node.try_connect(config).await.unwrap();
+    let client = TestClient::open(connection).await;
+    assert_eq!(client.closed().await, CloseCode::RoleRefused);
 }

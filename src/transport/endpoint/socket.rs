@@ -50,6 +50,16 @@ impl QuicSocket {
         }
     }
 
+    /// Returns a second handle to the socket, or `None` if it is simulated.
+    pub(crate) fn duplicate(&self) -> Option<Result<Self, TransportError>> {
+        let Self::Os(socket) = self else {
+            return None;
+        };
+        let address = socket.local_addr().ok()?;
+        let duplicate = socket.try_clone().map(Self::Os);
+        Some(duplicate.map_err(|error| TransportError::from_io(address, error)))
+    }
+
     /// Must be called within the tokio runtime that will drive the endpoint and its connections.
     pub(super) fn into_endpoint(
         self,

@@ -45,9 +45,8 @@ fn invalid_cluster_options_prevent_the_start() {
     for (arguments, expected) in [
         (
             &["--create", "--join", "127.0.0.1:7401"][..],
-            "start the first node with --create and all others with --join",
+            "--create is for a single node",
         ),
-        (&["--join", "127.0.0.1:7400"], "lists only this node"),
         (&["--join", "127.0.0.1"], "write \"127.0.0.1:7400\""),
         (&["--join", "127.0.0.1:7401"], "certs node NAME --host HOST"),
         (&["--create", "--weight", "0"], "must be from 1 to 16"),

@@ -321,6 +321,19 @@ fn missing_certificates_exit_with_2_and_a_hint() {
 }
 
 #[test]
+fn a_single_node_is_not_warned_about_replicas() {
+    let server = InProcessNode::start(&[("api", &["10/min"])]);
+    assert_eq!(server.json(&["ring"])["replicas_wanted"], 3);
+    for arguments in [&["cluster", "status"][..], &["ring"], &["status"]] {
+        let printed = text(&server.ctl(arguments).stdout).to_lowercase();
+        assert!(
+            !printed.is_empty() && !printed.contains("replica"),
+            "{printed}"
+        );
+    }
+}
+
+#[test]
 fn changing_the_replica_count_explains_its_effect() {
     let server = InProcessNode::start(&[("api", &["10/min"])]);
     let run = |arguments: &[&str]| {
@@ -328,12 +341,16 @@ fn changing_the_replica_count_explains_its_effect() {
         let all = text(&output.stdout).to_owned() + text(&output.stderr);
         (output.status.code(), all)
     };
-    let alone = "if a node fails, its keys are unavailable until it returns";
     for (arguments, exit, expected) in [
         (
-            &["cluster", "status"][..],
-            1,
-            format!("1 replica per slot: {alone}\n"),
+            &["cluster", "set", "replicas", "1"][..],
+            2,
+            "pass --yes to confirm".to_owned(),
+        ),
+        (
+            &["cluster", "set", "replicas", "1", "--yes"],
+            0,
+            "the replica count is now 1;".to_owned(),
         ),
         (
             &["cluster", "set", "replicas", "3"],
@@ -345,22 +362,7 @@ fn changing_the_replica_count_explains_its_effect() {
             0,
             "is already 3, but the cluster has only 1 active node".to_owned(),
         ),
-        (
-            &["cluster", "status"],
-            1,
-            format!("but with only 1 active node each slot has one: {alone}\n"),
-        ),
-        (&["ring"], 0, "4,096 slots under-replicated".to_owned()),
-        (
-            &["cluster", "set", "replicas", "1"],
-            2,
-            "pass --yes to confirm".to_owned(),
-        ),
-        (
-            &["cluster", "set", "replicas", "1", "--yes"],
-            0,
-            "the replica count is now 1;".to_owned(),
-        ),
+        (&["cluster", "status"], 0, "The node is healthy".to_owned()),
     ] {
         // The node acknowledges a change before it has applied it.
         let mut result = run(arguments);

@@ -43,6 +43,8 @@ pub(crate) struct Cluster {
     replicas: u8,
     /// Size of each node's own disk in MiB, or 0 if the nodes use the temporary directory.
     disk_mib: u32,
+    /// The join list of all nodes. If empty, the first node creates the cluster and the others join.
+    join_list: Vec<usize>,
 }
 
 /// A node's addresses and storage, which outlive its process.
@@ -95,6 +97,27 @@ impl Cluster {
         policies: &str,
         settings: &str,
     ) -> Self {
+        let mut cluster = Self::empty(replicas, disk_mib, policies, settings);
+        for _ in 0..nodes {
+            cluster.add();
+        }
+        cluster.wait_balanced().await;
+        cluster
+    }
+
+    /// Sets up nodes that all have the same join list, without starting them.
+    pub(crate) fn prepare(nodes: usize, policies: &str) -> Self {
+        let mut cluster = Self::empty(3, 0, policies, "");
+        cluster.join_list = (0..nodes).map(|_| cluster.add_member()).collect();
+        cluster
+    }
+
+    /// Changes the join list of the nodes that start from now on.
+    pub(crate) fn set_join_list(&mut self, nodes: &[usize]) {
+        self.join_list = nodes.to_vec();
+    }
+
+    fn empty(replicas: u8, disk_mib: u32, policies: &str, settings: &str) -> Self {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
         let level = std::env::var("RATELIMIT_TEST_LOG_LEVEL");
@@ -116,22 +139,24 @@ impl Cluster {
             let issued = authority.issue(role, role.as_str(), &[]).unwrap();
             issued.save(&clients, IfExists::Refuse).unwrap();
         }
-        let mut cluster = Self {
+        Self {
             dir,
             authority,
             members: Vec::new(),
             replicas,
             disk_mib,
-        };
-        for _ in 0..nodes {
-            cluster.add();
+            join_list: Vec::new(),
         }
-        cluster.wait_balanced().await;
-        cluster
     }
 
     /// Joins a new node and returns its index. It is serving on return, but has no slots yet.
     pub(crate) fn add(&mut self) -> usize {
+        let index = self.add_member();
+        self.restart(index);
+        index
+    }
+
+    fn add_member(&mut self) -> usize {
         let number = u8::try_from(self.members.len() + 11).unwrap();
         let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, number));
         let listen = free_address(ip);
@@ -151,10 +176,7 @@ impl Cluster {
             node: None,
             disk: disk.flatten(),
         });
-        let index = self.members.len() - 1;
-        self.spawn(index);
-        self.node_mut(index).wait_serving();
-        index
+        self.members.len() - 1
     }
 
     /// The command that starts a node.
@@ -165,7 +187,13 @@ impl Cluster {
         command
             .arg("--config")
             .arg(self.dir.path().join("node.toml"));
-        command.arg("--policies").arg(self.policies());
+        let followed = self.followed_policies(index);
+        if followed.exists() {
+            command.arg("--follow-policies");
+            command.arg("--policies").arg(followed);
+        } else {
+            command.arg("--policies").arg(self.policies());
+        }
         command.arg("--data-dir").arg(self.data(index));
         command.arg("--certs").arg(self.certs(member.number));
         command.arg("--listen").arg(member.listen.to_string());
@@ -174,15 +202,19 @@ impl Cluster {
         command
             .arg("--advertise")
             .arg(self.address(index).to_string());
-        let others: Vec<String> = (0..self.members.len())
-            .filter(|&other| other != index)
-            .map(|other| self.address(other).to_string())
+        let mut seeds = self.join_list.clone();
+        if seeds.is_empty() {
+            seeds.extend((0..self.members.len()).filter(|&other| other != index));
+        }
+        let seeds: Vec<_> = seeds
+            .iter()
+            .map(|&seed| self.address(seed).to_string())
             .collect();
-        if others.is_empty() {
+        if seeds.is_empty() {
             command.arg("--create");
             command.arg("--replicas").arg(self.replicas.to_string());
         } else {
-            command.arg("--join").arg(others.join(","));
+            command.arg("--join").arg(seeds.join(","));
         }
         command.env_remove("RUST_LOG").stdin(Stdio::null());
         command
@@ -298,6 +330,11 @@ impl Cluster {
     /// The policy file of all nodes.
     pub(crate) fn policies(&self) -> PathBuf {
         self.dir.path().join("limits.toml")
+    }
+
+    /// A node's own policy file. If it exists, the node is started with `--follow-policies`.
+    pub(crate) fn followed_policies(&self, index: usize) -> PathBuf {
+        self.dir.path().join(format!("limits-{index}.toml"))
     }
 
     fn certs(&self, number: u8) -> PathBuf {

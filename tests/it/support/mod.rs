@@ -3,6 +3,7 @@
 
 mod checker;
 mod cluster;
+mod dev;
 mod disk;
 mod full_disk;
 pub(crate) mod http;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 pub(crate) use checker::{Granted, fullest_window, violations};
 pub(crate) use cluster::Cluster;
+pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;
 use distributed_rate_limiter::client::{ConnectError, Error};
 use distributed_rate_limiter::node::clock::mono_now;

@@ -29,6 +29,20 @@ impl Node {
         node
     }
 
+    /// Like [`Node::spawn`], and also captures stdout.
+    pub(crate) fn spawn_with_stdout(mut command: Command, listen: SocketAddr) -> (Self, Log) {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let stdout = Log::capture(child.stdout.take().unwrap());
+        let log = Log::capture(child.stderr.take().unwrap());
+        let node = Self {
+            child,
+            address: listen,
+            log,
+        };
+        (node, stdout)
+    }
+
     /// Like [`Node::spawn`], but sends the log to `stderr` instead of capturing it.
     pub(crate) fn with_stderr(
         mut command: Command,

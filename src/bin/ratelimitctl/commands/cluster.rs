@@ -1,4 +1,4 @@
-//! `cluster`: reports fault tolerance and changes cluster-wide settings.
+//! `cluster`: creates a cluster, reports fault tolerance and changes cluster-wide settings.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use distributed_rate_limiter::node::clock::mono_now;
 use serde::Serialize;
 use tokio::time::sleep;
 
+use super::init::InitArgs;
 use crate::cluster::{ClusterClient, ClusterSnapshot, Health, HealthState, NodeReply, NodeSummary};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
@@ -20,6 +21,7 @@ use crate::watch::WatchArgs;
 
 const HELP: &str = "\
 Examples:
+  ratelimitctl cluster init
   ratelimitctl cluster status
   ratelimitctl cluster status --watch
   ratelimitctl cluster status && sudo reboot
@@ -41,10 +43,19 @@ pub(crate) struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Check whether the cluster can tolerate losing a node; exits with 1 if it cannot
+    /// Create a cluster from nodes that were started with the same --join list
     ///
-    /// Queries every node. A slot survives the loss of a node if a quorum of in-sync replicas
-    /// remains. Lagging replicas do not count, even if they are about to catch up.
+    /// Run this once, at any of the nodes. Every node in the list must be running with an empty data
+    /// directory. The command returns when all of them have joined and the replicas are in sync.
+    ///
+    /// If the cluster already exists, it changes nothing and exits with 0.
+    Init(InitArgs),
+    /// Show the cluster's health; exits with 1 unless it can tolerate losing a node
+    ///
+    /// Queries every node. The first line says how the cluster is, and what to do next.
+    ///
+    /// A slot survives the loss of a node if a quorum of in-sync replicas remains. Lagging replicas
+    /// do not count, even if they are about to catch up. A single node exits with 0 if it is healthy.
     Status(WatchArgs),
     /// Change a cluster-wide setting
     #[command(subcommand)]
@@ -111,6 +122,7 @@ fn parse_replicas(text: &str) -> Result<u8, &'static str> {
 impl ClusterArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         match self.command {
+            ClusterCommand::Init(init) => init.run(connector, output).await,
             ClusterCommand::Status(watch) => {
                 let status = async |cluster: &mut ClusterClient<'_>| {
                     let mut tolerant = false;

@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod hot;
 pub(crate) mod import;
+mod init;
 pub(crate) mod inspect;
 pub(crate) mod load;
 pub(crate) mod members;

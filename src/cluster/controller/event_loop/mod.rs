@@ -172,7 +172,8 @@ impl Controller {
             relay_config,
             proxy_options,
         ));
-        let (policies, effects) = startup::load_policies(engine, &roster, policy_file)?;
+        let (policies, effects) =
+            startup::load_policies(engine, &roster, policy_file, options.follow_policies)?;
         let (handle, commands) =
             ClusterHandle::new(engine, Arc::clone(&forwarder), policies, effects);
 

@@ -23,6 +23,7 @@ pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
         advertise: free_address().to_string(),
         source_ip: None,
         max_forwarded_checks: 1,
+        follow_policies: false,
     }
 }
 

@@ -5,11 +5,13 @@
 //!
 //! - [`selector`]: the rules.
 //! - [`versioned`]: a policy set with its version, and its encoding.
+//! - [`history`]: decides whether a followed file is new.
 //! - [`change`]: describes an activation for the log.
 //! - [`fetch_backoff`]: limits how often a peer's set is fetched.
 
 pub(crate) mod change;
 pub(crate) mod fetch_backoff;
+pub(crate) mod history;
 pub(crate) mod selector;
 pub(crate) mod versioned;
 

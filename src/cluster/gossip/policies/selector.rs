@@ -4,6 +4,10 @@
 //!   next version. A set that an operator applies stays active until the file changes.
 //! - In a **multi-node** cluster the stored set is active on all nodes. A file that differs is
 //!   reported, and has no effect until it is applied.
+//! - With **`follow_policies`**, a node applies its file to the cluster when the contents change,
+//!   unless [`FileHistory`] shows that the file is only catching up. A change found at startup is
+//!   of unknown age. It gets the stored version plus one, so it loses to any set that the cluster
+//!   has activated in the meantime.
 //! - An **invalid file** changes nothing. A file without policies is invalid while policies are
 //!   active, because that is what a half-written or unsynced file looks like. It cannot be applied
 //!   either.
@@ -13,14 +17,14 @@
 //!   order, so all nodes converge.
 //! - A new set's **version** is the Unix time in seconds, or the active version plus one if that is
 //!   higher: a hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). If sets
-//!   were
-//!   applied on both sides of a partition, the later one wins.
+//!   were applied on both sides of a partition, the later one wins.
 //! - Nodes joining or leaving never change the policies.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::change::{PolicyChange, PolicyOrigin};
+use super::history::FileHistory;
 use super::versioned::{MAX_POLICY_TEXT_BYTES, VersionedPolicies};
 use crate::config::ConfigError;
 use crate::types::NodeId;
@@ -40,6 +44,8 @@ pub(crate) enum ClusterSize {
 pub(crate) enum PolicyEffect {
     /// Write the set to `meta` and sync before executing later effects.
     Store(VersionedPolicies),
+    /// Write the history to `meta` and sync.
+    StoreHistory(FileHistory),
     /// Use the set for checks.
     Activate(PolicyChange),
     /// Advertise the set's version and hash to all peers, which fetch it if they need it.
@@ -94,28 +100,40 @@ pub(crate) struct PolicySelector {
     file: Result<VersionedPolicies, Arc<str>>,
     /// The last usable contents of the file since the node started.
     last_valid_file: Option<VersionedPolicies>,
+    /// `None` without `follow_policies`.
+    history: Option<FileHistory>,
     logged_state: PolicyFileState,
 }
 
 impl PolicySelector {
     /// Creates the selector at startup. The returned effects must be executed first.
     ///
-    /// The version of `file` is the Unix time in seconds at which it was read.
+    /// The version of `file` is the Unix time in seconds at which it was read. `history` is given
+    /// if the node has `follow_policies`.
     pub(crate) fn start(
         cluster_size: ClusterSize,
         stored: Option<VersionedPolicies>,
-        file: VersionedPolicies,
+        mut file: VersionedPolicies,
+        history: Option<FileHistory>,
     ) -> (Self, Vec<PolicyEffect>) {
+        if cluster_size == ClusterSize::MultiNode {
+            // The file may have changed long ago, and the cluster may have moved on since.
+            file.version = 0;
+        }
         let mut selector = Self {
             cluster_size,
             active: stored.unwrap_or_else(|| file.with_version(0)),
             file: Ok(file),
             last_valid_file: None,
+            history,
             logged_state: PolicyFileState::Same,
         };
         let mut effects = selector.follow_file();
-        if effects.is_empty() {
-            effects.push(selector.activate_initial());
+        if !effects
+            .iter()
+            .any(|effect| matches!(effect, PolicyEffect::Activate(_)))
+        {
+            effects.insert(0, selector.activate_initial());
         }
         effects.extend(selector.log_file_state());
         (selector, effects)
@@ -126,12 +144,14 @@ impl PolicySelector {
         cluster_size: ClusterSize,
         stored: VersionedPolicies,
         reason: Arc<str>,
+        history: Option<FileHistory>,
     ) -> (Self, Vec<PolicyEffect>) {
         let mut selector = Self {
             cluster_size,
             active: stored,
             file: Err(reason),
             last_valid_file: None,
+            history,
             logged_state: PolicyFileState::Same,
         };
         let mut effects = vec![selector.activate_initial()];
@@ -155,6 +175,11 @@ impl PolicySelector {
         &self.active
     }
 
+    /// Whether the node has `follow_policies`.
+    pub(crate) const fn is_following(&self) -> bool {
+        self.history.is_some()
+    }
+
     pub(crate) fn file_state(&self) -> PolicyFileState {
         match self.usable_file() {
             Ok(file) if file.set == self.active.set => PolicyFileState::Same,
@@ -168,6 +193,14 @@ impl PolicySelector {
         match &self.file {
             Ok(file) if file.set.is_empty() && !self.active.set.is_empty() => {
                 Err(NO_POLICIES_MESSAGE.into())
+            }
+            Ok(file)
+                if self.is_following()
+                    && self.cluster_size == ClusterSize::MultiNode
+                    && file.text.len() > MAX_POLICY_TEXT_BYTES =>
+            {
+                let bytes = file.text.len();
+                Err(PolicyApplyError::TooLong { bytes }.to_string().into())
             }
             Ok(file) => Ok(file),
             Err(reason) => Err(Arc::clone(reason)),
@@ -274,7 +307,7 @@ impl PolicySelector {
         (version, hash) > (self.active.version, self.active.hash)
     }
 
-    /// On a single node, activates the file if its contents have changed.
+    /// Activates the file if its contents have changed, on a single node or one that follows it.
     fn follow_file(&mut self) -> Vec<PolicyEffect> {
         let Ok(file) = self.usable_file() else {
             return Vec::new();
@@ -283,13 +316,25 @@ impl PolicySelector {
         let new = self.next_version(file.version);
         let next = file.with_version(new);
         let last = self.last_valid_file.replace(next.clone());
-        let changed = last.as_ref().is_none_or(|last| last.set != next.set);
         let is_active = old > 0 && next.set == self.active.set;
-        if self.cluster_size != ClusterSize::SingleNode || !changed || is_active {
-            return Vec::new();
+        let history_before = self.history.clone();
+        let is_new = (self.history.as_mut())
+            .is_some_and(|history| history.on_file_loaded(next.hash, is_active));
+        let is_single = self.cluster_size == ClusterSize::SingleNode;
+        let should_activate = if is_single {
+            !is_active && last.as_ref().is_none_or(|last| last.set != next.set)
+        } else {
+            is_new && old > 0
+        };
+        if !should_activate {
+            let changed = self
+                .history
+                .clone()
+                .filter(|_| self.history != history_before);
+            return Vec::from_iter(changed.map(PolicyEffect::StoreHistory));
         }
         let mut effects = self.activate(next, PolicyOrigin::File);
-        if last.is_none() && old > 0 {
+        if is_single && last.is_none() && old > 0 {
             effects.push(PolicyEffect::LogReplaced { old, new });
         }
         effects
@@ -311,11 +356,18 @@ impl PolicySelector {
             origin,
             replaced: Some(before).filter(|before| before.version > 0),
         };
-        vec![
+        let hash = next.hash;
+        let mut effects = vec![
             PolicyEffect::Store(next.clone()),
             PolicyEffect::Activate(change),
             PolicyEffect::Broadcast(next),
-        ]
+        ];
+        // After the set, so that a crash in between cannot lose a change of the file.
+        if let Some(history) = &mut self.history {
+            history.on_activated(hash, matches!(origin, PolicyOrigin::Node(_)));
+            effects.push(PolicyEffect::StoreHistory(history.clone()));
+        }
+        effects
     }
 
     /// Logs the file's state if it has changed since it was last logged.

@@ -1,0 +1,118 @@
+//! Serves a node that does not belong to a cluster yet. It accepts nothing but
+//! `ratelimitctl cluster init`, and tells everyone else why.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use quinn::{Connection, Endpoint, Incoming};
+use tokio::time::timeout;
+
+use super::framing::read_frame;
+use super::stream::{read_admin_request, write_admin_response};
+use super::{CLOSE_TIMEOUT, authorized_protocol, reply_to_hello};
+use crate::cluster::init::ClusterInit;
+use crate::protocol::admin::{AdminRequest, AdminResponse};
+use crate::protocol::error::WireError;
+use crate::protocol::frame::{FrameBuffer, MAX_ADMIN_REQUEST_BYTES, decode};
+use crate::protocol::hello::Welcome;
+use crate::protocol::peer::PeerHello;
+use crate::server::admission::ServerLimits;
+use crate::transport::CloseCode;
+use crate::transport::tls::Alpn;
+use crate::types::SLOT_COUNT;
+
+/// Per endpoint, including handshakes.
+const MAX_CONNECTIONS: usize = 256;
+
+/// How long open connections have to receive their response once the node has a cluster.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Serves `endpoint` until `stop` resolves, and then closes it.
+pub(crate) async fn serve_uninitialized(
+    endpoint: Endpoint,
+    init: &ClusterInit<'_>,
+    stop: impl Future,
+) {
+    let mut connections = FuturesUnordered::new();
+    let mut stop = pin!(stop);
+    loop {
+        tokio::select! {
+            _ = &mut stop => break,
+            Some(()) = connections.next() => {}
+            Some(incoming) = endpoint.accept() => {
+                if connections.len() < MAX_CONNECTIONS {
+                    connections.push(serve_connection(incoming, init));
+                } else {
+                    incoming.refuse();
+                }
+            }
+        }
+    }
+    timeout(DRAIN_TIMEOUT, connections.count()).await.ok();
+    let code = CloseCode::Uninitialized;
+    endpoint.close(code.number(), code.as_str().as_bytes());
+    timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
+}
+
+async fn serve_connection(incoming: Incoming, init: &ClusterInit<'_>) {
+    let limits = ServerLimits::default();
+    let Ok(Ok(connection)) = timeout(limits.handshake_timeout, incoming).await else {
+        return;
+    };
+    let code = match authorized_protocol(&connection) {
+        Some(Alpn::Admin) => serve_admin(&connection, init, &limits).await,
+        Some(Alpn::Client) => CloseCode::Uninitialized,
+        Some(Alpn::Peer) => {
+            let hello = timeout(limits.hello_timeout, read_peer_hello(&connection)).await;
+            // Other nodes that are waiting to join have no cluster id.
+            if let Some(hello) = hello.ok().flatten().filter(|hello| hello.cluster != 0) {
+                init.on_dialled_by_member(&hello.address);
+            }
+            CloseCode::Uninitialized
+        }
+        None => CloseCode::RoleRefused,
+    };
+    connection.close(code.number(), code.as_str().as_bytes());
+}
+
+async fn read_peer_hello(connection: &Connection) -> Option<PeerHello> {
+    let (_send, mut recv) = connection.accept_bi().await.ok()?;
+    let mut buffer = FrameBuffer::default();
+    decode(read_frame(&mut recv, &mut buffer).await.ok()?).ok()
+}
+
+async fn serve_admin(
+    connection: &Connection,
+    init: &ClusterInit<'_>,
+    limits: &ServerLimits,
+) -> CloseCode {
+    let welcome = |version| Welcome {
+        version,
+        node: 0,
+        cluster: 0,
+        slot_count: SLOT_COUNT,
+        key_secret: [0; 16],
+        max_in_flight: 0,
+    };
+    let hello = timeout(limits.hello_timeout, reply_to_hello(connection, welcome)).await;
+    if let Err(code) = hello.unwrap_or(Err(CloseCode::NoHello)) {
+        return code;
+    }
+    while let Ok((mut send, mut recv)) = connection.accept_bi().await {
+        let mut buffer = FrameBuffer::with_max(MAX_ADMIN_REQUEST_BYTES);
+        let Ok(frame) = read_admin_request(limits, &mut send, &mut recv, &mut buffer).await else {
+            continue;
+        };
+        let result = match decode(frame) {
+            Ok(AdminRequest::Init(step)) => init.handle(step).await,
+            _ => Err(WireError::CommandRefused {
+                reason: CloseCode::Uninitialized.to_string(),
+            }),
+        };
+        let response = result.map_or_else(AdminResponse::Failed, AdminResponse::Init);
+        write_admin_response(limits, &mut send, response).await;
+    }
+    CloseCode::Done
+}

@@ -1,0 +1,85 @@
+//! A cluster that follows its policy files, which change at different times on each node.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::support::{Cluster, HANG_TIMEOUT};
+
+/// A policy file with one policy.
+fn file(policy: &str) -> String {
+    format!("[policy.{policy}]\nlimit = \"5/min\"\n")
+}
+
+fn write(cluster: &Cluster, index: usize, text: &str) {
+    let path = cluster.followed_policies(index);
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, text).unwrap();
+    std::fs::rename(temporary, path).unwrap();
+}
+
+/// Replaces a node's file and waits for the next log line that contains `words`.
+fn write_and_wait(cluster: &Cluster, index: usize, text: &str, words: &str) {
+    let log = cluster.node(index).log();
+    let before = log.len();
+    write(cluster, index, text);
+    log.wait_for_after(before, words).unwrap();
+}
+
+/// Waits until all running nodes have the set with `policy`, and returns the highest version.
+async fn wait_active(cluster: &Cluster, policy: &str) -> u64 {
+    let mut version = 0;
+    for admin in cluster.admins().await {
+        let activated = async {
+            loop {
+                let active = admin.policy_file().await.unwrap();
+                if active.text.contains(policy) {
+                    return active.version;
+                }
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let activated = timeout(HANG_TIMEOUT, activated).await;
+        assert!(activated.is_ok(), "`{policy}` is not active on every node");
+        version = version.max(activated.unwrap());
+    }
+    version
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_changed_file_is_applied_everywhere_and_a_stale_one_is_not() {
+    let mut cluster = Cluster::start(1, &file("alpha")).await;
+    let first = wait_active(&cluster, "alpha").await;
+    cluster.kill(0);
+    write(&cluster, 0, &file("alpha"));
+    cluster.restart(0);
+    for index in [1, 2] {
+        write(&cluster, index, &file("stale"));
+        cluster.add();
+    }
+    cluster.wait_balanced().await;
+    assert_eq!(wait_active(&cluster, "alpha").await, first);
+
+    // Node 0 sees two changes, while node 1 lags behind and node 2 is down.
+    cluster.kill(2);
+    write(&cluster, 0, &file("bravo"));
+    wait_active(&cluster, "bravo").await;
+    write(&cluster, 0, &file("charlie"));
+    let latest = wait_active(&cluster, "charlie").await;
+    write_and_wait(&cluster, 1, &file("bravo"), "the policy file differs");
+    write(&cluster, 2, &file("bravo"));
+    cluster.restart(2);
+    write_and_wait(&cluster, 0, "policy = 3", "the policy file is invalid");
+    assert_eq!(wait_active(&cluster, "charlie").await, latest);
+
+    // A revert.
+    write(&cluster, 0, &file("alpha"));
+    wait_active(&cluster, "alpha").await;
+
+    // A change while the whole cluster is down, which has reached only one node.
+    (0..3).for_each(|index| cluster.kill(index));
+    write(&cluster, 1, &file("delta"));
+    (0..3).for_each(|index| cluster.spawn(index));
+    (0..3).for_each(|index| cluster.node_mut(index).wait_serving());
+    wait_active(&cluster, "delta").await;
+}
