@@ -52,6 +52,7 @@ pages! {
     changing_policies: "operations/changing-policies.md",
     cluster: "operations/cluster.md",
     console: "operations/console.md",
+    installing: "operations/installing.md",
     lost_nodes: "operations/lost-nodes.md",
     monitoring: "operations/monitoring.md",
     replication: "operations/replication.md",

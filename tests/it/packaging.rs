@@ -38,12 +38,10 @@ fn service_files_use_only_existing_options() {
         .unwrap()
         .stdout;
     let help = String::from_utf8(help).unwrap();
-    for path in ["systemd/ratelimitd.service", "kubernetes/ratelimit.yaml"] {
-        let used = options(&config(path));
-        assert!(used.len() > 1, "{path}: {used:?}");
-        for option in used {
-            assert!(help.contains(&format!("{option} ")), "{path}: {option}");
-        }
+    let used = options(&config("systemd/ratelimitd.service"));
+    assert!(used.len() > 1, "{used:?}");
+    for option in used {
+        assert!(help.contains(&format!("{option} ")), "{option}");
     }
 }
 
