@@ -10,9 +10,12 @@
 #       --entrypoint ratelimitctl ratelimit \
 #       certs node limits --host limits.example.net --dir certs --ca /authority
 #
-# Start the node. Arguments after the image name are passed to `ratelimitd serve`:
+# Start a single node. Arguments after the image name are passed to `ratelimitd serve`:
 #   docker run -v ratelimit:/var/lib/ratelimit -p 7400:7400/udp ratelimit \
 #       --create --listen 0.0.0.0:7400 --advertise limits.example.net:7400
+#
+# Pass --create only the first time, so that a missing volume is an error and not a fresh node.
+# Nodes of a cluster get --join instead, and wait for `ratelimitctl cluster init`.
 
 FROM rust:1-bookworm AS build
 WORKDIR /src
@@ -30,6 +33,7 @@ RUN useradd --system --uid 10001 --home-dir /var/lib/ratelimit --shell /usr/sbin
  && install -d /etc/ratelimit
 COPY --from=build /src/target/dist/ratelimitd /src/target/dist/ratelimitctl /usr/local/bin/
 COPY config/limits.toml /etc/ratelimit/limits.toml
+COPY LICENSE /usr/local/share/doc/ratelimit/
 USER 10001:10001
 WORKDIR /var/lib/ratelimit
 VOLUME /var/lib/ratelimit

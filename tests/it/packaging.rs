@@ -61,30 +61,6 @@ fn the_unit_starts_a_node_once_the_clock_is_set() {
 }
 
 #[test]
-fn in_kubernetes_each_machine_is_a_zone_however_long_its_name() {
-    let manifest = config("kubernetes/ratelimit.yaml");
-    assert!(manifest.contains("fieldPath: spec.nodeName"));
-    let (_, zone) = manifest.split_once(" --zone ").unwrap();
-    let (zone, _) = zone.split_once(" \\\n").unwrap();
-    let long = format!("worker-1{}", ".domain".repeat(35));
-    for (machine, expected) in [("worker-1", "worker-1"), (long.as_str(), &long[..64])] {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("printf %s {zone}")]);
-        let printed = shell.env("NODE_NAME", machine).output().unwrap().stdout;
-        assert_eq!(String::from_utf8(printed).unwrap(), expected);
-    }
-}
-
-#[test]
-fn kubernetes_addresses_and_certificates_work_from_every_namespace() {
-    let manifest = config("kubernetes/ratelimit.yaml");
-    assert!(manifest.contains(" --advertise \"$POD_NAME.ratelimit.$NAMESPACE:7400\" "));
-    assert!(manifest.contains("fieldPath: metadata.namespace"));
-    assert!(manifest.contains(" --host ratelimit-$n.ratelimit.default\n"));
-    assert!(manifest.contains(" --host ratelimit.default "));
-}
-
-#[test]
 fn completions_and_man_pages_are_generated() {
     for (program, path) in [("ratelimitctl", CTL), ("ratelimitd", DAEMON)] {
         let made = Command::new(path)

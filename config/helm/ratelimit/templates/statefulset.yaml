@@ -1,0 +1,159 @@
+{{- $name := include "ratelimit.name" . }}
+{{- $roles := list . "node" "admin" }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "ratelimit.labels" $ | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-headless
+  replicas: {{ .Values.replicaCount }}
+  # Start all pods together: no node becomes ready without its peers, neither at first nor after a
+  # full outage. Updates still restart one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "ratelimit.nodeLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "ratelimit.nodeLabels" . | nindent 8 }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      annotations:
+        # A node reads node.toml only when it starts.
+        checksum/config: {{ sha256sum .Values.config | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      {{- include "ratelimit.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: {{ .Values.spread.machines }}
+          labelSelector:
+            matchLabels: {{- include "ratelimit.nodeLabels" . | nindent 14 }}
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: {{ .Values.spread.zones }}
+          labelSelector:
+            matchLabels: {{- include "ratelimit.nodeLabels" . | nindent 14 }}
+      {{- if eq .Values.tls.source "generated" }}
+      initContainers: {{- include "ratelimit.issueCerts" $roles | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: ratelimitd
+          {{- include "ratelimit.container" . | nindent 10 }}
+          command: [/bin/sh, -c]
+          # Kubernetes turns $$ into $, so the script gets $$$$ as its own process ID, which the
+          # node takes over.
+          args:
+            - |
+              # The node reloads its certificate and its secrets on SIGHUP.
+              secrets() { cat /etc/ratelimit/certs/node.pem /etc/ratelimit/secrets/* | cksum; }
+              loaded=$(secrets)
+              while sleep 5; do
+                current=$(secrets)
+                [ "$current" = "$loaded" ] || kill -HUP $$$$
+                loaded=$current
+              done &
+              # Each machine is a zone, so that two replicas of a slot do not share a machine. A zone
+              # has at most 64 bytes; machine names differ in their prefix.
+              exec ratelimitd serve --zone "$(printf %.64s "$NODE_NAME")"
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: RATELIMITD_CONFIG, value: /etc/ratelimit/config/node.toml}
+            - {name: RATELIMITD_DATA_DIR, value: /var/lib/ratelimit/data}
+            - {name: RATELIMITD_CERTS, value: /etc/ratelimit/certs}
+            - {name: RATELIMITD_POLICIES, value: /etc/ratelimit/policies/limits.toml}
+            - {name: RATELIMITD_FOLLOW_POLICIES, value: "true"}
+            - {name: RATELIMITD_LISTEN, value: "0.0.0.0:7400"}
+            - {name: RATELIMITD_CLUSTER_ADVERTISE, value: "$(POD_NAME).{{ include "ratelimit.domain" . }}:7400"}
+            - {name: RATELIMITD_CLUSTER_JOIN, value: {{ include "ratelimit.seeds" . | quote }}}
+            - {name: RATELIMITD_HTTP_LISTEN, value: "0.0.0.0:7480"}
+            - {name: RATELIMITD_HTTP_PROBE_LISTEN, value: "0.0.0.0:7481"}
+            - {name: RATELIMITD_HTTP_TOKEN_FILE, value: /etc/ratelimit/secrets/admin-token}
+            {{- if .Values.redis.enabled }}
+            - {name: RATELIMITD_RESP_LISTEN, value: "0.0.0.0:7479"}
+            - {name: RATELIMITD_RESP_PASSWORD_FILE, value: /etc/ratelimit/secrets/redis-password}
+            {{- end }}
+            # For `kubectl exec POD -- ratelimitctl`. Port forwarding does not support QUIC.
+            - {name: RATELIMIT_ENDPOINT, value: "$(RATELIMITD_CLUSTER_ADVERTISE)"}
+            - {name: RATELIMIT_CERTS, value: /etc/ratelimit/certs}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: quic, containerPort: 7400, protocol: UDP}
+            - {name: http, containerPort: 7480, protocol: TCP}
+            - {name: probes, containerPort: 7481, protocol: TCP}
+            {{- if .Values.redis.enabled }}
+            - {name: redis, containerPort: 7479, protocol: TCP}
+            {{- end }}
+          # The port opens once the node is a member of a cluster and has recovered its data, which
+          # takes minutes with fifty million keys. This allows an hour. Restarting a node that is
+          # still waiting for the init Job is harmless.
+          startupProbe:
+            tcpSocket: {port: probes}
+            periodSeconds: 5
+            failureThreshold: 720
+          # Ready only once its replicas are in sync. Otherwise a rolling update would stop the next
+          # pod and slots would lose their quorum.
+          readinessProbe:
+            httpGet: {path: "/readyz?in_sync=1", port: probes}
+            periodSeconds: 2
+          # Not /healthz: at max_connections the node accepts new connections but closes them without
+          # a response. Restarting it would not help, because the same clients would reconnect.
+          livenessProbe:
+            tcpSocket: {port: probes}
+            periodSeconds: 10
+            failureThreshold: 6
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: state, mountPath: /var/lib/ratelimit}
+            - {name: config, mountPath: /etc/ratelimit/config, readOnly: true}
+            - {name: policies, mountPath: /etc/ratelimit/policies, readOnly: true}
+            - {name: certs, mountPath: /etc/ratelimit/certs, readOnly: true}
+            - {name: secrets, mountPath: /etc/ratelimit/secrets, readOnly: true}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        - name: config
+          configMap: {name: {{ $name }}-config}
+        - name: policies
+          configMap: {name: {{ .Values.existingPoliciesConfigMap | default (printf "%s-policies" $name) }}}
+        - name: secrets
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - secret:
+                  name: {{ include "ratelimit.tokenSecret" . }}
+                  items: [{key: token, path: admin-token}]
+              {{- if .Values.redis.enabled }}
+              - secret:
+                  name: {{ required "redis.existingSecret is required if redis.enabled is true" .Values.redis.existingSecret }}
+                  items: [{key: password, path: redis-password}]
+              {{- end }}
+        {{- include "ratelimit.certVolumes" $roles | nindent 8 }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: state
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.persistence.size }}}

@@ -1,0 +1,149 @@
+# See src/docs/operations/kubernetes.md for installing, scaling and upgrading.
+
+# Number of nodes. With three or more, each slot has three replicas; with fewer, it has one.
+# Before you lower it, make the surplus nodes leave the cluster.
+replicaCount: 3
+
+image:
+  # An image built from config/container/Dockerfile. There is no public one.
+  repository: ratelimit
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Prefix of all resource names. Default: the release name, followed by "-ratelimit" unless it
+# contains that already.
+fullnameOverride: ""
+
+# The DNS domain of the Kubernetes cluster.
+clusterDomain: cluster.local
+
+# The policy file; see config/limits.toml. A change applies without a restart.
+# Pass a file with `--set-file policies=limits.toml`.
+policies: |
+  [policy.api]
+  limit = "100/min"
+
+# A ConfigMap with the key `limits.toml`, to use instead of `policies`.
+existingPoliciesConfigMap: ""
+
+# Further settings in the format of config/node.toml. A change restarts the pods one by one.
+# The chart sets addresses, paths and the zone through variables, which take precedence.
+config: |
+  [log]
+  format = "json"
+
+# Certificates for QUIC, which nodes, ratelimitctl and the Rust client use.
+tls:
+  # generated    The chart creates a CA, and each pod issues its certificates when it starts.
+  #              Not for tools that only render the chart, such as Argo CD: they would get a new CA
+  #              every time.
+  # certManager  cert-manager issues and renews the certificates.
+  # existing     You provide them.
+  source: generated
+  certManager:
+    # Default: a CA created for this release. The issuer must keep the subject's organizational unit
+    # and fill in `ca.crt`. Anyone who can get a certificate from it can join the cluster.
+    issuerRef: {}
+    duration: 8760h
+    # More than 30 days, which is when nodes start to warn.
+    renewBefore: 1440h
+  # Secrets with the keys `ca.crt`, `tls.crt` and `tls.key`.
+  existing:
+    # Shared by all nodes. Issue it with
+    #   ratelimitctl certs node NAME --host '*.NAME-headless.NAMESPACE.svc.cluster.local' \
+    #       --host NAME-headless.NAMESPACE.svc.cluster.local
+    # A renewed certificate must have the same name.
+    nodeSecret: ""
+    # Issue it with `ratelimitctl certs admin NAME`.
+    adminSecret: ""
+
+# The token for the console and the admin endpoints of the HTTP API.
+adminToken:
+  # A Secret with the key `token`. Default: the chart generates one, which, like the generated CA,
+  # is not for tools that only render the chart.
+  existingSecret: ""
+
+# The Redis protocol, on port 7479.
+redis:
+  enabled: false
+  # A Secret with the key `password`. Required if enabled.
+  existingSecret: ""
+
+# The Service for HTTP, gRPC and Redis clients. Checks over HTTP and gRPC need no token unless
+# `config` lists client tokens, so do not expose it to untrusted networks.
+service:
+  type: ClusterIP
+  annotations: {}
+
+# One volume per node. Kubernetes does not let you change these after the installation.
+persistence:
+  size: 10Gi
+  # Default: the cluster's default class.
+  storageClass: ""
+
+# See src/docs/operations/node-size.md. A node sizes its key table to fit the memory limit.
+resources:
+  requests: {cpu: 250m, memory: 1Gi}
+  limits: {memory: 4Gi}
+
+# For the init Job and the containers that issue certificates.
+initResources:
+  requests: {cpu: 50m, memory: 64Mi}
+  limits: {memory: 256Mi}
+
+# On SIGTERM a node spends up to `drain_timeout` (30 s) handing off its slots, and then finishes its
+# requests.
+terminationGracePeriodSeconds: 60
+
+# What the scheduler does if it cannot spread the pods evenly: DoNotSchedule or ScheduleAnyway.
+spread:
+  # With more pods than worker machines, DoNotSchedule can leave pods Pending, because a tainted
+  # machine counts as empty. With ScheduleAnyway, losing one machine can cost slots their quorum.
+  machines: DoNotSchedule
+  zones: ScheduleAnyway
+
+podDisruptionBudget:
+  enabled: true
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+# Restricts incoming traffic. Both lists contain NetworkPolicy peers; an empty list admits nobody.
+networkPolicy:
+  enabled: false
+  # Who may send checks. Default: all pods in the namespace.
+  clients:
+    - podSelector: {}
+  # Who may read the metrics.
+  monitoring:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+
+# These apply to the nodes and to the init Job.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+# These apply only to the nodes.
+affinity: {}
+podAnnotations: {}
+podLabels: {}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
