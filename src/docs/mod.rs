@@ -74,4 +74,12 @@ pages! {
     http_errors: "reference/http-errors.md",
     quic: "reference/quic.md",
     quic_messages: "reference/quic-messages.md",
+    runbook_clock: "runbooks/clock.md",
+    runbook_data_loss: "runbooks/data-loss.md",
+    runbook_disk: "runbooks/disk.md",
+    runbook_node_down: "runbooks/node-down.md",
+    runbook_outage: "runbooks/outage.md",
+    runbook_overload: "runbooks/overload.md",
+    runbook_policies: "runbooks/policies.md",
+    runbook_tls: "runbooks/tls.md",
 }
