@@ -48,6 +48,7 @@ pages! {
     testing: "internals/testing.md",
     building: "operations/building.md",
     capacity: "operations/capacity.md",
+    node_size: "operations/node-size.md",
     certificates: "operations/certificates.md",
     changing_policies: "operations/changing-policies.md",
     cluster: "operations/cluster.md",

@@ -1,0 +1,109 @@
+"""Renders the results as an SVG image: one panel of horizontal bars per workload."""
+
+from html import escape
+
+from harness import summarize
+from tables import describe_versions, main_value, successes
+from workloads import WORKLOADS
+
+PANELS = [
+    ("many-connections", "hot-key"),
+    ("one-connection", "one-at-a-time"),
+    ("window-edges", "crash"),
+]
+SUBTITLES = {
+    "throughput": "checks per second; higher is better",
+    "latency": "median latency; lower is better",
+    "accuracy": "most admitted in any window; the dashed line is the limit",
+}
+MARGIN, PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, HEADING_HEIGHT = 20, 430, 175, 175, 22, 44
+
+# The image has its own background, so it stays legible if a page's theme is not the system's.
+STYLE = """
+svg { --back: #fff; --text: #1f2328; --muted: #59636e; --ours: #0969da; --other: #afb8c1 }
+@media (prefers-color-scheme: dark) {
+  svg { --back: #0d1117; --text: #f0f6fc; --muted: #9198a1; --ours: #4493f8; --other: #59636e }
+}
+text { font: 12px system-ui, "Segoe UI", Helvetica, Arial, sans-serif; fill: var(--text, #1f2328) }
+line { stroke: var(--text, #1f2328) }
+.back { fill: var(--back, #fff) }
+.title { font-size: 14px; font-weight: 600 }
+.muted { fill: var(--muted, #59636e) }
+.label { text-anchor: end }
+.ours { fill: var(--ours, #0969da) }
+.other { fill: var(--other, #afb8c1) }
+.limit { stroke-dasharray: 3 3 }
+"""
+
+
+def text(x, y, content, style=""):
+    return f'<text x="{x:.0f}" y="{y}" class="{style}">{escape(content)}</text>'
+
+
+def line(x1, y1, x2, y2, style=""):
+    return f'<line x1="{x1:.1f}" y1="{y1}" x2="{x2:.1f}" y2="{y2}" class="{style}"/>'
+
+
+def format_value(kind, value):
+    if kind == "throughput":
+        return f"{value / 1e6:.2f} M" if value >= 999_500 else f"{value / 1e3:.0f} k"
+    return f"{value:,.0f} µs" if kind == "latency" else f"{value:.0f} %"
+
+
+def panel(workload, by_system, left, top):
+    kind, axis = workload.kind, left + LABEL_WIDTH
+    values = {name: [main_value(kind, r) for r in successes(rs)] for name, rs in by_system.items()}
+    largest = max((value for row in values.values() for value in row), default=0)
+    scale = BAR_WIDTH / max(largest, 100 if kind == "accuracy" else 1)
+    yield text(left, top + 14, workload.title, "title")
+    yield text(left, top + 31, SUBTITLES[kind], "muted")
+    y = top + HEADING_HEIGHT
+    for name, row in values.items():
+        yield text(axis - 8, y + 12, name, "label")
+        if row:
+            summary = summarize(row)
+            width, low, high = (summary[key] * scale for key in ("median", "min", "max"))
+            style = "ours" if name.startswith("ratelimitd") else "other"
+            yield f'<rect x="{axis}" y="{y}" width="{max(width, 1):.1f}" height="16" class="{style}"/>'
+            yield line(axis + low, y + 8, axis + high, y + 8)
+            yield text(axis + high + 6, y + 12, format_value(kind, summary["median"]))
+        else:
+            yield text(axis, y + 12, "failed", "muted")
+        y += ROW_HEIGHT
+    if kind == "accuracy":
+        yield line(axis + 100 * scale, top + HEADING_HEIGHT - 4, axis + 100 * scale, y - 2, "limit")
+
+
+def render(results):
+    workloads, measured = {w.name: w for w in WORKLOADS}, results["workloads"]
+    elements, y = [], MARGIN
+    for row in PANELS:
+        names = [name for name in row if name in measured]
+        for column, name in enumerate(names):
+            elements += panel(workloads[name], measured[name], MARGIN + column * PANEL_WIDTH, y)
+        if names:
+            y += HEADING_HEIGHT + ROW_HEIGHT * max(len(measured[name]) for name in names) + 14
+    notes = [
+        f"Medians and ranges; rounds: {results['rounds']}. "
+        f"Servers and load generator share {results['machine']}.",
+        describe_versions(results)
+        + "".join(f"; {name} was not measured" for name in results["missing"])
+        + ".",
+        "Only QUIC is encrypted. Only ratelimitd and Redis log to disk. "
+        "Fixed windows and GCRA allow bursts above the limit by design.",
+    ]
+    for note in notes:
+        y += 17
+        elements.append(text(MARGIN, y - 5, note, "muted"))
+    width, height = 2 * (MARGIN + PANEL_WIDTH), y + MARGIN - 5
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
+            f'viewBox="0 0 {width} {height}" role="img">',
+            "<title>Throughput, latency and accuracy of rate limiters</title>",
+            f"<style>{STYLE}</style>",
+            '<rect width="100%" height="100%" rx="6" class="back"/>',
+            *elements,
+            "</svg>\n",
+        ]
+    )

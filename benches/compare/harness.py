@@ -1,0 +1,209 @@
+"""What all benchmarks share: processes, our nodes, `ratelimitctl load`, and statistics. Linux only."""
+
+import contextlib
+import json
+import os
+import platform
+import shutil
+import socket
+import statistics
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+HOST = "127.0.0.1"
+
+
+class BenchError(Exception):
+    """A program could not be installed, started or measured."""
+
+
+def run(*command, timeout=None, **options):
+    """Runs a command to its end and returns its standard output."""
+    command = [str(word) for word in command]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, **options)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise BenchError(str(error)) from error
+    if done.returncode != 0:
+        reason = " ".join((done.stderr or done.stdout).partition("\nUsage:")[0].split())[-300:]
+        raise BenchError(f"{Path(command[0]).name} exited with {done.returncode}: {reason}")
+    return done.stdout
+
+
+def release_binaries(directory=None):
+    """Returns the directory of ratelimitd and ratelimitctl, after building them unless it is given."""
+    if directory:
+        return Path(directory).resolve()
+    subprocess.run([ROOT / "tools/setup"], check=True)
+    subprocess.run(["cargo", "build", "--locked", "--release", "--bins"], cwd=ROOT, check=True)
+    return ROOT / "target/release"
+
+
+def free_ports(count):
+    """Returns distinct ports that are free for both TCP and UDP."""
+    ports = []
+    with contextlib.ExitStack() as stack:
+        while len(ports) < count:
+            tcp = stack.enter_context(socket.socket())
+            udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            tcp.bind((HOST, 0))
+            with contextlib.suppress(OSError):
+                udp.bind(tcp.getsockname())
+                ports.append(tcp.getsockname()[1])
+    return ports
+
+
+def cpu_seconds(pids):
+    """Returns the user and system time of these processes, and of the children they have reaped."""
+    ticks = 0
+    for pid in pids:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def rss_bytes(pids):
+    """Returns the resident memory of these processes."""
+    pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
+    return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def summarize(values):
+    return {"median": statistics.median(values), "min": min(values), "max": max(values)}
+
+
+def format_summary(values, spec=",.0f"):
+    """Formats values as "median (least to most)"."""
+    return "{median:{spec}} ({min:{spec}} to {max:{spec}})".format(spec=spec, **summarize(values))
+
+
+def describe_machine():
+    lines = Path("/proc/cpuinfo").read_text().splitlines()
+    models = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    return (
+        f"{len(os.sched_getaffinity(0))} cores of {models[0] if models else platform.machine()}, "
+        f"{memory:.0f} GiB, Linux {platform.release().partition('-')[0]}"
+    )
+
+
+class Server:
+    """Processes with a temporary directory. Use it in a `with` statement, which starts them.
+
+    A subclass implements `start`, which calls `spawn` and `wait_until`.
+    """
+
+    def __enter__(self):
+        # Not in /tmp, which may be a tmpfs that would make logging to disk free.
+        (ROOT / "target").mkdir(exist_ok=True)
+        self.directory = Path(tempfile.mkdtemp(prefix="bench-", dir=ROOT / "target"))
+        self.processes = []
+        try:
+            self.start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        self.kill()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    @property
+    def pids(self):
+        return [process.pid for process in self.processes]
+
+    def spawn(self, *command, **options):
+        with open(self.directory / "log", "ab") as log:
+            options |= {"cwd": self.directory, "stdout": log, "stderr": log}
+            self.processes.append(subprocess.Popen([str(word) for word in command], **options))
+
+    def wait_until(self, is_ready, timeout=60):
+        """Calls `is_ready` until it returns true; an error counts as false."""
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline and all(p.poll() is None for p in self.processes):
+            with contextlib.suppress(OSError, BenchError):
+                if is_ready():
+                    return
+            time.sleep(0.02)
+        log = " ".join((self.directory / "log").read_text(errors="replace").split())
+        raise BenchError(f"{type(self).__name__} did not start: {log[-300:]}")
+
+    def kill(self):
+        """Sends SIGKILL. After that, `start` restarts the server on the same ports and data."""
+        for process in self.processes:
+            process.kill()
+            process.wait()
+        self.processes = []
+
+    def measure(self, generate):
+        """Calls `generate`, which returns a load report, and adds CPU time per check and memory."""
+        server_before, before = cpu_seconds(self.pids), os.times()
+        report = generate()
+        server, after = cpu_seconds(self.pids) - server_before, os.times()
+        client = sum(after[2:4]) - sum(before[2:4])
+        if not report["checks"]:
+            raise BenchError("no check was decided")
+        return report | {
+            "server_cpu_ns": server * 1e9 / report["checks"],
+            "client_cpu_ns": client * 1e9 / report["checks"],
+            "rss_bytes": rss_bytes(self.pids),
+        }
+
+
+class Cluster(Server):
+    """One or more of our nodes, with a policy named `load`.
+
+        with Cluster(binaries, nodes=3, replicas=1) as cluster:
+            report = cluster.load("--duration", "5s", "--connections", 17)
+
+    `options` go to `ratelimitd serve`, and `settings` is the text of node.toml.
+    """
+
+    def __init__(self, binaries, nodes=1, replicas=1, limit="100/min", options=(), settings=""):
+        self.binaries, self.replicas, self.limit = Path(binaries), replicas, limit
+        self.options, self.settings = options, settings
+        ports = free_ports(2 * nodes)
+        self.addresses = [f"{HOST}:{port}" for port in ports[:nodes]]
+        self.resp_ports = ports[nodes:]
+
+    def start(self):
+        is_new = not (self.directory / "certs").exists()
+        if is_new:
+            (self.directory / "limits.toml").write_text(f'[policy.load]\nlimit = "{self.limit}"\n')
+            (self.directory / "node.toml").write_text(self.settings)
+            self.run_ctl("certs", "init", "--dir", "certs")
+            self.run_ctl("certs", "node", "bench", "--dir", "certs", "--host", HOST)
+            self.run_ctl("certs", "admin", "bench", "--dir", "certs")
+        is_single = len(self.addresses) == 1
+        if is_single:
+            membership = ["--create"] if is_new else []
+        else:
+            membership = ["--join", ",".join(self.addresses)]
+        for index, (address, resp_port) in enumerate(zip(self.addresses, self.resp_ports)):
+            self.spawn(
+                *(self.binaries / "ratelimitd", "serve", "--config", "node.toml"),
+                *("--data-dir", f"data-{index}", "--certs", "certs", "--policies", "limits.toml"),
+                *("--listen", address, "--resp", f"{HOST}:{resp_port}"),
+                *("--replicas", self.replicas, "--log-level", "warn", *membership, *self.options),
+            )
+        if is_new and not is_single:
+            self.ctl("cluster", "init")
+        # A node opens its Redis port last.
+        for port in self.resp_ports:
+            self.wait_until(lambda: socket.create_connection((HOST, port)).close() is None)
+
+    def run_ctl(self, *arguments, timeout=120):
+        return run(self.binaries / "ratelimitctl", *arguments, cwd=self.directory, timeout=timeout)
+
+    def ctl(self, *arguments, timeout=120):
+        """Runs `ratelimitctl` against the cluster, and returns its JSON output."""
+        connection = ("--endpoint", ",".join(self.addresses), "--certs", "certs", "-o", "json")
+        return json.loads(self.run_ctl(*arguments, *connection, timeout=timeout))
+
+    def load(self, *arguments):
+        """Returns the report of `ratelimitctl load`, with the fields that `measure` adds."""
+        return self.measure(lambda: self.ctl("load", "--policy", "load", *arguments, timeout=900))

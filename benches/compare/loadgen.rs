@@ -1,0 +1,387 @@
+//! The load generator of `tools/bench` for everything but QUIC. It is compiled with plain `rustc`.
+//!
+//! Unlike `redis-benchmark`, it counts grants and has an open loop. It prints the same JSON as
+//! `ratelimitctl load`. Arguments are `name=value`; see [`Options`]. Linux only.
+
+use std::collections::{HashMap, VecDeque};
+use std::ffi::{c_int, c_short, c_ulong};
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::AsRawFd;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+use std::{env, str, thread};
+
+/// Stands for the key's number in a request, and has the same length.
+const KEY_PLACEHOLDER: &str = "######";
+
+/// How long to wait for outstanding responses after the run.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
+
+/// The most checks that Gubernator accepts in one request.
+const MAX_HTTP_BATCH: usize = 1000;
+
+const POLLIN: c_short = 1;
+const IPPROTO_TCP: c_int = 6;
+const TCP_QUICKACK: c_int = 12;
+
+#[repr(C)]
+struct PollFd {
+    fd: c_int,
+    events: c_short,
+    revents: c_short,
+}
+
+unsafe extern "C" {
+    fn poll(fds: *mut PollFd, count: c_ulong, timeout_ms: c_int) -> c_int;
+    fn setsockopt(fd: c_int, level: c_int, name: c_int, value: *const c_int, size: u32) -> c_int;
+}
+
+struct Options {
+    port: u16,
+    /// One check: a RESP command, or an element of Gubernator's JSON batch.
+    request: String,
+    is_http: bool,
+    /// A RESP reply is an array of integers. It is a grant if this element has `grant_value`.
+    grant_index: usize,
+    grant_value: String,
+    keys: u64,
+    threads: usize,
+    connections: usize,
+    /// Checks in flight per connection, in a closed loop.
+    depth: usize,
+    /// Checks per second over all connections, or 0 for a closed loop.
+    rate: f64,
+    duration: Duration,
+}
+
+impl Options {
+    fn parse() -> Self {
+        fn get<T: FromStr>(values: &HashMap<String, String>, name: &str) -> T {
+            let value = values.get(name).and_then(|value| value.parse().ok());
+            value.unwrap_or_else(|| panic!("argument {name}= is missing or invalid"))
+        }
+        let split = |arg: String| arg.split_once('=').map(|(k, v)| (k.into(), v.into()));
+        let values = &env::args().filter_map(split).collect();
+        Self {
+            port: get(values, "port"),
+            request: get(values, "request"),
+            is_http: get::<String>(values, "protocol") == "http",
+            grant_index: get(values, "grant_index"),
+            grant_value: get(values, "grant_value"),
+            keys: get(values, "keys"),
+            threads: get(values, "threads"),
+            connections: get(values, "connections"),
+            depth: get(values, "depth"),
+            rate: get(values, "rate"),
+            duration: Duration::from_secs_f64(get(values, "seconds")),
+        }
+    }
+}
+
+/// Writes requests for uniformly random keys.
+struct Requests<'a> {
+    options: &'a Options,
+    key_offset: usize,
+    random: u64,
+}
+
+impl Requests<'_> {
+    fn write(&mut self, count: usize, output: &mut Vec<u8>) {
+        if !self.options.is_http {
+            return (0..count).for_each(|_| self.write_check(output));
+        }
+        for first in (0..count).step_by(MAX_HTTP_BATCH) {
+            let mut body = br#"{"requests":["#.to_vec();
+            for _ in first..count.min(first + MAX_HTTP_BATCH) {
+                self.write_check(&mut body);
+                body.push(b',');
+            }
+            body.pop();
+            body.extend(b"]}");
+            let head = "POST /v1/GetRateLimits HTTP/1.1\r\nHost: localhost\r\nContent-Length";
+            output.extend(format!("{head}: {}\r\n\r\n", body.len()).bytes());
+            output.extend(body);
+        }
+    }
+
+    fn write_check(&mut self, output: &mut Vec<u8>) {
+        // Marsaglia's xorshift64.
+        self.random ^= self.random << 13;
+        self.random ^= self.random >> 7;
+        self.random ^= self.random << 17;
+        let mut key = self.random % self.options.keys;
+        let start = output.len() + self.key_offset;
+        output.extend_from_slice(self.options.request.as_bytes());
+        for digit in output[start..][..KEY_PLACEHOLDER.len()].iter_mut().rev() {
+            *digit = b'0' + (key % 10) as u8;
+            key /= 10;
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Outcome {
+    Allowed,
+    Denied,
+    Failed,
+}
+
+/// Removes one line from `input`, and returns it without its CRLF.
+fn take_line<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let end = input.iter().position(|&byte| byte == b'\n')?;
+    let line = &input[..end.saturating_sub(1)];
+    *input = &input[end + 1..];
+    Some(line)
+}
+
+/// Parses one reply and returns the rest of the input, or `None` if the reply is incomplete.
+fn parse_resp<'a>(
+    mut input: &'a [u8],
+    options: &Options,
+    outcomes: &mut Vec<Outcome>,
+) -> Option<&'a [u8]> {
+    let mut outcome = Outcome::Failed;
+    if let [b'*', length] = take_line(&mut input)? {
+        for index in 0..usize::from(length - b'0') {
+            let value = &take_line(&mut input)?[1..];
+            if index == options.grant_index {
+                let is_grant = value == options.grant_value.as_bytes();
+                outcome = if is_grant {
+                    Outcome::Allowed
+                } else {
+                    Outcome::Denied
+                };
+            }
+        }
+    }
+    outcomes.push(outcome);
+    Some(input)
+}
+
+/// Like [`parse_resp`], for Gubernator's response to a batch.
+fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'a [u8]> {
+    let mut content_length = None;
+    loop {
+        let line = str::from_utf8(take_line(&mut input)?).ok()?.to_lowercase();
+        if line.is_empty() {
+            break;
+        } else if let Some(length) = line.strip_prefix("content-length: ") {
+            content_length = length.parse().ok();
+        }
+    }
+    let mut body = Vec::new();
+    if let Some(length) = content_length {
+        body.extend(input.split_off(..length)?);
+    } else {
+        loop {
+            let length = str::from_utf8(take_line(&mut input)?).ok()?;
+            let length = usize::from_str_radix(length, 16).ok()?;
+            body.extend(input.split_off(..length)?);
+            take_line(&mut input)?;
+            if length == 0 {
+                break;
+            }
+        }
+    }
+    body.retain(|byte: &u8| !byte.is_ascii_whitespace());
+    for response in str::from_utf8(&body).ok()?.split(r#""status":"#).skip(1) {
+        outcomes.push(if !response.contains(r#""error":"""#) {
+            Outcome::Failed
+        } else if response.starts_with(r#""UNDER_LIMIT""#) {
+            Outcome::Allowed
+        } else {
+            Outcome::Denied
+        });
+    }
+    Some(input)
+}
+
+#[derive(Default)]
+struct Stats {
+    /// Indexed by [`Outcome`].
+    counts: [u64; 3],
+    latencies_ns: Vec<u64>,
+}
+
+impl Stats {
+    fn record(&mut self, outcome: Outcome, latency: Duration) {
+        self.counts[outcome as usize] += 1;
+        self.latencies_ns.push(latency.as_nanos() as u64);
+    }
+}
+
+struct Connection {
+    socket: TcpStream,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    /// When each unanswered check was queued, so that waiting for the socket counts as latency.
+    in_flight: VecDeque<Instant>,
+}
+
+impl Connection {
+    fn open(port: u16) -> io::Result<Self> {
+        let socket = TcpStream::connect(("127.0.0.1", port))?;
+        socket.set_nodelay(true)?;
+        socket.set_nonblocking(true)?;
+        Ok(Self {
+            socket,
+            input: Vec::new(),
+            output: Vec::new(),
+            in_flight: VecDeque::new(),
+        })
+    }
+
+    /// Queues `count` checks, and sends as much as the socket takes.
+    fn send(&mut self, count: usize, requests: &mut Requests) -> io::Result<()> {
+        if count > 0 {
+            self.in_flight
+                .resize(self.in_flight.len() + count, Instant::now());
+            requests.write(count, &mut self.output);
+        }
+        if !self.output.is_empty() {
+            match self.socket.write(&self.output) {
+                Ok(length) => drop(self.output.drain(..length)),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn receive(
+        &mut self,
+        buffer: &mut [u8],
+        options: &Options,
+        stats: &mut Stats,
+    ) -> io::Result<()> {
+        match self.socket.read(buffer)? {
+            0 => return Err(io::Error::other("the server closed a connection")),
+            length => self.input.extend_from_slice(&buffer[..length]),
+        }
+        let now = Instant::now();
+        let mut outcomes = Vec::with_capacity(options.depth);
+        let mut input = &self.input[..];
+        while let Some(rest) = if options.is_http {
+            parse_http(input, &mut outcomes)
+        } else {
+            parse_resp(input, options, &mut outcomes)
+        } {
+            input = rest;
+        }
+        self.input.drain(..self.input.len() - input.len());
+        for outcome in outcomes {
+            let sent = self
+                .in_flight
+                .pop_front()
+                .expect("a response without a request");
+            stats.record(outcome, now - sent);
+        }
+        // A server that leaves Nagle's algorithm on holds its next reply until we acknowledge this
+        // one. In a closed loop, the next request does that.
+        if options.rate > 0.0 && !self.in_flight.is_empty() {
+            // SAFETY: the option's value is a `c_int` of 4 bytes.
+            unsafe { setsockopt(self.socket.as_raw_fd(), IPPROTO_TCP, TCP_QUICKACK, &1, 4) };
+        }
+        Ok(())
+    }
+}
+
+fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> io::Result<Stats> {
+    let key_offset = options
+        .request
+        .find(KEY_PLACEHOLDER)
+        .expect("the request has no key");
+    let mut requests = Requests {
+        options,
+        key_offset,
+        random: seed,
+    };
+    let poll_fd = |c: &Connection| PollFd {
+        fd: c.socket.as_raw_fd(),
+        events: POLLIN,
+        revents: 0,
+    };
+    let mut fds: Vec<_> = connections.iter().map(poll_fd).collect();
+    let (mut stats, mut buffer) = (Stats::default(), vec![0; 1 << 16]);
+    let count = connections.len();
+    let rate = options.rate * count as f64 / options.connections as f64;
+    let (start, mut scheduled) = (Instant::now(), 0);
+    loop {
+        let elapsed = start.elapsed();
+        let is_running = elapsed < options.duration;
+        let is_idle = || connections.iter().all(|c| c.in_flight.is_empty());
+        if !is_running && (is_idle() || elapsed > options.duration + DRAIN_TIME) {
+            break;
+        }
+        // The schedule advances once per millisecond, like the timers of `ratelimitctl load`.
+        let due = (elapsed.min(options.duration).as_millis() as f64 * rate / 1000.0) as usize;
+        for (index, connection) in connections.iter_mut().enumerate() {
+            let new_checks = if rate > 0.0 {
+                (due + index) / count - (scheduled + index) / count
+            } else if is_running {
+                options.depth - connection.in_flight.len()
+            } else {
+                0
+            };
+            connection.send(new_checks, &mut requests)?;
+        }
+        scheduled = due;
+        // SAFETY: the pointer and the length describe `fds`.
+        unsafe { poll(fds.as_mut_ptr(), fds.len() as c_ulong, 1) };
+        for (connection, fd) in connections.iter_mut().zip(&mut fds) {
+            if std::mem::take(&mut fd.revents) != 0 {
+                connection.receive(&mut buffer, options, &mut stats)?;
+            }
+        }
+    }
+    for sent in connections.iter().flat_map(|c| &c.in_flight) {
+        stats.record(Outcome::Failed, sent.elapsed());
+    }
+    Ok(stats)
+}
+
+fn print_report(threads: &[Stats], seconds: f64) {
+    let total = |outcome| {
+        threads
+            .iter()
+            .map(|t| t.counts[outcome as usize])
+            .sum::<u64>()
+    };
+    let [allowed, denied, errors] = [Outcome::Allowed, Outcome::Denied, Outcome::Failed].map(total);
+    let checks = allowed + denied;
+    let mut latencies: Vec<_> = threads
+        .iter()
+        .flat_map(|t| &t.latencies_ns)
+        .copied()
+        .collect();
+    let [p50, p99, p99_9] = [500, 990, 999].map(|permille| {
+        let rank = latencies.len() * permille / 1000;
+        *latencies.select_nth_unstable(rank).1 as f64 / 1000.0
+    });
+    println!(
+        r#"{{"checks":{checks},"checks_per_second":{:.0},"seconds":{seconds},"allowed":{allowed},
+"denied":{denied},"errors":{errors},"not_sent":0,"latency_us":{{"p50":{p50},"p99":{p99},"p99_9":{p99_9}}}}}"#,
+        checks as f64 / seconds
+    );
+}
+
+fn main() -> io::Result<()> {
+    let options = &Options::parse();
+    let mut groups: Vec<_> = (0..options.threads).map(|_| Vec::new()).collect();
+    for index in 0..options.connections {
+        groups[index % options.threads].push(Connection::open(options.port)?);
+    }
+    let start = Instant::now();
+    let stats = thread::scope(|scope| {
+        let spawn = |(group, seed)| scope.spawn(move || generate(group, options, seed));
+        let seeds = (1..).map(|index: u64| index.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        let threads: Vec<_> = groups.into_iter().zip(seeds).map(spawn).collect();
+        let results = threads
+            .into_iter()
+            .map(|t| t.join().expect("a thread panicked"));
+        results.collect::<io::Result<Vec<_>>>()
+    })?;
+    print_report(&stats, start.elapsed().as_secs_f64());
+    Ok(())
+}

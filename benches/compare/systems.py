@@ -1,0 +1,280 @@
+"""The systems under test: how to start each, send it a check, and generate load."""
+
+import http.client
+import json
+import os
+import socket
+from dataclasses import dataclass
+
+from harness import HOST, BenchError, Cluster, Server, free_ports, run
+
+HALF_OF_THE_CORES = max(1, len(os.sched_getaffinity(0)) // 2)
+
+# The load generator replaces the hash signs with a random number.
+KEY = "key-######"
+
+
+@dataclass(frozen=True)
+class Limit:
+    permits: int
+    seconds: int
+
+    def __str__(self):
+        return f"{self.permits}/{self.seconds}s"
+
+
+@dataclass(frozen=True)
+class Load:
+    connections: int
+    in_flight: int
+    keys: int = 100_000
+    # High enough that every check is granted: a denial writes nothing, and is cheaper.
+    limit: Limit = Limit(1000, 60)
+    # Checks per second in an open loop, or 0 for a closed loop.
+    rate: int = 0
+
+
+def encode_command(*words):
+    return f"*{len(words)}\r\n" + "".join(f"${len(str(w))}\r\n{w}\r\n" for w in words)
+
+
+class RespConnection:
+    def __init__(self, port):
+        with socket.create_connection((HOST, port), timeout=5) as connection:
+            self.stream = connection.makefile("rwb")
+
+    def call(self, request):
+        self.stream.write(request.encode())
+        self.stream.flush()
+        return self.read_reply()
+
+    def read_reply(self):
+        line = self.stream.readline().decode().strip()
+        if line.startswith("*"):
+            return [self.read_reply() for _ in range(int(line[1:]))]
+        if line.startswith("$"):
+            return self.stream.read(int(line[1:]) + 2).decode().strip()
+        if not line or line.startswith("-"):
+            raise BenchError(line[1:] or "the server closed the connection")
+        return line[1:]
+
+
+class TcpSystem(Server):
+    """A system that loadgen.rs drives. A subclass has a `port`, and a `request` for one check.
+
+    `program` names the entry of `programs` that it needs. `definition`, `durability` and
+    `transport` describe it in the report.
+    """
+
+    protocol = "resp"
+    transport = "RESP, plain TCP"
+    # A reply is a grant if the element at this index has this value.
+    grant_index, grant_value = 0, 1
+
+    def __init__(self, programs, limit):
+        self.programs, self.limit = programs, limit
+        self.port, self.second_port = free_ports(2)
+
+    def ping(self):
+        return RespConnection(self.port).call(encode_command("PING")) == "PONG"
+
+    def connect(self):
+        """Returns a function that sends one check, and returns whether it was granted."""
+        connection = RespConnection(self.port)
+        return lambda: connection.call(self.request())[self.grant_index] == str(self.grant_value)
+
+    def generate(self, load, seconds):
+        options = {
+            "port": self.port,
+            "protocol": self.protocol,
+            "request": self.request(),
+            "grant_index": self.grant_index,
+            "grant_value": self.grant_value,
+            "keys": load.keys,
+            "threads": min(HALF_OF_THE_CORES, load.connections),
+            "connections": load.connections,
+            "depth": load.in_flight // load.connections,
+            "rate": load.rate,
+            "seconds": seconds,
+        }
+        command = [self.programs["loadgen"], *(f"{k}={v}" for k, v in options.items())]
+        return self.measure(lambda: json.loads(run(*command, timeout=seconds + 30)))
+
+
+class Quic(Cluster):
+    name = "ratelimitd, QUIC"
+    program = "ratelimitd"
+    definition = "at most the limit in every window"
+    durability = "yes: write-ahead log"
+    transport = "QUIC, mutual TLS"
+    nodes, replicas, load_options = 1, 1, ()
+
+    def __init__(self, programs, limit):
+        super().__init__(programs["ratelimitd"].parent, self.nodes, self.replicas, str(limit))
+        self.programs, self.port = programs, self.resp_ports[0]
+
+    def generate(self, load, seconds):
+        return self.load(
+            *("--connections", load.connections, "--concurrency", load.in_flight),
+            *("--keys", load.keys, "--duration", f"{round(seconds * 1000)}ms"),
+            *(("--rate", load.rate) if load.rate else ()),
+            *self.load_options,
+        )
+
+
+class Leases(Quic):
+    name = "ratelimitd, leases"
+    transport = "QUIC, mutual TLS; most checks are decided in the client"
+    load_options = ("--leases",)
+
+
+class OneReplica(Quic):
+    name = "ratelimitd, 1 replica"
+    nodes = 3
+
+
+class ThreeReplicas(Quic):
+    name = "ratelimitd, 3 replicas"
+    durability = "yes: write-ahead log on two of three nodes"
+    nodes, replicas = 3, 3
+
+
+class RedisPort(Quic, TcpSystem):
+    name = "ratelimitd, Redis port"
+    transport = TcpSystem.transport
+    grant_value = 0
+    generate = TcpSystem.generate
+
+    def request(self):
+        return encode_command("RATELIMIT", "load", KEY)
+
+
+class Redis(TcpSystem):
+    program = "redis"
+    durability = "yes: `appendonly yes`, `appendfsync everysec`"
+
+    def start(self):
+        self.spawn(
+            *(self.programs["redis"], "--bind", HOST, "--port", self.port),
+            *("--appendonly", "yes", "--appendfsync", "everysec"),
+            # Spare it snapshots and log rewrites, which a production server would pay for.
+            *("--save", "", "--auto-aof-rewrite-percentage", 0),
+            *("--io-threads", min(HALF_OF_THE_CORES, 8)),
+        )
+        self.wait_until(self.ping)
+
+
+class Increx(Redis):
+    name = "Redis, INCREX"
+    definition = "fixed window: at most the limit until the key expires, a window after its first check"
+    # The reply is the new value and the increment that was applied.
+    grant_index = 1
+
+    def request(self):
+        limit = self.limit
+        return encode_command("INCREX", KEY, "UBOUND", limit.permits, "EX", limit.seconds, "ENX")
+
+
+class RedisScript(Redis):
+    def start(self):
+        super().start()
+        self.digest = RespConnection(self.port).call(encode_command("SCRIPT", "LOAD", self.script))
+
+    def request(self):
+        return encode_command("EVALSHA", self.digest, 1, KEY, self.limit.permits, self.limit.seconds)
+
+
+class LuaCounter(RedisScript):
+    name = "Redis, Lua sliding counter"
+    definition = "an estimate: this fixed window's count plus a share of the previous one's"
+    script = """
+        local limit, window = tonumber(ARGV[1]), tonumber(ARGV[2])
+        local time = redis.call('TIME')
+        local position = (time[1] + time[2] / 1e6) / window
+        local index = math.floor(position)
+        local key = KEYS[1] .. ':' .. index
+        local counts = redis.call('MGET', key, KEYS[1] .. ':' .. (index - 1))
+        if (counts[1] or 0) + (counts[2] or 0) * (1 - position + index) + 1 > limit then
+            return {0}
+        end
+        if redis.call('INCR', key) == 1 then redis.call('EXPIRE', key, 2 * window) end
+        return {1}
+    """
+
+
+class LuaLog(RedisScript):
+    name = "Redis, Lua sliding log"
+    definition = "at most the limit in every window; stores every grant in a sorted set"
+    script = """
+        local limit, window = tonumber(ARGV[1]), tonumber(ARGV[2])
+        local time = redis.call('TIME')
+        local now = time[1] * 1e6 + time[2]
+        redis.call('ZREMRANGEBYSCORE', KEYS[1], 0, now - window * 1e6)
+        local count = redis.call('ZCARD', KEYS[1])
+        if count >= limit then return {0} end
+        redis.call('ZADD', KEYS[1], now, time[1] .. ':' .. time[2] .. ':' .. count)
+        redis.call('EXPIRE', KEYS[1], window + 1)
+        return {1}
+    """
+
+
+class ThrottleCrab(TcpSystem):
+    name = "ThrottleCrab"
+    program = "throttlecrab"
+    definition = "GCRA: a burst (here, the limit) plus the limit's rate"
+    durability = "no: memory only"
+
+    def start(self):
+        self.spawn(
+            *(self.programs["throttlecrab"], "--redis", "--redis-host", HOST),
+            *("--redis-port", self.port, "--store-capacity", 200_000),
+            *("--max-denied-keys", 0, "--log-level", "error"),
+        )
+        self.wait_until(self.ping)
+
+    def request(self):
+        limit = self.limit
+        return encode_command("THROTTLE", KEY, limit.permits, limit.permits, limit.seconds)
+
+
+class Gubernator(TcpSystem):
+    name = "Gubernator"
+    program = "gubernator"
+    definition = "its token bucket, which is a fixed window from the key's first check"
+    durability = "no: memory only by default"
+    protocol = "http"
+    transport = "JSON batches, plain HTTP/1.1; its gRPC port is probably faster"
+
+    def start(self):
+        grpc_address = f"{HOST}:{self.second_port}"
+        settings = {
+            "GUBER_HTTP_ADDRESS": f"{HOST}:{self.port}",
+            "GUBER_GRPC_ADDRESS": grpc_address,
+            "GUBER_ADVERTISE_ADDRESS": grpc_address,
+            "GUBER_MEMBERLIST_ADDRESS": f"{HOST}:{free_ports(1)[0]}",
+            "GUBER_CACHE_SIZE": "200000",
+            "GUBER_LOG_LEVEL": "error",
+        }
+        settings["GUBER_MEMBERLIST_KNOWN_NODES"] = settings["GUBER_MEMBERLIST_ADDRESS"]
+        self.spawn(self.programs["gubernator"], env=settings)
+        self.wait_until(lambda: self.connect(hits=0)())
+
+    def request(self, hits=1):
+        limit = {"limit": self.limit.permits, "duration": self.limit.seconds * 1000}
+        return json.dumps({"name": "load", "unique_key": KEY, "hits": hits, **limit})
+
+    def connect(self, hits=1):
+        connection = http.client.HTTPConnection(HOST, self.port, timeout=5)
+        body = f'{{"requests":[{self.request(hits)}]}}'.encode()
+
+        def check():
+            try:
+                connection.request("POST", "/v1/GetRateLimits", body)
+                response = json.load(connection.getresponse())["responses"][0]
+            except (http.client.HTTPException, KeyError, ValueError) as error:
+                raise BenchError(f"unexpected response: {error}") from error
+            if response["error"]:
+                raise BenchError(response["error"])
+            return response["status"] == "UNDER_LIMIT"
+
+        return check

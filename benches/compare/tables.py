@@ -1,0 +1,124 @@
+"""Renders the results as Markdown."""
+
+from statistics import median
+
+from harness import format_summary
+from workloads import WORKLOADS
+
+
+def main_value(kind, report):
+    """Returns checks per second, the median latency in µs, or the percentage of the limit admitted."""
+    if kind == "throughput":
+        return report["checks_per_second"]
+    if kind == "latency":
+        return report["latency_us"]["p50"]
+    return 100 * report["admitted"] / report["limit"]
+
+
+def headline(kind, report):
+    unit = {"throughput": "checks/s", "latency": "µs", "accuracy": "% of the limit"}[kind]
+    return f"{main_value(kind, report):,.0f} {unit}"
+
+
+def successes(reports):
+    return [report for report in reports if "failure" not in report]
+
+
+def describe_versions(results):
+    return ", ".join(f"{name} {version}" for name, version in results["versions"].items())
+
+
+def cells(kind, reports):
+    """Returns one system's cells, by column heading."""
+
+    def summary(value):
+        return format_summary([value(report) for report in reports])
+
+    def total(field):
+        return sum(report[field] for report in reports)
+
+    if kind == "accuracy":
+        worst = max(main_value(kind, report) for report in reports)
+        return {
+            "most admitted in one window": summary(lambda r: r["admitted"]),
+            "worst round, of the limit": f"{worst:.1f} %",
+        }
+    row = {"checks/s": summary(lambda r: r["checks_per_second"])}
+    if kind == "latency":
+        row["p50, µs"] = summary(lambda r: r["latency_us"]["p50"])
+        row["p99, µs"] = summary(lambda r: r["latency_us"]["p99"])
+    return row | {
+        "server CPU per check, ns": summary(lambda r: r["server_cpu_ns"]),
+        "client CPU, ns": f"{median(r['client_cpu_ns'] for r in reports):,.0f}",
+        "granted": f"{100 * total('allowed') / total('checks'):.0f} %",
+        "failed or not sent": f"{total('errors') + total('not_sent'):,}",
+    }
+
+
+def table(rows):
+    lines = [f"| {' | '.join(row)} |" for row in [rows[0].keys(), *(r.values() for r in rows)]]
+    return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
+
+
+def ratio(workload, by_system):
+    """Compares three replicas with one, or else the first system with INCREX."""
+    if workload.name == "replicas":
+        baseline, subject = by_system
+    else:
+        baseline, subject = "Redis, INCREX", next(iter(by_system))
+    ratios = [
+        main_value(workload.kind, ours) / main_value(workload.kind, theirs)
+        for ours, theirs in zip(by_system[subject], by_system.get(baseline, []))
+        if len(successes([ours, theirs])) == 2
+    ]
+    if not ratios or workload.kind == "accuracy":
+        return []
+    value = "Throughput" if workload.kind == "throughput" else "Median latency"
+    summary = format_summary(ratios, ".2f")
+    return [f"{value} of *{subject}* divided by that of *{baseline}*, round by round: {summary}."]
+
+
+def section(workload, by_system):
+    rows, failures = [], []
+    for name, reports in by_system.items():
+        if passed := successes(reports):
+            rows.append({"system": name} | cells(workload.kind, passed))
+        if reasons := [report["failure"] for report in reports if "failure" in report]:
+            count = f"{len(reasons)} of {len(reports)} rounds"
+            failures.append(f"**Failed** in {count}: {name}: `{reasons[0]}`")
+    blocks = [f"## {workload.title}", *([table(rows)] if rows else [])]
+    return blocks + ratio(workload, by_system) + failures
+
+
+def render(results):
+    workloads = [workload for workload in WORKLOADS if workload.name in results["workloads"]]
+    blocks = [
+        "# Benchmark results",
+        f"Written by `tools/bench` on {results['date']}. See the "
+        "[method](../../src/docs/reference/benchmarks.md) and the [raw data](results.json).",
+        f"- Machine: {results['machine']}, shared by the servers and the load generator.\n"
+        f"- Versions: {describe_versions(results)}.\n"
+        f"- Rounds: {results['rounds']}, of {results['seconds']:g} s per measurement. "
+        "Cells show the median and the range."
+        + "".join(f"\n- **Not measured: {n}** ({why})." for n, why in results["missing"].items()),
+        "![Throughput, latency and accuracy](chart.svg)",
+    ]
+    for workload in workloads:
+        blocks += section(workload, results["workloads"][workload.name])
+    systems = {s.name: s for w in workloads for s in w.systems if s.program in results["versions"]}
+    descriptions = [
+        {
+            "system": system.name,
+            "its definition of the limit": system.definition,
+            "counts survive `kill -9`": system.durability,
+            "transport": system.transport,
+        }
+        for system in sorted(systems.values(), key=lambda s: (s.program != "ratelimitd", s.name))
+    ]
+    blocks += [
+        "## The systems",
+        "The accuracy tables apply our definition of a limit. A system that admits more at a "
+        "window's edge may well be keeping to its own.",
+        table(descriptions),
+    ]
+    return "\n\n".join(blocks) + "\n"
