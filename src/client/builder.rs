@@ -161,7 +161,7 @@ impl ClientBuilder {
     /// are all sliding windows of more than 64 permits, for up to 1,024 keys at a time. They need
     /// `CLOCK_BOOTTIME`, so the option has no effect on systems other than Linux.
     ///
-    /// The child of a `fork` must not use its parent's client: both would spend the same permits.
+    /// After a `fork`, leases stay with the parent. The child needs a client of its own.
     pub const fn leases(mut self, enabled: bool) -> Self {
         self.leases = enabled;
         self

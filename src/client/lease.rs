@@ -306,6 +306,7 @@ pub(super) struct Lease {
     answered: Latch,
     ended: Latch,
     is_forfeited: AtomicBool,
+    fork_guard: forkguard::Guard,
 }
 
 #[derive(Debug)]
@@ -321,7 +322,7 @@ impl Lease {
     #[inline]
     fn spend(&self, cost: u64, clock: Duration) -> Option<Decision> {
         let terms = self.terms.get()?;
-        if clock >= terms.expires_at || self.ended.is_set() {
+        if clock >= terms.expires_at || self.ended.is_set() || self.is_inherited() {
             return None;
         }
         let left = self.take(i64::try_from(cost).ok()?)?;
@@ -333,6 +334,13 @@ impl Lease {
             grant: terms.decision.grant.map(|grant| Grant { cost, ..grant }),
             ..terms.decision
         })
+    }
+
+    /// Whether this is a copy made by `fork`. Its permits are the parent's to spend or refund.
+    #[inline]
+    fn is_inherited(&self) -> bool {
+        // A guard reports each fork only once, so keep the original as it is.
+        self.fork_guard.clone().detected_fork()
     }
 
     /// Takes `cost` permits or none, and returns how many are left.
@@ -413,7 +421,8 @@ impl LeaseHolder {
     pub(super) fn finish(&self) -> Option<Grant> {
         let cost = self.lease.end();
         let grant = self.lease.terms.get()?.decision.grant?;
-        let is_due = cost > 0 && !self.lease.is_forfeited.load(Ordering::SeqCst);
+        let is_forfeited = self.lease.is_forfeited.load(Ordering::SeqCst);
+        let is_due = cost > 0 && !is_forfeited && !self.lease.is_inherited();
         is_due.then_some(Grant { cost, ..grant })
     }
 }
@@ -462,11 +471,14 @@ impl HeatSketch {
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
-    use std::thread;
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+    use std::{io, thread};
 
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::runtime::isolate_test;
     use crate::types::SlotTime;
 
     const CHECK: Check<'static> = Check::new("api", "hot");
@@ -551,6 +563,30 @@ mod tests {
             let spent: u64 = spenders.into_iter().map(|it| it.join().unwrap()).sum();
             assert_eq!(spent + refunded, EXTRA);
         });
+    }
+
+    #[test]
+    fn a_forked_process_neither_spends_nor_refunds_its_parents_lease() {
+        // A child would briefly keep the files and sockets of other tests open.
+        if !isolate_test("a_forked_process_neither_spends") {
+            return;
+        }
+        let (_table, holder) = leased(10);
+        let (lease, clock) = (Arc::clone(&holder.lease), holder.lease.requested_at);
+        let in_child = move || {
+            if holder.lease.spend(1, clock).is_some() || holder.finish().is_some() {
+                return Err(io::ErrorKind::Other.into());
+            }
+            Ok(())
+        };
+        let mut command = Command::new("true");
+        #[expect(unsafe_code, reason = "the test must run between fork and exec")]
+        // SAFETY: the closure does not allocate, and takes no lock that another thread uses.
+        unsafe {
+            command.pre_exec(in_child);
+        }
+        assert!(command.status().unwrap().success());
+        assert!(lease.spend(10, clock).is_some());
     }
 
     #[test]

@@ -13,3 +13,18 @@ pub(crate) use self::clock::lease_clock;
 pub(crate) use self::mutation::Mutation;
 #[cfg(feature = "server")]
 pub(crate) use self::thread::{Thread, block_on, join_thread, parallelism, spawn_blocking};
+
+/// Runs the calling test, whose name contains `name`, in a process of its own. Returns `true` in
+/// that process, and `false` in the original one once the test has passed.
+#[cfg(test)]
+pub(crate) fn isolate_test(name: &str) -> bool {
+    const ALONE: &str = "RATELIMIT_TEST_ALONE";
+    if std::env::var_os(ALONE).is_some() {
+        return true;
+    }
+    let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = test.env(ALONE, "1").arg(name).output().unwrap();
+    let has_passed = String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed");
+    assert!(has_passed, "{output:?}");
+    false
+}

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::conformance::options;
 use super::fixtures::{Loaded, copy, edit, padded_commit, with_extension};
+use crate::runtime::isolate_test;
 use crate::storage::recovery::{RecoveryReport, recover};
 use crate::storage::rocks::{Database, RocksStore};
 use crate::storage::store::Store;
@@ -138,14 +139,8 @@ fn peak_kib() -> usize {
 
 #[test]
 fn thousands_of_small_checkpoints_do_not_inflate_a_later_flush() {
-    const ALONE: &str = "RATELIMIT_TEST_ALONE";
-    const NAME: &str = "thousands_of_small_checkpoints_do_not_inflate_a_later_flush";
-    if std::env::var_os(ALONE).is_none() {
-        // Run in a separate process, so that other tests do not affect the measurement.
-        let mut test = std::process::Command::new(std::env::current_exe().unwrap());
-        let output = test.env(ALONE, "1").args([NAME, "--nocapture"]).output();
-        let output = output.unwrap();
-        assert!(output.status.success(), "{output:?}");
+    // Other tests would affect the measurement.
+    if !isolate_test("thousands_of_small_checkpoints") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
