@@ -29,6 +29,8 @@ COMMIT_LOADS = [
 ]
 # A key count gets one long run instead of several short ones, so that it includes checkpoints.
 KEY_RUN_FACTOR = 5
+# How many threads can encode one commit: RANGE_COUNT in src/table/commit.rs.
+MAX_ENCODERS = 8
 
 
 class Node(Cluster):
@@ -125,7 +127,7 @@ def measure_commits(binaries, args):
                 change = {name: n - before[name] for name, n in node.resident_metrics().items()}
                 checks = report["checks"]
                 report["commit_size"] = checks / change["commits_total"]
-                report["serial_ns"] = change["commit_duration_seconds_sum"] * 1e9 / checks
+                report["commit_ns"] = change["commit_duration_seconds_sum"] * 1e9 / checks
                 report["append_ns"] = change["commit_write_duration_seconds_sum"] * 1e9 / checks
                 report["log_bytes"] = change["commit_bytes_total"] / checks
                 row["runs"].append(report)
@@ -144,18 +146,24 @@ def derive_ceiling(commits):
     """Commits grow with the load, so their fixed cost vanishes and the marginal cost remains."""
     small, large = commits[0], commits[-1]
     sizes = [median(row, "commit_size") for row in (small, large)]
-    durations = [median(row, "serial_ns") * size for row, size in zip((small, large), sizes)]
-    serial = (durations[1] - durations[0]) / (sizes[1] - sizes[0])
-    total = median(large, "server_cpu_ns")
-    by_cores = [
-        {
+
+    def marginal(field):
+        durations = [median(row, field) * size for row, size in zip((small, large), sizes)]
+        return (durations[1] - durations[0]) / (sizes[1] - sizes[0])
+
+    append, total = marginal("append_ns"), median(large, "server_cpu_ns")
+    encode = marginal("commit_ns") - append
+
+    def estimate(cores):
+        commit = append + encode / min(cores, MAX_ENCODERS)
+        return {
             "cores": cores,
-            "amdahl": 1e9 / (serial + max(total - serial, 0) / cores),
-            "overlapped": 1e9 / max(serial, total / cores),
+            "amdahl": 1e9 / (commit + max(total - append - encode, 0) / cores),
+            "overlapped": 1e9 / max(commit, total / cores),
         }
-        for cores in (4, 16, 64)
-    ]
-    return {"serial_ns": serial, "total_ns": total, "by_cores": by_cores}
+
+    by_cores = [estimate(cores) for cores in (4, 16, 64)]
+    return {"encode_ns": encode, "append_ns": append, "total_ns": total, "by_cores": by_cores}
 
 
 def table(header, rows):
@@ -185,11 +193,11 @@ def render(results):
         ),
     )
     commits = table(
-        ["load", "checks per commit", "serial, ns", "of which appending, ns"]
+        ["load", "checks per commit", "commit, ns", "of which appending, ns"]
         + ["server CPU, ns", "network bytes", "log bytes"],
         (
             [f"`{row['load']}`", median(row, "commit_size")]
-            + [format_summary(values(row, "serial_ns")), median(row, "append_ns")]
+            + [format_summary(values(row, "commit_ns")), median(row, "append_ns")]
             + [median(row, field) for field in ("server_cpu_ns", "network_bytes", "log_bytes")]
             for row in results["commits"]
         ),
@@ -224,16 +232,18 @@ One node under the same load, for one run of {KEY_RUN_FACTOR * results["seconds"
 
 ## Commits
 
-One thread at a time collects a commit and appends it to the log. The serial time is elapsed time,
-so it includes any time for which that thread was preempted.
+Up to {MAX_ENCODERS} threads encode a commit, and one appends it to the log. Here a single thread does both.
+Commit times are elapsed times, so they include any time for which that thread was preempted.
 
 {commits}
 
-One more grant in a large commit adds {ceiling["serial_ns"]:,.0f} ns of serial time, \
-{ceiling["serial_ns"] / ceiling["total_ns"]:.0%} of its CPU time.
-That gives these ceilings for one node without replicas. They are **extrapolated**, and ignore
-contention between cores. They apply to grants for distinct keys: a denial commits nothing, and a
-key is written once per commit.
+One more grant in a large commit takes {ceiling["encode_ns"]:,.0f} ns to encode, and {ceiling["append_ns"]:,.0f} ns to append. \
+The append is serial,
+and {ceiling["append_ns"] / ceiling["total_ns"]:.0%} of the grant's CPU time. \
+That gives these ceilings for one node without replicas. They are
+**extrapolated**: they ignore contention between cores, and assume that waiting threads join each
+commit at once. They apply to grants for distinct keys: a denial commits nothing, and a key is
+written once per commit.
 
 {cores}
 """

@@ -54,6 +54,10 @@ impl CommitSource for WalSource {
         Ok(taken)
     }
 
+    fn assist_commit(&self) {
+        self.table.assist_commit();
+    }
+
     fn reserve_seq(&self) -> u64 {
         self.table.allocate_commit_seq()
     }

@@ -48,6 +48,9 @@ pub(crate) trait CommitSource: Send + Sync + 'static {
     /// If the commit must not be acknowledged. The committer then trips the fail-stop latch.
     fn take_commit(&self, record: &mut Vec<u8>) -> Result<TakenCommit, StoreError>;
 
+    /// Does part of the work of a [`Self::take_commit`] that is running on another thread, if any.
+    fn assist_commit(&self) {}
+
     /// Reserves a sequence number for a replicated record. Local changes may have been given the
     /// same number, so the caller must call [`Self::take_commit`] before it publishes it.
     fn reserve_seq(&self) -> u64;
@@ -136,9 +139,7 @@ impl<C: CommitSource> Committer<C> {
             return Ok(());
         }
         self.shared.fail_stop.check()?;
-        let commit = |leader| self.commit(leader);
-        let group = &self.shared.group;
-        group.wait_durable(seq, durability.level(), commit).await
+        self.wait_for_level(seq, durability.level()).await
     }
 
     /// Queues a replicated record, whose changes must be in the table already. The future resolves
@@ -155,16 +156,13 @@ impl<C: CommitSource> Committer<C> {
     ) -> impl Future<Output = Result<u64, StorageFailed>> {
         let assigned = self.replicated.push(record);
         async move {
-            let group = &self.shared.group;
             loop {
                 self.shared.fail_stop.check()?;
                 if let Some(seq) = assigned.get() {
                     return Ok(seq);
                 }
                 // The round that is running may have missed the record. The next one cannot.
-                let commit = |leader| self.commit(leader);
-                group
-                    .wait_durable(group.committed() + 1, DurabilityLevel::Appended, commit)
+                self.wait_for_level(self.committed() + 1, DurabilityLevel::Appended)
                     .await?;
             }
         }
@@ -252,6 +250,13 @@ impl<C: CommitSource> Committer<C> {
     /// Whether a write or sync is taking seconds, or did so within the last 10 s.
     pub(crate) fn disk_is_slow(&self) -> bool {
         self.shared.disk.is_unhealthy(self.shared.timings.now())
+    }
+
+    async fn wait_for_level(&self, seq: u64, level: DurabilityLevel) -> Result<(), StorageFailed> {
+        let commit = |leader| self.commit(leader);
+        let assist = || self.source.assist_commit();
+        let group = &self.shared.group;
+        group.wait_durable(seq, level, commit, assist).await
     }
 
     fn commit(&self, leader: Leader<'_>) -> Result<(), StorageFailed> {

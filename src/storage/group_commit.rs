@@ -2,7 +2,8 @@
 //!
 //! A task that has changed a key knows the sequence number of the commit that will contain the
 //! change. If no commit is running, the task becomes the *leader* and commits on behalf of
-//! everyone. Otherwise it waits for the current round to end and checks again.
+//! everyone. Otherwise it helps the leader to encode the commit, waits for the round to end, and
+//! checks again.
 //!
 //! Leadership is never handed to a particular waiter: all are woken, and the first to be polled
 //! takes it. A future need not be polled when it is woken, and an idle successor would block all
@@ -69,12 +70,13 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
     }
 
     /// Waits until commit `seq` has reached `level`, calling `commit` whenever this task is elected
-    /// leader. Cancel safe.
+    /// leader, and `assist` whenever another task is. Cancel safe.
     pub(super) async fn wait_durable<'a>(
         &'a self,
         seq: u64,
         level: DurabilityLevel,
         commit: impl Fn(Leader<'a, G>) -> Result<(), StorageFailed>,
+        assist: impl Fn(),
     ) -> Result<(), StorageFailed> {
         // Let the other ready tasks make their changes first, so that one commit covers them all.
         // Yielding before the election means that it does not delay tasks on other threads.
@@ -87,7 +89,7 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
                 tokio::task::yield_now().await;
             }
         }
-        while let Some(leader) = self.lead_unless_committed(seq).await? {
+        while let Some(leader) = self.lead_unless_committed(seq, &assist).await? {
             commit(leader)?;
         }
         if level == DurabilityLevel::Synced && self.synced() < seq {
@@ -107,7 +109,10 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
     ) -> Result<(), StorageFailed> {
         // The first commit to finish may have started before this call. The second cannot have.
         for _ in 0..2 {
-            if let Some(leader) = self.lead_unless_committed(self.committed() + 1).await? {
+            if let Some(leader) = self
+                .lead_unless_committed(self.committed() + 1, || {})
+                .await?
+            {
                 return commit(leader);
             }
         }
@@ -116,7 +121,7 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
 
     /// Waits until this task is elected leader. Cancel safe.
     pub(super) async fn lead(&self) -> Result<Leader<'_, G>, StorageFailed> {
-        let leader = self.lead_unless_committed(u64::MAX).await?;
+        let leader = self.lead_unless_committed(u64::MAX, || {}).await?;
         leader.ok_or(StorageFailed)
     }
 
@@ -124,6 +129,7 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
     async fn lead_unless_committed(
         &self,
         seq: u64,
+        assist: impl Fn(),
     ) -> Result<Option<Leader<'_, G>>, StorageFailed> {
         loop {
             // Read first: the two checks below then see everything that finished rounds have done.
@@ -144,6 +150,7 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
             if election.is_ok() {
                 return Ok(Some(Leader { group: self, round }));
             }
+            assist();
             // The next iteration handles `Closed`, after checking whether `seq` was committed.
             self.finished_rounds.wait(round).await.ok();
         }
@@ -223,7 +230,7 @@ mod tests {
     async fn a_waiter_takes_over_from_a_leader_that_is_dropped() {
         let group = group_commit();
         let leader = group.lead().await.unwrap();
-        let mut waiter = pin!(group.lead_unless_committed(1));
+        let mut waiter = pin!(group.lead_unless_committed(1, || {}));
         let polled = std::future::poll_fn(|cx| Poll::Ready(waiter.as_mut().poll(cx))).await;
         assert!(polled.is_pending());
         drop(leader);

@@ -29,7 +29,6 @@ use crate::types::{
 };
 
 const VERSION: u8 = 3;
-const HEADER_BYTES: usize = 37;
 
 /// Entry kind: sets the listed buckets and leaves the others unchanged.
 const DELTA: u8 = 0;
@@ -48,35 +47,21 @@ pub(crate) struct CommitHeader {
     pub(crate) owner: NodeId,
 }
 
-/// Encodes one commit record.
+/// Encodes consecutive groups.
 #[derive(Debug)]
-pub(crate) struct CommitWriter<'a> {
+pub(crate) struct GroupWriter<'a> {
     out: &'a mut Vec<u8>,
-    /// The offset of the record in `out`.
-    start: usize,
     /// The slot of the open group, and the offset of its first entry.
     open_group: Option<(Slot, usize)>,
 }
 
-impl<'a> CommitWriter<'a> {
-    /// Starts a record at the end of `out`. See [`CommitHeader`] for the arguments.
-    pub(crate) fn new(out: &'a mut Vec<u8>, seq: u64, stamp: SlotTime, owner: NodeId) -> Self {
-        let start = out.len();
-        out.extend_from_slice(&[0; 4]);
-        out.push(VERSION);
-        out.extend_from_slice(&seq.to_le_bytes());
-        out.extend_from_slice(&stamp.as_ms().to_le_bytes());
-        out.extend_from_slice(&owner.0.to_le_bytes());
+impl<'a> GroupWriter<'a> {
+    /// Appends to `out`.
+    pub(crate) const fn new(out: &'a mut Vec<u8>) -> Self {
         Self {
             out,
-            start,
             open_group: None,
         }
-    }
-
-    /// Returns `true` if no group has been written.
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.out.len() == self.start + HEADER_BYTES
     }
 
     pub(crate) fn open_slot(&self) -> Option<Slot> {
@@ -133,17 +118,9 @@ impl<'a> CommitWriter<'a> {
         put_patch(self.out, patch);
     }
 
-    /// Writes a complete group, as returned by [`SlotGroup::raw`]. It must have the record's owner.
-    pub(crate) fn write_raw_group(&mut self, raw: &[u8]) {
-        self.close_group();
-        self.out.extend_from_slice(raw);
-    }
-
-    /// Completes the record by filling in its checksum.
+    /// Completes the last group.
     pub(crate) fn finish(mut self) {
         self.close_group();
-        let (checksum, rest) = self.out[self.start..].split_at_mut(4);
-        checksum.copy_from_slice(&crc32fast::hash(rest).to_le_bytes());
     }
 
     fn close_group(&mut self) {
@@ -154,15 +131,32 @@ impl<'a> CommitWriter<'a> {
     }
 }
 
+/// Appends a record to `out`. `append_groups` supplies its groups.
+pub(crate) fn write_record(
+    out: &mut Vec<u8>,
+    header: CommitHeader,
+    append_groups: impl FnOnce(&mut Vec<u8>),
+) {
+    let start = out.len();
+    out.extend_from_slice(&[0; 4]);
+    out.push(VERSION);
+    out.extend_from_slice(&header.seq.to_le_bytes());
+    out.extend_from_slice(&header.stamp.as_ms().to_le_bytes());
+    out.extend_from_slice(&header.owner.0.to_le_bytes());
+    append_groups(out);
+    let (checksum, rest) = out[start..].split_at_mut(4);
+    checksum.copy_from_slice(&crc32fast::hash(rest).to_le_bytes());
+}
+
 /// Appends a record made of complete groups, as returned by [`SlotGroup::raw`].
 pub(crate) fn write_groups<'g>(
     out: &mut Vec<u8>,
     header: CommitHeader,
     groups: impl Iterator<Item = &'g [u8]>,
 ) {
-    let mut writer = CommitWriter::new(out, header.seq, header.stamp, header.owner);
-    groups.for_each(|group| writer.write_raw_group(group));
-    writer.finish();
+    write_record(out, header, |out| {
+        groups.for_each(|group| out.extend_from_slice(group));
+    });
 }
 
 /// The change to one key.

@@ -290,8 +290,14 @@ impl Table {
     // Commits and checkpoints
 
     /// Closes the open commit, opens the next one, and appends the closed commit's record to `out`.
+    /// Calls must not overlap.
     pub(crate) fn take_commit(&self, now: SlotTime, out: &mut Vec<u8>) -> TakenCommit {
         self.commits.take(&self.stripes, now, out)
+    }
+
+    /// Does part of the work of a [`Self::take_commit`] that is running on another thread, if any.
+    pub(crate) fn assist_commit(&self) {
+        self.commits.assist(&self.stripes);
     }
 
     /// Allocates a sequence number for a WAL record of replicated groups.

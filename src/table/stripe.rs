@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::codec::{Row, decode_row, encode_row, is_live_at};
-use super::commit_record::{CommitEntry, CommitWriter, EntryKind, SingleBucketUpdate};
+use super::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
 use super::memory::TableMemory;
 use super::quarantine::QuarantineMap;
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
@@ -293,7 +293,7 @@ impl Stripe {
     pub(super) fn write_dirty(
         &mut self,
         seq: u64,
-        writer: &mut CommitWriter<'_>,
+        writer: &mut GroupWriter<'_>,
         scratch: &mut Vec<DirtyKey>,
         prefetch: impl Fn(StateId),
     ) {

@@ -49,6 +49,14 @@ mod instrumented {
                 _scheduler: scheduler,
             }
         }
+
+        pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
+            let scheduler = under_shuttle().then(|| self.scheduler.try_lock());
+            Some(MutexGuard {
+                _scheduler: scheduler.transpose().ok()?,
+                value: self.value.try_lock()?,
+            })
+        }
     }
 
     pub(crate) struct MutexGuard<'a, T> {
@@ -94,6 +102,10 @@ mod instrumented {
 
         pub(crate) fn load(&self, order: Ordering) -> u64 {
             self.after_yield().load(order)
+        }
+
+        pub(crate) fn store(&self, value: u64, order: Ordering) {
+            self.after_yield().store(value, order);
         }
 
         pub(crate) fn swap(&self, value: u64, order: Ordering) -> u64 {

@@ -32,7 +32,7 @@ const NOW: SlotTime = SlotTime::from_ms(1000);
 /// High enough that no check is denied.
 const PERMITS: u64 = 1000;
 
-/// Slots in three stripes, two of which share a word of the dirty bitmap.
+/// Slots in three stripes. The first two stripes are in the same range, and are encoded together.
 const SLOTS: [u16; 3] = [3, 16, 3000];
 
 /// A state's id and its total of granted permits.
@@ -168,9 +168,9 @@ impl Harness {
     }
 
     async fn wait_durable(&self, seq: u64, level: DurabilityLevel) -> Result<(), StorageFailed> {
-        self.group
-            .wait_durable(seq, level, |leader| self.commit(leader))
-            .await
+        let commit = |leader| self.commit(leader);
+        let assist = || self.table.assist_commit();
+        self.group.wait_durable(seq, level, commit, assist).await
     }
 
     /// Decides `change`, waits for it, and asserts that it is durable by then.

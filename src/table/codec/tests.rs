@@ -7,7 +7,7 @@ use crate::policy::MAX_WINDOW_MS;
 use crate::policy::{Limit, Limits, MAX_LEASE_MS};
 use crate::table::commit_record;
 use crate::table::commit_record::{
-    CommitHeader, CommitWriter, EntryKind, SlotGroup, parse, split_groups, write_groups,
+    CommitHeader, EntryKind, GroupWriter, SlotGroup, parse, split_groups, write_groups,
 };
 use crate::types::{Epoch, NodeId, Position, Slot};
 
@@ -84,12 +84,23 @@ fn quarantine_row_format_is_stable() {
     assert_eq!(expires_at(&row), Some(SlotTime::MAX));
 }
 
+const HEADER: CommitHeader = CommitHeader {
+    seq: 9,
+    stamp: SlotTime::from_ms(2000),
+    owner: OWNER,
+};
+
+fn record_of(groups: &[u8]) -> Vec<u8> {
+    let mut record = Vec::new();
+    write_groups(&mut record, HEADER, [groups].into_iter());
+    record
+}
+
 #[test]
 fn commit_record_format_is_stable() {
     let (state, layout, reservations) = sample();
-    let mut out = Vec::new();
-    let mut writer = CommitWriter::new(&mut out, 9, SlotTime::from_ms(2000), OWNER);
-    assert!(writer.is_empty());
+    let mut groups = Vec::new();
+    let mut writer = GroupWriter::new(&mut groups);
     writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
     writer.write_delta(ID, &state, &layout, SlotTime::from_ms(2000));
     writer.write_full(ID, &state, &layout, &reservations);
@@ -104,6 +115,7 @@ fn commit_record_format_is_stable() {
     };
     writer.write_patch(ID, &state, &layout, &patch);
     writer.finish();
+    let out = record_of(&groups);
     assert_eq!(
         hex(&out),
         "8592f580030900000000000000d00700000000000002010000000000000000000000000000bc0a04ac02ac02b2000000\
@@ -131,8 +143,8 @@ fn commit_record_format_is_stable() {
 #[test]
 fn groups_can_be_split_out_and_copied_into_another_record() {
     let (state, layout, reservations) = sample();
-    let mut record = Vec::new();
-    let mut writer = CommitWriter::new(&mut record, 9, SlotTime::from_ms(2000), OWNER);
+    let mut groups = Vec::new();
+    let mut writer = GroupWriter::new(&mut groups);
     for number in [ID.slot().number(), ID.slot().number() + 1] {
         let slot = Slot::new(number).unwrap();
         let id = StateId(StateId::first_in_slot(slot).0 | 5);
@@ -142,6 +154,7 @@ fn groups_can_be_split_out_and_copied_into_another_record() {
         writer.write_full(id, &state, &layout, &reservations);
     }
     writer.finish();
+    let record = record_of(&groups);
     let (_, parsed) = parse(&record).unwrap();
     let parsed: Vec<_> = parsed.map(Result::unwrap).collect();
     let raw: Vec<&[u8]> = parsed.iter().map(SlotGroup::raw).collect();
@@ -161,15 +174,7 @@ fn groups_can_be_split_out_and_copied_into_another_record() {
     );
 
     let mut copied = Vec::new();
-    write_groups(
-        &mut copied,
-        CommitHeader {
-            seq: 9,
-            stamp: SlotTime::from_ms(2000),
-            owner: OWNER,
-        },
-        raw.iter().copied(),
-    );
+    write_groups(&mut copied, HEADER, raw.iter().copied());
     assert_eq!(copied, record);
     for length in 0..frame.len() {
         let complete = split_groups(OWNER, &frame[..length]).flatten().count();
@@ -191,11 +196,12 @@ fn groups_can_be_split_out_and_copied_into_another_record() {
 fn any_flipped_bit_fails_the_checksum() {
     let (state, layout, reservations) = sample();
     let row = encode_row(ID, &state, &layout, &reservations);
-    let mut record = Vec::new();
-    let mut writer = CommitWriter::new(&mut record, 9, SlotTime::ZERO, OWNER);
+    let mut groups = Vec::new();
+    let mut writer = GroupWriter::new(&mut groups);
     writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
     writer.write_full(ID, &state, &layout, &reservations);
     writer.finish();
+    let record = record_of(&groups);
     for bit in 0..row.len() * 8 {
         let mut bad = row.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
