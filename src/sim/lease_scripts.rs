@@ -27,7 +27,8 @@ const SHARED: LimitSpec = LimitSpec {
     }],
 };
 
-/// Its first bucket ends long before its second.
+/// The first limit has much shorter buckets than the second. The guarantee is for a window of 2 s,
+/// because [`spend_late`] shortens the first window to that.
 const TWO_WINDOWS: LimitSpec = LimitSpec {
     name: "two-windows",
     fields: r#"limits = ["2000/12s", "100000/1h"]"#,
