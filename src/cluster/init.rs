@@ -45,6 +45,8 @@ pub(crate) struct ClusterInit<'a> {
     seeds: BTreeSet<&'a str>,
     advertise: &'a str,
     credentials: &'a Credentials,
+    /// The configured cluster id, which shows that the cluster has been created before.
+    expected_cluster: Option<u128>,
     /// Whether this node is to create the cluster.
     should_create: watch::Sender<bool>,
     started: MonoTime,
@@ -58,11 +60,13 @@ impl<'a> ClusterInit<'a> {
         seeds: &'a [String],
         advertise: &'a str,
         credentials: &'a Credentials,
+        expected_cluster: Option<u128>,
     ) -> Self {
         Self {
             seeds: seeds.iter().map(String::as_str).collect(),
             advertise,
             credentials,
+            expected_cluster,
             should_create: watch::Sender::new(false),
             started: mono_now(),
             last_dialled: Mutex::new(None),
@@ -97,13 +101,22 @@ impl<'a> ClusterInit<'a> {
     }
 
     /// # Errors
-    /// [`WireError::CommandRefused`] if the join lists do not determine a single founder.
+    /// [`WireError::CommandRefused`] if the join lists do not determine a single founder, or this
+    /// node expects an existing cluster.
     pub(crate) async fn handle(&self, step: InitStep<'_>) -> Result<InitOutcome, WireError> {
         if *self.should_create.borrow() {
             return Ok(being_created());
         }
         if self.is_dialled_by_member() {
             return Ok(InitOutcome::Exists);
+        }
+        if let Some(id) = self.expected_cluster {
+            return Err(WireError::CommandRefused {
+                reason: format!(
+                    "{} waits for cluster {id:032x}; to create a new one, remove [cluster] id",
+                    self.advertise
+                ),
+            });
         }
         let founder = *self.seeds.first().expect("a waiting node has seeds");
         match step {

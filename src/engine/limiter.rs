@@ -122,6 +122,7 @@ impl Limiter {
             after_power_loss: options.after_power_loss,
             max_in_flight: 0,
             role: NodeRole::Standalone,
+            can_rejoin: false,
         };
         let engine = Engine::open(&engine_options, &options.policies)?;
         let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage)

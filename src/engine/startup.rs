@@ -46,6 +46,8 @@ pub(crate) struct EngineOptions {
     pub(crate) after_power_loss: AfterPowerLoss,
     pub(crate) max_in_flight: u32,
     pub(crate) role: NodeRole,
+    /// Whether the node has seeds through which it could join again without its data directory.
+    pub(crate) can_rejoin: bool,
 }
 
 /// How the engine is used, which determines the identity of a new data directory.
@@ -154,6 +156,9 @@ pub(super) fn recover_node<Q: CommitQuorum>(
     let table = Arc::new(table);
 
     let held = HeldSlots::classify(info.node, &acceptor_states, &table, hooks.decode_slot_state);
+    if options.can_rejoin && held.are_all_replicated() {
+        ensure_undamaged(&*store, &report)?;
+    }
     let incomplete_slots = held.find_incomplete(&*store, &report, options.after_power_loss)?;
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
     let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
@@ -180,6 +185,7 @@ pub(super) fn recover_node<Q: CommitQuorum>(
     )?;
     tracing::info!(
         node = %info.node,
+        cluster = format!("{:032x}", info.cluster),
         boot = info.boot_counter,
         keys = table.counters().keys,
         rows = report.rows,
@@ -206,6 +212,17 @@ pub(super) fn recover_node<Q: CommitQuorum>(
         acceptor_states,
         incomplete_slots,
     })
+}
+
+/// Fails if files are damaged. A node whose slots all have other replicas is rebuilt from those
+/// instead of repairing its files, which may have lost promises as well as counts.
+fn ensure_undamaged(store: &dyn Store, report: &RecoveryReport) -> Result<(), StoreError> {
+    let source = match (&report.lost_commits, report.unreadable) {
+        (Some(loss), _) => loss.clone().into(),
+        (None, Some(_)) => "a file of rows is damaged".into(),
+        (None, None) => return store.check_meta_files(),
+    };
+    Err(StoreError::Unreadable { source })
 }
 
 pub(crate) fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
@@ -291,12 +308,12 @@ fn load_manifests(table: &Table, store: &dyn Store) -> Result<(), StoreError> {
             Ok(SlotManifest::Dropped) => {}
             Err(_) => {
                 let name = format!("slot/{slot}");
-                return Err(StoreError::MetaUnreadable { name });
+                return Err(StoreError::MetaUndecodable { name });
             }
         }
     }
     if let Some(bytes) = store.meta(POSITIONS_KEY)?.filter(|bytes| !bytes.is_empty()) {
-        let positions = positions::decode(&bytes).map_err(|_| StoreError::MetaUnreadable {
+        let positions = positions::decode(&bytes).map_err(|_| StoreError::MetaUndecodable {
             name: POSITIONS_KEY.to_owned(),
         })?;
         for stored in positions {

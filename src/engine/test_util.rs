@@ -73,6 +73,7 @@ pub(crate) fn options(data_dir: Option<&Path>, role: NodeRole) -> EngineOptions 
         after_power_loss: AfterPowerLoss::Accept,
         max_in_flight: 0,
         role,
+        can_rejoin: false,
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::cluster::controller::ClusterStartError;
 use crate::config::PasswordError;
 use crate::engine::EngineError;
+use crate::storage::open::OpenError;
 use crate::storage::store::{REINITIALIZE_HINT, StoreError};
 use crate::transport::{CertError, TransportError};
 
@@ -51,6 +52,15 @@ pub enum StartError {
     /// No seed admitted the node to the cluster.
     #[error("cannot join the cluster")]
     Join(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The node would create a cluster, or belong to another one than that in its configuration.
+    #[error(
+        "[cluster] id is {expected:032x}, but this node would belong to another cluster; correct \
+         data_dir and --join, or remove the id to create a new cluster"
+    )]
+    WrongCluster {
+        /// The configured cluster id.
+        expected: u128,
+    },
     /// The stored cluster state is corrupt.
     #[error("the stored cluster state ({what}) is corrupt; {REINITIALIZE_HINT}")]
     Damaged {
@@ -66,6 +76,13 @@ pub enum StartError {
         /// The cause, and what to do about it.
         reason: String,
     },
+    /// Peers have found that the data directory is an old copy, and the node cannot replace it by
+    /// itself, because it has no seeds or its cluster has one replica.
+    #[error("this node was evicted from the cluster: {reason}")]
+    Stale {
+        /// The cause, and what to do about it.
+        reason: String,
+    },
     /// The HTTP settings, certificate or token are unusable.
     #[error("cannot set up the HTTP frontend")]
     Http(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -78,6 +95,20 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Whether the data directory's contents are at fault. An unknown format, a full disk and a
+    /// permission error do not count.
+    pub(super) fn is_damaged_or_stale(&self) -> bool {
+        match self {
+            Self::Stale { .. } => true,
+            Self::DataDirectory(source) => source.downcast_ref().is_some_and(OpenError::is_damage),
+            Self::Storage(source) => matches!(
+                source.downcast_ref(),
+                Some(StoreError::MetaUnreadable { .. } | StoreError::Unreadable { .. })
+            ),
+            _ => false,
+        }
+    }
+
     pub(super) fn http(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Http(Box::new(error))
     }
@@ -108,6 +139,7 @@ impl From<ClusterStartError> for StartError {
             ClusterStartError::Policies(source) => Self::Policies(source),
             ClusterStartError::NoStoredPolicies => Self::NoStoredPolicies,
             ClusterStartError::Evicted { reason } => Self::Evicted { reason },
+            ClusterStartError::Stale { reason } => Self::Stale { reason },
             ClusterStartError::NotReady => Self::NotReady,
             ClusterStartError::Thread(source) => Self::Thread(source),
         }

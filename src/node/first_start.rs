@@ -27,7 +27,12 @@ pub(super) async fn wait_for_cluster(
         seeds = %seeds.join(", "),
         "waiting to join a cluster; if this is a new one, run `ratelimitctl cluster init`"
     );
-    let init = ClusterInit::new(seeds, &options.advertise, options.credentials);
+    let init = ClusterInit::new(
+        seeds,
+        &options.advertise,
+        options.credentials,
+        options.config.id,
+    );
     let (finish, finished) = tokio::sync::oneshot::channel::<()>();
     let finished = finished.shared();
     let role = async {

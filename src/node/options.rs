@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::error::StartError;
 use crate::cluster::controller::ClusterOptions;
 use crate::config::{AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig};
 use crate::engine::{EngineOptions, NodeRole};
@@ -94,6 +95,16 @@ impl NodeOptions {
         (cores - 1).max(1)
     }
 
+    /// Fails unless the node may belong to `cluster`. `None` stands for a new one.
+    pub(super) fn check_cluster(&self, cluster: Option<u128>) -> Result<(), StartError> {
+        match self.cluster.id {
+            Some(expected) if cluster != Some(expected) => {
+                Err(StartError::WrongCluster { expected })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// `bound` is the address that the node actually listens on.
     pub(super) fn cluster_options(&self, bound: SocketAddr) -> ClusterOptions<'_> {
         let advertise = match &self.cluster.advertise {
@@ -119,6 +130,7 @@ impl NodeOptions {
             // A new node with seeds gets here only once it has a cluster.
             create: self.create || (is_new && !self.cluster.join.is_empty()),
             role,
+            can_rejoin: self.cluster_options(self.listen).has_other_seeds(),
             max_keys: self.max_keys,
             max_bytes: self.max_memory_bytes,
             sync_interval: self.storage.sync_interval,

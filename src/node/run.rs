@@ -12,6 +12,7 @@ use super::first_start::wait_for_cluster;
 use super::http::{HttpHandle, NodeMetricsSource};
 use super::listener::Listeners;
 use super::options::NodeOptions;
+use super::rejoin::launch_or_rejoin;
 use super::resp::RespHandle;
 use super::workers::Workers;
 use crate::cluster::admin::AdminApi;
@@ -25,7 +26,7 @@ use crate::policy::PolicySet;
 use crate::protocol::error::WireError;
 use crate::runtime::block_on;
 use crate::server::Server;
-use crate::storage::data_dir::is_new;
+use crate::storage::data_dir::{is_new, set_aside};
 use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::ClientAuth;
 
@@ -55,6 +56,9 @@ impl Node {
     /// Starts a node and blocks until it serves requests. With an empty data directory and a join
     /// list, that is once it has joined a cluster or been told to create one, however long it takes.
     ///
+    /// In a cluster with three replicas, a node with a join list sets a damaged or stale data
+    /// directory aside, and joins as a new member.
+    ///
     /// `policies` is the content of its policy file. A single node activates them; in a larger
     /// cluster the cluster's stored policies apply instead.
     ///
@@ -83,9 +87,21 @@ impl Node {
         options: &NodeOptions,
         policy_file: LoadedPolicyFile<'_>,
     ) -> Result<Self, StartError> {
-        let is_new = options.data_dir.as_deref().is_none_or(is_new);
-        let launch = async || Self::launch(options, policy_file, is_new, open_store).await;
-        block_on(launch).map_err(StartError::Thread)?
+        let data_dir = options.data_dir.as_deref();
+        let launch = async || {
+            Self::launch(
+                options,
+                policy_file,
+                data_dir.is_none_or(is_new),
+                open_store,
+            )
+            .await
+        };
+        let start = async || match data_dir {
+            Some(path) => launch_or_rejoin(options, launch, || set_aside(path)).await,
+            None => launch().await,
+        };
+        block_on(start).map_err(StartError::Thread)?
     }
 
     /// Starts a node on the store that `open_store` returns. `is_new` says whether that store does
@@ -122,12 +138,18 @@ impl Node {
         } else {
             NodeRole::Bootstrap
         };
+        match role {
+            NodeRole::Join { cluster, .. } => options.check_cluster(Some(cluster))?,
+            _ if is_new => options.check_cluster(None)?,
+            _ => {}
+        }
         // The controller activates the stored policies before anything is served.
         let no_policies = PolicySet::default();
         let policies = policy_file.unwrap_or(&no_policies);
         let engine_options = options.engine_options(role, is_new);
         let store = open_store(&engine_options)?;
         let (engine, replicator) = open_engine(store, &engine_options, policies)?;
+        options.check_cluster(Some(engine.info().cluster))?;
         persist_reset_secret(
             &mut endpoint_config,
             &options.credentials,
@@ -292,6 +314,12 @@ impl Node {
     /// slots never steps down. Cancel safe.
     pub fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
         self.controller.cluster.stepped_down()
+    }
+
+    /// Resolves when peers have found that the node's data directory is an old copy. The node grants
+    /// nothing. Stop it and start it again, and it rebuilds itself from its peers. Cancel safe.
+    pub fn must_rejoin(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.controller.cluster.must_rejoin()
     }
 
     /// Shuts the node down gracefully, and blocks until that is done:

@@ -614,6 +614,9 @@ pub struct NodeStatus {
     /// Why the cluster has evicted this node and what to do about it, or empty. An evicted node
     /// serves nothing.
     pub evicted_from_cluster: String,
+    /// Why the node cannot replace the member that had its address and what to do about it, or
+    /// empty.
+    pub replacement_blocked: String,
     /// The replication streams to other nodes.
     pub replica_links: Vec<ReplicaLink>,
     /// Served slots that grant nothing because a quorum of their replicas is unreachable.

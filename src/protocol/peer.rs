@@ -37,6 +37,14 @@ impl ConnectionKind {
     }
 }
 
+/// How far a node has written to its data directory. A copy of the directory falls behind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Generation {
+    /// A random number that identifies the node's process.
+    pub(crate) incarnation: u64,
+    pub(crate) counter: u64,
+}
+
 /// The dialer's first message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerHello {
@@ -56,6 +64,8 @@ pub(crate) struct PeerHello {
     pub(crate) address: String,
     /// The software name and version, for logs. The listener truncates it to 64 bytes.
     pub(crate) agent: String,
+    /// The generation at which the dialer's process started.
+    pub(crate) generation: Generation,
     pub(crate) kind: ConnectionKind,
 }
 
@@ -75,6 +85,8 @@ pub(crate) struct PeerWelcome {
     pub(crate) key_secret: Option<[u8; 16]>,
     /// The maximum number of checks in flight per stream, for [`ConnectionKind::Requests`].
     pub(crate) max_in_flight: u32,
+    /// Whether every slot has several replicas, or `None` if the listener does not know yet.
+    pub(crate) is_replicated: Option<bool>,
 }
 
 impl std::fmt::Debug for PeerWelcome {

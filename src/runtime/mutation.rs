@@ -22,8 +22,8 @@ pub(crate) enum Mutation {
     IncompleteTrusted,
     /// R5: so does that of a follower which does not know yet that it is a replica.
     IncompleteLearnerTrusted,
-    /// R6: all incarnations of a node have the same boot counter, so a stale one is admitted.
-    BootCounterForgotten,
+    /// R7: a node is admitted although its generation has gone back.
+    GenerationIgnored,
     /// R7: a node's id derives from its address, and so survives the loss of its disk.
     WipedDiskUnderOldId,
     /// R8: a slot's acceptor state is deleted with its data.

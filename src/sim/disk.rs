@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use super::time::{Millis, now};
 use crate::cluster::consensus::AcceptorState;
+use crate::cluster::controller::GENERATIONS_KEY;
+use crate::cluster::gossip::generations::Generations;
 use crate::engine::{EngineOptions, OpenedStore};
 use crate::storage::NodeIdentity;
 use crate::storage::memory::{DiskAccess, MemoryStore};
@@ -64,11 +66,17 @@ impl Disk {
         (opened.watermark).is_some_and(|last| !last.clean && last.boot != opened.boot)
     }
 
-    /// Copies the disk, which no process may be using.
-    pub(super) fn backup(&mut self) -> Self {
-        let store = Arc::new(self.store.kill());
-        self.detach();
+    /// Takes a snapshot of the disk, which a process may be using.
+    pub(super) fn backup(&self) -> Self {
+        let store = Arc::new(self.store.snapshot());
         Self { store, ..*self }
+    }
+
+    /// The generation of `node` that this disk has recorded, or 0.
+    pub(super) fn generation_of(&self, node: NodeId) -> u64 {
+        let bytes = self.store.synced_meta(GENERATIONS_KEY);
+        let known = bytes.and_then(|bytes| Generations::from_bytes(&bytes)?.get(node));
+        known.map_or(0, |generation| generation.counter)
     }
 
     /// Makes every install of a slot fail until the next power loss.

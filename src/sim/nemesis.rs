@@ -7,6 +7,7 @@ use clap::ValueEnum;
 use rand::seq::IteratorRandom;
 use rand::{random_bool, random_range};
 
+use super::disk::Disk;
 use super::limit_workload::choose;
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
@@ -16,7 +17,7 @@ use super::world::{CLIENT_MACHINE, World};
 use super::{lease_workload, limit_workload, workload};
 use crate::config::AfterPowerLoss;
 use crate::protocol::admin::NodeCommand;
-use crate::types::NodeId;
+use crate::types::{NodeId, Slot};
 
 /// How long faults are injected.
 const FAULT_PERIOD: Millis = 15 * SECOND;
@@ -81,8 +82,10 @@ pub(super) enum Fault {
     WallClockStep,
     /// A machine is destroyed with its disk, and the operator removes its node.
     PermanentLoss,
-    /// The same, but an empty machine takes its address.
+    /// An empty machine takes the address of a destroyed one, and replaces its node.
     DiskReplacement,
+    /// A node starts from a snapshot of its disk.
+    RestoredDirectory,
     Restart,
     Join,
     Drain,
@@ -180,6 +183,8 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         workloads,
         repairs: BTreeMap::new(),
         lost_node: None,
+        has_successor: false,
+        backups: BTreeMap::new(),
     };
     nemesis.inject_faults();
     nemesis.repair_all();
@@ -220,11 +225,18 @@ struct Nemesis<'a> {
     repairs: BTreeMap<Millis, Vec<Repair>>,
     /// At most one node is lost per run: losing a quorum for good loses counts by design.
     lost_node: Option<NodeId>,
+    /// Whether a new node has the address of the lost one.
+    has_successor: bool,
+    backups: BTreeMap<MachineId, Disk>,
 }
 
 impl Nemesis<'_> {
     fn inject_faults(&mut self) {
         (self.world.environment().history.borrow_mut()).record_stability(false);
+        for id in self.world.machines() {
+            let backup = self.world.machine(id).disk().borrow().backup();
+            self.backups.insert(id, backup);
+        }
         let end = now() + FAULT_PERIOD;
         let max_gap = choose(&[300, 1000, 2000]);
         while now() < end && !recorder::has_violation() {
@@ -337,7 +349,12 @@ impl Nemesis<'_> {
                 self.schedule(Repair::RestoreNetwork);
             }
             Fault::WallClockStep => self.world.machine(victim).step_wall_clock(),
-            Fault::PermanentLoss | Fault::DiskReplacement => {
+            Fault::DiskReplacement | Fault::RestoredDirectory => {
+                if !self.replace_disk(fault, victim) {
+                    return;
+                }
+            }
+            Fault::PermanentLoss => {
                 // Identifiers are never reused, so the newest machine stays.
                 let is_newest = machines.last() == Some(&victim);
                 if self.lost_node.is_some() || is_newest || !self.has_three_others(victim) {
@@ -345,16 +362,14 @@ impl Nemesis<'_> {
                 }
                 self.lost_node = self.world.node_id(victim);
                 self.world.destroy(victim);
-                if fault == Fault::DiskReplacement {
-                    self.world.add_node_at(victim);
-                }
                 self.schedule(Repair::RemoveLostNode);
             }
             Fault::Restart => {
                 self.world.terminate(victim);
                 self.schedule(Repair::Start(victim));
             }
-            Fault::Join if machines.len() >= MAX_NODES => return,
+            // A new node could not tell that a restored one is stale.
+            Fault::Join if machines.len() >= MAX_NODES || self.is_stale_node_present() => return,
             Fault::Join => drop(self.world.add_node()),
             Fault::Drain => {
                 self.world.command(victim, NodeCommand::Drain);
@@ -389,6 +404,66 @@ impl Nemesis<'_> {
             }),
         }
         recorder::count(&format!("fault: {fault:?}"));
+    }
+
+    /// Gives `victim` an empty disk or its backup. Returns `false` if that is not possible now.
+    fn replace_disk(&mut self, fault: Fault, victim: MachineId) -> bool {
+        let node = self.world.node_id(victim);
+        let Some(node) = node.filter(|_| self.lost_node.is_none()) else {
+            return false;
+        };
+        if fault == Fault::DiskReplacement {
+            self.world.destroy(victim);
+            self.world.add_node_at(victim);
+        } else if self.is_backup_recognizable(victim, node)
+            && let Some(backup) = self.backups.remove(&victim)
+        {
+            self.world.restore(victim, backup);
+        } else {
+            return false;
+        }
+        self.lost_node = Some(node);
+        self.has_successor = true;
+        true
+    }
+
+    /// Whether slots are always replicated, and every other node knows that the backup is old.
+    fn is_backup_recognizable(&self, victim: MachineId, node: NodeId) -> bool {
+        let is_replicated = self.replicas > 1 && !self.faults.contains(&Fault::ReplicaCountChange);
+        let Some(backup) = self.backups.get(&victim).filter(|_| is_replicated) else {
+            return false;
+        };
+        self.world.machines().into_iter().all(|id| {
+            let disk = self.world.machine(id).disk().borrow();
+            disk.generation_of(node) > backup.generation_of(node)
+        })
+    }
+
+    fn is_stale_node_present(&self) -> bool {
+        let mut machines = self.world.machines().into_iter();
+        self.lost_node.is_some() && machines.any(|id| self.world.node_id(id) == self.lost_node)
+    }
+
+    /// Whether some slot of the lost node has no quorum of complete replicas without it. Otherwise
+    /// its successor needs no operator.
+    fn needs_operator(&self, lost: NodeId) -> bool {
+        let is_complete = |node: NodeId, slot| {
+            self.world.machines().into_iter().any(|id| {
+                let disk = self.world.machine(id).disk().borrow();
+                disk.node() == Some(node) && disk.synced_acceptor_state(slot).is_complete()
+            })
+        };
+        Slot::all().any(|slot| {
+            self.world.chosen(slot).is_some_and(|chosen| {
+                let others = chosen
+                    .replicas
+                    .as_slice()
+                    .iter()
+                    .filter(|&&node| node != lost);
+                let complete = others.filter(|&&node| is_complete(node, slot)).count();
+                chosen.replicas.contains(lost) && complete < chosen.replicas.quorum()
+            })
+        })
     }
 
     /// Whether three replicas could be placed without `victim`.
@@ -450,7 +525,9 @@ impl Nemesis<'_> {
 
     /// The command must always go to the same node, and fails until that reaches all others.
     fn remove_lost_node(&self) {
-        if let Some(NodeId(node)) = self.lost_node {
+        if let Some(lost @ NodeId(node)) = self.lost_node
+            && (!self.has_successor || self.needs_operator(lost))
+        {
             let first = self.world.machines()[0];
             self.world.command(first, NodeCommand::Remove { node });
         }

@@ -66,8 +66,7 @@ impl Script {
             Self::MovedQuarantine => moved_quarantine(&mut world),
             Self::PausedReplica => paused_replica(&mut world),
             Self::RaisedLimit => raised_limit(&mut world),
-            // The node is evicted, so the cluster does not settle.
-            Self::RestoredBackup => return restored_backup(&mut world),
+            Self::RestoredBackup => restored_backup(&mut world),
         }
         for id in world.machines() {
             world.start_node(id);
@@ -102,20 +101,14 @@ fn truncated_replica(world: &mut World) {
     world.run_for(4 * SECOND);
 }
 
-/// Peers recognize a backup by its boot counter, so it must be at least two starts old.
+/// The backup is of the current boot. Node 3 is down meanwhile, so only node 1 knows that it is old.
 fn restored_backup(world: &mut World) {
-    world.crash(2, Crash::Kill);
-    let backup = world.machine(2).disk().borrow_mut().backup();
-    for _ in 0..2 {
-        world.start_node(2);
-        world.run_for(2 * SECOND);
-        world.crash(2, Crash::Kill);
-    }
-    let node = backup.node().expect("the node has started");
-    let consensus = &world.environment().consensus;
-    consensus.borrow_mut().on_disk_lost(node);
-    world.machine(2).disk().replace(backup);
-    world.start_node(2);
+    world.crash(3, Crash::Kill);
+    world.run_for(SECOND);
+    let backup = world.machine(2).disk().borrow().backup();
+    world.run_for(2 * SECOND);
+    world.restore(2, backup);
+    world.start_node(3);
     world.run_for(4 * SECOND);
 }
 

@@ -18,6 +18,7 @@ use crate::client::{Admin, Client, ClientBuilder};
 use crate::cluster::controller::ClusterHandle;
 use crate::config::PolicyFile;
 use crate::engine::Engine;
+use crate::node::rejoin::launch_or_rejoin;
 use crate::node::{Node, NodeOptions};
 use crate::policy::PolicySet;
 use crate::protocol::admin::NodeCommand;
@@ -70,6 +71,8 @@ enum NodeState {
     Starting,
     Running(Arc<Engine>, Arc<ClusterHandle>),
     Exited,
+    /// It has stopped in order to start again.
+    Restarting,
 }
 
 impl World {
@@ -188,6 +191,13 @@ impl World {
                 server.process = None;
             }
         }
+        for id in self.machines() {
+            let process = self.servers[&id].process.as_ref();
+            if process.is_some_and(|node| matches!(*node.state.borrow(), NodeState::Restarting)) {
+                self.crash(id, Crash::Kill);
+                self.start_node(id);
+            }
+        }
         time::tick();
     }
 
@@ -233,6 +243,7 @@ impl World {
         let (environment, policies) = (Rc::clone(&self.environment), Rc::clone(&self.policies));
         let (disk, task_state) = (Rc::clone(server.machine.disk()), Rc::clone(&state));
         process.spawn(async move {
+            let mut last_state = NodeState::Exited;
             match Box::pin(launch(&options, &policies, &disk, &environment)).await {
                 Ok(node) => {
                     let (engine, cluster) = (Arc::clone(node.engine()), Arc::clone(node.cluster()));
@@ -240,12 +251,13 @@ impl World {
                     tokio::select! {
                         _ = terminated => {}
                         () = node.stepped_down() => recorder::count("node: stepped down"),
+                        () = node.must_rejoin() => last_state = NodeState::Restarting,
                     }
                     node.shut_down(Duration::from_secs(1)).await.ok();
                 }
                 Err(error) => tracing::warn!("the node failed to start: {error}"),
             }
-            task_state.replace(NodeState::Exited);
+            task_state.replace(last_state);
         });
         server.process = Some(NodeProcess {
             process,
@@ -270,6 +282,23 @@ impl World {
         let mut history = self.environment.history.borrow_mut();
         history.record_lost_writes(id, 0..=now());
         self.servers.remove(&id);
+    }
+
+    /// Kills a machine's node, and starts it again on a backup of its disk.
+    pub(super) fn restore(&mut self, id: MachineId, backup: Disk) {
+        self.crash(id, Crash::Kill);
+        let node = backup.node().expect("the node has started");
+        let original = self.machine(id).disk().replace(backup);
+        let environment = &self.environment;
+        environment
+            .consensus
+            .borrow_mut()
+            .on_disk_restored(node, original);
+        environment
+            .history
+            .borrow_mut()
+            .record_lost_writes(id, 0..=now());
+        self.start_node(id);
     }
 
     /// Begins a graceful shutdown.
@@ -402,7 +431,7 @@ impl World {
     pub(super) fn node(&self, id: MachineId) -> Option<(Arc<Engine>, Arc<ClusterHandle>)> {
         match &*self.servers.get(&id)?.process.as_ref()?.state.borrow() {
             NodeState::Running(engine, cluster) => Some((Arc::clone(engine), Arc::clone(cluster))),
-            NodeState::Starting | NodeState::Exited => None,
+            NodeState::Starting | NodeState::Exited | NodeState::Restarting => None,
         }
     }
 
@@ -424,13 +453,21 @@ async fn launch(
     disk: &Rc<RefCell<Disk>>,
     environment: &Environment,
 ) -> Result<Node, String> {
-    let is_new = disk.borrow().node().is_none();
     let open_store = |options: &_| {
         let store = disk.borrow_mut().open(options);
         environment.consensus.borrow_mut().on_start(disk);
         Ok(store)
     };
-    let node = Node::launch(options, Ok(policies), is_new, open_store).await;
+    let launch = async || {
+        let is_new = disk.borrow().node().is_none();
+        Node::launch(options, Ok(policies), is_new, open_store).await
+    };
+    let set_aside = || {
+        recorder::count("node: set its directory aside");
+        disk.replace(Disk::new());
+        Ok("simulated".into())
+    };
+    let node = launch_or_rejoin(options, launch, set_aside).await;
     node.map_err(|error| error_chain(&error))
 }
 

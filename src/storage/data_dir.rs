@@ -4,6 +4,7 @@
 //! DIR/lock        held by the process that uses the directory
 //! DIR/watermark   see `watermark.rs`
 //! DIR/db/         RocksDB
+//! DIR/set-aside/  a numbered directory for each `db` and `watermark` that were damaged or stale
 //! ```
 
 use std::fs::{self, File, TryLockError};
@@ -12,11 +13,18 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::open::OpenError;
 use super::store::StoreError;
 
 /// A directory with only these entries counts as empty: our own files from before the database was
 /// created, the default certificate directory, and what file systems put at the root of a disk.
-const IGNORED_ENTRIES: [&str; 4] = ["lock", "watermark", "certs", "lost+found"];
+const IGNORED_ENTRIES: [&str; 5] = ["lock", "watermark", SET_ASIDE, "certs", "lost+found"];
+
+/// Lies inside the data directory, which may be a mount point and so cannot be renamed.
+const SET_ASIDE: &str = "set-aside";
+
+/// Keeps a failing disk from being filled with copies.
+const MAX_SET_ASIDE: u32 = 8;
 
 /// Locking is retried for 0.3 s. A child process holds all of its parent's locks between `fork` and
 /// `exec`, including the lock of a directory that the parent closes in the meantime.
@@ -115,6 +123,40 @@ pub(crate) fn is_new(path: &Path) -> bool {
     )
 }
 
+/// Moves the node's data out of the way, so that `path` counts as empty. Returns where the data is
+/// now. Everything else, such as `certs`, stays in place.
+///
+/// After a crash in between, the directory has a watermark without a database. That counts as
+/// damage, and the next call moves the watermark to the same place.
+pub(crate) fn set_aside(path: &Path) -> Result<PathBuf, OpenError> {
+    let dir = DataDir::new(path);
+    let io_error = |error| OpenError::from_io(path, error);
+    let Some(_lock) = DirLock::acquire(&dir).map_err(io_error)? else {
+        return Err(OpenError::InUse { path: dir.root });
+    };
+    let mut names = vec!["db", "watermark"];
+    names.retain(|name| path.join(name).exists());
+    let parent = path.join(SET_ASIDE);
+    let mut targets = (1..=MAX_SET_ASIDE).map(|number| parent.join(number.to_string()));
+    let is_free = |target: &PathBuf| names.iter().all(|name| !target.join(name).exists());
+    let Some(target) = targets.find(is_free) else {
+        return Err(OpenError::TooManySetAside { path: parent });
+    };
+    let move_all = || {
+        let mut builder = fs::DirBuilder::new();
+        builder.mode(0o700).recursive(true).create(&target)?;
+        DataDir::new(&parent).sync()?;
+        for name in &names {
+            fs::rename(path.join(name), target.join(name))?;
+            File::open(&target)?.sync_all()?;
+            File::open(path)?.sync_all()?;
+        }
+        Ok(())
+    };
+    move_all().map_err(io_error)?;
+    Ok(target)
+}
+
 /// The sorted names of the entries in `dir`.
 pub(super) fn list_dir(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = fs::read_dir(dir)?
@@ -184,6 +226,34 @@ impl DirLock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn setting_aside_keeps_every_file_and_resumes_after_a_crash() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |file: &str| {
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, b"").unwrap();
+        };
+        // The first attempt has moved only the database.
+        for file in ["certs/ca.key", "set-aside/1/db/CURRENT", "watermark"] {
+            write(file);
+        }
+        for number in 1..=MAX_SET_ASIDE {
+            let target = set_aside(dir.path()).unwrap();
+            assert!(target.ends_with(number.to_string()));
+            assert!(target.join("db/CURRENT").exists() && target.join("watermark").exists());
+            assert_eq!(list_dir(dir.path()).unwrap(), ["certs", "lock", SET_ASIDE]);
+            assert!(is_new(dir.path()));
+            write("db/CURRENT");
+            write("watermark");
+        }
+        let error = set_aside(dir.path()).unwrap_err();
+        assert!(
+            matches!(error, OpenError::TooManySetAside { .. }),
+            "{error}"
+        );
+    }
 
     #[test]
     fn a_directory_is_classified_by_its_file_names() {

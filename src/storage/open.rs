@@ -66,11 +66,21 @@ pub(crate) enum OpenError {
     Damaged { path: PathBuf, source: BoxError },
     #[error("meta value `{name}` in {path} is missing or damaged; {REINITIALIZE_HINT}")]
     MetaUnreadable { path: PathBuf, name: String },
+    #[error("{path} has no room for more old data; check the disk, and delete what is in there")]
+    TooManySetAside { path: PathBuf },
     #[error("cannot open data directory {path}")]
     Io { path: PathBuf, source: BoxError },
 }
 
 impl OpenError {
+    /// Whether data is damaged or missing, as opposed to inaccessible or in another format.
+    pub(crate) const fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::FileMissing { .. } | Self::Damaged { .. } | Self::MetaUnreadable { .. }
+        )
+    }
+
     pub(super) fn from_io(path: &Path, error: io::Error) -> Self {
         let kind = error.kind();
         let (path, source) = (path.to_owned(), error.into());
@@ -96,6 +106,9 @@ impl OpenError {
             Self::NotWritable { path, source }
         } else if mentions(&["LOCK"]) && mentions(&["lock hold by", "temporarily unavailable"]) {
             Self::InUse { path }
+        } else if mentions(&["Too many open files", "unsupported format"]) {
+            // RocksDB may report these as corruption.
+            Self::Io { path, source }
         } else if kind == ErrorKind::Corruption || mentions(&["No such file"]) {
             Self::Damaged { path, source }
         } else {
@@ -110,7 +123,10 @@ impl OpenError {
             StoreError::Unreadable { source } => Self::Damaged { path, source },
             StoreError::Full { source, .. } => Self::Full { path, source },
             StoreError::Failed { source, .. } => Self::Io { path, source },
-            StoreError::Abandoned { .. } | StoreError::Displaced { .. } | StoreError::Closed => {
+            StoreError::MetaUndecodable { .. }
+            | StoreError::Abandoned { .. }
+            | StoreError::Displaced { .. }
+            | StoreError::Closed => {
                 let source = error.into();
                 Self::Io { path, source }
             }

@@ -52,6 +52,12 @@ pub(crate) trait Store: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Fails with [`StoreError::Unreadable`] if a file of meta values is damaged, even in a part that
+    /// has been superseded. That would fail a later compaction, and with it all writes.
+    fn check_meta_files(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Reads a meta value.
     ///
     /// # Errors
@@ -303,6 +309,9 @@ pub(crate) enum StoreError {
     /// A meta value does not match its checksum.
     #[error("meta value `{name}` is damaged; {REINITIALIZE_HINT}")]
     MetaUnreadable { name: String },
+    /// A meta value matches its checksum, so it is not damaged.
+    #[error("meta value `{name}` has an unknown format; run the version that wrote it")]
+    MetaUndecodable { name: String },
     /// A row or commit record is damaged.
     #[error("stored rows cannot be read; `ratelimitctl wal verify` lists the damage")]
     Unreadable { source: BoxError },
@@ -322,6 +331,7 @@ impl StoreError {
             Self::Abandoned { .. }
             | Self::Displaced { .. }
             | Self::MetaUnreadable { .. }
+            | Self::MetaUndecodable { .. }
             | Self::Unreadable { .. }
             | Self::Closed => false,
         }

@@ -13,8 +13,8 @@ const MUTATIONS: &[(&str, &str, &[&str])] = &[
     ("epoch-resumed", "--script stale-replica", &["O5"]),
     ("incomplete-trusted", "--script truncated-replica", &["R5"]),
     ("incomplete-learner-trusted", "--nodes 3 --replicas 1 --faults weight-change,blackout", &["R5"]),
-    ("boot-counter-forgotten", "--script restored-backup", &["R7"]),
-    ("wiped-disk-under-old-id", "--nodes 5 --faults disk-replacement", &["R7"]),
+    ("generation-ignored", "--script restored-backup", &["R7"]),
+    ("wiped-disk-under-old-id", "--nodes 5 --faults disk-replacement", &["R7", "liveness"]),
     ("tombstone-deleted", "--nodes 3 --replicas 1 --faults kill", &["I4"]),
     ("accepted-ignored", "--script interrupted-failover", &["T4"]),
     ("accepted-taken-as-chosen", "--script interrupted-failover", &["I4"]),
@@ -127,6 +127,13 @@ fn leases_break_no_invariant_under_kills_quarantines_and_window_changes() {
     let local = lines.find_map(|line| line.strip_suffix("lease: spent locally"));
     let local: u64 = local.unwrap().trim().parse().unwrap();
     assert!(local > 500, "{output}");
+}
+
+#[test]
+fn a_restored_node_replaces_itself_while_others_crash() {
+    let faults = "--nodes 3 --replicas 3 --faults restored-directory,kill";
+    let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
+    assert!(output.contains("node: set its directory aside"), "{output}");
 }
 
 #[test]

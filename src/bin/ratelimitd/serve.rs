@@ -35,17 +35,30 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
     warn(&warnings);
     advertise::infer(&mut config)?;
     let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
-    let policies = match watcher.load() {
+    let mut policies = match watcher.load() {
         // With no stored policies to fall back on, fail before creating any files.
         Err(error) if !is_initialized(&config.data_dir) => return Err(error.into()),
         loaded => loaded,
     };
     let mut listener = SignalListener::start(SignalAction::Reload)?;
-    let node = match start_interruptible(options(&config)?, policies, &mut listener)? {
-        Startup::Serving(node) => node,
-        Startup::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
-        Startup::Interrupted(None) => return Ok(()),
-    };
+    loop {
+        let node = match start_interruptible(options(&config)?, policies, &mut listener)? {
+            Startup::Serving(node) => node,
+            Startup::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
+            Startup::Interrupted(None) => return Ok(()),
+        };
+        log_serving(&node, &config);
+        match run_until_stopped(&node, &mut watcher, &mut listener) {
+            Next::Exit => return stop(node, config.server.drain_timeout, listener),
+            Next::Restart => node
+                .stop(Duration::ZERO)
+                .context("the node did not stop cleanly")?,
+        }
+        policies = watcher.load();
+    }
+}
+
+fn log_serving(node: &Node, config: &NodeConfig) {
     tracing::info!(
         address = %node.address(),
         policies = node.policy_count(),
@@ -68,8 +81,13 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
              --advertise HOST:PORT"
         );
     }
-    run_until_stopped(&node, &mut watcher, &mut listener);
-    stop(node, config.server.drain_timeout, listener)
+}
+
+/// What follows once a node has stopped.
+enum Next {
+    Exit,
+    /// The next start replaces a stale data directory.
+    Restart,
 }
 
 /// The outcome of [`start_interruptible`].
@@ -173,7 +191,11 @@ fn warn(warnings: &[Diagnostic]) {
 
 /// Blocks until a stop signal arrives or the node steps down. Meanwhile reloads policies and secrets,
 /// and warns about expiring certificates.
-fn run_until_stopped(node: &Node, watcher: &mut PolicyFileWatcher, listener: &mut SignalListener) {
+fn run_until_stopped(
+    node: &Node,
+    watcher: &mut PolicyFileWatcher,
+    listener: &mut SignalListener,
+) -> Next {
     let SignalListener { runtime, signals } = listener;
     runtime.block_on(async {
         // The first tick fires immediately.
@@ -187,12 +209,13 @@ fn run_until_stopped(node: &Node, watcher: &mut PolicyFileWatcher, listener: &mu
                     }
                     SignalAction::Stop(signal) => {
                         tracing::info!(signal, "stopping: finishing requests in flight, then syncing");
-                        return;
+                        return Next::Exit;
                     }
                 },
                 loaded = watcher.changed() => loaded,
                 // The node logs the reason.
-                () = node.stepped_down() => return,
+                () = node.stepped_down() => return Next::Exit,
+                () = node.must_rejoin() => return Next::Restart,
                 _now = certificate_checks.tick() => {
                     node.log_certificate_warnings();
                     continue;
@@ -200,7 +223,7 @@ fn run_until_stopped(node: &Node, watcher: &mut PolicyFileWatcher, listener: &mu
             };
             apply_policies(node, loaded);
         }
-    });
+    })
 }
 
 /// Reloads certificates, tokens and password. Whatever fails to load keeps its old value.

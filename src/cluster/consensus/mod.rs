@@ -72,7 +72,8 @@
 //!   until it installs a snapshot that it requested in this incarnation. Data that was only
 //!   truncated by a power loss counts as a last resort (T5).
 //! - **R6** A message belongs to one connection between two incarnations and never outlives it.
-//! - **R7** A node whose disk was wiped gets a new id.
+//! - **R7** A node whose disk was wiped, damaged or restored gets a new id. A restarted node takes no
+//!   part until its peers have checked its [generation](crate::cluster::gossip::generations).
 //! - **R8** A node that is no longer a replica may delete the slot's data, but never its acceptor
 //!   state.
 //!

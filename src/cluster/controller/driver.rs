@@ -59,6 +59,8 @@ pub(super) struct ConsensusDriver {
     /// The earliest tick requested since the last one.
     wake_at: Option<MonoTime>,
     owners_changed: bool,
+    /// The number of effects that have written acceptor states.
+    writes: u64,
 }
 
 impl ConsensusDriver {
@@ -84,6 +86,7 @@ impl ConsensusDriver {
             downtime: Downtime::default(),
             wake_at: None,
             owners_changed: false,
+            writes: 0,
         }
     }
 
@@ -214,6 +217,10 @@ impl ConsensusDriver {
         network: &mut PeerNetwork,
     ) -> Option<ConsensusEvent> {
         simulation::observe(&effect);
+        self.writes += u64::from(matches!(
+            effect,
+            ConsensusEffect::Persist { .. } | ConsensusEffect::Install { .. }
+        ));
         match effect {
             ConsensusEffect::Persist { task, states } => {
                 self.persist(task, &states);
@@ -548,6 +555,10 @@ impl ConsensusDriver {
 
     pub(super) const fn unsynced(&self) -> &UnsyncedWrites {
         &self.unsynced
+    }
+
+    pub(super) const fn writes(&self) -> u64 {
+        self.writes
     }
 
     pub(super) const fn downtime(&self) -> &Downtime {

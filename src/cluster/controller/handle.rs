@@ -102,6 +102,8 @@ pub(crate) struct ClusterView {
     pub(crate) freezes: (u64, Duration),
     /// Set if the cluster has evicted this node.
     pub(crate) eviction_reason: Option<String>,
+    /// Why this node cannot replace the member that had its address.
+    pub(crate) replacement_obstacle: Option<String>,
     /// The target replicas by slot, with the target owner first. Empty until first computed.
     pub(crate) targets: Arc<Vec<Replicas>>,
 }
@@ -117,6 +119,7 @@ pub(crate) struct ClusterHandle {
     view: RwLock<Arc<ClusterView>>,
     commands: mpsc::Sender<ControllerCommand>,
     stepped_down: watch::Sender<bool>,
+    must_rejoin: watch::Sender<bool>,
 }
 
 impl ClusterHandle {
@@ -137,6 +140,7 @@ impl ClusterHandle {
             view: RwLock::default(),
             commands,
             stepped_down: watch::Sender::new(false),
+            must_rejoin: watch::Sender::new(false),
         };
         handle.update_policies(engine, |_| initial_effects);
         handle
@@ -157,16 +161,17 @@ impl ClusterHandle {
     /// Resolves if the controller exits after a storage failure, to let other nodes take over.
     /// Stays pending if it exits for any other reason. Cancel safe.
     pub(crate) fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut receiver = self.stepped_down.subscribe();
-        async move {
-            if receiver
-                .wait_for(|&stepped_down| stepped_down)
-                .await
-                .is_err()
-            {
-                std::future::pending::<()>().await;
-            }
-        }
+        wait_until_set(self.stepped_down.subscribe())
+    }
+
+    /// Resolves if peers have found this node's data directory stale, and a restart would replace
+    /// it. Cancel safe.
+    pub(crate) fn must_rejoin(&self) -> impl Future<Output = ()> + Send + use<> {
+        wait_until_set(self.must_rejoin.subscribe())
+    }
+
+    pub(super) fn notify_must_rejoin(&self) {
+        self.must_rejoin.send_replace(true);
     }
 
     pub(super) fn notify_stepped_down(&self) {
@@ -329,6 +334,13 @@ impl ClusterHandle {
             // If the queue is full, the next periodic digest announces the set.
             self.send_command(ControllerCommand::PoliciesChanged).ok();
         }
+    }
+}
+
+/// Stays pending if the flag's sender is dropped first.
+async fn wait_until_set(mut flag: watch::Receiver<bool>) {
+    if flag.wait_for(|&is_set| is_set).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 

@@ -83,6 +83,29 @@ impl Members {
         self.roster.remove(node)
     }
 
+    /// Marks a node that holds no slots as having left.
+    pub(super) fn retire(&mut self, node: NodeId) {
+        self.roster.set_status(node, MemberStatus::Left);
+    }
+
+    /// A member that is down, and whose address this node has taken over.
+    pub(super) fn predecessor(&self) -> Option<NodeId> {
+        let mut entries = self.roster.entries();
+        let found = entries.find(|entry| {
+            entry.is_member() && entry.addresses == self.local.addresses && self.is_down(entry.node)
+        });
+        found.map(|entry| entry.node)
+    }
+
+    /// Whether a node is down, and a live member has taken over its address.
+    pub(super) fn has_successor(&self, node: NodeId) -> bool {
+        let Some(old) = self.entry(node).filter(|_| self.is_down(node)) else {
+            return false;
+        };
+        let mut members = self.roster.ring_members();
+        members.any(|new| new.addresses == old.addresses && !self.is_down(new.node))
+    }
+
     /// Merges entries from a peer. Returns the nodes whose entries changed.
     pub(super) fn merge(
         &mut self,
@@ -141,7 +164,7 @@ impl Members {
     }
 
     fn entry(&self, node: NodeId) -> Option<&RosterEntry> {
-        self.roster.entries().find(|entry| entry.node == node)
+        self.roster.get(node)
     }
 
     // Sending.

@@ -10,6 +10,8 @@
 //! - [`driver`] steps consensus and executes its effects, helped by [`adoption`], [`unsynced`] and
 //!   [`downtime`].
 //! - [`members`] tracks the cluster's nodes, and [`placement`] decides where slots should be.
+//! - [`generation`] lets peers recognize a stale copy of this node, and [`replacement`] retires the
+//!   member that had this node's address.
 //! - [`disk_health`] says when a node with a bad disk must make way for other replicas.
 //! - [`handle`] is the interface for other threads, and [`status`] builds the admin views.
 
@@ -18,9 +20,11 @@ mod disk_health;
 mod downtime;
 mod driver;
 mod event_loop;
+mod generation;
 mod handle;
 mod members;
 mod placement;
+mod replacement;
 mod startup;
 mod status;
 #[cfg(test)]
@@ -29,8 +33,11 @@ mod thread;
 mod unsynced;
 
 pub(crate) use handle::ClusterHandle;
+#[cfg(feature = "simulator")]
+pub(crate) use startup::GENERATIONS_KEY;
 pub(crate) use startup::{
-    ClusterOptions, ClusterStartError, LoadedPolicyFile, join_cluster, to_versioned_set,
+    ClusterOptions, ClusterStartError, LoadedPolicyFile, is_cluster_replicated, join_cluster,
+    to_versioned_set,
 };
 pub(crate) use status::{key_owner, ring_status};
 pub(crate) use thread::ControllerThread;

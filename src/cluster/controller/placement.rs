@@ -140,10 +140,12 @@ impl Placement {
             unavailable: entry.status == MemberStatus::Stopping || members.is_down(entry.node),
         });
         let nodes = without_replaced(candidates, |node| {
+            let is_overdue = |down_for| {
+                should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
+            };
             desired_replicas > 1
-                && members.down_for(node, now).is_some_and(|down_for| {
-                    should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
-                })
+                && (members.has_successor(node)
+                    || members.down_for(node, now).is_some_and(is_overdue))
         });
         let stranded = match effective_replicas(nodes.len(), desired_replicas) {
             1 => slots_owned_by(&members.down_nodes(), consensus),

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use crate::cluster::consensus::{AcceptorState, Consensus};
 use crate::cluster::gossip::cluster_settings::ClusterSettings;
+use crate::cluster::gossip::generations::Generations;
 use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::policies::history::{FileHistory, HISTORY_META_NAME};
 use crate::cluster::gossip::policies::selector::{ClusterSize, PolicyEffect, PolicySelector};
 use crate::cluster::gossip::policies::versioned::{META_NAME, VersionedPolicies};
 use crate::cluster::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster, RosterEntry};
-use crate::cluster::peer::{JoinError, JoiningNode, join};
+use crate::cluster::peer::{JoinError, Joined, JoiningNode, join};
 use crate::config::{ClusterConfig, render_policies};
 use crate::engine::{Engine, NodeInfo, NodeRole, clock};
 use crate::policy::PolicySet;
@@ -28,6 +29,12 @@ const _: () = assert!(certs::MAX_NAME_BYTES <= MAX_NAME_BYTES);
 
 /// How often a new node warns that it has not joined yet.
 const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long to wait for a seed that has not learned the slots' replicas yet.
+const SEED_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Metadata key of the generations of this node and its peers.
+pub(crate) const GENERATIONS_KEY: &str = "generations";
 
 /// Metadata key of the roster.
 pub(super) const ROSTER_KEY: &str = "roster";
@@ -58,6 +65,7 @@ pub(crate) enum ClusterStartError {
     Policies(Box<dyn Error + Send + Sync>),
     NoStoredPolicies,
     Evicted { reason: String },
+    Stale { reason: String },
     NotReady,
     Thread(std::io::Error),
 }
@@ -96,6 +104,11 @@ impl ClusterOptions<'_> {
         })
     }
 
+    /// Whether this node could join its cluster again without its data directory.
+    pub(crate) fn has_other_seeds(&self) -> bool {
+        self.config.join.iter().any(|seed| *seed != self.advertise)
+    }
+
     pub(super) fn seeds(&self) -> Result<Vec<Address>, ClusterStartError> {
         let parse = |seed: &String| {
             Address::new(seed).ok_or_else(|| ClusterStartError::BadSeed { seed: seed.clone() })
@@ -115,26 +128,50 @@ pub(crate) async fn join_cluster(
     if Mutation::WipedDiskUnderOldId.is_active() {
         node = NodeId(xxhash_rust::xxh3::xxh3_128(options.advertise.as_bytes()));
     }
+    let joined = wait_for_seed(options, node).await?;
+    tracing::info!(peer = %joined.seed.node, "joined the cluster");
+    Ok(NodeRole::Join {
+        node,
+        cluster: joined.cluster.cluster,
+        key_secret: joined.cluster.key_secret,
+        slot_count: joined.cluster.slot_count,
+    })
+}
+
+/// Asks a seed whether every slot has several replicas, however long that takes. Changes nothing on
+/// any node. Cancel safe.
+///
+/// # Errors
+/// As for [`join_cluster`].
+pub(crate) async fn is_cluster_replicated(
+    options: &ClusterOptions<'_>,
+) -> Result<bool, ClusterStartError> {
+    loop {
+        let joined = wait_for_seed(options, NodeId(rand::random())).await?;
+        if let Some(is_replicated) = joined.is_replicated {
+            return Ok(is_replicated);
+        }
+        tokio::time::sleep(SEED_RETRY_DELAY).await;
+    }
+}
+
+async fn wait_for_seed(
+    options: &ClusterOptions<'_>,
+    node: NodeId,
+) -> Result<Joined, ClusterStartError> {
     let local = JoiningNode {
         node,
         address: options.address()?,
         boot: BootCounter(1),
     };
     let seeds = options.seeds()?;
-    let joined = loop {
+    loop {
         match join(&seeds, options.credentials, &local, JOIN_WARNING_INTERVAL).await {
-            Ok(joined) => break joined,
+            Ok(joined) => return Ok(joined),
             Err(error @ JoinError::Unreachable { .. }) => tracing::warn!("{}", error_chain(&error)),
             Err(error) => return Err(ClusterStartError::Join(Box::new(error))),
         }
-    };
-    tracing::info!(peer = %joined.seed.node, "joined the cluster");
-    Ok(NodeRole::Join {
-        node: local.node,
-        cluster: joined.cluster.cluster,
-        key_secret: joined.cluster.key_secret,
-        slot_count: joined.cluster.slot_count,
-    })
+    }
 }
 
 /// Loads each slot's acceptor state. On its first start, the bootstrap node creates and stores
@@ -219,6 +256,15 @@ pub(super) fn load_roster(engine: &Engine) -> Result<Roster, ClusterStartError> 
     })
 }
 
+pub(super) fn load_generations(engine: &Engine) -> Result<Generations, ClusterStartError> {
+    let Some(bytes) = engine.store().meta(GENERATIONS_KEY)? else {
+        return Ok(Generations::default());
+    };
+    Generations::from_bytes(&bytes).ok_or_else(|| ClusterStartError::Damaged {
+        what: "the generations".to_owned(),
+    })
+}
+
 /// Fails if an earlier incarnation learned that this node was removed, or runs on a stale copy of a
 /// data directory.
 pub(super) fn ensure_not_evicted(
@@ -227,7 +273,7 @@ pub(super) fn ensure_not_evicted(
 ) -> Result<(), ClusterStartError> {
     if let Some(reason) = engine.store().meta(EVICTED_KEY)? {
         let reason = String::from_utf8_lossy(&reason).into_owned();
-        return Err(ClusterStartError::Evicted { reason });
+        return Err(ClusterStartError::Stale { reason });
     }
     let local = engine.info().node;
     let mut entries = roster.entries();

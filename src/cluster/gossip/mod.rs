@@ -2,12 +2,14 @@
 //!
 //! - [`swim`]: failure detection.
 //! - [`roster`]: the durable list of cluster members.
+//! - [`generations`]: how far each member has written, which reveals a stale data directory.
 //! - [`identity`]: member identities and addresses.
 //! - [`cluster_settings`]: the replica count.
 //! - [`policies`]: which policy set is active.
 #![warn(clippy::wildcard_enum_match_arm)]
 
 pub(crate) mod cluster_settings;
+pub(crate) mod generations;
 pub(crate) mod identity;
 mod packet;
 pub(crate) mod policies;

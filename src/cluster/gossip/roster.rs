@@ -1,7 +1,9 @@
 //! The durable list of the cluster's nodes, including those that have left or were removed.
 //!
-//! The roster is a state-based CRDT. Each node writes its own entry; an operator's removal is the
-//! only write by another node. Merging keeps the greater of two entries in a total order, so all
+//! The roster is a state-based CRDT. Each node writes its own entry; other nodes only remove it,
+//! or mark it as having left once they have replaced it.
+//!
+//! Merging keeps the greater of two entries in a total order, so all
 //! nodes converge regardless of message order or duplication.
 //!
 //! The ring is built from the roster and not from [SWIM](super::swim) liveness, so an unreachable
@@ -57,7 +59,7 @@ pub(crate) enum MemberStatus {
     Active,
     /// It is handing its slots to other nodes.
     Draining,
-    /// It has drained and stopped. It may rejoin with a higher boot counter.
+    /// It has drained and stopped, or was replaced. It may rejoin with a higher boot counter.
     Left,
     /// An operator has removed it. Its id can never rejoin.
     Removed,
@@ -183,7 +185,6 @@ impl Roster {
         self.entries.values()
     }
 
-    #[cfg(test)]
     pub(crate) fn get(&self, node: NodeId) -> Option<&RosterEntry> {
         self.entries.get(&node)
     }

@@ -1,38 +1,32 @@
 //! Verifies the identity of peers, on both inbound and outbound connections.
 //!
-//! A *clone* is a second process with the same node id, started from a copy of the data directory.
-//! Both would own the same slots, so exactly one of them must be evicted.
+//! A process on a restored or copied data directory has forgotten promises and grants. Its
+//! [generation](crate::cluster::gossip::generations) gives it away, and the rejection evicts it.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::link::{Link, ReadFrameError, read_frame};
 use super::local::LocalPeer;
 use super::rejections::{RejectionCounters, RejectionKind};
+use crate::cluster::gossip::generations::Generations;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
-use crate::engine::clock;
 use crate::protocol::hello::{VERSIONS, negotiate_version};
 use crate::protocol::peer::{ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome};
+use crate::runtime::Mutation;
 use crate::transport::CloseCode;
 use crate::transport::tls::certificate_name;
-use crate::types::{BootCounter, MonoTime, NodeId};
+use crate::types::{BootCounter, NodeId};
 
-/// How often a clone of this node may connect before we conclude that no other node admits it. An
-/// isolated node retries at least once per second.
-pub(super) const MAX_CLONE_ATTEMPTS: u64 = 16;
-
-/// Maximum clones whose attempts are counted.
-const MAX_TRACKED_CLONES: usize = 64;
-
-/// A peer that stays connected this long is certainly alive. A connection to a dead peer times out
-/// in half this time.
-const LIVENESS_PROOF_PERIOD: Duration = Duration::from_secs(10);
+/// Once one peer has checked this node, how long it waits for the others, which may be down.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The identity checks and counters that all peer connections of a node share.
 #[derive(Debug)]
@@ -43,46 +37,11 @@ pub(super) struct PeerAdmission {
     /// The newest incarnation of each node that has had a control connection or sent a probe.
     seen: Mutex<BTreeMap<NodeId, SeenPeer>>,
     next_connection_id: AtomicU64,
-    eviction_inhibitor: EvictionInhibitor,
-    /// Connection attempts per clone. Keyed by source address, because each process has its own
-    /// port but may share its id, advertised address and boot counter with an earlier clone.
-    clone_attempts: Mutex<BTreeMap<SocketAddr, u64>>,
-}
-
-/// Keeps two clones from evicting each other.
-///
-/// A node must not evict a clone once it has been evicted itself, or while one of its hellos is
-/// pending, because the response may evict it. For a mutual eviction, each would have to respond to
-/// the other's hello before sending its own.
-#[derive(Debug, Clone, Default)]
-pub(super) struct EvictionInhibitor(Arc<AtomicU64>);
-
-/// Inhibits evictions until it is dropped.
-#[derive(Debug)]
-pub(super) struct PendingHello(EvictionInhibitor);
-
-impl EvictionInhibitor {
-    /// Must be called before a hello is sent.
-    pub(super) fn begin_hello(&self) -> PendingHello {
-        self.0.fetch_add(1, Ordering::AcqRel);
-        PendingHello(self.clone())
-    }
-
-    /// Inhibits evictions permanently. After a response that evicts this node, call this before
-    /// dropping the [`PendingHello`].
-    pub(super) fn mark_evicted(&self) {
-        self.0.fetch_add(1, Ordering::AcqRel);
-    }
-
-    fn is_inhibited(&self) -> bool {
-        self.0.load(Ordering::Acquire) > 0
-    }
-}
-
-impl Drop for PendingHello {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::AcqRel);
-    }
+    generations: Mutex<Generations>,
+    /// The peers that share slots with this node, and have not accepted a hello from it yet.
+    pending_checks: watch::Sender<BTreeSet<NodeId>>,
+    /// See [`PeerWelcome::is_replicated`].
+    is_replicated: Mutex<Option<bool>>,
 }
 
 #[derive(Debug, Clone)]
@@ -91,9 +50,6 @@ struct SeenPeer {
     certificate: String,
     /// The [`ConnectionGuard`]s for this incarnation.
     open: usize,
-    /// The first and last time that this id was claimed with another certificate while it was
-    /// connected.
-    conflict: Option<(MonoTime, MonoTime)>,
 }
 
 /// Counts a connection as open until it is dropped.
@@ -122,8 +78,9 @@ impl PeerAdmission {
             roster: RwLock::new(roster),
             seen: Mutex::default(),
             next_connection_id: AtomicU64::new(1),
-            eviction_inhibitor: EvictionInhibitor::default(),
-            clone_attempts: Mutex::default(),
+            generations: Mutex::default(),
+            pending_checks: watch::Sender::default(),
+            is_replicated: Mutex::default(),
         })
     }
 
@@ -135,9 +92,38 @@ impl PeerAdmission {
         &self.counters
     }
 
-    pub(super) const fn eviction_inhibitor(&self) -> &EvictionInhibitor {
-        &self.eviction_inhibitor
+    pub(super) const fn generations(&self) -> &Mutex<Generations> {
+        &self.generations
     }
+
+    pub(super) fn set_replicated(&self, is_replicated: Option<bool>) {
+        *self.is_replicated.lock() = is_replicated;
+    }
+
+    /// The response to an admitted peer.
+    pub(super) fn welcome(&self, version: u16, kind: ConnectionKind) -> PeerWelcome {
+        self.local
+            .welcome(version, kind, *self.is_replicated.lock())
+    }
+
+    pub(super) fn require_checks_by(&self, peers: BTreeSet<NodeId>) {
+        self.pending_checks.send_replace(peers);
+    }
+
+    /// Records that `peer` has accepted this node's hello, and waits for the other peers to do so.
+    ///
+    /// One peer is not enough. It may have been down while this node and a third one made grants,
+    /// and would then form a quorum with this node in which neither has them.
+    pub(super) async fn wait_until_checked(&self, peer: NodeId) {
+        let pending = &self.pending_checks;
+        pending.send_if_modified(|peers| peers.remove(&peer));
+        let mut changes = pending.subscribe();
+        let all_checked = changes.wait_for(BTreeSet::is_empty);
+        if timeout(CHECK_TIMEOUT, all_checked).await.is_err() {
+            pending.send_modify(BTreeSet::clear);
+        }
+    }
+
     pub(super) fn set_roster(&self, roster: Roster) {
         *self.roster.write() = roster;
     }
@@ -152,7 +138,6 @@ impl PeerAdmission {
         &self,
         hello: &PeerHello,
         certificate: Option<String>,
-        from: SocketAddr,
     ) -> Result<(MemberId, u16), PeerRejection> {
         let Some(version) = negotiate_version(hello.oldest, hello.newest) else {
             let (oldest, newest) = VERSIONS;
@@ -170,22 +155,39 @@ impl PeerAdmission {
             return Err(PeerRejection::SlotCountMismatch { slot_count });
         }
         if identity.node == local.identity.node {
-            return Err(self.reject_duplicate_id(identity, from));
+            return Err(self.reject_duplicate_id(identity, hello));
         }
-        let peer = self.verify_identity(identity, certificate)?;
+        // A removal takes precedence. Otherwise a stale copy must stop, whatever its certificate.
+        let peer = match self.verify_identity(identity, certificate) {
+            Err(removed @ PeerRejection::Removed { .. }) => return Err(removed),
+            _ if self.is_stale(hello) => return Err(stale_rejection(hello)),
+            verified => verified?,
+        };
         Ok((peer, version))
+    }
+
+    fn is_stale(&self, hello: &PeerHello) -> bool {
+        let generations = self.generations.lock();
+        generations.is_stale(NodeId(hello.node), hello.generation)
+            && !Mutation::GenerationIgnored.is_active()
     }
 
     /// Rejects a peer that has this node's id.
     ///
-    /// If it also has this node's address, it is this node. Otherwise it is a clone. The cluster
-    /// decides which of the two is evicted; without other members, the first to get a response is.
-    fn reject_duplicate_id(&self, identity: MemberId, from: SocketAddr) -> PeerRejection {
+    /// If it also has this node's address, it is this node. Otherwise one of the two runs on a copy,
+    /// and the other members decide which. Without any, whichever dials the other is evicted.
+    fn reject_duplicate_id(&self, identity: MemberId, hello: &PeerHello) -> PeerRejection {
         let local = &self.local.identity;
         if identity.address == local.address {
             return PeerRejection::SameNode { node: local.node.0 };
         }
-        if self.eviction_inhibitor.is_inhibited() || self.defer_to_cluster(&identity, from) {
+        let is_other = |entry: &RosterEntry| entry.node != local.node && entry.is_member();
+        let has_peers = self.roster.read().entries().any(is_other);
+        // This process has a generation of its own only once the members have admitted it.
+        let own = self.generations.lock().get(local.node);
+        let is_admitted =
+            own.is_some_and(|own| own.incarnation == self.local.generation.incarnation);
+        if has_peers && !(is_admitted && self.is_stale(hello)) {
             return PeerRejection::DuplicateNodeId;
         }
         let cloned = RosterError::Cloned {
@@ -196,24 +198,6 @@ impl PeerAdmission {
         PeerRejection::StaleDataDir {
             reason: cloned.to_string(),
         }
-    }
-
-    /// Whether to leave the decision to the other members, which admit the higher boot counter. A
-    /// clone that is too old to know any of them keeps connecting here, and eventually exhausts its
-    /// attempts.
-    fn defer_to_cluster(&self, clone: &MemberId, from: SocketAddr) -> bool {
-        let local = &self.local.identity;
-        let is_other = |entry: &RosterEntry| entry.node != local.node && entry.is_member();
-        if clone.boot <= local.boot || !self.roster.read().entries().any(is_other) {
-            return false;
-        }
-        let mut clones = self.clone_attempts.lock();
-        if clones.len() >= MAX_TRACKED_CLONES && !clones.contains_key(&from) {
-            clones.clear();
-        }
-        let attempts = clones.entry(from).or_default();
-        *attempts = attempts.saturating_add(1);
-        *attempts <= MAX_CLONE_ATTEMPTS
     }
 
     /// Whether this node has dialled itself, which happens when it is one of its own seeds.
@@ -268,48 +252,11 @@ impl PeerAdmission {
             address: &identity.address,
             certificate: &certificate,
         };
-        let admitted = self.roster.read().admit(claim);
-        if let Err(RosterError::WrongCertificate { known, .. }) = &admitted
-            && let Some(cloned) = self.confirm_clone(&identity, known, clock::mono_now())
-        {
-            return Err(to_rejection(cloned));
-        }
-        admitted.map_err(to_rejection)?;
+        self.roster.read().admit(claim).map_err(to_rejection)?;
         if let Some(seen) = &seen {
             check_consistent(seen, &identity, &certificate).map_err(to_rejection)?;
         }
         Ok(identity)
-    }
-
-    /// Returns an error if a peer with the wrong certificate is certainly a clone: the holder of
-    /// the `known` certificate is provably alive at another address.
-    ///
-    /// Otherwise the peer may be the real node, restarted with the wrong certificate. It must not
-    /// be evicted, because no other node may have its counts.
-    pub(super) fn confirm_clone(
-        &self,
-        claimed: &MemberId,
-        known: &str,
-        now: MonoTime,
-    ) -> Option<RosterError> {
-        let mut seen = self.seen.lock();
-        let original = seen.get_mut(&claimed.node)?;
-        let is_elsewhere =
-            original.certificate == known && original.identity.address != claimed.address;
-        if !is_elsewhere || original.open == 0 {
-            original.conflict = None;
-            return None;
-        }
-        // An old conflict proves nothing, because the original may have died since.
-        let is_recent = |last| now.since(last) < LIVENESS_PROOF_PERIOD.saturating_mul(2);
-        let recent = original.conflict.filter(|(_, last)| is_recent(*last));
-        let since = recent.map_or(now, |(since, _)| since);
-        original.conflict = Some((since, now));
-        (now.since(since) >= LIVENESS_PROOF_PERIOD).then(|| RosterError::Cloned {
-            node: claimed.node,
-            claimed: claimed.address.clone(),
-            known: original.identity.address.clone(),
-        })
     }
 
     /// Waits for the peer to confirm that this is the node that it intended to reach.
@@ -335,7 +282,6 @@ impl PeerAdmission {
             identity: identity.clone(),
             certificate: certificate_name(&link.connection).unwrap_or_default(),
             open: 0,
-            conflict: None,
         };
         let seen_peer = seen.entry(identity.node).or_insert_with(fresh);
         if seen_peer.identity != *identity && seen_peer.identity.boot <= identity.boot {
@@ -367,6 +313,15 @@ impl PeerAdmission {
         };
         self.counters.record(kind, peer, &rejection.to_string());
     }
+}
+
+fn stale_rejection(hello: &PeerHello) -> PeerRejection {
+    let node = NodeId(hello.node);
+    let reason = format!(
+        "the data directory of node {node} is a stale copy: it lacks writes that the node has made; \
+         put the newest one back, or start it with --join and a directory that has only `certs`"
+    );
+    PeerRejection::StaleDataDir { reason }
 }
 
 /// Checks an identity against the one seen on an earlier connection.

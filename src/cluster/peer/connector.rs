@@ -126,7 +126,10 @@ impl ConnectorTask {
 
     /// Completes the handshake, and serves the control connection until it closes.
     async fn serve(&self, dialled: Link) {
-        let _guard = self.dialer.admission().track_connection(&dialled);
+        let admission = self.dialer.admission();
+        let _guard = admission.track_connection(&dialled);
+        // Promises, acceptances and replication all need a control connection first.
+        admission.wait_until_checked(self.node).await;
         let Some(mut link) = self.establish(dialled).await else {
             return;
         };

@@ -9,7 +9,7 @@ use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::admission::{EvictionInhibitor, PeerAdmission};
+use super::admission::PeerAdmission;
 use super::link::{Link, close, read_frame, write_frame};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::engine::clock;
@@ -113,7 +113,6 @@ pub(super) struct Handshaker {
     source_ip: Option<IpAddr>,
     /// One per address family, created on first use.
     endpoints: Mutex<[Option<Endpoint>; 2]>,
-    eviction_inhibitor: EvictionInhibitor,
 }
 
 impl Handshaker {
@@ -122,7 +121,6 @@ impl Handshaker {
             config: peer_config(credentials)?,
             source_ip: None,
             endpoints: Mutex::default(),
-            eviction_inhibitor: EvictionInhibitor::default(),
         })
     }
 
@@ -177,7 +175,6 @@ impl Handshaker {
         })?;
         let connection = connecting.await.map_err(connection_failed)?;
         let (mut send, mut receive) = connection.open_bi().await.map_err(connection_failed)?;
-        let _pending = self.eviction_inhibitor.begin_hello();
         write_frame(&mut send, hello).await;
         let mut buffer = FrameBuffer::default();
         let response = read_frame::<PeerHelloResponse>(&mut receive, &mut buffer).await;
@@ -186,10 +183,6 @@ impl Handshaker {
                 .close_reason()
                 .map_or_else(protocol_error, connection_failed)
         })?;
-        if matches!(response, Err(PeerRejection::StaleDataDir { .. })) {
-            // Do not wait for the controller to do this: a clone may connect in the meantime.
-            self.eviction_inhibitor.mark_evicted();
-        }
         let welcome = response.map_err(|reason| PeerDialError::RejectedByPeer {
             address: address.clone(),
             reason,
@@ -256,7 +249,6 @@ impl PeerDialer {
     ) -> Result<Self, CertError> {
         let handshaker = Handshaker {
             source_ip: admission.local().source_ip,
-            eviction_inhibitor: admission.eviction_inhibitor().clone(),
             ..Handshaker::new(credentials)?
         };
         Ok(Self {

@@ -8,7 +8,7 @@ use super::dial::{
 use super::local::{self, ClusterIdentity};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::engine::clock;
-use crate::protocol::peer::{ConnectionKind, PeerRejection};
+use crate::protocol::peer::PeerRejection;
 use crate::transport::tls::Credentials;
 use crate::transport::{ALERT_CERT_EXPIRED, Backoff, CERT_EXPIRED_HINT, CertError, error_chain};
 use crate::types::{BootCounter, NodeId, SLOT_COUNT};
@@ -27,6 +27,8 @@ pub(crate) struct Joined {
     pub(crate) cluster: ClusterIdentity,
     /// The seed that responded.
     pub(crate) seed: MemberId,
+    /// Whether every slot has several replicas, or `None` if the seed does not know yet.
+    pub(crate) is_replicated: Option<bool>,
 }
 
 /// Why joining failed. No state was changed on any node.
@@ -145,7 +147,7 @@ async fn try_seed(
     to: std::net::SocketAddr,
     identity: &MemberId,
 ) -> Result<Joined, PeerDialError> {
-    let hello = local::hello(identity, ConnectionKind::Join, 0, 0);
+    let hello = local::join_hello(identity);
     let welcome = handshaker.connect(seed, to, &hello).await?.welcome;
     let address = Address::new(&welcome.address).unwrap_or_else(|| seed.clone());
     let Some(key_secret) = welcome.key_secret.filter(|_| welcome.cluster != 0) else {
@@ -160,5 +162,6 @@ async fn try_seed(
             key_secret,
         },
         seed: MemberId::new(NodeId(welcome.node), address, BootCounter(welcome.boot)),
+        is_replicated: welcome.is_replicated,
     })
 }

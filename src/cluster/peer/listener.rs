@@ -148,8 +148,7 @@ impl PeerListener {
         let admitted = match read_frame::<PeerHello>(&mut stream, &mut buffer).await {
             Ok(hello) => {
                 is_self_dial = self.admission.is_self_dial(&hello);
-                let (name, from) = (certificate_name(connection), connection.remote_address());
-                let admitted = self.admission.admit(&hello, name, from);
+                let admitted = self.admission.admit(&hello, certificate_name(connection));
                 admitted.map(|(peer, version)| (peer, hello.kind, version))
             }
             Err(ReadFrameError::Malformed) => Err(PeerRejection::Malformed {
@@ -164,7 +163,7 @@ impl PeerListener {
                 Err(CloseCode::ShuttingDown)
             }
             Ok((peer, kind, version)) => {
-                let welcome = self.admission.local().welcome(version, kind);
+                let welcome = self.admission.welcome(version, kind);
                 write_frame(&mut send, &PeerHelloResponse::Ok(welcome)).await;
                 let mut link = Link {
                     id: self.admission.next_id(),

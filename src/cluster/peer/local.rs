@@ -8,7 +8,7 @@ use crate::protocol::error::WireError;
 use crate::protocol::frame::{decode, encode};
 use crate::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use crate::protocol::peer::{
-    ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
+    ConnectionKind, Generation, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
 
 /// The values that are fixed when a cluster is created.
@@ -36,6 +36,8 @@ impl fmt::Debug for ClusterIdentity {
 pub(crate) struct LocalPeer {
     pub(crate) cluster: ClusterIdentity,
     pub(crate) identity: MemberId,
+    /// The generation at which this process started.
+    pub(crate) generation: Generation,
     /// The local address for outbound connections, or `None` for any.
     pub(crate) source_ip: Option<IpAddr>,
     /// Maximum checks in flight per stream.
@@ -44,12 +46,13 @@ pub(crate) struct LocalPeer {
 
 impl LocalPeer {
     pub(crate) fn hello(&self, kind: ConnectionKind) -> PeerHello {
-        hello(
-            &self.identity,
+        PeerHello {
+            cluster: self.cluster.cluster,
+            slot_count: self.cluster.slot_count,
+            generation: self.generation,
             kind,
-            self.cluster.cluster,
-            self.cluster.slot_count,
-        )
+            ..join_hello(&self.identity)
+        }
     }
 
     /// The encoded hello for a connection that forwards requests. See [`decode_requests_welcome`].
@@ -62,7 +65,12 @@ impl LocalPeer {
     }
 
     /// The response to an admitted peer. Only a joining node gets the key secret.
-    pub(super) fn welcome(&self, version: u16, kind: ConnectionKind) -> PeerWelcome {
+    pub(super) fn welcome(
+        &self,
+        version: u16,
+        kind: ConnectionKind,
+        is_replicated: Option<bool>,
+    ) -> PeerWelcome {
         PeerWelcome {
             version,
             cluster: self.cluster.cluster,
@@ -72,27 +80,24 @@ impl LocalPeer {
             address: self.identity.address.as_str().to_owned(),
             key_secret: (kind == ConnectionKind::Join).then_some(self.cluster.key_secret),
             max_in_flight: self.max_in_flight,
+            is_replicated,
         }
     }
 }
 
-/// Builds a hello. A joining node has no cluster yet, and passes 0 for `cluster` and `slot_count`.
-pub(super) fn hello(
-    identity: &MemberId,
-    kind: ConnectionKind,
-    cluster: u128,
-    slot_count: u16,
-) -> PeerHello {
+/// The hello of a joining node, which has no cluster yet.
+pub(super) fn join_hello(identity: &MemberId) -> PeerHello {
     PeerHello {
         oldest: VERSIONS.0,
         newest: VERSIONS.1,
-        cluster,
-        slot_count,
+        cluster: 0,
+        slot_count: 0,
         node: identity.node.0,
         boot: identity.boot.0,
         address: identity.address.as_str().to_owned(),
         agent: concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION")).to_owned(),
-        kind,
+        generation: Generation::default(),
+        kind: ConnectionKind::Join,
     }
 }
 

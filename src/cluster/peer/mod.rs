@@ -42,7 +42,7 @@ pub(crate) mod tests;
 
 pub(crate) use dial::{PeerDialer, keep_connected};
 pub(crate) use event::PeerEvent;
-pub(crate) use join::{JoinError, JoiningNode, join};
+pub(crate) use join::{JoinError, Joined, JoiningNode, join};
 pub(crate) use link::{Link, LinkHandler};
 pub(crate) use listener::PeerListener;
 pub(crate) use local::{ClusterIdentity, LocalPeer, decode_requests_welcome};

@@ -1,11 +1,11 @@
 //! Maintains the control connections with all peers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -22,6 +22,7 @@ use super::listener::PeerListener;
 use super::local::LocalPeer;
 use super::rejections::{RejectionCounters, RejectionKind};
 use super::snapshot::SnapshotClient;
+use crate::cluster::gossip::generations::Generations;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::{MAX_NODES, Roster};
 use crate::protocol::frame::encode;
@@ -135,9 +136,20 @@ impl PeerNetwork {
         self.admission.set_roster(roster);
     }
 
-    /// Records that this node was evicted, so that it does not evict a clone of itself.
-    pub(crate) fn mark_evicted(&self) {
-        self.admission.eviction_inhibitor().mark_evicted();
+    /// The generations that new connections are checked against.
+    pub(crate) fn generations(&self) -> &Mutex<Generations> {
+        self.admission.generations()
+    }
+
+    /// Holds back all control connections until each of `peers` has checked that this node is not
+    /// stale, or has had a second to do so.
+    pub(crate) fn require_checks_by(&self, peers: BTreeSet<NodeId>) {
+        self.admission.require_checks_by(peers);
+    }
+
+    /// Sets what joining nodes are told: whether every slot has several replicas, if that is known.
+    pub(crate) fn set_replicated(&self, is_replicated: Option<bool>) {
+        self.admission.set_replicated(is_replicated);
     }
 
     /// Sets the peers to stay connected to, at most [`MAX_NODES`].

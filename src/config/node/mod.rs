@@ -43,7 +43,7 @@ pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
 const TABLES: &[TableKeys<'_>] = &[
     ("", TOP_LEVEL_KEYS),
     ("cluster", &[
-        "join", "advertise", "weight", "replicas", "zone", "repair_after",
+        "id", "join", "advertise", "weight", "replicas", "zone", "repair_after",
         "hand_off_bytes_per_second",
     ]),
     ("table", &["max_keys", "max_memory"]),

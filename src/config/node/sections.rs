@@ -19,6 +19,10 @@ const MAX_PASSWORD_BYTES: usize = 512;
 #[serde(default)]
 #[non_exhaustive]
 pub struct ClusterConfig {
+    /// The id of the cluster to which this node must belong, as 32 hexadecimal digits. With it, the
+    /// node never creates a cluster, and joins no other. Default: none.
+    #[serde(deserialize_with = "values::cluster_id")]
+    pub id: Option<u128>,
     /// Seed nodes as `host:port`, at most 32. One reachable seed is enough. A node that has already
     /// joined uses them only while some peer is unreachable. Default: none.
     pub join: Vec<String>,
@@ -50,6 +54,7 @@ pub struct ClusterConfig {
 impl Default for ClusterConfig {
     fn default() -> Self {
         Self {
+            id: None,
             join: Vec::new(),
             advertise: None,
             weight: 1,

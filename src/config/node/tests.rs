@@ -77,6 +77,7 @@ const EVERY_KEY: &str = r#"
     after_power_loss = "quarantine"
     table = { max_keys = 5, max_memory = "3MiB" }
     [cluster]
+    id = "000000000000000000000000000000ff"
     join = ["a.example:1", "[::2]:2"]
     advertise = "b.example:3"
     weight = 4
@@ -129,6 +130,7 @@ fn a_file_can_set_every_key() {
         workers: 3,
         after_power_loss: AfterPowerLoss::Quarantine,
         cluster: ClusterConfig {
+            id: Some(255),
             join: vec!["a.example:1".into(), "[::2]:2".into()],
             advertise: Some("b.example:3".into()),
             weight: 4,

@@ -89,6 +89,16 @@ pub(super) fn path<'de, D: Deserializer<'de>, T: From<PathBuf>>(de: D) -> Result
     Ok(PathBuf::from(text).into())
 }
 
+pub(super) fn cluster_id<'de, D: Deserializer<'de>>(de: D) -> Result<Option<u128>, D::Error> {
+    let text = string(de, "a cluster id")?;
+    match u128::from_str_radix(&text, 16) {
+        Ok(id) if text.len() == 32 => Ok(Some(id)),
+        _ => Err(Error::custom(
+            "expected 32 hexadecimal digits, as in the node's log",
+        )),
+    }
+}
+
 pub(super) fn socket_address<'de, D, T>(de: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,

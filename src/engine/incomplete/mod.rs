@@ -128,6 +128,11 @@ impl HeldSlots {
         &self.unreplicated
     }
 
+    /// Whether this node holds slots, and has the only copy of none.
+    pub(super) fn are_all_replicated(&self) -> bool {
+        self.unreplicated.is_empty() && !self.replicated.is_empty()
+    }
+
     /// Combines the findings of this recovery with those left by earlier starts, and persists the
     /// result.
     pub(super) fn find_incomplete(

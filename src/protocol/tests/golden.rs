@@ -488,8 +488,8 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),
-            "3f0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
-             016522230172012401252627010177280003292a",
+            "410000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
+             0165222301720162012401252627010177280003292a",
         ),
         (
             AdminResponse::Failed(WireError::Unavailable),
@@ -585,6 +585,7 @@ fn status() -> NodeStatus {
         freezes: 34,
         longest_freeze_ms: 35,
         evicted_from_cluster: "r".to_owned(),
+        replacement_blocked: "b".to_owned(),
         replica_links: vec![ReplicaLink {
             node: 36,
             linked: true,

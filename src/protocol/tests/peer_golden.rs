@@ -5,7 +5,8 @@ use serde::Serialize;
 use super::{assert_golden, hex};
 use crate::protocol::frame::{decode, encode};
 use crate::protocol::peer::{
-    ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
+    ConnectionKind, Generation, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection,
+    PeerWelcome,
 };
 use crate::protocol::snapshot::{
     SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow,
@@ -39,6 +40,10 @@ fn hello_encodings_are_stable() {
         boot: 7,
         address: "a:1".to_owned(),
         agent: "drl".to_owned(),
+        generation: Generation {
+            incarnation: 8,
+            counter: 9,
+        },
         kind,
     };
     let kinds = [
@@ -50,7 +55,7 @@ fn hello_encodings_are_stable() {
         (ConnectionKind::Probe, "05"),
     ];
     for (kind, last) in kinds {
-        let golden = format!("110000000101058020ac020703613a310364726c{last}");
+        let golden = format!("130000000101058020ac020703613a310364726c0809{last}");
         assert_golden(&hello(kind), &golden);
     }
     assert_golden(&PeerConfirm { node: 300 }, "02000000ac02");
@@ -63,14 +68,15 @@ fn hello_encodings_are_stable() {
         address: "a:1".to_owned(),
         key_secret,
         max_in_flight: 8192,
+        is_replicated: Some(true),
     };
     assert_golden::<PeerHelloResponse>(
         &Ok(welcome(None)),
-        "0f0000000001058020ac020703613a31008040",
+        "110000000001058020ac020703613a310080400101",
     );
     assert_golden::<PeerHelloResponse>(
         &Ok(welcome(Some(*b"0123456789abcdef"))),
-        "1f0000000001058020ac020703613a3101303132333435363738396162636465668040",
+        "210000000001058020ac020703613a31013031323334353637383961626364656680400101",
     );
 }
 

@@ -223,6 +223,9 @@ fn failures(status: &NodeStatus) -> Vec<String> {
     if let StorageHealth::Failed(cause) = &status.storage {
         reasons.push(format!("storage is unavailable: {cause}"));
     }
+    if !status.replacement_blocked.is_empty() {
+        reasons.push(status.replacement_blocked.clone());
+    }
     if !status.evicted_from_cluster.is_empty() {
         reasons.push(format!(
             "evicted from the cluster: {}",

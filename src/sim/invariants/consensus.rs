@@ -83,6 +83,12 @@ impl ConsensusChecker {
         self.lost.insert(node);
     }
 
+    /// `original` was the node's disk until a backup replaced it.
+    pub(in crate::sim) fn on_disk_restored(&mut self, node: NodeId, original: Disk) {
+        self.on_disk_lost(node);
+        self.disks.insert(node, Rc::new(RefCell::new(original)));
+    }
+
     /// Checks an effect that `node` is about to execute.
     pub(in crate::sim) fn check(&mut self, node: NodeId, effect: &ConsensusEffect) {
         match effect {

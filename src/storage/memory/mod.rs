@@ -108,8 +108,15 @@ impl MemoryStore {
     #[cfg(any(test, feature = "simulator"))]
     #[must_use]
     pub(crate) fn kill(&self) -> Self {
-        let mut disk = self.disk.lock();
-        disk.closed = true;
+        self.disk.lock().closed = true;
+        self.snapshot()
+    }
+
+    /// A copy with all writes so far, like a snapshot of the volume.
+    #[cfg(any(test, feature = "simulator"))]
+    #[must_use]
+    pub(crate) fn snapshot(&self) -> Self {
+        let disk = self.disk.lock();
         Self::with_contents(
             disk.current.clone(),
             disk.watermark,
@@ -168,8 +175,13 @@ impl MemoryStore {
     /// The acceptor state of `slot` that would survive a power loss.
     #[cfg(feature = "simulator")]
     pub(crate) fn synced_acceptor_state(&self, slot: Slot) -> Option<Vec<u8>> {
-        let name = meta::slot_name(meta::ACCEPTOR_PREFIX, slot);
-        self.disk.lock().synced.meta.get(&name).cloned()
+        self.synced_meta(&meta::slot_name(meta::ACCEPTOR_PREFIX, slot))
+    }
+
+    /// The meta value that would survive a power loss.
+    #[cfg(feature = "simulator")]
+    pub(crate) fn synced_meta(&self, name: &str) -> Option<Vec<u8>> {
+        self.disk.lock().synced.meta.get(name).cloned()
     }
 
     #[cfg(test)]

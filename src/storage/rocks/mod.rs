@@ -164,9 +164,10 @@ impl RocksStore {
         name: &str,
         decode: fn(&[u8]) -> Option<T>,
     ) -> Result<T, StoreError> {
-        let value = self.meta(name)?;
-        let decoded = value.as_deref().and_then(decode);
-        decoded.ok_or_else(|| meta_unreadable(name))
+        let value = self.meta(name)?.ok_or_else(|| meta_unreadable(name))?;
+        decode(&value).ok_or_else(|| StoreError::MetaUndecodable {
+            name: name.to_owned(),
+        })
     }
 
     pub(crate) fn identity(&self) -> NodeIdentity {
@@ -329,6 +330,14 @@ impl Store for RocksStore {
         visit: &mut dyn FnMut(StateId, &[u8]),
     ) -> Result<ScanOutcome<StateId>, StoreError> {
         self.with(|db| db.scan_states(&ids, visit))
+    }
+
+    fn check_meta_files(&self) -> Result<(), StoreError> {
+        if self.verify_meta(&mut |_| ())? == ScanOutcome::Complete {
+            return Ok(());
+        }
+        let source = "a file of meta values is damaged".into();
+        Err(StoreError::Unreadable { source })
     }
 
     fn scan_journal(

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{DB, ErrorKind, InfoLogger, LogLevel, WriteBufferManager};
 
+use super::error::is_access_error;
 use super::options::{self, JOURNAL, META, STATE, WRITE_BUFFER_BYTES, WalRecovery};
 use super::wal_repair::{self, is_wal, wal_files};
 use crate::storage::data_dir::{DataDir, list_dir};
@@ -50,7 +51,7 @@ pub(crate) fn open_database(
     }
     let (db, salvaged) = match open_writable(dir, clocks, create, WalRecovery::Strict) {
         Ok(db) => (db, false),
-        Err(damage) if damage.kind() == ErrorKind::Corruption => {
+        Err(damage) if damage.kind() == ErrorKind::Corruption && !is_access_error(&damage) => {
             watermark.clear().map_err(io_error)?;
             wal_repair::skip_damaged_records(&dir.db).map_err(io_error)?;
             match open_writable(dir, clocks, create, WalRecovery::Salvage).map_err(db_error) {

@@ -18,6 +18,7 @@ mod outages;
 mod overrides;
 mod partitions;
 mod quorum_loss;
+mod replacement;
 mod reservations;
 mod steady_state;
 

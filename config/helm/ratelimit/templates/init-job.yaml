@@ -23,11 +23,13 @@ spec:
   volumes: {{- include "ratelimit.certVolumes" $roles | nindent 4 }}
 {{- end }}
 
+{{- if .Release.IsInstall }}
 {{- $name := include "ratelimit.name" . }}
 {{- $pod := include "ratelimit.initPod" . }}
 # Creates the cluster, and does nothing if it exists. This is not a hook: `helm install --wait` runs
 # post-install hooks once the pods are ready, and they are not ready before this Job has run.
-# A Job cannot be changed, so each revision has its own, which also retries a failed installation.
+# An upgrade has no Job, because it would create an empty cluster if all volumes had been lost.
+# A Job cannot be changed, and `helm template` always renders it, so its name follows its content.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -38,3 +40,4 @@ metadata:
 spec:
   backoffLimit: 20
   template: {{- $pod | nindent 4 }}
+{{- end }}

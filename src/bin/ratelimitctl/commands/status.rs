@@ -99,6 +99,9 @@ impl StatusOutput {
             "active".to_owned()
         };
         let mut fields = vec![("storage", storage)];
+        if !status.replacement_blocked.is_empty() {
+            fields.push(("replacement", red(&status.replacement_blocked)));
+        }
         if !status.evicted_from_cluster.is_empty() {
             fields.push(("evicted", red(&status.evicted_from_cluster)));
         }

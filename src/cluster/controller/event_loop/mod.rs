@@ -11,9 +11,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::driver::ConsensusDriver;
+use super::generation::GenerationWriter;
 use super::handle::{ClusterHandle, ClusterView, CommandError, ControllerCommand};
 use super::members::Members;
 use super::placement::{Placement, holds_slots};
+use super::replacement::Replacement;
 use super::startup::{
     self, CLUSTER_SETTINGS_KEY, ClusterOptions, ClusterStartError, EVICTED_KEY, LoadedPolicyFile,
     ROSTER_KEY,
@@ -25,7 +27,7 @@ use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::policies::fetch_backoff::FetchBackoff;
 use crate::cluster::gossip::roster::{MemberStatus, RosterEntry, RosterError};
 use crate::cluster::gossip::swim::{Liveness, Swim, SwimConfig, SwimEvent};
-use crate::cluster::peer::frame::PeerFrame;
+use crate::cluster::peer::frame::{MAX_GENERATIONS, PeerFrame};
 use crate::cluster::peer::{
     ChunkWriter, ClusterIdentity, LocalPeer, PeerEvent, PeerListener, PeerNetwork,
 };
@@ -35,9 +37,8 @@ use crate::cluster::replication::streams::{ReplicationStreams, StreamRuntime};
 use crate::cluster::transfer::{FinishedTransfer, OutgoingTransfers, fetch_policies};
 use crate::engine::{Engine, NodeInfo, clock};
 use crate::protocol::admin::NodeCommand;
-use crate::protocol::peer::PeerRejection;
+use crate::protocol::peer::{Generation, PeerRejection};
 use crate::protocol::snapshot::SnapshotRequest;
-use crate::runtime::Mutation;
 use crate::transport::{CertError, error_chain};
 use crate::types::{
     BootCounter, MAX_WEIGHT, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord, SlotSet,
@@ -121,6 +122,10 @@ pub(super) struct Controller {
     driver: ConsensusDriver,
     members: Members,
     placement: Placement,
+    replacement: Replacement,
+    generation: GenerationWriter,
+    /// See [`ClusterOptions::has_other_seeds`].
+    can_rejoin: bool,
     outgoing: OutgoingTransfers,
     policy_backoff: FetchBackoff,
     policy_fetches: JoinSet<()>,
@@ -151,7 +156,8 @@ impl Controller {
         stop: oneshot::Receiver<Infallible>,
     ) -> Result<Self, ClusterStartError> {
         let (info, config, credentials) = (engine.info(), &options.config, options.credentials);
-        let local = local_peer(info, options)?;
+        let generations = startup::load_generations(engine)?;
+        let local = local_peer(info, options, generations.get(info.node))?;
         let local_entry = local_roster_entry(&local.identity, options);
         let acceptor_states = startup::load_acceptor_states(engine)?;
         let roster = startup::load_roster(engine)?;
@@ -178,6 +184,7 @@ impl Controller {
             ClusterHandle::new(engine, Arc::clone(&forwarder), policies, effects);
 
         let network = PeerNetwork::new(local.clone(), roster.clone(), credentials)?;
+        network.generations().lock().clone_from(&generations);
         let runtimes = workers.into_iter().map(|handle| {
             let dialer = Arc::new(network.new_dialer(credentials)?);
             Ok(StreamRuntime { handle, dialer })
@@ -221,6 +228,9 @@ impl Controller {
             streams,
             members: Members::new(local_entry, roster, swim),
             placement: Placement::new(settings, config.repair_after),
+            replacement: Replacement::default(),
+            generation: GenerationWriter::new(local.generation, generations),
+            can_rejoin: options.has_other_seeds(),
             outgoing: OutgoingTransfers::new(Arc::clone(engine), config.hand_off_bytes_per_second),
             policy_backoff: FetchBackoff::default(),
             policy_fetches: JoinSet::new(),
@@ -253,10 +263,32 @@ impl Controller {
             .collect()
     }
 
+    /// The other members with which this node shares slots.
+    fn fellow_replicas(&self) -> BTreeSet<NodeId> {
+        let mut replicas = BTreeSet::new();
+        for config in Slot::all().filter_map(|slot| self.consensus().chosen(slot)) {
+            if config.replicas.contains(self.members.local_node()) {
+                replicas.extend(config.replicas.as_slice().iter().copied());
+            }
+        }
+        let others = self.members.others();
+        others.filter(|node| replicas.contains(node)).collect()
+    }
+
+    /// Whether every slot has several replicas, or `None` if some configuration is unknown.
+    fn is_replicated(&self) -> Option<bool> {
+        Slot::all().try_fold(true, |so_far, slot| {
+            let replicas = self.consensus().chosen(slot)?.replicas;
+            Some(so_far && replicas.quorum() > 1)
+        })
+    }
+
     // The main loop.
 
     /// Runs until the node stops or steps down. Signals `started` once consensus has started.
     pub(super) async fn run(mut self, seeds: Vec<Address>, started: oneshot::Sender<()>) {
+        self.network.require_checks_by(self.fellow_replicas());
+        self.network.set_replicated(self.is_replicated());
         self.network.set_seeds(seeds);
         self.publish_local_entry().await;
         self.step_consensus(ConsensusEvent::Start).await;
@@ -348,6 +380,8 @@ impl Controller {
                 self.send_clock(peer);
             }
             self.log_lost_slots();
+            self.network.set_replicated(self.is_replicated());
+            self.replace_predecessor(now).await;
         }
     }
 
@@ -378,6 +412,47 @@ impl Controller {
         self.members.record_down_nodes(clock::mono_now());
         self.update_placement().await;
         self.advance_drain().await;
+        self.advance_generation(now);
+    }
+
+    /// Announces the generation that was synced last, and starts to write the next one.
+    fn advance_generation(&mut self, now: MonoTime) {
+        let local = self.members.local_node();
+        if let Some(synced) = self.generation.take_synced()
+            && self.network.generations().lock().merge(local, synced)
+        {
+            self.broadcast(&PeerFrame::Generations(vec![(local, synced)]));
+        }
+        if self.generation.is_due(now) && !self.members.connected().is_empty() {
+            let known = self.network.generations().lock().clone();
+            let writes = self.engine.committer().commits() + self.driver.writes();
+            self.generation.write(&self.engine, known, writes, now);
+        }
+    }
+
+    fn on_generations(&self, entries: Vec<(NodeId, Generation)>) {
+        let mut known = self.network.generations().lock();
+        for (node, generation) in entries {
+            // The roster bounds the number of entries.
+            if node != self.members.local_node() && self.members.roster().get(node).is_some() {
+                known.merge(node, generation);
+            }
+        }
+    }
+
+    /// Retires the member that had this node's address, once its slots have moved.
+    async fn replace_predecessor(&mut self, now: MonoTime) {
+        let is_view_settled = now.since(self.members.last_contact()) >= SETTLE_TIME;
+        if !is_view_settled || self.members.connected().is_empty() {
+            return;
+        }
+        let consensus = self.driver.consensus();
+        if let Some(old) = self.replacement.update(&self.members, consensus, now) {
+            tracing::info!(replaced = %old, "replaced the node that had this address");
+            self.members.retire(old);
+            self.on_roster_changed().await;
+            self.members.broadcast_entry(old, &mut self.network);
+        }
     }
 
     const fn consensus(&self) -> &Consensus {
@@ -402,6 +477,7 @@ impl Controller {
             rejected_messages: self.network.rejected_count(),
             freezes: self.driver.downtime().freeze_stats(),
             eviction_reason: self.lifecycle.eviction_reason().map(str::to_owned),
+            replacement_obstacle: self.replacement.obstacle().map(str::to_owned),
             targets: Arc::clone(self.placement.targets()),
         });
     }
@@ -449,6 +525,11 @@ impl Controller {
         self.view_changed = true;
         self.step_swim(SwimEvent::Announce { to: member });
         self.members.send_roster(peer, &mut self.network);
+        let generations = self.network.generations().lock().entries();
+        for entries in generations.chunks(MAX_GENERATIONS) {
+            self.network
+                .send(peer, &PeerFrame::Generations(entries.to_vec()));
+        }
         for frame in [self.policies_frame(), self.settings_frame()] {
             self.network.send(peer, &frame);
         }
@@ -507,6 +588,7 @@ impl Controller {
                     self.spawn_policy_fetch(from);
                 }
             }
+            PeerFrame::Generations(entries) => self.on_generations(entries),
             PeerFrame::Clock(report) => {
                 self.engine.wall_clock().on_report(from, report);
                 if report.lag_ms.is_none() {
@@ -688,13 +770,16 @@ impl Controller {
             }
             PeerRejection::StaleDataDir { .. } => {
                 let reason = rejection.to_string();
-                // Persisted too: a few more restarts would raise the boot counter far enough for
-                // peers to accept it. But if a peer has accepted this incarnation, the copy is the
-                // other process.
-                if !self.members.was_admitted() {
-                    self.engine.put_meta(EVICTED_KEY, reason.as_bytes()).ok();
-                }
+                let will_rejoin = self.can_rejoin && self.is_replicated() != Some(false);
+                // Persisted too, so that the next start sets the directory aside, or fails before it
+                // serves anything. But the only copy of a slot is not given up for a clone that
+                // started later.
+                let is_stored = (will_rejoin || !self.members.was_admitted())
+                    && self.engine.put_meta(EVICTED_KEY, reason.as_bytes()).is_ok();
                 self.evict(&reason).await;
+                if will_rejoin && is_stored {
+                    self.handle.notify_must_rejoin();
+                }
             }
             PeerRejection::ClusterMismatch { .. } => tracing::error!(
                 %peer,
@@ -722,7 +807,6 @@ impl Controller {
         if !self.lifecycle.enter(evicted) {
             return;
         }
-        self.network.mark_evicted();
         self.driver.evict().await;
         self.leave_network();
         tracing::error!(
@@ -957,6 +1041,7 @@ async fn yield_before_sync() {
 fn local_peer(
     info: &NodeInfo,
     options: &ClusterOptions<'_>,
+    stored: Option<Generation>,
 ) -> Result<LocalPeer, ClusterStartError> {
     Ok(LocalPeer {
         cluster: ClusterIdentity {
@@ -967,8 +1052,12 @@ fn local_peer(
         identity: MemberId::new(
             info.node,
             options.address()?,
-            BootCounter(Mutation::BootCounterForgotten.replace(info.boot_counter, 1)),
+            BootCounter(info.boot_counter),
         ),
+        generation: Generation {
+            incarnation: rand::random(),
+            counter: stored.map_or(0, |stored| stored.counter),
+        },
         source_ip: options.source_ip,
         max_in_flight: info.max_in_flight,
     })

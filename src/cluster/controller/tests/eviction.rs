@@ -82,13 +82,15 @@ async fn a_node_that_a_seed_rejects_is_evicted_and_does_not_start_again() {
         let mut roster = Roster::default();
         roster.merge(entry(id, boot, status)).unwrap();
         seed.with_network(|net| net.set_roster(roster)).await;
+        seed.with_network(|net| net.set_replicated(Some(false)))
+            .await;
 
         let node = start(&authority, dir.path(), &address).await.unwrap();
         let reason = eviction_reason(&authority, &node).await;
         assert!(reason.contains(expected), "{reason}");
         stop(node).await;
         let again = start(&authority, dir.path(), &address).await;
-        let Err(StartError::Evicted { reason }) = again else {
+        let Err(StartError::Evicted { reason } | StartError::Stale { reason }) = again else {
             panic!("the node started again: {again:?}");
         };
         assert!(reason.contains(expected), "{reason}");
@@ -113,11 +115,11 @@ async fn a_node_on_a_copied_data_directory_is_evicted_once_it_reaches_the_origin
     let expected = "from a copy of the same data directory";
     assert!(reason.contains(expected), "{reason}");
     stop(copy).await;
-    let again = start(&authority, dir.path(), &original.address).await;
-    assert!(
-        matches!(again, Err(StartError::Evicted { .. })),
-        "{again:?}"
-    );
+    let mut seed = start_in(1);
+    seed.with_network(|net| net.set_replicated(Some(false)))
+        .await;
+    let again = start(&authority, dir.path(), &seed.address).await;
+    assert!(matches!(again, Err(StartError::Stale { .. })), "{again:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

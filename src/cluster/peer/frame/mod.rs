@@ -6,6 +6,11 @@ use crate::cluster::consensus::ConsensusMessage;
 use crate::cluster::gossip::roster::RosterEntry;
 use crate::engine::ClockReport;
 use crate::protocol::bounded;
+use crate::protocol::peer::Generation;
+use crate::types::NodeId;
+
+/// Maximum entries per [`PeerFrame::Generations`]. Each takes up to 39 bytes.
+pub(crate) const MAX_GENERATIONS: usize = 1024;
 
 /// Maximum entries per [`PeerFrame::Roster`]. This many maximum-size entries fit in a frame.
 const MAX_ROSTER_ENTRIES: usize = 48;
@@ -37,6 +42,12 @@ pub(crate) enum PeerFrame {
     },
     /// The sender's clocks. It travels with the digests. The first one is answered at once.
     Clock(ClockReport),
+    /// Generations that nodes have synced: all that the sender knows when it connects, and then its
+    /// own.
+    Generations(
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_GENERATIONS>")]
+        Vec<(NodeId, Generation)>,
+    ),
 }
 
 /// Splits a consensus message into one or more frames.

@@ -11,6 +11,7 @@ use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
 use crate::engine::ClockReport;
 use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
+use crate::protocol::peer::Generation;
 use crate::types::{
     BootCounter, Epoch, MAX_REPLICAS, MAX_WEIGHT, NodeId, Position, Replicas, Slot, SlotConfig,
     SlotPosition, SlotRecord, SlotSet, SlotTime,
@@ -126,6 +127,12 @@ fn gossip_frames_match_golden_vectors() {
         "520000000105ac0201020003040103613a310163017aac0201020103040103613a310163017aac0201020203040103613a310163017aac0201020303040103613a310163017aac0201020403040103613a310163017a",
     );
     assert_golden(&PeerFrame::RosterDigest(300), "0300000002ac02");
+    let generation = Generation {
+        incarnation: 8,
+        counter: 9,
+    };
+    let generations = PeerFrame::Generations(vec![(NodeId(300), generation)]);
+    assert_golden(&generations, "060000000601ac020809");
     let (version, hash, replicas) = (3, 300, 1);
     assert_golden(&PeerFrame::Policies { version, hash }, "040000000303ac02");
     assert_golden(&PeerFrame::Settings { version, replicas }, "03000000040301");

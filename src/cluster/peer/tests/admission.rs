@@ -4,23 +4,18 @@
 use std::net::SocketAddr;
 
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
-use crate::cluster::gossip::identity::{Address, MemberId};
+use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
 use crate::cluster::peer::ClusterIdentity;
-use crate::cluster::peer::admission::MAX_CLONE_ATTEMPTS;
 use crate::cluster::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
 use crate::cluster::peer::frame::PeerFrame;
 use crate::cluster::peer::link::{ReadFrameError, read_frame, write_frame};
 use crate::cluster::peer::rejections::RejectionKind;
 use crate::protocol::hello::VERSIONS;
-use crate::protocol::peer::{
-    ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection,
-};
+use crate::protocol::peer::{ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{ServerEndpointConfig, bind};
-use crate::transport::tls::ClientAuth;
-use crate::types::{BootCounter, MonoTime, NodeId, SLOT_COUNT};
+use crate::types::{BootCounter, NodeId, SLOT_COUNT};
 
 fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
     PeerHello {
@@ -32,6 +27,7 @@ fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
         boot,
         address: address.as_str().to_owned(),
         agent: "test".to_owned(),
+        generation: Generation::default(),
         kind: ConnectionKind::Control,
     }
 }
@@ -107,7 +103,7 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
         (2, hello(2, 4, &at), "is a stale copy"),
         (3, hello(3, 9, &at), "removed from the cluster"),
         (3, hello(2, 5, &at), "is bound to the certificate `node-2`"),
-        (1, hello(1, 1, &at), "keep that one; stop the one at"),
+        (1, hello(1, 1, &at), "admits only one of the two"),
         // This node itself, before a restart.
         (1, hello(1, 0, &one.address), "has reached itself"),
     ];
@@ -122,11 +118,11 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
         (RejectionKind::Cluster, 3),
         (RejectionKind::Version, 1),
         (RejectionKind::Malformed, 1),
-        (RejectionKind::Identity, 5),
+        (RejectionKind::Identity, 4),
     ] {
         assert_eq!(one.rejections(kind).await, count, "{kind:?}");
     }
-    assert_eq!(one.with_network(|net| net.rejected_count()).await, 10);
+    assert_eq!(one.with_network(|net| net.rejected_count()).await, 9);
     assert_eq!(one.with_network(|net| net.connected().count()).await, 0);
     // A valid identity is admitted.
     let handshake = connect(&dialer(2), &one, hello(2, 6, &at)).await;
@@ -160,126 +156,34 @@ async fn a_clone_is_rejected_while_the_original_is_connected() {
 }
 
 #[tokio::test]
-async fn a_clone_with_another_certificate_is_evicted_once_the_original_is_provably_alive() {
-    let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, two) = connected_pair(&authority).await;
-    let mut roster = Roster::default();
-    roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();
-    one.with_network(move |net| net.set_roster(roster)).await;
-    let elsewhere = free_address();
-    let clone = MemberId::new(NodeId(2), elsewhere.clone(), BootCounter(2));
-    // The clone has connected once per second for 40 seconds.
-    let now = crate::engine::clock::mono_now().as_ns();
-    let check_attempts = move |net: &mut PeerNetwork| -> Vec<bool> {
-        let ago = (1..=40).rev();
-        let times = ago.map(|s| MonoTime::from_ns(now.saturating_sub(s * 1_000_000_000)));
-        times
-            .map(|at| {
-                net.admission()
-                    .confirm_clone(&clone, &node_name(2), at)
-                    .is_some()
-            })
-            .collect()
-    };
-    // During the first 10 seconds the original might be dead.
-    let expected: Vec<bool> = (0..40).map(|s| s >= 10).collect();
-    assert_eq!(one.with_network(check_attempts).await, expected);
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
-    let rejection = expect_rejection(&dialer, &one, &hello(2, 2, &elsewhere)).await;
-    assert!(
-        matches!(rejection, PeerRejection::StaleDataDir { .. }),
-        "{rejection}"
-    );
-    // At the original's address it can only be the original, with the wrong certificate.
-    let rejection = expect_rejection(&dialer, &one, &hello(2, 2, &two.address)).await;
-    assert!(
-        matches!(rejection, PeerRejection::NotAdmitted { .. }),
-        "{rejection}"
-    );
-}
-
-#[tokio::test]
-async fn an_evicted_node_does_not_evict_its_clone() {
-    let authority = CertificateAuthority::create("test").unwrap();
-    let mut one = TestNode::start(&authority, 1);
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
-    let clone = hello(1, 2, &free_address());
-    let rejection = expect_rejection(&dialer, &one, &clone).await;
-    assert!(
-        matches!(rejection, PeerRejection::StaleDataDir { .. }),
-        "{rejection}"
-    );
-    one.with_network(|net| net.mark_evicted()).await;
-    let rejection = expect_rejection(&dialer, &one, &clone).await;
-    assert_eq!(rejection, PeerRejection::DuplicateNodeId);
-}
-
-#[tokio::test]
-async fn two_clones_that_dial_each_other_at_once_do_not_both_get_evicted() {
-    let authority = CertificateAuthority::create("test").unwrap();
-    let mut one = TestNode::start(&authority, 1);
-    let same = credentials(&authority, Role::Node, &node_name(1));
-    let at = free_address();
-    let socket = bind(at.as_str().parse().unwrap(), 1).unwrap().remove(0);
-    let setup = ServerEndpointConfig::new(&same, ClientAuth::Optional).unwrap();
-    let clone = setup.endpoint(socket).unwrap();
-    let dialer = Handshaker::new(&same).unwrap();
-    let clone_hello = hello(1, 2, &at);
-    let seeds = vec![at.clone()];
-    one.with_network(|net| net.set_seeds(seeds)).await;
-    let (mut send, _hello, _connection) = loop {
-        let connection = clone.accept().await.unwrap().await.unwrap();
-        let (send, hello) = connection.accept_bi().await.unwrap();
-        // Node 1's hello is pending when the clone dials it.
-        let rejection = expect_rejection(&dialer, &one, &clone_hello).await;
-        // On a very slow machine node 1 may have timed out. It then dials again.
-        if connection.close_reason().is_none() {
-            assert_eq!(rejection, PeerRejection::DuplicateNodeId);
-            break (send, hello, connection);
-        }
-    };
-
-    let response: PeerHelloResponse = Err(PeerRejection::StaleDataDir {
-        reason: "copied".to_owned(),
-    });
-    write_frame(&mut send, &response).await;
-    assert_eq!(
-        one.describe_next().await,
-        format!("rejected by seed {at}: copied")
-    );
-    // The controller has not handled the eviction yet.
-    let rejection = expect_rejection(&dialer, &one, &clone_hello).await;
-    assert_eq!(rejection, PeerRejection::DuplicateNodeId);
-}
-
-#[tokio::test]
-async fn a_newer_clone_is_evicted_only_if_the_cluster_does_not_admit_it() {
+async fn a_copy_that_lacks_writes_is_evicted_whatever_its_boot_counter_and_certificate() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut roster = Roster::default();
     roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();
-    let one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
-    let elsewhere = free_address();
-    let rejection = expect_rejection(&dialer, &one, &hello(1, 1, &elsewhere)).await;
-    assert!(
-        matches!(rejection, PeerRejection::StaleDataDir { .. }),
-        "{rejection}"
-    );
-    let later = hello(1, 2, &elsewhere);
-    for _ in 0..MAX_CLONE_ATTEMPTS {
-        let rejection = expect_rejection(&dialer, &one, &later).await;
-        assert_eq!(rejection, PeerRejection::DuplicateNodeId);
+    let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
+    let at = |incarnation, counter| Generation {
+        incarnation,
+        counter,
+    };
+    one.with_network(move |net| {
+        net.generations().lock().merge(NodeId(1), at(0, 60));
+        net.generations().lock().merge(NodeId(2), at(1, 60));
+    })
+    .await;
+    let dialer =
+        |id| Handshaker::new(&credentials(&authority, Role::Node, &node_name(id))).unwrap();
+    let started_at = |node, counter| PeerHello {
+        generation: at(2, counter),
+        ..hello(node, 2, &free_address())
+    };
+    for (node, certificate) in [(2, 2), (2, 3), (1, 1)] {
+        let rejection = expect_rejection(&dialer(certificate), &one, &started_at(node, 59)).await;
+        assert!(
+            matches!(rejection, PeerRejection::StaleDataDir { .. }),
+            "{rejection}"
+        );
     }
-    // If the cluster had admitted the clone, it would have evicted this node by now.
-    let rejection = expect_rejection(&dialer, &one, &later).await;
-    assert!(
-        matches!(rejection, PeerRejection::StaleDataDir { .. }),
-        "{rejection}"
-    );
-    // Another clone gets its own attempts.
-    let next = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
-    let rejection = expect_rejection(&next, &one, &later).await;
-    assert_eq!(rejection, PeerRejection::DuplicateNodeId);
+    connect(&dialer(2), &one, started_at(2, 60)).await.unwrap();
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use crate::cluster::peer::rejections::RejectionKind;
 use crate::cluster::peer::{LocalPeer, decode_requests_welcome};
 use crate::protocol::client::{CheckRequest, Request, RequestBody, Response, ResponseBody};
 use crate::protocol::frame::{FrameBuffer, decode, encode};
+use crate::protocol::peer::Generation;
 use crate::protocol::peer::{PeerHelloResponse, PeerRejection};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
@@ -273,6 +274,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
     let two = LocalPeer {
         cluster: CLUSTER,
         identity: MemberId::new(NodeId(2), free_address(), BootCounter(1)),
+        generation: Generation::default(),
         source_ip: None,
         max_in_flight: 1,
     };

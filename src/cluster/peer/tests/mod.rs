@@ -16,6 +16,7 @@ use super::{ClusterIdentity, LocalPeer, PeerEvent, PeerNetwork};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::Roster;
 use crate::engine::clock;
+use crate::protocol::peer::Generation;
 use crate::server::{FakeBackend, Server, ServerLimits};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
@@ -85,6 +86,7 @@ impl TestNode {
         let local = LocalPeer {
             cluster,
             identity,
+            generation: Generation::default(),
             source_ip: None,
             max_in_flight: 100,
         };

@@ -21,7 +21,7 @@ pub(super) enum Fault {
     Partitioned,
     /// Partitioned from other nodes and from clients.
     Isolated,
-    /// SIGKILL and a deleted data directory. A new node joins, and the old one is removed.
+    /// SIGKILL and a deleted data directory. A new node joins, and replaces the old one.
     Wiped,
     /// A full disk.
     DiskFull,

@@ -31,6 +31,7 @@ use crate::engine::{
 };
 use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::CheckRequest;
+use crate::protocol::peer::Generation;
 use crate::protocol::snapshot::SnapshotRequest;
 use crate::server::{FakeBackend, Server, ServerLimits};
 use crate::table::codec::Row;
@@ -103,6 +104,7 @@ impl TestNode {
         let local = LocalPeer {
             cluster: CLUSTER,
             identity: identity.clone(),
+            generation: Generation::default(),
             source_ip: None,
             max_in_flight: 100,
         };

@@ -1,0 +1,79 @@
+//! Advances this node's [generation](crate::cluster::gossip::generations), and stores those of its
+//! peers. The synced write runs on another thread, so that a slow disk does not hold up consensus.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::task::JoinHandle;
+
+use super::startup::GENERATIONS_KEY;
+use crate::cluster::gossip::generations::Generations;
+use crate::engine::Engine;
+use crate::protocol::peer::Generation;
+use crate::runtime::spawn_blocking;
+use crate::storage::fail_stop::StorageFailed;
+use crate::types::MonoTime;
+
+/// The shortest time between two writes. A snapshot that lacks less than this can go unnoticed.
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Writes the generations to disk whenever this node or a peer has made progress.
+#[derive(Debug)]
+pub(super) struct GenerationWriter {
+    /// This node's generation, which is not synced while a write is `running`.
+    own: Generation,
+    /// The number of writes by this process that `own` covers. `None` until it first advances.
+    covered_writes: Option<u64>,
+    stored: Generations,
+    running: Option<JoinHandle<Result<(), StorageFailed>>>,
+    next_write: MonoTime,
+}
+
+impl GenerationWriter {
+    pub(super) fn new(start: Generation, stored: Generations) -> Self {
+        Self {
+            own: start,
+            covered_writes: None,
+            stored,
+            running: None,
+            next_write: MonoTime::default(),
+        }
+    }
+
+    /// Returns this node's generation if a write has just synced it. It may then be announced.
+    pub(super) fn take_synced(&mut self) -> Option<Generation> {
+        let result = self.running.as_mut()?.now_or_never()?;
+        self.running = None;
+        // A failed write has tripped the fail-stop latch, which logs the cause.
+        matches!(result, Ok(Ok(()))).then_some(self.own)
+    }
+
+    pub(super) fn is_due(&self, now: MonoTime) -> bool {
+        self.running.is_none() && now >= self.next_write
+    }
+
+    /// Starts a write if anything has changed. `writes` counts this process's commits and changes
+    /// of acceptor state. Call this only while a peer is connected, and so has checked this node.
+    pub(super) fn write(
+        &mut self,
+        engine: &Arc<Engine>,
+        mut known: Generations,
+        writes: u64,
+        now: MonoTime,
+    ) {
+        if self.covered_writes.replace(writes) != Some(writes) {
+            self.own.counter = self.own.counter.saturating_add(1);
+        }
+        known.merge(engine.info().node, self.own);
+        if known == self.stored {
+            return;
+        }
+        let bytes = known.to_bytes();
+        let engine = Arc::clone(engine);
+        let write = move || engine.put_meta(GENERATIONS_KEY, &bytes);
+        self.running = Some(spawn_blocking(write));
+        self.stored = known;
+        self.next_write = now.plus(WRITE_INTERVAL);
+    }
+}

@@ -1,0 +1,144 @@
+//! Nodes whose data directory was wiped, damaged or restored replace themselves.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use distributed_rate_limiter::client::Client;
+
+use super::policies;
+use crate::support::http::get;
+use crate::support::{Cluster, eventually};
+
+const KEYS: usize = 30;
+
+async fn grant_once_per_key(client: &Client) {
+    for n in 0..KEYS {
+        let decision = client.check("long", &format!("key-{n}")).await.unwrap();
+        assert!(decision.allowed);
+    }
+}
+
+/// Starts three nodes with three replicas, and grants one permit per key.
+async fn counted_cluster() -> Cluster {
+    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    grant_once_per_key(&cluster.client().connect().await.unwrap()).await;
+    cluster
+}
+
+/// Waits until node 2 has replaced its old identity, and asserts that each key has `used` permits.
+async fn assert_replaced(cluster: &Cluster, used: u64) {
+    let log = cluster.node(2).log();
+    let replaced = log.wait_for("replaced the node that had this address");
+    assert!(replaced.is_some(), "{}", log.snapshot());
+    eventually("the cluster is healthy", || {
+        cluster.ctl(0, &["cluster", "status"]).0 == Some(0)
+    });
+    let client = cluster.client().connect().await.unwrap();
+    for n in 0..KEYS {
+        let decision = client.peek("long", &format!("key-{n}")).await.unwrap();
+        assert_eq!(decision.limit - decision.remaining, used, "key-{n}");
+    }
+}
+
+/// Flips a bit in the middle of the largest database file whose name contains `part`.
+fn damage(data: &Path, part: &str) -> PathBuf {
+    let files = fs::read_dir(data.join("db")).unwrap().map(Result::unwrap);
+    let matching = files.filter(|file| file.file_name().to_string_lossy().contains(part));
+    let largest = matching.max_by_key(|file| file.metadata().unwrap().len());
+    let path = largest.unwrap().path();
+    let mut bytes = fs::read(&path).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    path
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_directory_is_set_aside_and_rebuilt_from_peers() {
+    let mut cluster = counted_cluster().await;
+    let data = cluster.data(2);
+    fs::create_dir(data.join("certs")).unwrap();
+    for (number, part) in [(1, ".sst"), (2, "MANIFEST")] {
+        cluster.kill(2);
+        let damaged = damage(&data, part);
+        cluster.restart(2);
+        assert_replaced(&cluster, 1).await;
+        let kept = data.join(format!("set-aside/{number}/db"));
+        assert!(kept.join("CURRENT").exists(), "{}", damaged.display());
+        assert!(data.join("certs").exists());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
+    let mut cluster = counted_cluster().await;
+    let data = cluster.data(2);
+    let snapshot = data.with_extension("snapshot");
+    cluster.node_mut(2).signal("STOP");
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&data, &snapshot])
+        .status();
+    assert!(copied.unwrap().success());
+    cluster.node_mut(2).signal("CONT");
+    cluster.wait_balanced().await;
+    grant_once_per_key(&cluster.client().connect().await.unwrap()).await;
+    cluster.node_mut(2).signal("TERM");
+    assert_eq!(cluster.node_mut(2).wait(), Some(0));
+
+    cluster.wipe(2);
+    fs::rename(&snapshot, &data).unwrap();
+    cluster.spawn(2);
+    assert_replaced(&cluster, 2).await;
+    assert!(data.join("set-aside/1/db").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
+    let mut cluster = counted_cluster().await;
+    cluster.kill(1);
+    cluster.wipe(2);
+    cluster.restart(2);
+    let reason = "no reachable quorum without it";
+    eventually("the node says why it waits", || {
+        get(cluster.http(2), "/readyz", &[]).body.contains(reason)
+    });
+    assert!(cluster.ctl(2, &["status"]).1.contains(reason));
+    cluster.restart(1);
+    assert_replaced(&cluster, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_directory_with_the_only_copy_stays_in_place() {
+    let mut cluster = Cluster::start(2, &policies()).await;
+    cluster.kill(1);
+    fs::remove_file(cluster.data(1).join("db/CURRENT")).unwrap();
+    cluster.spawn(1);
+    assert_eq!(cluster.node_mut(1).wait(), Some(1));
+    assert!(!cluster.data(1).join("set-aside").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_expects_a_cluster_id_creates_no_cluster() {
+    let mut cluster = Cluster::prepare(1, &policies());
+    let config = cluster.policies().with_file_name("node.toml");
+    let settings = fs::read_to_string(&config).unwrap();
+    fs::write(
+        config,
+        format!("{settings}[cluster]\nid = \"{:032x}\"\n", 7),
+    )
+    .unwrap();
+    cluster.spawn(0);
+    eventually("`cluster init` is refused", || {
+        let (_, printed) = cluster.ctl(0, &["cluster", "init", "--wait", "1s"]);
+        printed.contains("remove [cluster] id")
+    });
+    cluster.kill(0);
+    // Without seeds, the node is started with `--create`.
+    cluster.set_join_list(&[]);
+    cluster.spawn(0);
+    assert_eq!(cluster.node_mut(0).wait(), Some(1));
+    assert!(!cluster.data(0).join("db").exists());
+}
