@@ -18,6 +18,7 @@ use super::conn::{
 };
 use crate::api::{ConnectError, Stopwatch};
 use crate::protocol::client::ResponseBody;
+use crate::types::has_room;
 
 /// A connection attempt older than this probably sent its first packet before the peer was
 /// listening, and QUIC retransmits that packet at growing intervals.
@@ -30,7 +31,7 @@ const OLD_OWNER_WAIT: Duration = Duration::from_millis(500);
 /// Why a forwarded request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ForwardError {
-    /// Nothing was sent, because too many requests are pending at a peer that is up.
+    /// Nothing was sent, because too many requests are pending at a peer that seems to be up.
     Overloaded,
     NotSent {
         /// For how long connection attempts have been failing, if they have.
@@ -58,8 +59,6 @@ pub(crate) struct PeerBacklog {
 }
 
 impl PeerBacklog {
-    /// Creates a backlog that admits a request of any size while fewer than `max_checks` are
-    /// pending.
     pub(crate) const fn new(max_checks: usize) -> Self {
         Self {
             checks: AtomicUsize::new(0),
@@ -67,13 +66,20 @@ impl PeerBacklog {
         }
     }
 
-    pub(crate) fn try_acquire(self: &Arc<Self>, checks: usize) -> Option<BacklogPermit> {
+    /// Admits `checks` of a caller that has `load` checks outstanding, if it [`has_room`].
+    pub(crate) fn try_acquire(
+        self: &Arc<Self>,
+        checks: usize,
+        load: usize,
+    ) -> Option<BacklogPermit> {
+        // One large request must not fill a small backlog by itself.
+        let checks = checks.min(self.max_checks.div_ceil(4));
         let pending = self.checks.fetch_add(checks, Ordering::Relaxed);
         let permit = BacklogPermit {
             backlog: Arc::clone(self),
             checks,
         };
-        (pending < self.max_checks).then_some(permit)
+        has_room(pending, self.max_checks, load).then_some(permit)
     }
 }
 
@@ -149,14 +155,15 @@ impl PeerClient {
     ///
     /// Once `moved` resolves, the request is withdrawn if it has not been sent. A sent request gets
     /// a short grace period, unless the peer is unresponsive. Cancel safe: dropping the future
-    /// withdraws an unsent request.
+    /// withdraws an unsent request. `load` is the caller's, as for [`PeerBacklog::try_acquire`].
     pub(crate) async fn request(
         &self,
         request: &EncodedRequest,
+        load: usize,
         timeout: Duration,
         moved: impl Future<Output = ()>,
     ) -> Result<ResponseBody, ForwardError> {
-        let permit = self.backlog.try_acquire(request.checks());
+        let permit = self.backlog.try_acquire(request.checks(), load);
         let _permit = permit.ok_or_else(|| self.queue_full())?;
         let now = self.clock.now();
         let envelope = Envelope {
@@ -190,6 +197,12 @@ impl PeerClient {
         match outcome {
             Ok(Reply::Body(body)) => Ok(body),
             Err(CallFailure::Refused(error)) => Ok(ResponseBody::Failed(error)),
+            // The peer's window has been full all the time.
+            Err(CallFailure::TimedOut { sent: false })
+                if self.connection.health() == Health::Up =>
+            {
+                Err(ForwardError::Overloaded)
+            }
             Err(
                 CallFailure::NotSent
                 | CallFailure::Unreachable(_)
@@ -208,6 +221,8 @@ impl PeerClient {
     fn queue_full(&self) -> ForwardError {
         match self.connection.health() {
             Health::Up => ForwardError::Overloaded,
+            // A burst can arrive before the first connection attempt has ended.
+            Health::Connecting if self.down_since.lock().is_none() => ForwardError::Overloaded,
             _ => self.not_sent(),
         }
     }

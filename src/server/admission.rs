@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::per_host::{ConnectionLimiter, ConnectionPermit, PerHostQuota, QuotaPermit};
 use crate::protocol::client::MAX_BATCH_SIZE;
 use crate::protocol::error::WireError;
+use crate::types::has_room;
 
 /// The error for a request that exceeds a limit. The retry delay spans a few commits or fsyncs.
 pub(super) const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
@@ -105,6 +106,8 @@ pub(super) struct Admission {
     deferred: Gauge,
     /// All decisions of the requests that wait for some of their checks.
     buffered_decisions: Gauge,
+    /// Checks and commands that wait to be admitted.
+    waiting: Gauge,
     unread_quic_bytes: Gauge,
     unread_tcp_bytes: PerHostQuota,
 }
@@ -129,6 +132,7 @@ impl Admission {
             in_flight: Gauge::default(),
             deferred: Gauge::default(),
             buffered_decisions: Gauge::default(),
+            waiting: Gauge::default(),
             unread_quic_bytes: Gauge::default(),
             unread_tcp_bytes: PerHostQuota::new(limits.max_unread_bytes),
         }
@@ -176,15 +180,22 @@ impl Admission {
             + self.tcp_connections.count()
     }
 
-    /// Whether the node can accept another request.
-    pub(super) fn has_capacity(&self) -> bool {
-        self.in_flight.get() + self.deferred.get() < self.limits.max_total_in_flight
+    /// Whether the node can accept a request of a caller that has `load` checks outstanding.
+    pub(super) fn has_capacity(&self, load: usize) -> bool {
+        let used = self.in_flight.get() + self.deferred.get();
+        has_room(used, self.limits.max_total_in_flight, load)
     }
 
-    /// Whether another request may wait for a peer or a disk read.
-    pub(super) fn can_defer(&self) -> bool {
-        self.deferred.get() < self.limits.max_deferred()
+    /// Whether a request of such a caller may wait for a peer or a disk read.
+    pub(super) fn can_defer(&self, load: usize) -> bool {
+        has_room(self.deferred.get(), self.limits.max_deferred(), load)
             && self.buffered_decisions.get() < self.limits.max_buffered_decisions()
+    }
+
+    /// Lets `checks` wait to be admitted. Returns `None` if too many are waiting already.
+    pub(super) fn admit_waiting(&self, checks: usize) -> Option<Permit> {
+        has_room(self.waiting.get(), self.limits.max_deferred(), checks)
+            .then(|| self.waiting.add(checks))
     }
 
     /// Counts checks that wait for a commit. This may exceed the limit, since they are already

@@ -28,7 +28,7 @@ use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody
 use crate::protocol::error::WireError;
 use crate::protocol::hello::VERSIONS;
 use crate::telemetry::{HistogramSnapshot, StripedHistogram};
-use crate::types::MonoTime;
+use crate::types::{MonoTime, max_queue_wait};
 
 /// Selects a latency histogram.
 ///
@@ -43,6 +43,9 @@ pub(super) enum Frontend {
     Gubernator,
     Resp,
 }
+
+/// How often a request that waits to be admitted looks for room.
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const FRONTEND_COUNT: usize = Frontend::Resp as usize + 1;
 
@@ -143,14 +146,40 @@ impl Dispatcher {
             CheckMode::Consume => CheckPolicies::of(checks),
             CheckMode::Peek => CheckPolicies::default(),
         });
-        if !self.admission().has_capacity() {
+        let admitted = self.wait_for_room(Admission::has_capacity, checks.len(), timeout);
+        let Some(timeout) = admitted.await else {
             return vec![Err(self.reject_overloaded()); checks.len()];
-        }
+        };
         let started = self.now();
         let results = self.decide_admitted(checks, mode, timeout).await;
         let latency = self.record_latency(1, started);
         call.finish(results.iter().map(CheckOutcome::of), latency);
         results
+    }
+
+    /// Waits briefly until `admits` accepts `checks`, and returns what is left of `timeout`.
+    /// Returns `None` if the request must be rejected as overloaded.
+    async fn wait_for_room(
+        &self,
+        admits: fn(&Admission, usize) -> bool,
+        checks: usize,
+        timeout: Duration,
+    ) -> Option<Duration> {
+        if admits(self.admission(), checks) {
+            return Some(timeout);
+        }
+        let _permit = self.admission().admit_waiting(checks)?;
+        let deadline = self.now().plus(timeout);
+        let room = async {
+            while !admits(self.admission(), checks) {
+                tokio::time::sleep(ADMISSION_POLL_INTERVAL).await;
+            }
+        };
+        // Boxed, so that this rare path does not enlarge the future of every check.
+        Box::pin(tokio::time::timeout(max_queue_wait(timeout), room))
+            .await
+            .ok()?;
+        Some(self.time_until(deadline))
     }
 
     /// Decides a single check, as [`decide`](Self::decide) does.
@@ -170,22 +199,30 @@ impl Dispatcher {
         timeout: Duration,
     ) -> Vec<CheckResult> {
         let mut decisions = Vec::with_capacity(checks.len());
-        let deferred = self.decide_local(checks, mode, &mut decisions);
+        let deferred = self.decide_or_defer(checks, mode, &mut decisions);
         let barriers: SmallVec<[_; 4]> = decisions.iter().filter_map(|d| d.barrier).collect();
         let durable = self.wait_durable(&barriers, checks.len() - deferred.len(), timeout);
         if deferred.is_empty() {
             durable.await;
         } else {
-            let deferred_checks: Vec<_> = deferred
-                .iter()
-                .map(|&index| DeferredCheck {
-                    request: &checks[index],
-                    mode,
-                    timeout,
-                })
-                .collect();
-            let tasks = self.backend().defer(&deferred_checks, Hop::Client);
-            tokio::join!(durable, self.run_deferred(tasks, &deferred, &mut decisions));
+            let forwarded = async {
+                let admitted = self.wait_for_room(Admission::can_defer, deferred.len(), timeout);
+                let Some(timeout) = admitted.await else {
+                    return self.shed(&deferred, &mut decisions);
+                };
+                let deferred_checks: Vec<_> = deferred
+                    .iter()
+                    .map(|&index| DeferredCheck {
+                        request: &checks[index],
+                        mode,
+                        timeout,
+                        load: checks.len(),
+                    })
+                    .collect();
+                let tasks = self.backend().defer(&deferred_checks, Hop::Client);
+                self.run_deferred(tasks, &deferred, &mut decisions).await;
+            };
+            tokio::join!(durable, forwarded);
         }
         decisions
             .into_iter()
@@ -217,9 +254,8 @@ impl Dispatcher {
     /// checks.
     ///
     /// Deferred checks are preset to `Unavailable`, so that nothing is granted unless they are
-    /// resolved. If the node cannot defer any more, they fail with `Overloaded` instead and no
-    /// indices are returned.
-    pub(super) fn decide_local(
+    /// resolved.
+    fn decide_or_defer(
         &self,
         checks: &[CheckRequest<'_>],
         mode: CheckMode,
@@ -227,32 +263,56 @@ impl Dispatcher {
     ) -> Vec<usize> {
         let deferred = self.backend().decide(checks, mode, decisions);
         assert_eq!(decisions.len(), checks.len(), "one decision per check");
-        if deferred.is_empty() || self.admission().can_defer() {
-            for &index in &deferred {
-                decisions[index] = PendingDecision::PLACEHOLDER;
-            }
+        for &index in &deferred {
+            decisions[index] = PendingDecision::PLACEHOLDER;
+        }
+        deferred
+    }
+
+    /// Like [`decide_or_defer`](Self::decide_or_defer), but if the node cannot defer any more, the
+    /// checks fail with `Overloaded` at once. QUIC clients and peers wait and retry by themselves.
+    pub(super) fn decide_local(
+        &self,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        let deferred = self.decide_or_defer(checks, mode, decisions);
+        if deferred.is_empty() || self.admission().can_defer(deferred.len()) {
             return deferred;
         }
+        self.shed(&deferred, decisions);
+        Vec::new()
+    }
+
+    /// Fails the `deferred` checks with `Overloaded`.
+    fn shed(&self, deferred: &[usize], decisions: &mut [PendingDecision]) {
         let overloaded = PendingDecision::failed(self.reject_overloaded());
-        for index in deferred {
+        for &index in deferred {
             decisions[index] = overloaded.clone();
         }
-        Vec::new()
     }
 
     /// Executes a request other than a check or a peek, and resolves once its effect is durable.
     pub(super) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
         let call = self.activity().start_call(CheckPolicies::of_command(body));
-        if !self.admission().has_capacity() {
+        let Some(timeout) = self
+            .wait_for_room(Admission::has_capacity, 1, timeout)
+            .await
+        else {
             return ResponseBody::Failed(self.reject_overloaded());
-        }
+        };
         let started = self.now();
         let response = match self.backend().command(body, timeout, Hop::Client) {
             CommandResponse::Ready(body, barrier) => {
                 self.release_command(body, barrier, timeout).await
             }
             CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
-                if !self.admission().can_defer() {
+                if self
+                    .wait_for_room(Admission::can_defer, 1, timeout)
+                    .await
+                    .is_none()
+                {
                     return ResponseBody::Failed(self.reject_overloaded());
                 }
                 let _permit = self.admission().track_deferred(1);

@@ -14,6 +14,7 @@
 //! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
 //! | [`lease_workload`] | clients that spend leases, on machines that drift, pause and suspend |
 //! | [`nemesis`] | random faults and operator commands |
+//! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
 //! | [`large_cluster`] | one client of 256 stub nodes |
 //! | [`scripts`] | sequences of faults that random runs rarely produce |
@@ -26,6 +27,7 @@
 //! Store", SIGMOD 2021, section 4.
 
 mod availability;
+mod burst;
 mod disk;
 mod invariants;
 mod large_cluster;

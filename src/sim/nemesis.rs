@@ -14,7 +14,7 @@ use super::network::{LinkQuality, MachineId};
 use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now};
 use super::world::{CLIENT_MACHINE, World};
-use super::{lease_workload, limit_workload, workload};
+use super::{burst, lease_workload, limit_workload, workload};
 use crate::config::AfterPowerLoss;
 use crate::protocol::admin::NodeCommand;
 use crate::types::{NodeId, Slot};
@@ -94,6 +94,8 @@ pub(super) enum Fault {
     PolicyChange,
     /// The operator looks at the node, which must change nothing.
     Inspection,
+    /// A burst of checks fills a forwarding queue.
+    FullQueue,
 }
 
 /// The optional clients of a run.
@@ -129,11 +131,22 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     let quarantines = random_bool(0.3);
     let max_keys = if random_bool(0.3) { 16 } else { 100_000 };
     let checkpoint_interval = Duration::from_secs(random_range(1..=8));
+    // Leaving out many faults in each run lets the others combine more often (Groce et al., "Swarm
+    // Testing", ISSTA 2012).
+    let mut faults = faults.to_vec();
+    if faults.is_empty() {
+        let all = Fault::value_variants().iter().copied();
+        faults = all.choose_multiple(&mut rand::rng(), random_range(3..=10));
+    }
+    let has_bursts = faults.contains(&Fault::FullQueue);
     let mut world = World::start(nodes, &policy_file(workloads), move |options| {
         options.cluster.replicas = replicas;
         options.cluster.repair_after = Duration::from_secs(10);
         options.drain_timeout = Duration::from_secs(5);
         options.max_keys = max_keys;
+        if has_bursts {
+            options.max_in_flight = burst::MAX_IN_FLIGHT;
+        }
         options.storage.checkpoint_interval = checkpoint_interval;
         if quarantines {
             options.after_power_loss = AfterPowerLoss::Quarantine;
@@ -153,13 +166,6 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     };
     world.network().set_quality(quality);
 
-    // Leaving out many faults in each run lets the others combine more often (Groce et al., "Swarm
-    // Testing", ISSTA 2012).
-    let mut faults = faults.to_vec();
-    if faults.is_empty() {
-        let all = Fault::value_variants().iter().copied();
-        faults = all.choose_multiple(&mut rand::rng(), random_range(3..=10));
-    }
     tracing::info!(
         nodes,
         replicas,
@@ -393,6 +399,7 @@ impl Nemesis<'_> {
                     admin.apply_policies(&file).await.map(drop)
                 });
             }
+            Fault::FullQueue => burst::start(self.world, self.faults == [Fault::FullQueue]),
             Fault::Inspection => self.world.admin(victim, async |admin| {
                 admin.status().await?;
                 admin.ring().await?;

@@ -22,6 +22,8 @@ mod key;
 mod mutex;
 mod node;
 #[cfg(feature = "server")]
+mod overload;
+#[cfg(feature = "server")]
 mod random;
 #[cfg(feature = "tower")]
 mod rate_limit_headers;
@@ -60,6 +62,8 @@ pub(crate) use mutex::ShuttleMutex;
 #[cfg(feature = "server")]
 pub(crate) use node::{BootCounter, MAX_WEIGHT};
 pub(crate) use node::{MAX_KNOWN_NODES, NodeId};
+#[cfg(feature = "server")]
+pub(crate) use overload::{has_room, max_queue_wait};
 #[cfg(feature = "server")]
 pub(crate) use random::SplitMix64;
 #[cfg(feature = "tower")]

@@ -137,6 +137,14 @@ fn a_restored_node_replaces_itself_while_others_crash() {
 }
 
 #[test]
+fn a_full_queue_is_not_an_outage() {
+    let workloads = "--limit-types false --leases false";
+    assert_passes(&format!(
+        "--nodes 3 --faults full-queue --seed 0 {workloads}"
+    ));
+}
+
+#[test]
 fn a_seed_replays_exactly_with_or_without_a_trace() {
     let run = |arguments| assert_passes(&format!("--nodes 3 --faults kill,pause {arguments}"));
     let (traced, untraced) = (run("--seed 1 --trace"), run("--seed 1"));

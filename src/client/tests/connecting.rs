@@ -322,7 +322,7 @@ async fn reconnect_now_restarts_a_slow_attempt_only_once() {
     // Wait for longer than it took to abandon the first attempt.
     let soon = Duration::from_millis(500);
     let request = EncodedChecks::default().to_request(true);
-    let late = stream.request(&request, soon, std::future::pending());
+    let late = stream.request(&request, 1, soon, std::future::pending());
     late.await.unwrap_err();
     assert!(slow.await.is_ok(), "the second attempt was abandoned too");
 }

@@ -29,6 +29,8 @@ pub(crate) struct DeferredCheck<'a> {
     pub(crate) mode: CheckMode,
     /// Time left until the caller's deadline.
     pub(crate) timeout: Duration,
+    /// The checks that the caller has outstanding. See [`has_room`](crate::types::has_room).
+    pub(crate) load: usize,
 }
 
 /// The output of a task that decides deferred checks.

@@ -72,6 +72,8 @@ pub(super) struct ForwardRequest {
     /// The slot whose replicas can relay the request.
     pub(super) slot: Slot,
     pub(super) deadline: MonoTime,
+    /// The checks that the caller has outstanding.
+    pub(super) load: usize,
 }
 
 impl ForwardRequest {
@@ -245,12 +247,13 @@ impl Forwarder {
         &self,
         owner: Option<NodeId>,
         checks: usize,
+        load: usize,
     ) -> Option<BacklogPermit> {
         let mut retrying = self.retrying.lock();
         let backlog = retrying
             .entry(owner.unwrap_or(self.local_node))
             .or_insert_with(|| Arc::new(PeerBacklog::new(self.options.max_checks_per_owner)));
-        backlog.try_acquire(checks)
+        backlog.try_acquire(checks, load)
     }
 
     /// Records that `checks` have reached their deadline while waiting for `owner`, or for an
@@ -332,8 +335,8 @@ impl Forwarder {
                 continue;
             }
             match self.send(&self.relays, relay, request, moved()).await {
-                Ok(ResponseBody::Failed(WireError::Overloaded { .. } | WireError::Unavailable))
-                | Err(ForwardError::Overloaded | ForwardError::NotSent { .. }) => {}
+                Ok(ResponseBody::Failed(WireError::Unavailable))
+                | Err(ForwardError::NotSent { .. }) => {}
                 result => return Some(result),
             }
         }
@@ -351,7 +354,7 @@ impl Forwarder {
         let address = self.map.address(node);
         let client = pool.client(node, address.ok_or(ForwardError::NotSent { down_for })?);
         let (encoded, timeout) = (&request.encoded, request.remaining());
-        let result = client.request(encoded, timeout, moved).await;
+        let result = client.request(encoded, request.load, timeout, moved).await;
         if let Ok(_) | Err(ForwardError::InDoubt) = result {
             self.proxied
                 .fetch_add(encoded.checks() as u64, Ordering::Relaxed);

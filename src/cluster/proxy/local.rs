@@ -14,7 +14,7 @@ use crate::engine::{
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::runtime::spawn_blocking;
-use crate::types::Slot;
+use crate::types::{Slot, max_queue_wait};
 
 /// Blocking threads that read evicted keys at once: about what a disk serves well in parallel. The
 /// queue behind them is bounded by the server's in-flight limit.
@@ -45,6 +45,9 @@ pub(crate) trait LocalLimiter: GrantTracker + Debug + 'static {
     ) -> Option<(ResponseBody, Option<CommitBarrier>)>;
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult;
+
+    /// Counts a request that has found no room in a queue.
+    fn record_overload(&self);
 }
 
 impl LocalLimiter for Engine {
@@ -77,6 +80,10 @@ impl LocalLimiter for Engine {
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
         Self::owner_unreachable(self, request)
     }
+
+    fn record_overload(&self) {
+        self.counters().record_overload();
+    }
 }
 
 /// Runs the local limiter's disk reads on blocking threads, with a timeout.
@@ -101,7 +108,7 @@ impl LocalExecutor {
     /// Runs `work`, which may read from disk, on a blocking thread.
     ///
     /// # Errors
-    /// - [`WireError::Overloaded`] if it timed out before it started. Nothing was done.
+    /// - [`WireError::Overloaded`] if no thread became free soon enough. Nothing was done.
     /// - [`WireError::ResponseLost`] if it timed out afterwards. It may still complete.
     pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
@@ -115,7 +122,10 @@ impl LocalExecutor {
         // permit meanwhile. The `JoinSet` aborts it if the caller gives up before it starts.
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let permit = read_permits.acquire_owned().await;
+            let permit = read_permits.acquire_owned();
+            let permit = tokio::time::timeout(max_queue_wait(timeout), permit)
+                .await
+                .ok()?;
             set_started.store(true, Ordering::Release);
             spawn_blocking(move || {
                 let output = work(&*limiter);
@@ -123,10 +133,11 @@ impl LocalExecutor {
                 output
             })
             .await
+            .ok()
         });
         match tokio::time::timeout(timeout, task.join_next()).await {
-            Ok(Some(Ok(Ok(output)))) => Ok(output),
-            Err(_elapsed) if !started.load(Ordering::Acquire) => Err(WireError::Overloaded {
+            Ok(Some(Ok(Some(output)))) => Ok(output),
+            Ok(_) | Err(_) if !started.load(Ordering::Acquire) => Err(WireError::Overloaded {
                 retry_ms: READ_QUEUE_RETRY_MS,
             }),
             Ok(_) | Err(_) => Err(WireError::ResponseLost),

@@ -5,6 +5,7 @@
 //! | slot not served, `NotOwner`, `Unavailable`, not sent | no | retry |
 //! | connection lost, no response, `ResponseLost` | maybe | retry, except a refund or reset |
 //! | no quorum, unless it is the first attempt | no | retry |
+//! | a full queue here or at the owner | no | retry briefly, then `Overloaded` |
 //! | any other response | | pass it on |
 //!
 //! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
@@ -29,7 +30,7 @@ use crate::protocol::client::{RequestBody, ResponseBody};
 use crate::protocol::error::{Outage, WireError};
 use crate::routing::slot_map::SlotRoute;
 use crate::transport::Backoff;
-use crate::types::{MonoTime, NodeId, Slot};
+use crate::types::{MonoTime, NodeId, Slot, max_queue_wait};
 
 /// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over
 /// to the thread, and small enough to keep several reads in flight on a slow disk.
@@ -40,6 +41,11 @@ const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
 /// With less time left, a retry could be counted but its response would come too late.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(2);
+
+/// The longest pause before a request tries a full queue again.
+const MAX_QUEUE_BACKOFF: Duration = Duration::from_millis(20);
+
+const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
 
 /// Where the next attempt goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +79,8 @@ enum Outcome<T> {
     InDoubt,
     /// Not executed, and a retry cannot succeed in time.
     Hopeless,
+    /// Not executed, because a queue is full. `on_failure` does not apply: it is no outage.
+    Overloaded,
 }
 
 /// A request on its way to an owner.
@@ -83,16 +91,22 @@ struct Job<R> {
     hop: Hop,
     /// A little before the caller's deadline, so that the result still reaches it.
     deadline: MonoTime,
+    /// When the job stops waiting for room in a full queue. Set when it first meets one.
+    queue_deadline: Option<MonoTime>,
+    /// The checks that the caller has outstanding.
+    load: usize,
     backoff: Backoff,
 }
 
 impl<R: Request> Job<R> {
-    const fn new(request: R, parts: Vec<Part>, hop: Hop, deadline: MonoTime) -> Self {
+    const fn new(request: R, parts: Vec<Part>, hop: Hop, deadline: MonoTime, load: usize) -> Self {
         Self {
             request,
             parts,
             hop,
             deadline,
+            queue_deadline: None,
+            load,
             backoff: Backoff::up_to(MAX_BACKOFF),
         }
     }
@@ -109,6 +123,15 @@ impl<R: Request> Job<R> {
 
     fn remaining(&self) -> Duration {
         self.deadline.since(clock::mono_now())
+    }
+
+    /// Returns how much longer the job may wait for room in a queue that it has found full.
+    fn queue_time_left(&mut self) -> Duration {
+        let now = clock::mono_now();
+        let max_wait = max_queue_wait(self.remaining());
+        self.queue_deadline
+            .get_or_insert_with(|| now.plus(max_wait))
+            .since(now)
     }
 
     /// The same outcome for every part.
@@ -164,7 +187,7 @@ impl RetryLoop {
             }
             let mut request = Checks::new(check.mode);
             if request.push(check.request) {
-                let job = Job::new(request, vec![part], hop, deadline);
+                let job = Job::new(request, vec![part], hop, deadline, check.load);
                 jobs.push((destination, check.timeout, job));
             } else {
                 let reason = "the check is too large to forward".to_owned();
@@ -186,7 +209,13 @@ impl RetryLoop {
         hop: Hop,
     ) -> BoxedTask<ResponseBody> {
         let deadline = clock::mono_now().plus(with_margin(timeout));
-        let job = Job::new(Command::new(body), vec![Self::part(0, slot)], hop, deadline);
+        let job = Job::new(
+            Command::new(body),
+            vec![Self::part(0, slot)],
+            hop,
+            deadline,
+            1,
+        );
         let task = Arc::clone(self).run(job);
         Box::pin(async move {
             let (_, result) = task.await.results.pop().expect("one part is never split");
@@ -223,6 +252,9 @@ impl RetryLoop {
                 Destination::Unserved => job.all(|| Outcome::NotExecuted),
                 Destination::Nowhere => job.all(|| Outcome::Hopeless),
             };
+            let is_overloaded = outcomes
+                .iter()
+                .any(|outcome| matches!(outcome, Outcome::Overloaded));
             if let Some(results) = self.conclude(&mut job, outcomes) {
                 return results;
             }
@@ -231,13 +263,20 @@ impl RetryLoop {
                 Destination::Remote(owner) => Some(owner),
                 _ => None,
             };
-            let permit = permit.or_else(|| self.forwarder.admit_retry(owner, job.parts.len()));
+            let permit =
+                permit.or_else(|| self.forwarder.admit_retry(owner, job.parts.len(), job.load));
             let Some(_permit) = permit else {
-                return self.give_up(&job).into();
+                return self.shed(&job).into();
             };
-            let pause = job.backoff.next_delay().min(job.remaining());
+            let mut pause = job.backoff.next_delay().min(job.remaining());
+            if is_overloaded {
+                pause = pause.min(MAX_QUEUE_BACKOFF).min(job.queue_time_left());
+            }
             drop(tokio::time::timeout(pause, self.moved(&job.parts, destination)).await);
             if job.remaining() < MIN_RETRY_TIME {
+                if is_overloaded {
+                    return self.shed(&job).into();
+                }
                 self.forwarder.record_timeout(owner, job.parts.len());
                 return self.give_up(&job).into();
             }
@@ -289,6 +328,11 @@ impl RetryLoop {
     ) -> Option<DeferredResults<R::Response>> {
         let mut results = Vec::with_capacity(outcomes.len());
         let (mut retry, mut failed) = (Vec::new(), Vec::new());
+        let mut shed = Vec::new();
+        let is_overloaded = outcomes
+            .iter()
+            .any(|outcome| matches!(outcome, Outcome::Overloaded));
+        let may_queue = is_overloaded && !job.queue_time_left().is_zero();
         for (position, (part, outcome)) in job.parts.iter_mut().zip(outcomes).enumerate() {
             let is_retry = std::mem::replace(&mut part.is_retry, true);
             match outcome {
@@ -300,12 +344,12 @@ impl RetryLoop {
                 // After an attempt that may have taken effect, no error may claim that none did.
                 // That includes a settlement that finds its reservation closed.
                 Outcome::Final(Err(
-                    WireError::Overloaded { .. }
-                    | WireError::CountsUnavailable { .. }
-                    | WireError::UnknownReservation,
+                    WireError::CountsUnavailable { .. } | WireError::UnknownReservation,
                 )) if part.in_doubt => failed.push(position),
                 Outcome::Final(result) => results.push((part.index, result)),
                 Outcome::NotExecuted => retry.push(position),
+                Outcome::Overloaded if may_queue => retry.push(position),
+                Outcome::Overloaded => shed.push(position),
                 Outcome::Hopeless => failed.push(position),
                 Outcome::InDoubt => {
                     let side_effect = job.request.side_effect();
@@ -321,11 +365,26 @@ impl RetryLoop {
             return None;
         }
         results.extend(job.select(&failed).iter().flat_map(|job| self.give_up(job)));
+        results.extend(job.select(&shed).iter().flat_map(|job| self.shed(job)));
         let remaining = job.select(&retry).map(|job| self.task(job));
         Some(DeferredResults {
             results,
             remaining: remaining.into_iter().collect(),
         })
+    }
+
+    /// Fails a job that has found no room in a queue.
+    fn shed<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
+        self.local.limiter().record_overload();
+        let result = |part: &Part| {
+            let error = if part.in_doubt {
+                WireError::ResponseLost
+            } else {
+                OVERLOADED
+            };
+            (part.index, Err(error))
+        };
+        job.parts.iter().map(result).collect()
     }
 
     fn give_up<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
@@ -355,12 +414,17 @@ impl RetryLoop {
             encoded: job.request.encode(),
             slot: parts[0].slot,
             deadline: job.deadline,
+            load: job.load,
         };
         let moved = || self.moved(parts, Destination::Remote(owner));
         let mut response = forwarder.forward(owner, &request, moved()).await;
-        if let Err(ForwardError::NotSent { .. }) = response {
-            *permit = forwarder.admit_retry(Some(owner), parts.len());
+        if let Err(ForwardError::NotSent { down_for }) = response {
+            *permit = forwarder.admit_retry(Some(owner), parts.len(), job.load);
             if permit.is_none() {
+                // Only a failed connection attempt shows that the queue is full due to an outage.
+                if down_for.is_none() {
+                    return job.all(|| Outcome::Overloaded);
+                }
                 forwarder.log_unreachable(owner, parts.len());
                 return job.all(|| Outcome::Hopeless);
             }
@@ -373,7 +437,7 @@ impl RetryLoop {
         let results = match response {
             Ok(ResponseBody::Failed(error)) => parts.iter().map(|_| Err(error.clone())).collect(),
             Ok(body) => R::decode_response(body),
-            Err(ForwardError::Overloaded) => return job.all(|| Outcome::Hopeless),
+            Err(ForwardError::Overloaded) => return job.all(|| Outcome::Overloaded),
             Err(ForwardError::InDoubt) => return job.all(|| Outcome::InDoubt),
             Err(ForwardError::NotSent { down_for: None }) => {
                 return job.all(|| Outcome::NotExecuted);
@@ -404,6 +468,7 @@ impl RetryLoop {
                 }
                 Err(WireError::Unavailable | WireError::DeadlineExceeded) => Outcome::NotExecuted,
                 Err(WireError::ResponseLost) => Outcome::InDoubt,
+                Err(WireError::Overloaded { .. }) => Outcome::Overloaded,
                 result => Outcome::Final(result),
             })
             .collect()
@@ -420,7 +485,11 @@ impl RetryLoop {
             executed = match self.local.run_blocking(job.remaining(), load).await {
                 Ok(executed) => executed,
                 Err(WireError::ResponseLost) => return job.all(|| Outcome::InDoubt),
-                Err(error) => return job.all(|| Outcome::Final(Err(error.clone()))),
+                // The job has already waited for a thread.
+                Err(_) => {
+                    let shed = self.shed(job).into_iter();
+                    return shed.map(|(_, result)| Outcome::Final(result)).collect();
+                }
             };
         }
         let barriers: Vec<_> = executed.iter().flatten().filter_map(R::barrier).collect();

@@ -227,7 +227,13 @@ impl RequestBatch {
             return Err(WireError::DeadlineExceeded);
         }
         let admission = self.dispatcher.admission();
-        if in_flight >= admission.limits().max_in_flight || !admission.has_capacity() {
+        // A peer's stream carries the requests of many callers.
+        let load = if self.hop == Hop::Client {
+            in_flight
+        } else {
+            1
+        };
+        if in_flight >= admission.limits().max_in_flight || !admission.has_capacity(load) {
             return Err(self.dispatcher.reject_overloaded());
         }
         Ok(Duration::from_millis(timeout_ms))
@@ -319,6 +325,10 @@ impl RequestBatch {
             if indices.is_empty() && !is_slow {
                 return true;
             }
+            let load = match self.hop {
+                Hop::Client => pending.in_flight() + range.len(),
+                Hop::Relayed | Hop::Forwarded => range.len(),
+            };
             let key = pending.push_checks(
                 id,
                 request.policies.clone(),
@@ -333,6 +343,7 @@ impl RequestBatch {
                     request: &checks[index],
                     mode,
                     timeout,
+                    load,
                 });
             }
             false

@@ -263,7 +263,7 @@ impl PendingResponses {
         arrived: MonoTime,
     ) -> Result<(), WireError> {
         let admission = self.dispatcher.admission();
-        if !admission.can_defer() {
+        if !admission.can_defer(1) {
             return Err(self.dispatcher.reject_overloaded());
         }
         let permit = Some(admission.track_deferred(1));
@@ -363,7 +363,7 @@ impl PendingResponses {
     /// is safe only while the node can afford to buffer more decisions.
     pub(super) fn encode_early(&mut self, output: &mut Vec<u8>) {
         let keys = mem::take(&mut self.partly_ready);
-        if !self.dispatcher.admission().can_defer() {
+        if !self.dispatcher.admission().can_defer(1) {
             return;
         }
         for key in keys {

@@ -238,7 +238,7 @@ async fn each_deferred_check_holds_a_permit_until_it_is_decided() {
     assert_eq!(limits(&other.response().await), [1]);
 
     node.backend.open_gate("q");
-    while !node.server.dispatcher().admission().can_defer() {
+    while !node.server.dispatcher().admission().can_defer(1) {
         tokio::task::yield_now().await;
     }
     other
@@ -260,11 +260,11 @@ async fn decisions_buffered_behind_a_deferred_check_are_limited() {
     policies[0] = "deferred";
     client.send_frames(&[check(1, &policies)]).await;
     node.backend.wait_for_batch(policies.len()).await;
-    assert!(!admission.can_defer());
+    assert!(!admission.can_defer(1));
 
     node.backend.open_gate("k");
     assert_eq!(limits(&client.response().await).len(), policies.len());
-    assert!(admission.can_defer());
+    assert!(admission.can_defer(1));
 }
 
 #[tokio::test]

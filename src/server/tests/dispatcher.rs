@@ -154,24 +154,20 @@ async fn deferral_limit_rejects_only_deferred_checks() {
     let checks = [single_check("deferred", "k"), single_check("free", "k")];
     let mut first = Box::pin(dispatcher.decide(&checks[..1], CheckMode::Consume, LONG));
     assert_eq!(try_now(&mut first).await, None);
-    let second = try_now(Box::pin(dispatcher.decide(
-        &checks,
-        CheckMode::Consume,
-        LONG,
-    )))
-    .await;
+    let brief = Duration::from_millis(20);
+    let second = dispatcher.decide(&checks, CheckMode::Consume, brief).await;
     assert!(matches!(
-        second.unwrap()[..],
+        second[..],
         [Err(WireError::Overloaded { .. }), Ok(_)]
     ));
     let cancel = RequestBody::Cancel {
         target: single_check("free", "k").target,
         reservation: 1,
     };
-    let cancelled = try_now(Box::pin(dispatcher.command(&cancel, LONG))).await;
+    let cancelled = dispatcher.command(&cancel, brief).await;
     assert!(matches!(
         cancelled,
-        Some(ResponseBody::Failed(WireError::Overloaded { .. }))
+        ResponseBody::Failed(WireError::Overloaded { .. })
     ));
     backend.open_gate("k");
     assert!(first.await[0].is_ok());
@@ -188,9 +184,9 @@ async fn buffered_decisions_are_counted_until_the_call_is_dropped() {
     checks[0] = single_check("deferred", "k");
     let mut deciding = Box::pin(dispatcher.decide(&checks, CheckMode::Consume, LONG));
     assert_eq!(try_now(&mut deciding).await, None);
-    assert!(!dispatcher.admission().can_defer());
+    assert!(!dispatcher.admission().can_defer(1));
     drop(deciding);
-    assert!(dispatcher.admission().can_defer());
+    assert!(dispatcher.admission().can_defer(1));
 }
 
 #[tokio::test]

@@ -139,10 +139,10 @@ async fn durable_responses_free_capacity_even_if_the_client_does_not_read() {
     }
     let admission = node.server.dispatcher().admission();
     let _other_permit = admission.track_in_flight(1);
-    assert!(!admission.has_capacity());
+    assert!(!admission.has_capacity(1));
     node.backend.update_progress(|progress| progress.synced = 1);
     let capacity_freed = async {
-        while !admission.has_capacity() {
+        while !admission.has_capacity(1) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

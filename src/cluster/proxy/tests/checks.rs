@@ -172,28 +172,48 @@ async fn a_forwarded_check_is_never_forwarded_again() {
 }
 
 #[tokio::test]
-async fn a_full_queue_is_an_outage_of_only_that_owners_keys() {
-    let cluster = Cluster::with_owners(3, ProxyOptions::default());
+async fn a_burst_on_a_policy_that_fails_open_is_decided_by_its_owner() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let one = cluster.node(1);
+    let batch = vec![request("open", "20:hot"); 1024];
+    // The burst arrives before the nodes are connected, and fills both queues.
+    let burst = (0..24).map(|_| one.decide_all(&batch, CheckMode::Consume, LONG, Hop::Client));
+    let other = one.decide(&["20:other"], LONG, Hop::Client);
+    let (burst, other) = futures_util::future::join(join_all(burst), other).await;
+    assert_eq!(other, [granted("20:other", WireSource::Proxied)]);
+    let grant = granted("20:hot", WireSource::Proxied);
+    let (allowed, refused): (Vec<_>, Vec<_>) =
+        burst.iter().flatten().partition(|result| **result == grant);
+    assert!(!refused.is_empty() && refused.into_iter().all(is_overloaded));
+    let counted = cluster.node(2).limiter.counted("20:hot");
+    assert_eq!(allowed.len(), counted as usize);
+    assert!(*one.limiter.overloads.lock() > 0);
+}
+
+#[tokio::test]
+async fn a_check_waits_for_room_and_is_otherwise_overloaded() {
+    let options = ProxyOptions {
+        max_checks_per_owner: 1,
+        ..ProxyOptions::default()
+    };
+    let cluster = Cluster::with_owners(2, options);
     let one = cluster.node(1);
     one.connect("20:first").await;
-    let keys: Vec<String> = (0..9 * 1024).map(|n| format!("20:{n}")).collect();
-    let requests: Vec<_> = keys.iter().map(|key| request("held", key)).collect();
-    let all = one.decide_all(&requests, CheckMode::Consume, LONG, Hop::Client);
-    let release = async {
-        while cluster.node(2).limiter.total_counted() == 0 {
-            tokio::task::yield_now().await;
-        }
-        let other = one.decide(&["30:x"], LONG, Hop::Client).await;
-        assert_eq!(other, [granted("30:x", WireSource::Proxied)]);
-        cluster.node(2).limiter.release();
+    let held = [request("held", "20:a")];
+    let open = [request("open", "20:b")];
+    let first = one.decide_all(&held, CheckMode::Consume, LONG, Hop::Client);
+    let others = async {
+        let shed = one
+            .decide_all(&open, CheckMode::Consume, SHORT, Hop::Client)
+            .await;
+        assert!(is_overloaded(&shed[0]), "{shed:?}");
+        let waiting = one.decide_all(&open, CheckMode::Consume, LONG, Hop::Client);
+        let release = async { cluster.node(2).limiter.release() };
+        futures_util::future::join(waiting, release).await.0
     };
-    let (results, ()) = tokio::join!(all, release);
-    let rejected = results
-        .iter()
-        .filter(|answer| **answer == UNAVAILABLE)
-        .count();
-    assert_eq!(rejected, 1024);
-    assert_eq!(cluster.node(2).limiter.total_counted(), 8 * 1024);
+    let (_, waited) = futures_util::future::join(first, others).await;
+    assert_eq!(waited, [granted("20:b", WireSource::Proxied)]);
+    assert_eq!(*one.limiter.overloads.lock(), 1);
 }
 
 #[tokio::test]
@@ -216,13 +236,19 @@ async fn an_unresponsive_owner_leaves_capacity_for_the_others() {
     let other = async {
         let requests = [request("free", "30:x")];
         let results = dispatcher.decide(&requests, CheckMode::Consume, LONG).await;
+        // The waiting room holds as many again, and the rest is shed.
         cluster.node(2).limiter.release();
         results
     };
     let (silent, other) = tokio::join!(silent, other);
     assert_eq!(other, [granted("30:x", WireSource::Proxied)]);
     let waited = silent.iter().filter(|results| results[0].is_ok());
-    assert_eq!(waited.count(), 4, "an eighth of the in-flight limit");
+    assert!((4..=8).contains(&waited.count()), "{silent:?}");
+    assert!(
+        silent
+            .iter()
+            .all(|results| results[0].is_ok() || is_overloaded(&results[0]))
+    );
 }
 
 #[tokio::test]
@@ -243,11 +269,11 @@ async fn all_workers_share_one_queue_limit_per_owner() {
                 encoded: EncodedChecks::default().to_request(true),
                 slot: Slot::new(20).unwrap(),
                 deadline: clock::mono_now().plus(Duration::from_secs(2)),
+                load: 1,
             };
             let answer = runtime.block_on(forwarder.forward(NodeId(2), &request, pending()));
             // It is rejected before its deadline, and before this worker has connected.
-            answer == Err(ForwardError::NotSent { down_for: None })
-                && clock::mono_now() < request.deadline
+            answer == Err(ForwardError::Overloaded) && clock::mono_now() < request.deadline
         };
         assert!(std::thread::spawn(send_another).join().unwrap());
         cluster.node(2).limiter.release();

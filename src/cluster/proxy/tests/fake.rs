@@ -43,6 +43,7 @@ pub(super) struct FakeLimiter {
     /// The number of checks in each blocking read; 1 for a command.
     pub(super) read_sizes: Mutex<Vec<usize>>,
     pub(super) late_errors: Mutex<usize>,
+    pub(super) overloads: Mutex<usize>,
     gate: Gate,
 }
 
@@ -216,6 +217,10 @@ impl LocalLimiter for FakeLimiter {
             _ => ResponseBody::Done,
         };
         Some((body, self.wait(target)))
+    }
+
+    fn record_overload(&self) {
+        *self.overloads.lock() += 1;
     }
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {

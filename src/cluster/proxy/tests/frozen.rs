@@ -84,6 +84,7 @@ async fn a_frozen_slot_delays_no_other_key() {
         request,
         mode: CheckMode::Consume,
         timeout: LONG,
+        load: 2,
     });
     let tasks = one.backend.defer(&deferred_checks, Hop::Client);
     let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();

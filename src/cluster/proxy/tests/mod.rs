@@ -198,6 +198,7 @@ impl Node {
                 request,
                 mode,
                 timeout,
+                load: requests.len(),
             })
             .collect();
         let tasks = self.backend.defer(&deferred_checks, hop);

@@ -1,0 +1,43 @@
+//! A burst on a policy that fails open, which fills the queue from one node to the key's owner.
+
+use futures_util::future::{join, join_all};
+
+use super::recorder;
+use super::world::World;
+use crate::client::Routing;
+use crate::{Check, Decision};
+
+/// The `max_in_flight` of runs with bursts. It allows 128 checks per owner.
+pub(super) const MAX_IN_FLIGHT: usize = 1024;
+
+const BATCHES: usize = 6;
+const BATCH_SIZE: usize = 64;
+
+/// Sends the burst, and a check of another caller. If the cluster `is_healthy`, no check may be
+/// allowed uncounted, and the other caller must get a decision.
+pub(super) fn start(world: &World, is_healthy: bool) {
+    let builders = [(); 2].map(|()| world.client().routing(Routing::NonOwners));
+    world.spawn(async move {
+        let [Ok(flooder), Ok(bystander)] = builders.map(crate::ClientBuilder::connect_lazy) else {
+            unreachable!("the options are valid");
+        };
+        let batch = || vec![Check::new("lenient", "burst"); BATCH_SIZE];
+        let burst = join_all((0..BATCHES).map(|_| flooder.check_batch(batch())));
+        let other = bystander.check("scratch", "burst").into_future();
+        let (results, other) = join(burst, other).await;
+        if !is_healthy {
+            return;
+        }
+        if results
+            .iter()
+            .flatten()
+            .flatten()
+            .any(Decision::is_degraded)
+        {
+            recorder::violation("overload is not an outage", "a check was allowed uncounted");
+        }
+        if let Err(error) = other {
+            recorder::violation("a burst fails no other caller", error);
+        }
+    });
+}
