@@ -62,6 +62,9 @@ static_resources:
     - name: limiter
       type: STATIC
       connect_timeout: 0.25s
+      # By default Envoy fails all calls beyond 1,024 at a time, and then allows their requests.
+      circuit_breakers:
+        thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000 }]
       # gRPC, without TLS.
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:

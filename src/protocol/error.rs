@@ -170,6 +170,18 @@ impl WireError {
         )
     }
 
+    /// Returns whether a caller that fails open may allow its request after this error.
+    ///
+    /// That is so only if this node is out of service, and the policy's `on_failure` was never
+    /// consulted. Any other error must not switch off a limit, because an end user may be able to
+    /// provoke it, as by a burst. Envoy gets those as a marked `OVER_LIMIT`.
+    pub const fn may_fail_open(&self) -> bool {
+        matches!(
+            self,
+            Self::Unavailable | Self::NotOwner { .. } | Self::DeadlineExceeded
+        )
+    }
+
     /// Returns how long the node asks the caller to wait before retrying, if it says.
     pub const fn retry_after_ms(&self) -> Option<u64> {
         if let Self::CountsUnavailable { retry_ms, .. } = self {

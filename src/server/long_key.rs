@@ -1,5 +1,5 @@
 //! Keys that callers do not choose, such as header values, may exceed [`MAX_KEY_BYTES`]. They are
-//! counted under their hash.
+//! counted under their hash. They may also contain any bytes, which are escaped.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -15,6 +15,23 @@ pub(super) fn shorten(key: Cow<'_, str>) -> Cow<'_, str> {
     } else {
         key
     }
+}
+
+/// Returns `bytes` as text, with each byte that is not valid UTF-8 written as in `%FF`.
+///
+/// The rest is kept, so that `/login?` followed by such a byte still matches a rule for `/login*`.
+pub(super) fn escape_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
+    if let Ok(text) = std::str::from_utf8(bytes) {
+        return text.into();
+    }
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        for byte in chunk.invalid() {
+            write!(text, "%{byte:02X}").expect("writing to a String cannot fail");
+        }
+    }
+    text.into()
 }
 
 /// Returns `prefix` followed by the SHA-256 of `text` in hexadecimal.

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
+use tonic::server::Grpc;
+use tonic::{Code, Status, Streaming};
+use tonic_prost::ProstCodec;
 
 use crate::api::OwnedTarget;
 use crate::engine::{CheckMode, CheckResult};
@@ -53,6 +55,28 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 pub(super) fn decision_deadline(now: MonoTime, timeout: Duration) -> MonoTime {
     let margin = (timeout / 10).min(MAX_RESPONSE_MARGIN);
     now.plus(timeout.saturating_sub(margin))
+}
+
+pub(super) fn codec<Resp, Req>() -> Grpc<ProstCodec<Resp, Req>>
+where
+    Resp: prost::Message + 'static,
+    Req: prost::Message + Default + 'static,
+{
+    Grpc::new(ProstCodec::default()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// Reads the message of a unary call. If tonic did that, it would answer an oversized message with
+/// an error, and the caller might fail open.
+pub(super) async fn read_message<T>(
+    mut stream: Streaming<T>,
+    dispatcher: &Dispatcher,
+) -> Result<T, Status> {
+    let message = stream.message().await.inspect_err(|status| {
+        if status.code() == Code::ResourceExhausted {
+            dispatcher.backend().record_overload();
+        }
+    })?;
+    message.ok_or_else(|| Status::invalid_argument("the call has no message"))
 }
 
 /// Waits until readiness is known, and returns it.

@@ -1,15 +1,18 @@
 //! What the JSON forms of the Envoy and Gubernator services have in common.
 
+use std::fmt;
 use std::str::FromStr;
 
 use axum::Json;
 use axum::extract::rejection::BytesRejection;
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
-use tonic::{Code, Status};
+use serde::de::Visitor;
+use serde::{Deserialize, Deserializer, Serialize};
+use tonic::Status;
 
 use super::call::MAX_MESSAGE_BYTES;
+use crate::server::long_key::escape_invalid_utf8;
 
 /// An integer or an enum, which protobuf's JSON mapping allows in both forms.
 #[derive(Debug, Deserialize)]
@@ -29,19 +32,43 @@ impl NumberOrString {
     }
 }
 
-pub(super) fn body_error(rejection: BytesRejection) -> Response {
-    let http_status = rejection.status();
-    if http_status == StatusCode::PAYLOAD_TOO_LARGE {
-        let message = format!("the body exceeds {MAX_MESSAGE_BYTES} bytes; split the request");
-        return gateway_error(http_status, &Status::out_of_range(message));
+/// A JSON string, which may contain invalid UTF-8 and unpaired surrogates.
+#[derive(Debug, Default)]
+pub(super) struct RawString(pub(super) Vec<u8>);
+
+impl RawString {
+    pub(super) fn into_text(self) -> String {
+        escape_invalid_utf8(&self.0).into_owned()
     }
-    let status = Status::from_error(rejection.into());
-    let http_status = match status.code() {
-        Code::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
-        Code::ResourceExhausted => StatusCode::SERVICE_UNAVAILABLE,
-        _ => http_status,
-    };
-    gateway_error(http_status, &status)
+}
+
+impl<'de> Deserialize<'de> for RawString {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_bytes(RawStringVisitor)
+    }
+}
+
+struct RawStringVisitor;
+
+impl Visitor<'_> for RawStringVisitor {
+    type Value = RawString;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_bytes<E>(self, bytes: &[u8]) -> Result<RawString, E> {
+        Ok(RawString(bytes.to_vec()))
+    }
+}
+
+/// Says why a body could not be received.
+pub(super) fn body_error(rejection: BytesRejection) -> Status {
+    if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
+        let message = format!("the body exceeds {MAX_MESSAGE_BYTES} bytes; split the request");
+        return Status::out_of_range(message);
+    }
+    Status::from_error(rejection.into())
 }
 
 /// Renders a gRPC status as grpc-gateway does.

@@ -5,6 +5,7 @@
 
 mod call;
 mod envoy;
+mod failures;
 mod gateway;
 mod gubernator;
 #[cfg(test)]
@@ -22,7 +23,6 @@ use axum::extract::Request;
 use axum::middleware::map_request;
 use axum::response::Response;
 use bytes::Bytes;
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitServiceServer;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
@@ -82,11 +82,11 @@ pub(super) struct GrpcSetup {
 
 /// Builds the router. It has no fallback, so that it can be merged into one that does.
 pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
+    let failures = Arc::clone(&setup.envoy.failures);
     let envoy = EnvoyService::new(dispatcher.for_frontend(Frontend::Envoy), setup.envoy);
     let envoy = Arc::new(envoy);
-    let envoy_json = envoy::json_routes(envoy.clone(), setup.ready.clone());
-    let envoy =
-        RateLimitServiceServer::from_arc(envoy).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let envoy_json = envoy::json_routes(Arc::clone(&envoy), setup.ready.clone());
+    let envoy_grpc = envoy::grpc_routes(envoy);
     let health = HealthService {
         ready: setup.ready.clone(),
     };
@@ -95,10 +95,12 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
         dispatcher.for_frontend(Frontend::Gubernator),
         setup.ready,
         setup.wall_ms,
+        Arc::clone(&failures),
     );
     let limiter = Arc::new(MessageLimiter::new(setup.message_timeout));
     let guard = map_request(move |mut request: Request| {
         let limiter = Arc::clone(&limiter);
+        let failures = Arc::clone(&failures);
         let authenticated = authenticate(&setup.auth, &mut request);
         async move {
             // Prevents cross-site request forgery. These routes accept a POST of any content type,
@@ -108,19 +110,28 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
                 let status = Status::permission_denied(
                     "requests from web pages are not allowed; remove the Origin header",
                 );
+                failures.record_error(&status);
                 return Err(gateway_error(StatusCode::FORBIDDEN, &status));
             }
-            authenticated.map_err(|error| unauthenticated(&request, error))?;
+            if let Err(error) = authenticated {
+                let status = Status::from(error);
+                failures.record_error(&status);
+                return Err(unauthenticated(&request, status));
+            }
             Ok(limiter.limit(request))
         }
     });
     // `Routes::default()` would add a fallback.
-    Routes::from(gubernator.json_gateway().merge(envoy_json))
-        .add_service(envoy)
-        .add_service(health)
-        .add_service(gubernator)
-        .into_axum_router()
-        .route_layer(guard)
+    Routes::from(
+        gubernator
+            .json_gateway()
+            .merge(envoy_json)
+            .merge(envoy_grpc),
+    )
+    .add_service(health)
+    .add_service(gubernator)
+    .into_axum_router()
+    .route_layer(guard)
 }
 
 /// Stores the request's [`Caller`](super::auth::Caller) in its extensions, unless it is a health
@@ -135,8 +146,7 @@ fn authenticate(auth: &Authenticator, request: &mut Request) -> Result<(), Acces
 }
 
 /// Responds in gRPC or in JSON, whichever the request uses.
-fn unauthenticated(request: &Request, error: AccessError) -> Response {
-    let status = Status::from(error);
+fn unauthenticated(request: &Request, status: Status) -> Response {
     let content_type = request.headers().get(CONTENT_TYPE);
     if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
         return status.into_http();

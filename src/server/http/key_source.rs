@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use super::problem::{ApiError, Problem};
 use super::request::bad_request;
 use crate::policy::address::parse_address;
-use crate::server::long_key::shorten;
+use crate::server::long_key::{escape_invalid_utf8, shorten};
 use crate::types::KeyFrom;
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -125,16 +125,16 @@ impl KeySource {
     /// Keeps the sources of a list apart, so that nobody can use up the budget of another's address
     /// by sending it as an API key. Addresses belong to the last source and all other values to the
     /// first. A value from elsewhere is qualified with the name of its header.
-    fn qualify<'a>(&self, index: usize, name: &HeaderName, value: &'a str) -> Cow<'a, str> {
+    fn qualify<'a>(&self, index: usize, name: &HeaderName, value: Cow<'a, str>) -> Cow<'a, str> {
         let last = self.sources.len() - 1;
         let is_plain = last == 0
-            || if resembles_address(value) {
+            || if resembles_address(&value) {
                 index == last
             } else {
                 index == 0 && !value.starts_with(QUALIFIED_PREFIX)
             };
         if is_plain {
-            value.into()
+            value
         } else {
             format!("{QUALIFIED_PREFIX}{name}:{value}").into()
         }
@@ -175,14 +175,13 @@ impl KeySource {
 fn single_value<'a>(
     headers: &'a (impl HeaderLookup + ?Sized),
     name: &HeaderName,
-) -> Result<Option<&'a str>, ApiError> {
+) -> Result<Option<Cow<'a, str>>, ApiError> {
     let mut values = headers.values(name);
     let value = values.next().unwrap_or_default().trim_ascii();
     if values.next().is_some() {
         return Err(bad_request(format!("duplicate key header {name}")));
     }
-    let value = std::str::from_utf8(value)
-        .map_err(|_| bad_request(format!("the key header {name} must be UTF-8")))?;
+    let value = escape_invalid_utf8(value);
     Ok(Some(value).filter(|value| !value.is_empty()))
 }
 
@@ -346,7 +345,7 @@ mod tests {
             (&[], Err(Problem::KeyEmpty)),
             (&[b""], Err(Problem::KeyEmpty)),
             (&[b"a", b"b"], Err(Problem::BadRequest)),
-            (&[b"\xff"], Err(Problem::BadRequest)),
+            (&[b"a\xff"], Ok("a%FF")),
         ];
         for &(values, expected) in cases {
             let headers: Vec<_> = values.iter().map(|value| ("X-Api-Key", value)).collect();

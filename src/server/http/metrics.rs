@@ -331,6 +331,10 @@ fn write_http(out: &mut MetricWriter<'_>, http: &HttpCounters) -> fmt::Result {
 
 #[rustfmt::skip]
 fn write_envoy(out: &mut MetricWriter<'_>, envoy: &EnvoyCounters) -> fmt::Result {
+    out.counter("ratelimit_grpc_refusals", envoy.failures.refusals(),
+        "Envoy requests and Gubernator items that could not be decided, as under overload, and got a marked OVER_LIMIT.")?;
+    out.counter("ratelimit_grpc_errors", envoy.failures.errors(),
+        "Envoy and Gubernator calls that ended in an error, after which the caller may have failed open.")?;
     out.counter("ratelimit_envoy_unknown_domain_requests", envoy.unknown_domains(),
         "Envoy requests for a domain without rules. They are allowed.")?;
     out.counter("ratelimit_envoy_unmatched_descriptors", envoy.unmatched_descriptors(),

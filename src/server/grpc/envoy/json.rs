@@ -15,7 +15,7 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescript
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
     Entry, RateLimitOverride,
 };
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService as _;
 use envoy_types::pb::envoy::service::ratelimit::v3::{
     RateLimitRequest, RateLimitResponse, rate_limit_response,
 };
@@ -30,12 +30,13 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
+use super::EnvoyService;
 use crate::protocol::object::Object;
 use crate::server::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
-use crate::server::grpc::gateway::{NumberOrString, body_error, gateway_error};
+use crate::server::grpc::gateway::{NumberOrString, RawString, body_error, gateway_error};
 
 pub(in crate::server::grpc) fn json_routes(
-    service: Arc<dyn RateLimitService>,
+    service: Arc<EnvoyService>,
     ready: watch::Receiver<Option<bool>>,
 ) -> Router {
     Router::new()
@@ -53,34 +54,47 @@ async fn health_check(State(ready): State<watch::Receiver<Option<bool>>>) -> Res
 }
 
 async fn should_rate_limit(
-    State(service): State<Arc<dyn RateLimitService>>,
+    State(service): State<Arc<EnvoyService>>,
     head: Parts,
     body: Result<Bytes, BytesRejection>,
 ) -> Response {
-    let message = match body.map(|body| parse_request(&body)) {
-        Ok(Ok(message)) => message,
-        Ok(Err(status)) => return error_response(&status),
-        Err(rejection) => return body_error(rejection),
+    let body = match body {
+        Ok(body) => body,
+        Err(rejection) => return json_response(&service.refuse(0, &body_error(rejection))),
+    };
+    let json = match serde_json::from_slice(&body) {
+        Ok(Object(json)) => json,
+        Err(error) => {
+            service.counters.failures.record_invalid_json();
+            return error_response(&Status::invalid_argument(error.to_string()));
+        }
+    };
+    // A number that is out of range may come from an end user, as a size does.
+    let message = match to_message(json) {
+        Ok(message) => message,
+        Err(status) => return json_response(&service.refuse(0, &status)),
     };
     let metadata = MetadataMap::from_headers(head.headers);
     let request = Request::from_parts(metadata, head.extensions, message);
-    let response = match service.should_rate_limit(request).await {
-        Ok(response) => response.into_inner(),
-        Err(status) => return error_response(&status),
-    };
+    match service.should_rate_limit(request).await {
+        Ok(response) => json_response(response.get_ref()),
+        Err(status) => error_response(&status),
+    }
+}
+
+fn json_response(response: &RateLimitResponse) -> Response {
     let http_status = if response.overall_code() == rate_limit_response::Code::OverLimit {
         StatusCode::TOO_MANY_REQUESTS
     } else {
         StatusCode::OK
     };
-    (http_status, Json(response_json(&response))).into_response()
+    (http_status, Json(response_json(response))).into_response()
 }
 
 /// envoyproxy/ratelimit responds with 400 to every failure. Here that is only for a bad request.
 fn error_response(status: &Status) -> Response {
     let http_status = match status.code() {
-        Code::InvalidArgument | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::InvalidArgument => StatusCode::BAD_REQUEST,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     gateway_error(http_status, status)
@@ -109,8 +123,8 @@ struct JsonDescriptor {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct JsonEntry {
-    key: Option<String>,
-    value: Option<String>,
+    key: Option<RawString>,
+    value: Option<RawString>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -121,9 +135,7 @@ struct JsonLimit {
     unit: Option<NumberOrString>,
 }
 
-fn parse_request(body: &[u8]) -> Result<RateLimitRequest, Status> {
-    let Object::<JsonRequest>(request) = serde_json::from_slice(body)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+fn to_message(request: JsonRequest) -> Result<RateLimitRequest, Status> {
     let descriptors = request.descriptors.into_iter().flatten();
     Ok(RateLimitRequest {
         domain: request.domain.unwrap_or_default(),
@@ -134,8 +146,8 @@ fn parse_request(body: &[u8]) -> Result<RateLimitRequest, Status> {
 
 fn descriptor(Object(json): Object<JsonDescriptor>) -> Result<RateLimitDescriptor, Status> {
     let entry = |Object(entry): Object<JsonEntry>| Entry {
-        key: entry.key.unwrap_or_default(),
-        value: entry.value.unwrap_or_default(),
+        key: entry.key.unwrap_or_default().into_text(),
+        value: entry.value.unwrap_or_default().into_text(),
     };
     Ok(RateLimitDescriptor {
         entries: json.entries.into_iter().flatten().map(entry).collect(),

@@ -12,6 +12,7 @@
 //!    would be refunded instead.
 
 mod json;
+mod proto;
 mod response;
 #[cfg(test)]
 pub(super) mod tests;
@@ -32,8 +33,13 @@ use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
 pub(super) use self::json::json_routes;
-use self::response::{DAY_MS, DescriptorOutcome, build_response, is_degraded, is_over_limit};
+pub(super) use self::proto::grpc_routes;
+use self::response::{
+    DAY_MS, DescriptorOutcome, build_refusal, build_response, is_degraded, is_over_limit,
+    is_refusal,
+};
 use super::call::{GrpcCheck, call_timeout, decision_deadline, to_status};
+use super::failures::Failures;
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::RawLimit;
 use crate::policy::address::Ipv6Prefix;
@@ -51,6 +57,8 @@ const MAX_LOGGED_DOMAIN_CHARS: usize = 64;
 /// Counts the requests and descriptors that no policy decides.
 #[derive(Debug, Default)]
 pub(crate) struct EnvoyCounters {
+    /// Shared with the Gubernator service.
+    pub(crate) failures: Arc<Failures>,
     unknown_domains: AtomicU64,
     unmatched_descriptors: AtomicU64,
     blocked_descriptors: AtomicU64,
@@ -90,7 +98,6 @@ pub(super) struct EnvoyService {
     counters: Arc<EnvoyCounters>,
     unknown_domain_log: Mutex<LogThrottle>,
     unmatched_log: Mutex<LogThrottle>,
-    concurrency_log: Mutex<LogThrottle>,
 }
 
 #[tonic::async_trait]
@@ -99,40 +106,67 @@ impl RateLimitService for EnvoyService {
         &self,
         request: Request<RateLimitRequest>,
     ) -> Result<Response<RateLimitResponse>, Status> {
+        let response = self.decide(&request).await.inspect_err(|status| {
+            self.counters.failures.record_error(status);
+        })?;
+        Ok(response.into())
+    }
+}
+
+impl EnvoyService {
+    /// Decides a request. Envoy may allow it after an error, so this fails only if there is nothing
+    /// to limit, or if the error [may fail open](WireError::may_fail_open).
+    async fn decide(
+        &self,
+        request: &Request<RateLimitRequest>,
+    ) -> Result<RateLimitResponse, Status> {
         let deadline = decision_deadline(self.dispatcher.now(), call_timeout(request.metadata()));
         let caller = Caller::of(request.extensions());
         let request = request.get_ref();
         validate(request)?;
+        let count = request.descriptors.len();
+        if count > MAX_BATCH_SIZE {
+            let problem =
+                format!("the request has {count} descriptors; the maximum is {MAX_BATCH_SIZE}");
+            return Ok(self.refuse(0, &Status::invalid_argument(problem)));
+        }
         let rules = self.dispatcher.backend().descriptor_rules();
         let Some(domain) = rules.domain(&request.domain) else {
             self.record_unknown_domain(&request.domain);
-            let outcomes = vec![DescriptorOutcome::allowed(); request.descriptors.len()];
-            return Ok(build_response(outcomes, HeaderStyle::None).into());
+            let outcomes = vec![DescriptorOutcome::allowed(); count];
+            return Ok(build_response(outcomes, HeaderStyle::None));
         };
         let ipv6_prefix = self.dispatcher.backend().ipv6_prefix();
-        let actions = plan_request(request, domain, ipv6_prefix)?;
+        let actions = match plan_request(request, domain, ipv6_prefix) {
+            Ok(actions) => actions,
+            Err(status) => return Ok(self.refuse(count, &status)),
+        };
         for action in &actions {
             self.record_action(action, &request.domain);
             if let DescriptorAction::Consume(check)
             | DescriptorAction::Report(check)
             | DescriptorAction::Refund(check) = action
+                && let Err(error) = caller.may_check(check.policy_name())
             {
-                caller.may_check(check.policy_name())?;
+                return Ok(self.refuse(count, &error.into()));
             }
         }
         let outcomes = self.execute(&actions, deadline).await?;
-        Ok(build_response(outcomes, domain.headers()).into())
+        Ok(build_response(outcomes, domain.headers()))
     }
-}
 
-impl EnvoyService {
+    /// Answers a request that cannot be decided with a marked `OVER_LIMIT`.
+    fn refuse(&self, descriptors: usize, status: &Status) -> RateLimitResponse {
+        self.counters.failures.record_refusal(status);
+        build_refusal(descriptors, status.message())
+    }
+
     pub(super) fn new(dispatcher: Dispatcher, counters: Arc<EnvoyCounters>) -> Self {
         Self {
             dispatcher,
             counters,
             unknown_domain_log: Mutex::default(),
             unmatched_log: Mutex::default(),
-            concurrency_log: Mutex::default(),
         }
     }
 
@@ -162,7 +196,7 @@ impl EnvoyService {
             deadline = self.deadline_after_denial(deadline);
             self.peek_all(&checks, GrpcCheck::cost, deadline).await
         } else {
-            self.fail_on_error(&reports, &reported)?;
+            fail_on_error(&reported)?;
             self.consume_all(&checks, deadline).await
         };
         let denied_now = !denied_early && decided.iter().any(is_over_limit);
@@ -173,11 +207,27 @@ impl EnvoyService {
             self.replace_cost_errors(&checks, &mut decided, deadline)
                 .await;
         } else {
-            self.fail_on_error(&checks, &decided)?;
+            fail_on_error(&decided)?;
             for check in &refunds {
-                let refund = check.refund(&self.dispatcher, deadline).await;
-                refund.map_err(|error| to_status(&error))?;
+                match check.refund(&self.dispatcher, deadline).await {
+                    Ok(_) => {}
+                    Err(error) if error.may_fail_open() => return Err(to_status(&error)),
+                    Err(error) => {
+                        self.counters.failures.record_refusal(&to_status(&error));
+                        return Ok(vec![
+                            DescriptorOutcome::decided(check, &Err(error));
+                            actions.len()
+                        ]);
+                    }
+                }
             }
+        }
+        let mut errors = reported
+            .iter()
+            .chain(&decided)
+            .filter_map(|result| result.as_ref().err());
+        if let Some(error) = errors.find(|error| is_refusal(error)) {
+            self.counters.failures.record_refusal(&to_status(error));
         }
         let after_refunds = self.peek_all(&refunds, |_| 0, deadline).await;
 
@@ -280,33 +330,6 @@ impl EnvoyService {
         join_all(peeks).await;
     }
 
-    fn fail_on_error(&self, checks: &[&GrpcCheck], results: &[CheckResult]) -> Result<(), Status> {
-        for (check, result) in checks.iter().zip(results) {
-            match result {
-                Ok(_) => {}
-                Err(WireError::ReservationRequired) => return Err(self.reject_concurrency(check)),
-                Err(error) => return Err(to_status(error)),
-            }
-        }
-        Ok(())
-    }
-
-    /// Also logs the error, because Envoy hides it if it fails open.
-    fn reject_concurrency(&self, check: &GrpcCheck) -> Status {
-        let policy = check.policy_name();
-        if let Some(suppressed) = self.throttle(&self.concurrency_log) {
-            tracing::warn!(
-                policy,
-                suppressed,
-                "Envoy request failed: its key has a concurrency limit, which Envoy cannot release"
-            );
-        }
-        Status::failed_precondition(format!(
-            "the key has a concurrency limit under policy `{policy}`, but Envoy does not report \
-             when a request ends; remove that limit from the key's override"
-        ))
-    }
-
     fn deadline_after_denial(&self, deadline: MonoTime) -> MonoTime {
         let timeout = timeout_after_denial(self.dispatcher.time_until(deadline));
         self.dispatcher.now().plus(timeout)
@@ -374,15 +397,25 @@ fn loggable_domain(domain: &str) -> String {
     domain.chars().take(MAX_LOGGED_DOMAIN_CHARS).collect()
 }
 
-/// Rejects oversized requests and those that Envoy's reference service rejects.
+/// Fails if any of `results` is an error. Call it only if none is over its limit.
+fn fail_on_error(results: &[CheckResult]) -> Result<(), Status> {
+    let error = results.iter().find_map(|result| result.as_ref().err());
+    error.map_or(Ok(()), |error| Err(to_status(error)))
+}
+
+/// Rejects the requests that Envoy's reference service rejects. They have nothing to limit.
 fn validate(request: &RateLimitRequest) -> Result<(), Status> {
-    let problem = match request.descriptors.len() {
-        _ if request.domain.is_empty() => "rate limit domain must not be empty".to_owned(),
-        0 => "rate limit descriptor list must not be empty".to_owned(),
-        1..=MAX_BATCH_SIZE => return Ok(()),
-        count => format!("the request has {count} descriptors; the maximum is {MAX_BATCH_SIZE}"),
-    };
-    Err(Status::invalid_argument(problem))
+    if request.domain.is_empty() {
+        Err(Status::invalid_argument(
+            "rate limit domain must not be empty",
+        ))
+    } else if request.descriptors.is_empty() {
+        Err(Status::invalid_argument(
+            "rate limit descriptor list must not be empty",
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 /// Maps each descriptor to its action. Fails, before anything is counted, if one is not permitted.
@@ -421,7 +454,7 @@ fn plan_request(
 ///
 /// A descriptor with a limit override uses an inline policy instead of its rule's, keyed by the
 /// domain and all its entries, so it cannot touch a configured policy's counts. If inline policies
-/// are disabled the call fails, because ignoring the override could over-admit.
+/// are disabled the request is refused, because ignoring the override could over-admit.
 fn plan(
     request: &RateLimitRequest,
     descriptor: &RateLimitDescriptor,

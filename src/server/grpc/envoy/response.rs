@@ -22,7 +22,7 @@ pub(super) const DAY_MS: u64 = 24 * 3_600_000;
 pub(super) struct DescriptorOutcome {
     over_limit: bool,
     remaining: u64,
-    /// `None` if no limit applies or the check failed for another reason than an outage.
+    /// `None` if no limit applies, or the check failed and is not [refused](is_refusal).
     limit: Option<DecidingLimit>,
 }
 
@@ -86,7 +86,7 @@ impl DescriptorOutcome {
                 };
             }
             Ok(decision) => Some(DecidingLimit::new(policy, decision)),
-            Err(error) => error.is_outage().then(|| DecidingLimit {
+            Err(error) => is_refusal(error).then(|| DecidingLimit {
                 policy: policy.to_owned(),
                 permits: 0,
                 window_ms: 0,
@@ -147,12 +147,39 @@ impl DecidingLimit {
     }
 }
 
-/// Whether the check was denied, its cost exceeds the limit, or its policy failed closed. Reporting
-/// that as an error would make Envoy fail open.
+/// Whether the check was denied, its cost exceeds the limit, or it is refused. Reporting that as an
+/// error would make Envoy fail open.
 pub(super) const fn is_over_limit(result: &CheckResult) -> bool {
     match result {
         Ok(decision) => !decision.allowed,
-        Err(error) => error.is_outage() || matches!(error, WireError::CostAboveLimit { .. }),
+        Err(error) => !error.may_fail_open(),
+    }
+}
+
+/// Whether `error` is answered with an `OVER_LIMIT` that is marked, because it says nothing about
+/// the key's usage.
+pub(super) const fn is_refusal(error: &WireError) -> bool {
+    !error.may_fail_open() && !matches!(error, WireError::CostAboveLimit { .. })
+}
+
+/// A marked `OVER_LIMIT` for a request of which no descriptor was counted.
+pub(super) fn build_refusal(descriptors: usize, reason: &str) -> RateLimitResponse {
+    let status = DescriptorStatus {
+        code: status_code(true),
+        ..DescriptorStatus::default()
+    };
+    let fields = [
+        ("degraded", Kind::BoolValue(true)),
+        ("error", Kind::StringValue(reason.to_owned())),
+    ];
+    let fields = fields.map(|(name, kind)| (name.to_owned(), Value { kind: Some(kind) }));
+    RateLimitResponse {
+        overall_code: status_code(true),
+        statuses: vec![status; descriptors],
+        dynamic_metadata: Some(Struct {
+            fields: fields.into(),
+        }),
+        ..RateLimitResponse::default()
     }
 }
 
@@ -180,7 +207,7 @@ pub(super) fn build_response(
     }
 }
 
-/// `degraded: true` if `on_failure` decided any descriptor, for Envoy's access log and filters.
+/// `degraded: true` if any descriptor was decided without its counts, for Envoy's access log.
 fn outage_metadata(outcomes: &[DescriptorOutcome]) -> Option<Struct> {
     let mut limits = outcomes.iter().filter_map(|outcome| outcome.limit.as_ref());
     let kind = Some(Kind::BoolValue(true));

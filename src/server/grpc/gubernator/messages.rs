@@ -9,7 +9,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::protocol::object::objects;
-use crate::server::grpc::gateway::NumberOrString;
+use crate::server::grpc::gateway::{NumberOrString, RawString};
 
 pub(super) const DURATION_IS_GREGORIAN: i32 = 4;
 pub(super) const RESET_REMAINING: i32 = 8;
@@ -50,12 +50,12 @@ pub(super) struct GetRateLimitsResp {
 #[derive(Clone, PartialEq, Eq, Message, Deserialize)]
 #[serde(default)]
 pub(super) struct RateLimitReq {
-    #[prost(string, tag = "1")]
+    #[prost(bytes = "vec", tag = "1")]
     #[serde(deserialize_with = "nullable_string")]
-    pub(super) name: String,
-    #[prost(string, tag = "2")]
+    pub(super) name: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
     #[serde(alias = "uniqueKey", deserialize_with = "nullable_string")]
-    pub(super) unique_key: String,
+    pub(super) unique_key: Vec<u8>,
     #[prost(int64, tag = "3")]
     #[serde(deserialize_with = "lenient_i64")]
     pub(super) hits: i64,
@@ -195,8 +195,8 @@ impl From<Vec<RateLimitResp>> for GatewayResponse {
     }
 }
 
-fn nullable_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+fn nullable_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    Option::<RawString>::deserialize(deserializer).map(|text| text.unwrap_or_default().0)
 }
 
 /// Accepts a number, a number in a string, or null.

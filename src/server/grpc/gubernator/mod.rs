@@ -31,9 +31,8 @@ use http::StatusCode;
 use tokio::sync::{Mutex, watch};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Context, Poll, Service};
-use tonic::server::{Grpc, NamedService, UnaryService};
-use tonic::{Code, Request, Response, Status};
-use tonic_prost::ProstCodec;
+use tonic::server::{ClientStreamingService, NamedService, UnaryService};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use self::messages::{
     DRAIN_OVER_LIMIT, DURATION_IS_GREGORIAN, GatewayResponse, GetRateLimitsReq, GetRateLimitsResp,
@@ -41,8 +40,10 @@ use self::messages::{
     RESET_REMAINING, RateLimitReq, RateLimitResp, TOKEN_BUCKET,
 };
 use super::call::{
-    GrpcCheck, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline, is_ready,
+    GrpcCheck, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, codec, decision_deadline, is_ready,
+    read_message,
 };
+use super::failures::Failures;
 use super::gateway::{body_error, gateway_error};
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::{CalendarPeriod, MAX_POLICY_NAME_BYTES, RawLimit, is_policy_name};
@@ -52,7 +53,7 @@ use crate::protocol::error::WireError;
 use crate::protocol::object::Object;
 use crate::server::auth::Caller;
 use crate::server::dispatch::Dispatcher;
-use crate::server::long_key::prefixed_sha256;
+use crate::server::long_key::{escape_invalid_utf8, prefixed_sha256};
 use crate::types::MonoTime;
 
 pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";
@@ -65,6 +66,7 @@ pub(super) struct GubernatorService {
     dispatcher: Dispatcher,
     ready: watch::Receiver<Option<bool>>,
     wall_ms: fn() -> u64,
+    failures: Arc<Failures>,
     /// Health checks need no token, so they run one at a time and cannot flood the controller.
     ring_query: Arc<Mutex<()>>,
 }
@@ -93,11 +95,13 @@ impl GubernatorService {
         dispatcher: Dispatcher,
         ready: watch::Receiver<Option<bool>>,
         wall_ms: fn() -> u64,
+        failures: Arc<Failures>,
     ) -> Self {
         Self {
             dispatcher,
             ready,
             wall_ms,
+            failures,
             ring_query: Arc::default(),
         }
     }
@@ -119,23 +123,28 @@ impl GubernatorService {
         requests: &[RateLimitReq],
         timeout: Duration,
     ) -> Result<Vec<RateLimitResp>, Status> {
-        if requests.len() > MAX_ITEMS {
-            return Err(Status::out_of_range(format!(
-                "Requests.RateLimits list too large; max size is '{MAX_ITEMS}'"
-            )));
-        }
-        for request in requests {
-            caller.may_check(&request.name)?;
-        }
+        admit(caller, requests).inspect_err(|status| self.failures.record_error(status))?;
         let now_ms = saturate_i64((self.wall_ms)());
         let items: Vec<_> = requests
             .iter()
             .map(|request| Item::new(request, now_ms))
             .collect();
         let deadline = decision_deadline(self.dispatcher.now(), timeout);
-        tokio::time::timeout(timeout, self.execute_all(&items, deadline))
-            .await
-            .map_err(|_| Status::deadline_exceeded(WireError::ResponseLost.to_string()))
+        let executed = tokio::time::timeout(timeout, self.execute_all(&items, deadline)).await;
+        let responses = executed.unwrap_or_else(|_| {
+            vec![RateLimitResp::failed(WireError::ResponseLost.to_string()); items.len()]
+        });
+        for failed in responses.iter().filter(|item| !item.error.is_empty()) {
+            self.failures
+                .record_refusal(&Status::unknown(&failed.error));
+        }
+        Ok(responses)
+    }
+
+    /// Answers a request that could not be read. Its number of items is unknown, so it gets one.
+    fn refuse_unread(&self, status: &Status) -> Vec<RateLimitResp> {
+        self.failures.record_refusal(status);
+        vec![RateLimitResp::failed(status.message())]
     }
 
     /// Executes the items in order. Consecutive checks, and consecutive peeks, are decided as one
@@ -247,6 +256,19 @@ impl GubernatorService {
     }
 }
 
+/// Rejects a request that has too many items, or a name that the caller's token does not cover.
+fn admit(caller: &Caller, requests: &[RateLimitReq]) -> Result<(), Status> {
+    if requests.len() > MAX_ITEMS {
+        return Err(Status::out_of_range(format!(
+            "Requests.RateLimits list too large; max size is '{MAX_ITEMS}'"
+        )));
+    }
+    for request in requests {
+        caller.may_check(&escape_invalid_utf8(&request.name))?;
+    }
+    Ok(())
+}
+
 /// As in Gubernator, a node counts itself among the peers, and is unhealthy if it cannot reach one.
 fn health_response(ready: bool, ring: &RingStatus) -> HealthCheckResp {
     let mut response = HealthCheckResp::default();
@@ -335,16 +357,14 @@ impl<'a> Item<'a> {
 
 /// Chooses an item's action. Any other than `Respond` has a positive limit and duration.
 fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
-    // Gubernator's messages, and its status.
+    // Gubernator's messages. Its status is `UNDER_LIMIT`, which would let an empty value pass.
     for (name, value) in [
         ("unique_key", &request.unique_key),
         ("namespace", &request.name),
     ] {
         if value.is_empty() {
-            return ItemAction::Respond(RateLimitResp {
-                error: format!("field '{name}' cannot be empty"),
-                ..RateLimitResp::default()
-            });
+            let message = format!("field '{name}' cannot be empty");
+            return ItemAction::Respond(RateLimitResp::failed(message));
         }
     }
     if let Err(message) = validate(request) {
@@ -355,10 +375,11 @@ fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
     }
     let policy = PolicyRef::Inline {
         namespace: Namespace::Gubernator,
-        name: &policy_name(&request.name),
+        name: &policy_name(&escape_invalid_utf8(&request.name)),
         limits: vec![inline_limit(request)],
     };
-    let check = GrpcCheck::new(policy, &request.unique_key, request.hits.unsigned_abs());
+    let key = escape_invalid_utf8(&request.unique_key);
+    let check = GrpcCheck::new(policy, &key, request.hits.unsigned_abs());
     match request.hits {
         _ if request.has_flag(RESET_REMAINING) => ItemAction::Reset(check),
         ..0 => ItemAction::Refund(check),
@@ -469,7 +490,7 @@ impl Service<http::Request<Body>> for GubernatorService {
             Ok(match request.uri().path().rsplit('/').next() {
                 Some("GetRateLimits") => {
                     let mut grpc = codec::<GetRateLimitsResp, GetRateLimitsReq>();
-                    grpc.unary(service, request).await
+                    grpc.client_streaming(service, request).await
                 }
                 Some("HealthCheck") => {
                     let mut grpc = codec::<HealthCheckResp, HealthCheckReq>();
@@ -484,26 +505,23 @@ impl Service<http::Request<Body>> for GubernatorService {
     }
 }
 
-fn codec<Resp, Req>() -> Grpc<ProstCodec<Resp, Req>>
-where
-    Resp: prost::Message + 'static,
-    Req: prost::Message + Default + 'static,
-{
-    Grpc::new(ProstCodec::default()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-impl UnaryService<GetRateLimitsReq> for GubernatorService {
+impl ClientStreamingService<GetRateLimitsReq> for GubernatorService {
     type Response = GetRateLimitsResp;
     type Future = BoxFuture<Response<Self::Response>, Status>;
 
-    fn call(&mut self, request: Request<GetRateLimitsReq>) -> Self::Future {
+    fn call(&mut self, request: Request<Streaming<GetRateLimitsReq>>) -> Self::Future {
         let service = self.clone();
         Box::pin(async move {
             let timeout = call_timeout(request.metadata());
             let caller = Caller::of(request.extensions());
-            let responses = service
-                .get_rate_limits(&caller, &request.get_ref().requests, timeout)
-                .await?;
+            let responses = match read_message(request.into_inner(), &service.dispatcher).await {
+                Ok(message) => {
+                    service
+                        .get_rate_limits(&caller, &message.requests, timeout)
+                        .await?
+                }
+                Err(status) => service.refuse_unread(&status),
+            };
             Ok(Response::new(GetRateLimitsResp { responses }))
         })
     }
@@ -527,7 +545,10 @@ async fn get_rate_limits_json(
 ) -> axum::response::Response {
     let body = match body {
         Ok(body) => body,
-        Err(rejection) => return body_error(rejection),
+        Err(rejection) => {
+            let responses = service.refuse_unread(&body_error(rejection));
+            return Json(GatewayResponse::from(responses)).into_response();
+        }
     };
     let result = match serde_json::from_slice::<Object<GetRateLimitsReq>>(&body) {
         Ok(Object(message)) => {
@@ -535,13 +556,15 @@ async fn get_rate_limits_json(
                 .get_rate_limits(&caller, &message.requests, MAX_TIMEOUT)
                 .await
         }
-        Err(error) => Err(Status::invalid_argument(error.to_string())),
+        Err(error) => {
+            service.failures.record_invalid_json();
+            Err(Status::invalid_argument(error.to_string()))
+        }
     };
     match result {
         Ok(responses) => Json(GatewayResponse::from(responses)).into_response(),
         Err(status) => {
             let http_status = match status.code() {
-                Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
                 Code::PermissionDenied => StatusCode::FORBIDDEN,
                 Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
                 _ => StatusCode::INTERNAL_SERVER_ERROR,

@@ -38,22 +38,20 @@ fn many(count: usize) -> Vec<String> {
 #[tokio::test]
 async fn empty_or_oversized_request_is_rejected() {
     let node = TestNode::start(LIMITS).await;
-    let cases = [
-        ("", many(1), Code::InvalidArgument),
-        ("edge", Vec::new(), Code::InvalidArgument),
-        ("edge", many(1025), Code::InvalidArgument),
-        (
-            "edge",
-            vec![format!("k={}", "x".repeat(10 << 20))],
-            Code::OutOfRange,
-        ),
-    ];
-    for (domain, descriptors, expected) in cases {
-        let refused = call_domain(domain, &node, &descriptors, 0)
+    for (domain, descriptors) in [("", many(1)), ("edge", Vec::new())] {
+        let error = call_domain(domain, &node, &descriptors, 0)
             .await
             .unwrap_err();
-        assert_eq!(refused.code(), expected, "{domain}: {refused}");
+        assert_eq!(error.code(), Code::InvalidArgument, "{domain}: {error}");
     }
+    // An end user can cause these, so they must not make Envoy fail open.
+    for descriptors in [many(1025), vec![format!("k={}", "x".repeat(10 << 20))]] {
+        let refused = call_domain("edge", &node, &descriptors, 0).await.unwrap();
+        assert_eq!(refused.overall_code(), Over::OverLimit);
+        assert!(refused.dynamic_metadata.is_some());
+    }
+    let failures = &node.envoy.failures;
+    assert_eq!((failures.errors(), failures.refusals()), (2, 2));
     // Nothing was counted, and the node still serves requests.
     let response = call_domain("edge", &node, &many(1), 0).await.unwrap();
     assert_eq!(response.statuses[0].limit_remaining, 599);
@@ -91,13 +89,13 @@ async fn incomplete_message_times_out() {
             "/pb.gubernator.V1/GetRateLimits",
             "application/grpc",
             200,
-            Some("4"),
+            None,
         ),
         (
             "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
             "application/grpc",
             200,
-            Some("4"),
+            None,
         ),
         (
             "/grpc.health.v1.Health/Check",
@@ -105,7 +103,7 @@ async fn incomplete_message_times_out() {
             200,
             Some("4"),
         ),
-        ("/v1/GetRateLimits", "application/json", 408, None),
+        ("/v1/GetRateLimits", "application/json", 200, None),
     ] {
         // A valid prefix of a message, and then nothing.
         let prefix = stream::iter([Ok::<_, Status>(vec![0, 0, 0, 0, 9, 10])]);
@@ -213,4 +211,28 @@ async fn rules_follow_the_policy_set_and_keep_their_counts() {
     remaining(None).await;
     node.set_limits(LIMITS);
     remaining(Some(598)).await;
+}
+
+#[tokio::test]
+async fn values_that_are_not_utf8_are_counted() {
+    let node = TestNode::start(LIMITS).await;
+    // The domain `edge`, and one descriptor with `k` and the byte 0xFF.
+    let message = b"\0\0\0\0\x10\x0a\x04edge\x12\x08\x0a\x06\x0a\x01k\x12\x01\xff".to_vec();
+    let json = |value: &[u8]| {
+        let start = br#"{"domain":"edge","descriptors":[{"entries":[{"key":"k","value":""#;
+        [start, value, br#""}]}]}"#].concat()
+    };
+    for (path, body) in [
+        (
+            "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
+            message,
+        ),
+        ("/json", json(b"\xc3\x28")),
+        ("/json", json(br"\ud800")),
+    ] {
+        let request = Request::post(path).body(Body::from(body)).unwrap();
+        node.router.clone().call(request).await.unwrap();
+    }
+    let response = call_domain("edge", &node, &many(1), 0).await.unwrap();
+    assert_eq!(response.statuses[0].limit_remaining, 596);
 }

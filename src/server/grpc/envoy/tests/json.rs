@@ -79,16 +79,21 @@ async fn an_invalid_request_counts_nothing() {
         ("[]".to_owned(), 400),
         ("{}".to_owned(), 400),
         (body("", r#", "hits": 2"#), 400),
-        (body("", r#", "hitsAddend": -1"#), 400),
-        (body("", r#", "hitsAddend": 4294967296"#), 400),
+        (body("", r#", "hitsAddend": -1"#), 429),
+        (body("", r#", "hitsAddend": 4294967296"#), 429),
         (body(r#", "hitsAddend": 1.5"#, ""), 400),
-        (body(r#", "limit": {"unit": "FORTNIGHT"}"#, ""), 400),
-        (refund, 403),
-        (body("", &" ".repeat(MAX_MESSAGE_BYTES)), 413),
+        (body(r#", "limit": {"unit": "FORTNIGHT"}"#, ""), 429),
+        (refund, 429),
+        (body("", &" ".repeat(MAX_MESSAGE_BYTES)), 429),
     ] {
         let (status, error) = post(&node, &request).await;
         assert_eq!(status, expected, "{error}");
-        assert!(error["message"].is_string(), "{error}");
+        let reason = if status == 429 {
+            &error["dynamicMetadata"]["error"]
+        } else {
+            &error["message"]
+        };
+        assert!(reason.is_string(), "{error}");
     }
     let from_page = Request::post("/json").header("origin", "https://page.example");
     let from_page = from_page.body(Body::from(body("", ""))).unwrap();

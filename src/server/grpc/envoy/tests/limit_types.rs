@@ -85,14 +85,13 @@ async fn stored_overrides_apply() {
 }
 
 #[tokio::test]
-async fn concurrency_limit_fails_the_call_and_counts_nothing() {
+async fn concurrency_limit_refuses_the_request_and_counts_nothing() {
     let node = TestNode::start(LIMITS).await;
     set_override(&node, "a", limits("2 concurrent")).await;
     for descriptor in ["user=a", "user=a hits:1"] {
-        let error = call(&node, &["user=b", descriptor], 1).await.unwrap_err();
-        assert_eq!(error.code(), tonic::Code::FailedPrecondition);
-        let expected = "concurrency limit under policy `api`";
-        assert!(error.message().contains(expected), "{error}");
+        let refused = call(&node, &["user=b", descriptor], 1).await.unwrap();
+        assert!(super::summarize(&refused).starts_with("OVER"));
+        assert!(refused.dynamic_metadata.is_some());
     }
     assert_steps(&node, &[(&["user=b"], 3, "OK: ok 0/3 HOUR")]).await;
 }

@@ -295,18 +295,14 @@ async fn limit_override_requires_inline_limits() {
             (&["any=2 limit:2:2"], 0, "OK: ok 1/2 MINUTE"),
             (&["any=1 limit:5:5"], 0, "OK: ok 4/5 MONTH"),
             (&["any=1 limit:0:2"], 0, "OVER: over 0/0 DAY"),
-            (&["any=1 limit:5:0"], 0, "InvalidArgument"),
-            (&["any=1 limit:5:99"], 0, "InvalidArgument"),
+            (&["any=1 limit:5:0"], 0, "OVER: over"),
+            (&["any=1 limit:5:99"], 0, "OVER: over"),
         ],
     )
     .await;
     let node = TestNode::start(&LIMITS.replace("allow_request_limits = true", "")).await;
-    let refused = call(&node, &["any=1 limit:2:2"], 0).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-    assert!(
-        refused.message().contains("allow_request_limits"),
-        "{refused}"
-    );
+    assert_steps(&node, &[(&["any=1 limit:2:2"], 0, "OVER: over")]).await;
+    assert_eq!(node.envoy.failures.refusals(), 1);
 }
 
 #[tokio::test]

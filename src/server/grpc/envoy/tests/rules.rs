@@ -51,12 +51,12 @@ async fn negative_hits_are_refused_unless_the_rule_allows_refunds() {
         &node,
         &[
             (&["login=a"], 5, "OK: ok 0/5 HOUR"),
-            (&["login=a refund"], 5, "PermissionDenied"),
-            (&["login=a hits:1 refund"], 0, "PermissionDenied"),
-            (&["login=a limit:5:3 refund"], 5, "PermissionDenied"),
+            (&["login=a refund"], 5, "OVER: over"),
+            (&["login=a hits:1 refund"], 0, "OVER: over"),
+            (&["login=a limit:5:3 refund"], 5, "OVER: over"),
             (&["login=a"], 1, "OVER: over 0/5 HOUR"),
             // A refused request counts nothing.
-            (&["login=b", "login=a refund"], 1, "PermissionDenied"),
+            (&["login=b", "login=a refund"], 1, "OVER: over, over"),
             (&["login=b"], 5, "OK: ok 0/5 HOUR"),
         ],
     )
@@ -75,7 +75,7 @@ async fn a_limit_override_cannot_refund_a_configured_policy() {
             (&[own_limit], 3, "OK: ok 7/10 DAY"),
             (&[refund], 10, "OK: ok 10/10 DAY"),
             (&["remote_address=1"], 1, "OVER: over 0/10 DAY"),
-            (&["unmatched=1 limit:10:4 refund"], 1, "PermissionDenied"),
+            (&["unmatched=1 limit:10:4 refund"], 1, "OVER: over"),
         ],
     )
     .await;

@@ -152,7 +152,7 @@ async fn instantaneous_cases_match_except_for_stated_reasons() {
         for (n, &(algorithm, limit, hits, behavior, theirs, ours)) in hits.iter().enumerate() {
             let request = RateLimitReq {
                 // Use one policy per case, because one case changes its limit.
-                name: case.replace(", ", "-"),
+                name: case.replace(", ", "-").into(),
                 algorithm,
                 limit,
                 // So long that no bucket regains a permit during the test.

@@ -36,8 +36,8 @@ const HOUR_MS: i64 = 3_600_000;
 
 fn request(key: &str, hits: i64, behavior: i32) -> RateLimitReq {
     RateLimitReq {
-        name: "requests".to_owned(),
-        unique_key: key.to_owned(),
+        name: "requests".into(),
+        unique_key: key.into(),
         hits,
         limit: 10,
         duration: HOUR_MS,
@@ -81,9 +81,7 @@ async fn get_rate_limits(
 /// Returns `UNDER` or `OVER` and the remaining permits, or the error.
 fn summarize(response: &RateLimitResp) -> String {
     if !response.error.is_empty() {
-        let is_over = response.status() == LimitStatus::OverLimit;
-        let lacks_field = response.error.ends_with("cannot be empty");
-        assert_ne!(is_over, lacks_field, "{response:?}");
+        assert_eq!(response.status(), LimitStatus::OverLimit, "{response:?}");
         return response.error.clone();
     }
     let status = match response.status() {
@@ -218,14 +216,14 @@ async fn invalid_items_do_not_affect_the_others() {
     let cases = [
         (
             RateLimitReq {
-                unique_key: String::new(),
+                unique_key: Vec::new(),
                 ..base()
             },
             "field 'unique_key' cannot be empty",
         ),
         (
             RateLimitReq {
-                name: String::new(),
+                name: Vec::new(),
                 ..base()
             },
             "field 'namespace' cannot be empty",
@@ -263,7 +261,7 @@ async fn invalid_items_do_not_affect_the_others() {
         ),
         (
             RateLimitReq {
-                unique_key: "k".repeat(4000),
+                unique_key: vec![0xff; 4000],
                 ..base()
             },
             "UNDER 9",
@@ -359,7 +357,7 @@ async fn resets_and_refunds_reach_neither_other_frontends_nor_configured_policie
         "signup",
     ] {
         let items = [(1, RESET), (-1, 0)].map(|(hits, behavior)| RateLimitReq {
-            name: name.to_owned(),
+            name: name.into(),
             ..request("k", hits, behavior)
         });
         let responses = get_rate_limits(&node, items.into()).await.unwrap();
@@ -412,9 +410,14 @@ async fn call_fake_backend(items: &[(&str, i64)]) -> Vec<RateLimitResp> {
         mono_now,
     );
     let ready = watch::Sender::new(Some(true));
-    let service = GubernatorService::new(server.dispatcher().clone(), ready.subscribe(), || 0);
+    let service = GubernatorService::new(
+        server.dispatcher().clone(),
+        ready.subscribe(),
+        || 0,
+        Arc::default(),
+    );
     let requests = items.iter().map(|(name, hits)| RateLimitReq {
-        name: (*name).to_owned(),
+        name: (*name).into(),
         ..request("k", *hits, 0)
     });
     let requests: Vec<_> = requests.collect();
@@ -506,6 +509,10 @@ async fn json_matches_gubernators_gateway() {
             r#"{"requests":[{"name":"r"}]}"#,
             "field 'unique_key' cannot be empty",
         ),
+        (
+            r#"{"requests":[{"name":"r","unique_key":"\ud800","hits":1,"limit":7,"duration":60000}]}"#,
+            "\"remaining\":\"6\"",
+        ),
         ("{}", "{\"responses\":[]}"),
     ];
     for (body, expected) in cases {
@@ -530,10 +537,8 @@ async fn json_matches_gubernators_gateway() {
         );
     }
     let large = "x".repeat(2 << 20);
-    assert_eq!(
-        http(&node, "POST", "/v1/GetRateLimits", &large).await.0,
-        413
-    );
+    let (_, refused) = http(&node, "POST", "/v1/GetRateLimits", &large).await;
+    assert!(refused.contains("OVER_LIMIT"), "{refused}");
     assert_eq!(http(&node, "GET", "/v1/GetRateLimits", "").await.0, 405);
 }
 

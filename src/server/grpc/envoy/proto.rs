@@ -1,0 +1,115 @@
+//! The gRPC form of `ShouldRateLimit`.
+//!
+//! Envoy's schema declares descriptor values as strings, but Envoy fills them with the raw bytes of
+//! headers. The generated types reject a message that is not UTF-8, so these decode bytes instead.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::routing::post;
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
+    Entry, RateLimitOverride,
+};
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService as _;
+use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
+use envoy_types::pb::google::protobuf::UInt64Value;
+use prost::Message;
+use tonic::codegen::BoxFuture;
+use tonic::server::ClientStreamingService;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::EnvoyService;
+use crate::server::grpc::call::{codec, read_message};
+use crate::server::long_key::escape_invalid_utf8;
+
+const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+
+pub(in crate::server::grpc) fn grpc_routes(service: Arc<EnvoyService>) -> Router {
+    Router::new().route(PATH, post(should_rate_limit).with_state(service))
+}
+
+async fn should_rate_limit(
+    State(service): State<Arc<EnvoyService>>,
+    request: axum::extract::Request,
+) -> http::Response<tonic::body::Body> {
+    let mut grpc = codec::<RateLimitResponse, RawRequest>();
+    grpc.client_streaming(ShouldRateLimit(service), request)
+        .await
+}
+
+struct ShouldRateLimit(Arc<EnvoyService>);
+
+impl ClientStreamingService<RawRequest> for ShouldRateLimit {
+    type Response = RateLimitResponse;
+    type Future = BoxFuture<Response<Self::Response>, Status>;
+
+    fn call(&mut self, request: Request<Streaming<RawRequest>>) -> Self::Future {
+        let service = Arc::clone(&self.0);
+        Box::pin(async move {
+            let (metadata, extensions, stream) = request.into_parts();
+            match read_message(stream, &service.dispatcher).await {
+                Ok(message) => {
+                    let request = Request::from_parts(metadata, extensions, message.into_text());
+                    service.should_rate_limit(request).await
+                }
+                Err(status) => Ok(service.refuse(0, &status).into()),
+            }
+        })
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct RawRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    domain: Vec<u8>,
+    #[prost(message, repeated, tag = "2")]
+    descriptors: Vec<RawDescriptor>,
+    #[prost(uint32, tag = "3")]
+    hits_addend: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct RawDescriptor {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<RawEntry>,
+    #[prost(message, optional, tag = "2")]
+    limit: Option<RateLimitOverride>,
+    #[prost(message, optional, tag = "3")]
+    hits_addend: Option<UInt64Value>,
+    #[prost(bool, tag = "4")]
+    is_negative_hits: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct RawEntry {
+    #[prost(bytes = "vec", tag = "1")]
+    key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    value: Vec<u8>,
+}
+
+impl RawRequest {
+    fn into_text(self) -> RateLimitRequest {
+        let entry = |entry: RawEntry| Entry {
+            key: text(entry.key),
+            value: text(entry.value),
+        };
+        let descriptor = |descriptor: RawDescriptor| RateLimitDescriptor {
+            entries: descriptor.entries.into_iter().map(entry).collect(),
+            limit: descriptor.limit,
+            hits_addend: descriptor.hits_addend,
+            is_negative_hits: descriptor.is_negative_hits,
+        };
+        RateLimitRequest {
+            domain: text(self.domain),
+            descriptors: self.descriptors.into_iter().map(descriptor).collect(),
+            hits_addend: self.hits_addend,
+        }
+    }
+}
+
+fn text(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes).unwrap_or_else(|error| escape_invalid_utf8(error.as_bytes()).into())
+}
