@@ -256,7 +256,10 @@ fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
     let must_reserve =
         new.contains(LimitKind::Concurrency) && !old.contains(LimitKind::Concurrency);
     let notes = [
-        is_longer.then_some("the longer window starts with only the shorter window's counts"),
+        is_longer.then_some(
+            "warning: the longer window starts with only the shorter window's counts, and forgets \
+             keys that stay idle for the shorter one",
+        ),
         must_reserve.then_some("warning: plain checks will fail, because callers must now reserve"),
     ];
     notes.into_iter().flatten().map(str::to_owned)
@@ -318,8 +321,9 @@ mod tests {
         );
         assert_eq!(
             changes(api, "[policy.api]\nlimits = [\"50/min\", \"900/hour\"]\non_failure = \"allow\""),
-            ["Changed api: limit 100/min → 50/min, 900/hour; the longer window starts with only \
-              the shorter window's counts; on_failure deny → allow"]
+            ["Changed api: limit 100/min → 50/min, 900/hour; warning: the longer window starts with \
+              only the shorter window's counts, and forgets keys that stay idle for the shorter one; \
+              on_failure deny → allow"]
         );
         let policy = "[policy.a]\nlimit = \"1/s\"\n[policy.a.override]";
         assert_eq!(
