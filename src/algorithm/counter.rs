@@ -30,6 +30,11 @@ pub(super) trait Counter {
     /// Counts a request, even beyond the limit.
     fn count(&mut self, cost: u64, context: &Context<'_>);
 
+    /// Counts what a reservation has cost beyond its estimate.
+    fn count_overrun(&mut self, cost: u64, context: &Context<'_>) {
+        self.count(cost, context);
+    }
+
     /// Takes back what is still counted of `grant`, and returns how many permits that is. A grant
     /// time of [`SlotTime::MAX`] means "unknown".
     fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64;

@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
+use super::block::Block;
 use super::calendar::CalendarQuota;
 use super::concurrency::Concurrency;
 use super::context::Context;
@@ -40,8 +41,8 @@ pub(crate) struct ExtendedState {
     counters: Vec<AnyCounter>,
     retired: Vec<RetiredCounter>,
     key_override: Option<Box<StoredOverride>>,
-    /// The end of the block that the policy's `block_for` has imposed.
-    blocked_until: SlotTime,
+    /// The block that the policy's `block_for` has imposed. It may have ended.
+    block: Option<Box<Block>>,
     exemptions: Vec<Exemption>,
 }
 
@@ -115,6 +116,7 @@ impl ExtendedState {
         if self.matches(limits) {
             return;
         }
+        let new_limits = limits;
         let limits = limits.as_slice();
         let is_kept = |spec| limits.iter().any(|&limit| CounterSpec::from(limit) == spec);
         let old = std::mem::replace(&mut self.counters, Vec::with_capacity(limits.len()));
@@ -148,6 +150,21 @@ impl ExtendedState {
         (self.retired).retain(|it| it.until > context.now && !is_kept(it.counter.spec()));
         self.retired.sort_by_key(|retired| Reverse(retired.until));
         self.retired.truncate(MAX_REMEMBERED);
+        self.record_bursts(new_limits);
+    }
+
+    /// Tells the token buckets their bursts. The state must match the limits.
+    fn record_bursts(&mut self, limits: &Limits) {
+        for (counter, limit) in self.counters.iter_mut().zip(limits.as_slice()) {
+            if let AnyCounter::TokenBucket(bucket) = counter {
+                bucket.set_burst(limit.permits());
+            }
+        }
+    }
+
+    fn all_counters(&self) -> impl Iterator<Item = &AnyCounter> {
+        let retired = self.retired.iter().map(|retired| &retired.counter);
+        self.counters.iter().chain(retired)
     }
 
     // Decisions. The state must match the limits.
@@ -160,7 +177,10 @@ impl ExtendedState {
     ) -> Result<Verdict, CostAboveLimit> {
         let (index, mut verdict) = self.strictest(limits, cost, context)?;
         if verdict.granted {
-            self.count(cost, context);
+            self.record_bursts(limits);
+            self.count(cost, context, |counter, cost, context| {
+                counter.count(cost, context)
+            });
             let counter = self.counters[index].get();
             verdict.remaining -= counter.demand(cost);
             verdict.reset_after_ms = counter.reset_after_ms(context);
@@ -208,17 +228,46 @@ impl ExtendedState {
 
     // Changes to the counts, under whichever limits the state was last used with.
 
-    pub(super) fn count(&mut self, cost: u64, context: &Context<'_>) {
+    /// Counts what a reservation has cost beyond its estimate.
+    pub(super) fn count_overrun(&mut self, limits: &Limits, cost: u64, context: &Context<'_>) {
+        if self.matches(limits) {
+            self.record_bursts(limits);
+        }
+        self.count(cost, context, |counter, cost, context| {
+            counter.count_overrun(cost, context)
+        });
+    }
+
+    /// See [`LowWaterMarks::track_reservations`](super::low_water::LowWaterMarks::track_reservations).
+    pub(super) fn track_reservations(
+        &mut self,
+        first_open_since: impl Fn(SlotTime) -> Option<SlotTime>,
+    ) {
+        let retired = self.retired.iter_mut().map(|retired| &mut retired.counter);
+        for counter in self.counters.iter_mut().chain(retired) {
+            if let AnyCounter::TokenBucket(bucket) = counter {
+                bucket.marks_mut().track_reservations(&first_open_since);
+            }
+        }
+    }
+
+    /// Calls `add` for every counter, including the retired ones.
+    fn count(
+        &mut self,
+        cost: u64,
+        context: &Context<'_>,
+        add: impl Fn(&mut dyn Counter, u64, &Context<'_>),
+    ) {
         if cost == 0 {
             return;
         }
         let counted = Mutation::OnlyFirstLimitCounts.replace(MAX_LIMITS, 1);
         for counter in self.counters.iter_mut().take(counted) {
-            counter.get_mut().count(cost, context);
+            add(counter.get_mut(), cost, context);
         }
         self.retired.retain(|retired| retired.until > context.now);
         for retired in &mut self.retired {
-            retired.counter.get_mut().count(cost, &context.now.into());
+            add(retired.counter.get_mut(), cost, &context.now.into());
         }
     }
 
@@ -318,7 +367,7 @@ impl ExtendedState {
 
     /// Replaces or removes the override, and lifts any block that `block_for` has imposed.
     pub(crate) fn set_override(&mut self, entry: Option<OverrideEntry>, now: SlotTime) {
-        self.blocked_until = SlotTime::ZERO;
+        self.block = None;
         self.key_override = entry.map(|mut entry| {
             let expires_in_ms = entry.value.expires_in_ms.take();
             let expires_in_ms = Mutation::OverrideNeverExpires.replace(expires_in_ms, None);
@@ -330,20 +379,46 @@ impl ExtendedState {
         }
     }
 
-    /// How long a grant counts under the override's own limits, or 0.
-    pub(crate) fn override_window_ms(&self) -> u64 {
-        match self.key_override.as_ref().map(|it| &it.entry.value.limits) {
+    pub(crate) const fn stores_override(&self) -> bool {
+        self.key_override.is_some()
+    }
+
+    /// How long a grant counts under the state's sliding windows or its override's own limits, or 0.
+    pub(crate) fn longest_window_ms(&self) -> u64 {
+        let override_ms = match self.key_override.as_ref().map(|it| &it.entry.value.limits) {
             Some(OverrideLimits::Limits(limits)) => limits.longest_window_ms(),
             Some(OverrideLimits::Tier(_)) | None => 0,
-        }
+        };
+        let windows = self.counters.iter().filter_map(|counter| match counter {
+            AnyCounter::Window(window) => Some(window.spec().window_ms),
+            _ => None,
+        });
+        windows.fold(override_ms, u64::max)
     }
 
-    pub(crate) const fn blocked_until(&self) -> SlotTime {
-        self.blocked_until
+    pub(crate) fn blocked_until(&self) -> SlotTime {
+        self.block
+            .as_ref()
+            .map_or(SlotTime::ZERO, |block| block.until)
     }
 
-    pub(crate) const fn block_until(&mut self, until: SlotTime) {
-        self.blocked_until = until;
+    pub(crate) fn set_block(&mut self, block: Block) {
+        self.block = Some(Box::new(block));
+    }
+
+    /// Takes a `grant` that was rolled back out of the cause of the [`Block`], and lifts the block
+    /// if no cause is left. Returns whether the state has changed.
+    pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+        let Some(block) = self
+            .block
+            .as_mut()
+            .filter(|block| block.is_due_to(grant, now))
+        else {
+            return false;
+        };
+        block.excess = block.excess.saturating_sub(grant.cost);
+        self.block.take_if(|block| block.excess == 0);
+        true
     }
 
     // Storage
@@ -358,7 +433,7 @@ impl ExtendedState {
         (self.retired.iter().map(|retired| retired.until))
             .chain(self.key_override.as_ref().map(|stored| stored.expires_at))
             .chain(self.exemptions.iter().map(|exemption| exemption.until))
-            .fold(self.blocked_until, SlotTime::max)
+            .fold(self.blocked_until(), SlotTime::max)
     }
 
     pub(super) fn expires_at(&self) -> SlotTime {
@@ -367,15 +442,11 @@ impl ExtendedState {
 
     /// The approximate memory of the state, including the state itself.
     pub(super) fn heap_bytes(&self) -> usize {
-        let retired = self.retired.iter().map(|retired| &retired.counter);
-        let windows = self
-            .counters
-            .iter()
-            .chain(retired)
-            .map(|counter| match counter {
-                AnyCounter::Window(window) => window.heap_bytes(),
-                _ => 0,
-            });
+        let counters = self.all_counters().map(|counter| match counter {
+            AnyCounter::Window(window) => window.heap_bytes(),
+            AnyCounter::TokenBucket(bucket) => bucket.marks().heap_bytes(),
+            _ => 0,
+        });
         let key_override = self.key_override.as_ref().map_or(0, |stored| {
             let OverrideEntry { policy, key, value } = &stored.entry;
             let limits = match &value.limits {
@@ -388,7 +459,8 @@ impl ExtendedState {
             + self.counters.capacity() * size_of::<AnyCounter>()
             + self.retired.capacity() * size_of::<RetiredCounter>()
             + self.exemptions.capacity() * size_of::<Exemption>()
-            + windows.sum::<usize>()
+            + counters.sum::<usize>()
+            + self.block.as_ref().map_or(0, |_| size_of::<Block>())
             + key_override
     }
 
@@ -410,7 +482,12 @@ impl ExtendedState {
     }
 
     fn is_within_bounds(&self) -> bool {
+        let has_few_marks = |counter: &AnyCounter| match counter {
+            AnyCounter::TokenBucket(bucket) => bucket.marks().is_within_bounds(),
+            _ => true,
+        };
         self.counters.len() <= MAX_LIMITS
+            && self.all_counters().all(has_few_marks)
             && self.retired.len().max(self.exemptions.len()) <= MAX_REMEMBERED
             && (self.key_override.iter()).all(|stored| stored.entry.is_storable())
     }

@@ -133,7 +133,7 @@ impl KeyState {
         state
     }
 
-    /// Counts `cost` unconditionally.
+    /// Counts `cost` even beyond the limits. A token bucket caps its debt.
     pub(crate) fn count<'a>(
         &mut self,
         limits: &Limits,
@@ -143,7 +143,7 @@ impl KeyState {
         let context = context.into();
         match &mut self.0 {
             Repr::Windows(counts) => counts.count(limits, cost, context.now),
-            Repr::Extended(state) => state.count(cost, &context),
+            Repr::Extended(state) => state.count_overrun(limits, cost, &context),
         }
     }
 
@@ -161,6 +161,25 @@ impl KeyState {
         match &mut self.0 {
             Repr::Windows(counts) => counts.refund(limits, grant, context.now),
             Repr::Extended(state) => state.refund(grant, &context),
+        }
+    }
+
+    /// Notes that `grant` was rolled back, which voids a [block](super::block) that it has caused.
+    /// Returns whether the state has changed.
+    pub(crate) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+        match &mut self.0 {
+            Repr::Windows(_) => false,
+            Repr::Extended(state) => state.excuse(grant, now),
+        }
+    }
+
+    /// Has token buckets keep the [low-water marks](super::low_water) of the open reservations.
+    pub(super) fn track_reservations(
+        &mut self,
+        first_open_since: impl Fn(SlotTime) -> Option<SlotTime>,
+    ) {
+        if let Repr::Extended(state) = &mut self.0 {
+            state.track_reservations(first_open_since);
         }
     }
 
@@ -225,11 +244,26 @@ impl KeyState {
         }
     }
 
+    /// Like [`Self::adopt`], for limits that have no layout id. The state ends up extended.
+    pub(crate) fn adopt_extended(
+        &mut self,
+        from: &WindowLayout,
+        limits: &Limits,
+        context: &Context<'_>,
+    ) {
+        self.extend(from).adopt(limits, context);
+    }
+
     /// Whether the state is extended, and [`Self::adopt`] would leave it as it is.
     pub(crate) fn is_extended_for(&self, limits: &Limits, now: SlotTime) -> bool {
         self.extended().is_some_and(|state| {
             state.matches(limits) && !(limits.is_windows_only() && state.has_only_counters(now))
         })
+    }
+
+    /// Whether [`Self::adopt_extended`] would leave the state as it is.
+    pub(crate) fn has_counters_for(&self, limits: &Limits) -> bool {
+        self.extended().is_some_and(|state| state.matches(limits))
     }
 
     /// Carries the usage over to `limits`, which must be counted. The state ends up compact, with

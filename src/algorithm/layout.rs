@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 use crate::policy::{Limit, Limits, MAX_LIMITS, MAX_WINDOW_MS};
 use crate::types::SlotTime;
 
-/// Once this many layouts exist, the windows of inline policies are rounded. The remaining ids are
-/// for the rounded layouts, for configured policies and for states received from other nodes.
-pub(crate) const MAX_EXACT_LAYOUTS: usize = 1024;
+/// Once this many layouts exist, inline policies get no new ones. The remaining ids are for
+/// configured policies and for states received from other nodes.
+const MAX_INLINE_LAYOUTS: usize = 1024;
 
 /// One limit's window and bucket width.
 #[derive(
@@ -157,8 +157,8 @@ impl LayoutPins {
 #[derive(Debug)]
 pub(crate) struct LayoutRegistry {
     inner: RwLock<RegistryInner>,
-    /// The longest window of the overrides in extended states, which their layout does not show.
-    longest_override_ms: AtomicU64,
+    /// The longest window of extended states, which their layout does not show.
+    longest_extended_ms: AtomicU64,
 }
 
 impl Default for LayoutRegistry {
@@ -170,7 +170,7 @@ impl Default for LayoutRegistry {
         );
         Self {
             inner: inner.into(),
-            longest_override_ms: AtomicU64::new(0),
+            longest_extended_ms: AtomicU64::new(0),
         }
     }
 }
@@ -223,11 +223,11 @@ impl LayoutRegistry {
         })
     }
 
-    /// Whether an inline policy may use `layout` as it is. Concurrent callers can exceed
-    /// [`MAX_EXACT_LAYOUTS`] by one each.
+    /// Whether an inline policy may have an id for `layout`. Concurrent callers can exceed
+    /// [`MAX_INLINE_LAYOUTS`] by one each.
     pub(crate) fn has_room_for(&self, layout: &WindowLayout) -> bool {
         let inner = self.inner.read();
-        inner.ids.len() <= MAX_EXACT_LAYOUTS || inner.ids.contains_key(layout)
+        inner.ids.len() <= MAX_INLINE_LAYOUTS || inner.ids.contains_key(layout)
     }
 
     /// Keeps `id` until a state that is being evicted has expired. Otherwise the store could
@@ -270,7 +270,7 @@ impl LayoutRegistry {
         ids_per_stripe: impl Iterator<Item = Vec<LayoutId>>,
     ) {
         let mut inner = self.inner.write();
-        if inner.ids.len() < MAX_EXACT_LAYOUTS / 2 {
+        if inner.ids.len() < MAX_INLINE_LAYOUTS / 2 {
             return;
         }
         for entry in &mut inner.entries {
@@ -299,19 +299,19 @@ impl LayoutRegistry {
         });
     }
 
-    /// Notes the window of an override that has come from the store or from another node.
-    pub(crate) fn record_override_window(&self, window_ms: u64) {
-        (self.longest_override_ms).fetch_max(window_ms, Ordering::Relaxed);
+    /// Notes the longest window of an extended state that has come from the store or from another node.
+    pub(crate) fn record_extended_window(&self, window_ms: u64) {
+        (self.longest_extended_ms).fetch_max(window_ms, Ordering::Relaxed);
     }
 
-    /// The longest window of any layout or override that is or recently was in use.
+    /// The longest window of any layout or extended state that is or recently was in use.
     pub(crate) fn longest_window_ms(&self) -> u64 {
         let inner = self.inner.read();
         let windows = inner
             .entries
             .iter()
             .map(|entry| entry.layout.longest_window_ms());
-        windows.fold(self.longest_override_ms.load(Ordering::Relaxed), u64::max)
+        windows.fold(self.longest_extended_ms.load(Ordering::Relaxed), u64::max)
     }
 
     pub(crate) fn get(&self, id: LayoutId) -> WindowLayout {

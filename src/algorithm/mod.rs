@@ -19,6 +19,7 @@
 //! - [`Quarantine`]: how long a key gets no grants after its counts were lost.
 //! - [`SlotClock`]: the time base, which never runs ahead of real time.
 
+mod block;
 mod buckets;
 mod calendar;
 mod concurrency;
@@ -28,6 +29,7 @@ mod extended;
 mod key_state;
 pub(crate) mod layout;
 mod lease;
+mod low_water;
 mod quarantine;
 pub(crate) mod reservation;
 mod slot_clock;
@@ -38,6 +40,7 @@ mod verdict;
 pub(crate) mod window;
 mod window_counts;
 
+pub(crate) use block::Block;
 pub use context::Context;
 pub(crate) use context::{CalendarTime, WallClock, WallTime};
 pub(crate) use extended::ExtendedState;

@@ -181,7 +181,7 @@ impl Reservations {
     }
 
     /// Opens a reservation for a `grant` that has just been counted, and drops expired entries.
-    pub(crate) fn open(&mut self, request: ReservationRequest, grant: Grant) {
+    pub(crate) fn open(&mut self, state: &mut KeyState, request: ReservationRequest, grant: Grant) {
         self.drop_expired(Mutation::ExpiredReservationRenewed.replace(grant.at, SlotTime::ZERO));
         self.put(ReservationEntry {
             id: request.id,
@@ -192,6 +192,7 @@ impl Reservations {
             expires_at: grant.at.plus_ms(request.ttl_ms),
         });
         self.mark_changed(request.id);
+        state.track_reservations(|time| self.first_grant_since(time));
     }
 
     /// Returns the open reservation that `request` repeats, if any. Renews it, because the caller
@@ -249,6 +250,7 @@ impl Reservations {
         } else if actual > estimate.cost {
             state.count(limits, actual - estimate.cost, context);
         }
+        state.track_reservations(|time| self.first_grant_since(time));
         Ok(())
     }
 
@@ -260,9 +262,11 @@ impl Reservations {
         id: ReservationId,
         context: Context<'_>,
     ) -> Result<(), UnknownReservation> {
-        if self.get(id, context.now)?.shared {
+        let entry = self.get(id, context.now)?;
+        if entry.shared {
             return Ok(());
         }
+        state.excuse(entry.grant, context.now);
         self.settle(state, limits, id, 0, context)
     }
 
@@ -343,6 +347,11 @@ impl Reservations {
     fn made_since(&self, time: SlotTime) -> impl Iterator<Item = ReservationId> {
         let entries = self.by_grant_time.range((time, FIRST_ID)..);
         entries.map(|&(_, id)| id)
+    }
+
+    fn first_grant_since(&self, time: SlotTime) -> Option<SlotTime> {
+        let first = self.by_grant_time.range((time, FIRST_ID)..).next();
+        first.map(|&(granted_at, _)| granted_at)
     }
 
     fn first_expired(&self, now: SlotTime) -> Option<ReservationId> {

@@ -273,9 +273,8 @@ impl Decider {
                 _ => false,
             });
         if would_grant && context.mode == CheckMode::Consume && check.query.cost > 0 {
-            let (policy, limits) = (check.policy, check.query.limits);
             let reason = DegradedReason::NoQuorum;
-            return Some(self.degraded(policy, limits, reason, OUTAGE_RETRY_MS));
+            return Some(self.degraded_check(check, reason, OUTAGE_RETRY_MS));
         }
         Some(pending)
     }
@@ -307,7 +306,7 @@ impl Decider {
             }
             CheckOutcome::UntrustedClock => {
                 let reason = DegradedReason::UntrustedClock;
-                self.degraded(check.policy, check.query.limits, reason, OUTAGE_RETRY_MS)
+                self.degraded_check(check, reason, OUTAGE_RETRY_MS)
             }
             CheckOutcome::CostAboveLimit(_) | CheckOutcome::ReservationRequired
                 if check.policy.policy.shadow =>
@@ -324,7 +323,7 @@ impl Decider {
             }
             CheckOutcome::Quarantined { retry_after_ms } => {
                 let reason = DegradedReason::Quarantine;
-                self.degraded(check.policy, check.query.limits, reason, retry_after_ms)
+                self.degraded_check(check, reason, retry_after_ms)
             }
             CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => self.reject(self.table_full()),
             CheckOutcome::TooManyReservations => self.reject(WireError::TooManyReservations {
@@ -430,6 +429,21 @@ impl Decider {
         from_verdict(check, mode, verdict, now, None)
     }
 
+    /// [`Self::degraded`] for a key of this node, whose override may be known.
+    #[cold]
+    fn degraded_check(
+        &self,
+        check: &ResolvedCheck<'_>,
+        reason: DegradedReason,
+        retry_after_ms: u64,
+    ) -> PendingDecision {
+        let limits = self
+            .states
+            .table()
+            .known_limits(self.states.now(), &check.query);
+        self.degraded(check.policy, &limits, reason, retry_after_ms)
+    }
+
     /// Answers according to the policy's `on_failure`: with a degraded grant, or with an error.
     /// `limits` are those that apply to the key. A quarantine's `retry_after_ms` is in slot time.
     #[inline(never)]
@@ -458,12 +472,17 @@ impl Decider {
                 DegradedReason::UntrustedClock => unavailable(Outage::UntrustedClock),
             });
         }
+        let (limit, window_ms) = match limits.as_slice() {
+            [] if *limits == Limits::UNLIMITED => (UNLIMITED_PERMITS, 0),
+            [] => (0, 0),
+            _ => (limits.smallest().permits(), limits.smallest().window_ms()),
+        };
         PendingDecision {
             decision: Ok(WireDecision {
                 allowed,
                 shadow_denied: policy.shadow && policy.on_failure == OnFailure::Deny,
-                limit: limits.smallest().permits(),
-                window_ms: limits.smallest().window_ms(),
+                limit,
+                window_ms,
                 remaining: 0,
                 reset_after_ms: retry_ms,
                 retry_after_ms: 0,
@@ -488,7 +507,7 @@ impl Decider {
         }
         if cause == StateUnavailable::StorageFailed && check.policy.policy.fails_open() {
             let reason = DegradedReason::StorageFailed;
-            return self.degraded(check.policy, check.query.limits, reason, 0);
+            return self.degraded_check(check, reason, 0);
         }
         self.reject(self.unavailable_error(cause))
     }

@@ -409,16 +409,6 @@ impl Limit {
         }
     }
 
-    /// The same sliding window with [`BUCKETS_PER_WINDOW`] buckets, however few permits it has.
-    #[cfg(feature = "server")]
-    pub(crate) fn with_wide_buckets(self) -> Self {
-        let wide = Self::from_millis(u64::MAX, self.window_ms()).expect("the window is valid");
-        Self {
-            permits: self.permits,
-            ..wide
-        }
-    }
-
     /// The type of the limit.
     pub const fn kind(self) -> LimitKind {
         match self.algorithm {

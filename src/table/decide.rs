@@ -13,7 +13,8 @@ use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
 use crate::algorithm::{
-    CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, LeaseTerms, Verdict, WallClock,
+    Block, CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, LeaseTerms, Verdict,
+    WallClock,
 };
 use crate::policy::{Limit, Limits, OverrideEntry, OverrideLimits};
 use crate::runtime::Mutation;
@@ -233,11 +234,14 @@ impl<'a> LockedKey<'a> {
         let verdict = self.count_if_allowed(index, effective.limits(), effective.context);
         let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
         if !verdict.granted {
-            return Ok((self.deny(index, verdict), None));
+            return Ok((
+                self.deny(index, verdict, effective.limits(), &effective.context),
+                None,
+            ));
         }
         let grant = Grant { at: now, cost };
         self.stripe
-            .modify_with_reservations(index, |_, open| open.open(request, grant));
+            .modify_with_reservations(index, |state, open| open.open(state, request, grant));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
         let commit_seq = Mutation::ReservationNotCommitted.replace(commit_seq, None);
         Ok((self.decided(verdict, commit_seq), Some(request.id)))
@@ -279,7 +283,7 @@ impl<'a> LockedKey<'a> {
                 let commit_seq = self.record_change(index, StateFlags::NONE);
                 self.decided(verdict, commit_seq)
             }
-            Ok(verdict) => self.deny(index, verdict),
+            Ok(verdict) => self.deny(index, verdict, limits, &context),
             Err(error) => CheckOutcome::CostAboveLimit(error),
         }
     }
@@ -305,10 +309,16 @@ impl<'a> LockedKey<'a> {
 
     /// Reports a denial, and blocks the key if its policy asks for that.
     #[inline]
-    fn deny(&mut self, index: RecordIndex, verdict: Verdict) -> CheckOutcome {
+    fn deny(
+        &mut self,
+        index: RecordIndex,
+        verdict: Verdict,
+        limits: &Limits,
+        context: &Context<'_>,
+    ) -> CheckOutcome {
         match self.query.policy.block_for {
             Some(duration) if self.blocked_ms(Some(index)) == 0 => {
-                self.start_block(index, verdict, duration)
+                self.start_block(index, verdict, limits, context, duration)
             }
             _ => self.decided(verdict, None),
         }
@@ -319,11 +329,16 @@ impl<'a> LockedKey<'a> {
         &mut self,
         index: RecordIndex,
         verdict: Verdict,
+        limits: &Limits,
+        context: &Context<'_>,
         duration: Duration,
     ) -> CheckOutcome {
         let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let until = self.now.plus_ms(blocked_ms);
-        (self.stripe).modify_extended(index, |state| state.block_until(until));
+        let usage = self.stripe.records()[index].state.usage(limits, context);
+        let Some(block) = Block::after_denial(&usage, self.query.cost, self.now, blocked_ms) else {
+            return self.decided(verdict, None);
+        };
+        (self.stripe).modify_extended(index, |state| state.set_block(block));
         if Mutation::BlockNotCommitted.is_active() {
             return self.decided(verdict.blocked_for(blocked_ms), None);
         }
@@ -391,14 +406,16 @@ impl<'a> LockedKey<'a> {
                     .ok_or(UnknownReservation)?,
             );
         }
-        let limits = stored_limits.as_ref().unwrap_or(self.query.limits);
+        let limits = stored_limits.as_ref().unwrap_or_else(|| effective.limits());
         let (now, context) = (self.now, effective.context);
         let mut refunded = 0;
+        let mut changed_block = false;
         self.stripe
             .modify_with_reservations(index, |state, open| match update {
                 KeyUpdate::Refund(grant) => {
                     if !open.was_reset_after(grant.at, now) {
                         refunded = state.refund(limits, grant, context);
+                        changed_block = state.excuse(grant, now);
                     }
                     Ok(())
                 }
@@ -408,7 +425,7 @@ impl<'a> LockedKey<'a> {
                 KeyUpdate::Reset => unreachable!("a reset needs no record"),
             })?;
         Ok(match update {
-            KeyUpdate::Refund(_) if refunded == 0 => (0, None),
+            KeyUpdate::Refund(_) if refunded == 0 && !changed_block => (0, None),
             KeyUpdate::Renew(_) if Mutation::RenewalNotCommitted.is_active() => (0, None),
             _ => (refunded, self.record_rewrite(index)),
         })
@@ -511,6 +528,12 @@ impl<'a> LockedKey<'a> {
     }
 
     // Reads
+
+    /// The key's limits. They include its override only if its state is in memory.
+    pub(super) fn limits(&self) -> Limits {
+        let found = self.stripe.records().find(self.query.id);
+        self.effective_limits(found).limits().clone()
+    }
 
     pub(super) fn key_override(&self) -> Result<Option<OverrideEntry>, UpdateError> {
         let state = self.extended(self.find()?);
@@ -716,9 +739,7 @@ impl<'a> LockedKey<'a> {
         let mut state = Cow::Borrowed(&self.stripe.records()[index].state);
         if self.needs_conversion(index, effective) {
             let from = self.layout_of(index);
-            state
-                .to_mut()
-                .adopt(&from, effective.limits(), &effective.context);
+            adopt_limits(state.to_mut(), &from, self.query, effective);
         }
         state
     }
@@ -751,6 +772,9 @@ impl<'a> LockedKey<'a> {
     fn needs_conversion(&self, index: RecordIndex, effective: &EffectiveLimits<'_>) -> bool {
         let record = &self.stripe.records()[index];
         let is_current = match record.layout {
+            LayoutId::EXTENDED if self.query.layout == LayoutId::EXTENDED => {
+                record.state.has_counters_for(effective.limits())
+            }
             LayoutId::EXTENDED => record.state.is_extended_for(effective.limits(), self.now),
             layout => layout == self.query.layout,
         };
@@ -768,10 +792,11 @@ impl<'a> LockedKey<'a> {
     #[cold]
     fn convert(&mut self, index: RecordIndex, effective: &EffectiveLimits<'_>) {
         let limits = effective.limits();
+        let query = self.query;
         // A state ends up compact only if it has no override, so that these are the query's limits.
         self.stripe
             .convert(index, self.query.layout, |state, from| {
-                state.adopt(from, limits, &effective.context);
+                adopt_limits(state, from, query, effective);
             });
         self.stripe
             .modify_with_reservations(index, |_, open| open.extend_reset_marker(limits));
@@ -797,7 +822,7 @@ impl<'a> LockedKey<'a> {
     fn insert(&mut self, effective: &EffectiveLimits<'_>) -> RecordIndex {
         let mut record = StateRecord::empty(self.query.id, self.query.layout);
         if record.layout == LayoutId::EXTENDED && effective.limits().is_counted() {
-            (record.state).adopt(
+            (record.state).adopt_extended(
                 &WindowLayout::default(),
                 effective.limits(),
                 &effective.context,
@@ -823,6 +848,20 @@ impl<'a> LockedKey<'a> {
     /// stored row could outlive the state.
     fn record_rewrite(&mut self, index: RecordIndex) -> Option<u64> {
         self.record_change(index, StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK)
+    }
+}
+
+/// Carries the usage over to the key's limits. Without a layout id, the state cannot be compact.
+fn adopt_limits(
+    state: &mut KeyState,
+    from: &WindowLayout,
+    query: &KeyQuery<'_>,
+    effective: &EffectiveLimits<'_>,
+) {
+    if query.layout == LayoutId::EXTENDED {
+        state.adopt_extended(from, effective.limits(), &effective.context);
+    } else {
+        state.adopt(from, effective.limits(), &effective.context);
     }
 }
 

@@ -221,6 +221,12 @@ impl Table {
         key.set_override(entry)
     }
 
+    /// The key's limits, as far as they are known without reading the store.
+    pub(crate) fn known_limits(&self, now: SlotTime, query: &KeyQuery<'_>) -> crate::Limits {
+        let key = self.lock_key(now, query);
+        key.map_or_else(|| query.limits.clone(), |key| key.limits())
+    }
+
     pub(crate) fn key_override(
         &self,
         now: SlotTime,

@@ -73,7 +73,7 @@ impl LoadedRow {
         }
         let state = match decoded.extended {
             Some(extended) => {
-                layouts.record_override_window(extended.override_window_ms());
+                layouts.record_extended_window(extended.longest_window_ms());
                 extended.into()
             }
             None => KeyState::from_buckets(decoded.buckets.lists()),

@@ -22,10 +22,11 @@ pub(super) fn list<S: RowStore>(
         return Ok(None);
     };
     let entry_of = |state: Option<&ExtendedState>| state?.override_entry(now);
-    // Keys without an override get `None`, which hides a deleted override in a stale row.
-    let mut entries: BTreeMap<_, _> = (stripe.records().iter())
-        .filter(|record| record.id.slot() == slot && record.id >= first)
-        .map(|record| (record.id, entry_of(record.state.extended())))
+    let mut entries: BTreeMap<_, _> = (stripe.overridden_from(first))
+        .filter_map(|id| {
+            let index = stripe.records().find(id)?;
+            Some((id, entry_of(stripe.records()[index].state.extended())?))
+        })
         .collect();
     let has_evicted = stripe.has_evicted(slot);
     drop(stripe);
@@ -39,8 +40,22 @@ pub(super) fn list<S: RowStore>(
             after = Some(last);
             for (id, row) in page {
                 // A corrupt row is reported when its key is used.
-                let stored = || entry_of(decode_row(id, &row).ok()?.extended.as_deref());
-                entries.entry(id).or_insert_with(stored);
+                let stored = |row: &[u8]| entry_of(decode_row(id, row).ok()?.extended.as_deref());
+                if entries.contains_key(&id) || stored(&row).is_none() {
+                    continue;
+                }
+                // The row may have an override that has been deleted since. A row is current only
+                // if it is read after its key was found not to be in memory.
+                let stripe = stripes.lock(slot);
+                let index = stripe.records().find(id);
+                let in_memory =
+                    index.map(|index| entry_of(stripe.records()[index].state.extended()));
+                drop(stripe);
+                let current = match in_memory {
+                    Some(entry) => entry,
+                    None => store.row(id)?.and_then(|row| stored(&row)),
+                };
+                entries.extend(current.map(|entry| (id, entry)));
             }
         }
         // If the slot has been dropped meanwhile, so have its rows.
@@ -48,10 +63,5 @@ pub(super) fn list<S: RowStore>(
             return Ok(None);
         }
     }
-    let entries = entries.into_iter();
-    Ok(Some(
-        entries
-            .filter_map(|(id, entry)| Some((id, entry?)))
-            .collect(),
-    ))
+    Ok(Some(entries.into_iter().collect()))
 }

@@ -14,7 +14,7 @@ pub(crate) struct KeyQuery<'a> {
     pub(crate) policy: &'a Policy,
     /// The limits that `policy` has for the key. They apply unless it has a stored override.
     pub(crate) limits: &'a Limits,
-    /// The layout of `limits`.
+    /// The layout of `limits`, or [`LayoutId::EXTENDED`] if they have none.
     pub(crate) layout: LayoutId,
     /// The number of permits requested.
     pub(crate) cost: u64,

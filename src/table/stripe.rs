@@ -1,6 +1,6 @@
 //! The data behind one stripe lock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::codec::{Row, decode_row, encode_row, is_live_at};
@@ -31,6 +31,8 @@ pub(super) struct Stripe {
     records: RecordMap,
     /// Has no empty entries.
     reservations: BTreeMap<StateId, Reservations>,
+    /// The records that store an override, which may have expired.
+    overridden: BTreeSet<StateId>,
     /// The keys flagged [`StateFlags::DIRTY`] since the last commit.
     dirty: Vec<DirtyKey>,
     /// The number of records flagged [`StateFlags::UNSAVED`].
@@ -67,6 +69,7 @@ impl Stripe {
             index,
             records: RecordMap::default(),
             reservations: BTreeMap::new(),
+            overridden: BTreeSet::new(),
             dirty: Vec::new(),
             unsaved: 0,
             quarantine: QuarantineMap::default(),
@@ -90,6 +93,12 @@ impl Stripe {
 
     pub(super) fn reservations(&self, id: StateId) -> &Reservations {
         self.reservations.get(&id).unwrap_or(&NO_RESERVATIONS)
+    }
+
+    /// The ids of the records that store an override, from `first` to the end of its slot.
+    pub(super) fn overridden_from(&self, first: StateId) -> impl Iterator<Item = StateId> {
+        let ids = self.overridden.range(first..).copied();
+        ids.take_while(move |id| id.slot() == first.slot())
     }
 
     pub(super) const fn slots(&self) -> &SlotStates {
@@ -166,7 +175,9 @@ impl Stripe {
     ) -> RecordIndex {
         self.memory.track_heap(0, record.state.heap_bytes());
         self.put_reservations(record.id, reservations);
-        self.change_map(|records| records.insert(record))
+        let index = self.change_map(|records| records.insert(record));
+        self.track_override(index);
+        index
     }
 
     pub(super) fn remove(&mut self, id: StateId) {
@@ -174,6 +185,7 @@ impl Stripe {
             return;
         };
         self.take_reservations(id);
+        self.overridden.remove(&id);
         self.memory.track_heap(record.state.heap_bytes(), 0);
         if record.flags.intersects(StateFlags::UNSAVED) {
             self.unsaved -= 1;
@@ -233,6 +245,7 @@ impl Stripe {
             Some(_) => LayoutId::EXTENDED,
             None => compact_layout,
         };
+        self.track_override(index);
     }
 
     /// Gives a state the layout of a delta that is about to be applied to it.
@@ -347,7 +360,7 @@ impl Stripe {
         } else {
             let extended = entry.state.extended.take();
             if let Some(state) = &extended {
-                (self.layouts).record_override_window(state.override_window_ms());
+                (self.layouts).record_extended_window(state.longest_window_ms());
             }
             self.records[index].layout = layout;
             self.modify_with_reservations(index, |state, reservations| {
@@ -358,6 +371,7 @@ impl Stripe {
                     *reservations = std::mem::take(&mut entry.state.reservations);
                 }
             });
+            self.track_override(index);
         }
         self.modify(index, |state| {
             for (list, &spec) in entry.state.layout.specs().iter().enumerate() {
@@ -491,6 +505,20 @@ impl Stripe {
         self.invalidate_pending_loads();
         let ids = self.records.iter().map(|record| record.id);
         ids.filter(|id| id.slot() == slot).collect()
+    }
+
+    /// Must follow every change that can give a record an override, or take it away.
+    fn track_override(&mut self, index: RecordIndex) {
+        let record = &self.records[index];
+        if record
+            .state
+            .extended()
+            .is_some_and(ExtendedState::stores_override)
+        {
+            self.overridden.insert(record.id);
+        } else {
+            self.overridden.remove(&record.id);
+        }
     }
 
     fn change_map<R>(&mut self, change: impl FnOnce(&mut RecordMap) -> R) -> R {

@@ -154,7 +154,11 @@ fn sample() -> Key {
         value: KeyOverride::limits("1/s".parse().unwrap()).reset_day(15),
     };
     state.set_override(Some(entry), now);
-    state.block_until(SlotTime::from_ms(5));
+    state.set_block(crate::algorithm::Block {
+        until: SlotTime::from_ms(5),
+        excess: 2,
+        counted_since: SlotTime::from_ms(3),
+    });
     state.exempt(
         "1/calendar-day".parse().unwrap(),
         SlotTime::from_ms(6),
@@ -170,13 +174,13 @@ fn the_encoding_is_stable() {
     let expected = [
         "04",                                         // counters
         "00e0d4030101e80703",                         // sliding window
-        "0101e807a01fe807",                           // token bucket
+        "0101e807a01fe8071e01e807b81700",             // token bucket
         "02020080b8992903e80701e807e80780b89929",     // calendar quota
         "03",                                         // concurrency
         "01020000e0d40303e80701e807e807e0d403eef903", // retired counters
         "010170016b0003312f7300010f",                 // override
         "ffffffffffffffffff01",                       // its expiry
-        "05",                                         // block
+        "01050203",                                   // block
         "0102020607",                                 // exemption from quarantine
     ];
     assert_eq!(hex, expected.concat());

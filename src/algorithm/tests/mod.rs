@@ -115,7 +115,7 @@ impl Key {
                 ttl_ms,
             };
             let at = self.clocks.now;
-            self.open.open(request, Grant { at, cost });
+            self.open.open(&mut self.state, request, Grant { at, cost });
         }
         verdict
     }

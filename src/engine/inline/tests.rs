@@ -1,16 +1,16 @@
-use std::collections::BTreeSet;
-
-use proptest::prelude::*;
-
 use super::*;
-use crate::algorithm::layout::MAX_EXACT_LAYOUTS;
 use crate::engine::metrics::CounterBatch;
 use crate::engine::policies::INLINE_POLICIES_LABEL;
 use crate::engine::test_util::{open_engine, options, policies};
 use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
-use crate::policy::{Durability, MAX_LIMITS, Policy, PolicySet};
+use crate::policy::{Durability, Policy, PolicySet};
 use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, WireDecision};
 use crate::table::KeyUpdate;
+
+const SECOND: u64 = 1000;
+const MINUTE: u64 = 60 * SECOND;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
 
 /// `api` at 3 per hour, and inline limits.
 fn set() -> PolicySet {
@@ -149,10 +149,10 @@ async fn a_flood_of_windows_leaves_other_callers_and_configured_policies_unaffec
         engine.release_unused_layouts();
 
         let cases: [(&[(u64, u64)], u64); 4] = [
-            (&[(1, 45 * MINUTE)], 45 * MINUTE),
-            (&[(1, HOUR + 1)], HOUR + MINUTE),
+            (&[(1, HOUR + 1)], HOUR + 1),
+            (&[(100, SECOND), (1, 3 * MINUTE)], 3 * MINUTE),
             (&[(1, DAY), (100, MINUTE)], DAY),
-            (&[(100, 7 * SECOND), (1, 45 * MINUTE)], HOUR),
+            (&[(100, 7 * SECOND), (1, 45 * MINUTE)], 45 * MINUTE),
         ];
         for (n, (limits, window_ms)) in cases.into_iter().enumerate() {
             for allowed in [true, false] {
@@ -170,64 +170,29 @@ async fn a_flood_of_windows_leaves_other_callers_and_configured_policies_unaffec
 }
 
 #[tokio::test]
-async fn windows_are_exact_again_once_a_flood_has_expired() {
+async fn a_key_keeps_its_window_and_its_counts_during_and_after_a_flood() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = open(&dir);
-    flood(&engine, 1);
-    let window_ms = || check(&engine, native("own", &[(5, HOUR + 1)])).window_ms;
-    assert_eq!(window_ms(), HOUR + MINUTE);
-    engine.committer().flush().await.unwrap();
-    engine.table().sweep(engine.now().plus_ms(400 * DAY));
-    engine.release_unused_layouts();
-    assert_eq!(window_ms(), HOUR + 1);
-}
-
-#[test]
-fn all_rounded_layouts_together_leave_ids_to_spare() {
-    // Rounding is monotonic, so this visits every window of the grid.
-    let rounded = |window_ms| {
-        let limit = Limit::from_millis(1, window_ms)?;
-        Some(round_windows_up(&limit.into()).longest_window_ms())
+    let mut engine = open(&dir);
+    let check_own = |engine: &Engine| {
+        let decision = check(engine, native("own", &[(5, 300 * DAY + 1)]));
+        assert_eq!(decision.window_ms, 300 * DAY + 1);
+        decision.remaining
     };
-    let windows = std::iter::successors(rounded(1), |&ms| rounded(ms + 1));
-    // With narrow and with wide buckets.
-    let single = 2 * windows.count();
-    // Multisets of up to `MAX_LIMITS` windows.
-    let combined =
-        (1..=MAX_LIMITS).fold(1, |count, k| count * (COMBINABLE_WINDOWS_MS.len() + k) / k);
-    let total = MAX_EXACT_LAYOUTS + single + combined;
-    assert!(total < 36_000, "{total} of 65,536 ids");
-}
-
-fn any_limits() -> impl Strategy<Value = Vec<Limit>> {
-    let limit = (1..200_u64, 1..=MAX_WINDOW_MS, 0..35_u32).prop_map(|(permits, ms, shift)| {
-        Limit::from_millis(permits, (ms >> shift).max(1)).unwrap()
-    });
-    proptest::collection::vec(limit, 1..=MAX_LIMITS)
-}
-
-proptest! {
-    #[test]
-    fn rounding_keeps_the_permits_and_never_shortens_a_window(limits in any_limits()) {
-        let rounded = round_windows_up(&Limits::new(limits.clone()).unwrap());
-        for limit in &limits {
-            let covers = |r: &Limit| r.permits() == limit.permits() && r.window() >= limit.window();
-            prop_assert!(rounded.as_slice().iter().any(covers));
-        }
-        if let [limit] = limits[..] {
-            prop_assert!(rounded.longest_window_ms() * 50 <= limit.window_ms() * 51);
-        }
+    // Counted first under another window, which does get a layout.
+    check(&engine, native("own", &[(5, 300 * DAY)]));
+    for n in 0..1500 {
+        check(&engine, native(&format!("flood-{n}"), &[(5, HOUR + n)]));
     }
+    assert_eq!(check_own(&engine), 3);
+    engine.close().await.unwrap();
+    drop(engine);
+    engine = open(&dir);
+    assert_eq!(check_own(&engine), 2);
 
-    #[test]
-    fn the_layout_of_several_rounded_limits_ignores_their_order_and_permits(limits in any_limits()) {
-        let one_permit = |limit: &Limit| Limit::from_millis(1, limit.window_ms()).unwrap();
-        let reversed = limits.iter().rev().map(one_permit).collect();
-        let several = limits.len() > 1;
-        let layouts = [limits, reversed]
-            .map(|limits| WindowLayout::from_limits(&round_windows_up(&Limits::new(limits).unwrap())));
-        prop_assert!(!several || BTreeSet::from(layouts).len() == 1);
-    }
+    engine.committer().flush().await.unwrap();
+    engine.table().sweep(engine.now().plus_ms(DAY));
+    engine.release_unused_layouts();
+    assert_eq!(check_own(&engine), 1);
 }
 
 #[tokio::test]

@@ -58,9 +58,15 @@ impl ActivePolicy {
     ) -> Result<Self, TooManyLayouts> {
         let mut pins = LayoutPins::default();
         let mut resolve = |limits: &Limits| -> Result<ResolvedLimits, TooManyLayouts> {
+            let layout = WindowLayout::from_limits(limits);
+            let layout = if is_inline && !layouts.has_room_for(&layout) {
+                LayoutId::EXTENDED
+            } else {
+                layouts.intern_pinned(layout, &mut pins)?
+            };
             Ok(ResolvedLimits {
                 limits: limits.clone(),
-                layout: layouts.intern_pinned(WindowLayout::from_limits(limits), &mut pins)?,
+                layout,
             })
         };
         let exact = policy

@@ -1,3 +1,4 @@
+mod blocks;
 mod decide;
 mod eviction;
 mod follow;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use crate::engine::test_util::{open_on, open_with, policies};
 use crate::engine::{CommitBarrier, Engine, OnEvicted};
-use crate::policy::{Durability, KeyOverride, Limits, OverrideEntry, Policy, PolicySet, RawLimit};
+use crate::policy::{
+    Durability, KeyOverride, Limits, OnFailure, OverrideEntry, Policy, PolicySet, RawLimit,
+};
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
@@ -210,6 +212,24 @@ async fn a_quarantine_outlasts_the_window_of_an_override_until_the_usage_is_set(
     let decision = engine.check_one("api", "key", 1).decision.unwrap();
     assert_eq!(decision.remaining, 3);
     assert!(engine.check_one("api", "other", 1).decision.is_err());
+}
+
+#[tokio::test]
+async fn a_degraded_decision_reports_the_limit_of_the_override() {
+    for file_limits in ["3/hour", "unlimited"] {
+        let engine = open(|policy| {
+            policy.limits = file_limits.parse().unwrap();
+            policy.on_failure = OnFailure::Allow;
+        });
+        set(&engine, "own", Some(own("5/day")));
+        set(&engine, "pro", Some(KeyOverride::tier("pro")));
+        engine.quarantine().begin(engine.now());
+        for (key, limit, window_ms) in [("own", 5, 86_400_000), ("pro", 9, 3_600_000)] {
+            let decision = engine.check_one("api", key, 1).decision.unwrap();
+            assert_eq!(decision.source, WireSource::Degraded);
+            assert_eq!((decision.limit, decision.window_ms), (limit, window_ms));
+        }
+    }
 }
 
 #[tokio::test]

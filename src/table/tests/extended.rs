@@ -9,7 +9,7 @@ use crate::policy::{KeyOverride, MAX_LEASE_MS, OverrideEntry};
 use crate::table::{
     CheckOutcome, GroupOutcome, KeyUpdate, ReservationRequest, Table, UpdateError, commit_record,
 };
-use crate::types::{NodeId, ReservationId, StateId};
+use crate::types::{Grant, NodeId, ReservationId, StateId};
 
 const KEY: u8 = 2;
 const MINUTE: u64 = 60_000;
@@ -206,6 +206,131 @@ fn an_admin_can_lift_a_block() {
         node.now = ms(5000);
         lift(&mut node);
         assert!(is_granted(node.check(KEY, 1)), "lift {index}");
+    }
+}
+
+fn node_with_block_for(text: &str) -> TestNode {
+    let mut node = new_node(text);
+    node.policy.block_for = Some(Duration::from_millis(DAY));
+    node
+}
+
+fn is_blocked(node: &mut TestNode) -> bool {
+    node.command(KEY, Table::inspect).unwrap().blocked_ms > 0
+}
+
+fn refund(node: &mut TestNode, at_ms: u64, cost: u64) {
+    let grant = Grant {
+        at: ms(at_ms),
+        cost,
+    };
+    node.update(KEY, KeyUpdate::Refund(grant)).unwrap();
+}
+
+#[test]
+fn a_block_ends_once_the_permits_that_caused_it_are_rolled_back() {
+    for limits in [
+        "5/min",
+        "5/min burst 5",
+        "5/calendar-day",
+        "5/20ms, 99/hour",
+    ] {
+        let mut node = node_with_block_for(limits);
+        assert!(is_granted(node.check(KEY, 3)));
+        assert!(is_granted(node.check(KEY, 1)));
+        assert!(is_granted(reserve(&mut node, 1, 1)));
+        node.now = ms(10);
+        assert!(!is_granted(node.check(KEY, 2)));
+        node.commit();
+        node.restart();
+
+        // By now, the shortest window has dropped the permits.
+        node.now = ms(50);
+        node.update(KEY, KeyUpdate::Rollback(ReservationId(1)))
+            .unwrap();
+        assert!(is_blocked(&mut node), "{limits}: one permit is not enough");
+        refund(&mut node, 0, 1);
+        node.commit();
+        node.restart();
+        assert!(is_granted(node.check(KEY, 2)), "{limits}");
+    }
+}
+
+#[test]
+fn a_block_outlasts_cancellations_and_refunds_of_other_permits() {
+    let mut node = node_with_block_for("2/s");
+    assert!(is_granted(node.check(KEY, 1)));
+    node.now = ms(5000);
+    assert!(is_granted(reserve(&mut node, 1, 2)));
+    assert!(!is_granted(node.check(KEY, 1)));
+    refund(&mut node, 0, 1);
+    refund(&mut node, u64::MAX, 1);
+    node.update(KEY, KeyUpdate::Settle(ReservationId(1), 0))
+        .unwrap();
+    assert!(is_blocked(&mut node));
+}
+
+#[test]
+fn overlapping_rollbacks_do_not_drain_a_bucket_into_a_block() {
+    let mut node = node_with_block_for("10/s burst 20");
+    // Ten permits are held at any time, each for 50 ms.
+    for now_ms in (0..10_000).step_by(5) {
+        node.now = ms(now_ms);
+        if let Some(granted_ms) = now_ms.checked_sub(50) {
+            refund(&mut node, granted_ms, 1);
+        }
+        assert!(is_granted(node.check(KEY, 1)), "at {now_ms} ms");
+    }
+}
+
+#[test]
+fn a_concurrency_denial_starts_no_block() {
+    for limits in ["1 concurrent", "1 concurrent, 2/min"] {
+        let mut node = node_with_block_for(limits);
+        assert!(is_granted(reserve(&mut node, 1, 1)));
+        assert!(!is_granted(reserve(&mut node, 2, 1)));
+        node.update(KEY, KeyUpdate::Settle(ReservationId(1), 1))
+            .unwrap();
+        assert!(is_granted(reserve(&mut node, 3, 1)), "{limits}");
+    }
+}
+
+#[test]
+fn a_rate_denial_starts_a_block_even_if_the_concurrency_limit_decides() {
+    let mut node = node_with_block_for("1 concurrent, 1/100ms");
+    assert!(is_granted(reserve(&mut node, 1, 1)));
+    assert!(!is_granted(reserve(&mut node, 2, 1)));
+    assert!(is_blocked(&mut node));
+}
+
+#[test]
+fn a_buckets_low_water_marks_survive_a_restart() {
+    for from_row in [false, true] {
+        let mut node = new_node("1000/s burst 20_000");
+        assert!(is_granted(reserve(&mut node, 1, 4000)));
+        node.now = ms(3000);
+        assert!(is_granted(node.check(KEY, 15_000)));
+        node.commit();
+        if from_row {
+            node.checkpoint();
+        }
+        node.restart();
+        node.update(KEY, KeyUpdate::Settle(ReservationId(1), 0))
+            .unwrap();
+        assert_eq!(usage(&mut node), [(15_000, 20_000)]);
+    }
+}
+
+#[test]
+fn debt_is_capped_by_the_burst_that_applies_to_the_key() {
+    for (key_override, used) in [("10/s burst 500", 2000), ("blocked", 200)] {
+        let mut node = new_node("10/s burst 50");
+        assert!(is_granted(reserve(&mut node, 1, 1)));
+        set(&mut node, own(key_override));
+        node.update(KEY, KeyUpdate::Settle(ReservationId(1), u64::MAX))
+            .unwrap();
+        set(&mut node, None);
+        assert_eq!(usage(&mut node), [(used, 50)], "{key_override}");
     }
 }
 

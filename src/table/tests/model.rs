@@ -71,7 +71,7 @@ impl Model {
                 };
                 let expected = state.check(&limits, cost, now).unwrap();
                 if expected.granted {
-                    reservations.open(request, Grant { at: now, cost });
+                    reservations.open(state, request, Grant { at: now, cost });
                 }
                 assert_decided(node.reserve(key, cost, request), expected, now);
             }
