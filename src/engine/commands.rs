@@ -13,6 +13,7 @@ use crate::policy::{Durability, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideEn
 use crate::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
 use crate::protocol::error::{Outage, WireError};
 use crate::runtime::Mutation;
+use crate::storage::store::StoreOp;
 use crate::table::{KeyQuery, UpdateError};
 use crate::types::{Slot, SlotTime, StateId};
 
@@ -94,6 +95,7 @@ impl CommandRunner {
         on_evicted: OnEvicted,
         operation: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
     ) -> Result<T, NotExecuted> {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let now = self.states.now();
             match operation(now, &query) {
@@ -273,5 +275,27 @@ impl CommandRunner {
         }
         let next = next.map(|id| id.0);
         Ok(ResponseBody::Overrides { entries, next })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    use super::*;
+    use crate::engine::test_util::{check, open_on, policies};
+
+    #[tokio::test]
+    async fn an_embedded_engine_grants_nothing_after_a_panic_in_the_table() {
+        let engine = open_on(&Arc::default(), &policies(Durability::Process));
+        assert_eq!(check(&engine, 0..1), [Ok(true)]);
+
+        let policies = engine.policies().current();
+        let query = engine.key_query(policies.named("api").unwrap(), "key", 0);
+        let query = query.unwrap();
+        let runner = &engine.commands;
+        let broken = || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_, _| panic!("a bug"));
+        catch_unwind(AssertUnwindSafe(broken)).unwrap_err();
+        assert_eq!(check(&engine, 0..1), [Err(WireError::StorageFailed)]);
     }
 }

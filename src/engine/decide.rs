@@ -14,6 +14,7 @@ use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use crate::policy::{Limits, OnFailure};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::{Outage, WireError};
+use crate::storage::store::StoreOp;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest};
 use crate::types::{ReservationId, SlotTime};
 
@@ -142,6 +143,7 @@ impl Decider {
         context: &DecisionContext,
         decisions: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         let table = self.states.table();
         // A separate loop from the hashing, so that the CPU overlaps the cache and TLB misses.
         for check in checks.iter().flatten() {
@@ -190,6 +192,7 @@ impl Decider {
         check: &ResolvedCheck<'_>,
         context: &DecisionContext,
     ) -> Option<PendingDecision> {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         let slot = check.query.id.slot();
         // This node's problems must not affect keys that another node owns.
         if !context.is_healthy() && !self.states.table().is_served(slot) {

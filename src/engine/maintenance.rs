@@ -9,6 +9,7 @@ use super::state_store::Wakeup;
 use super::{Engine, clock};
 use crate::config::StorageConfig;
 use crate::runtime::Thread;
+use crate::storage::store::StoreOp;
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -54,7 +55,9 @@ impl Drop for MaintenanceThread {
 }
 
 async fn run(engine: &Engine, config: &StorageConfig) {
-    let (states, table) = (engine.states(), engine.table());
+    let _guard = engine.fail_stop().trip_on_panic(StoreOp::Maintenance);
+    let states = engine.states();
+    let table = engine.table();
     let mut checkpointer = Checkpointer::new(states, config);
     for tick in 1u64.. {
         let eviction_requested = match states.maintenance().wait(TICK).await {

@@ -59,7 +59,7 @@ impl ShutdownSignal {
     }
 }
 
-/// Logs the panic of a connection or request task, which affects nothing but that task.
+/// Logs the panic of a connection or request task. `ratelimitd` aborts before it gets here.
 pub(super) fn log_panic(result: Result<(), JoinError>) {
     if let Err(error) = result
         && error.is_panic()

@@ -21,7 +21,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::MissedTickBehavior;
 
 use super::disk_monitor::{DiskMonitor, DiskOp};
-use super::fail_stop::{FailStop, StorageFailed, TripOnUnwind};
+use super::fail_stop::{FailStop, StorageFailed};
 use super::group_commit::{GroupCommit, Leader};
 use super::record;
 use super::replicated::{ReplicatedQueue, ReplicatedRecord, mergeable_runs};
@@ -270,9 +270,8 @@ impl<C: CommitSource> Committer<C> {
         let fail_stop = &self.shared.fail_stop;
         fail_stop.check()?;
         let mut buffer = std::mem::take(&mut *self.buffer.lock());
-        let guard = TripOnUnwind::new(fail_stop, StoreOp::Append);
+        let _guard = fail_stop.trip_on_panic(StoreOp::Append);
         let result = self.write_records(&mut buffer);
-        guard.disarm();
         let seq = result.map_err(|error| fail_stop.trip(error))?;
         buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         *self.buffer.lock() = buffer;
@@ -356,10 +355,9 @@ impl JournalState {
         let written = self.last_written.load(Ordering::Acquire);
         let committed = self.group.committed();
         if committed.max(written) > self.group.synced() {
-            let guard = TripOnUnwind::new(&self.fail_stop, StoreOp::Sync);
+            let _guard = self.fail_stop.trip_on_panic(StoreOp::Sync);
             let started = self.timings.now();
             let result = self.store.sync();
-            guard.disarm();
             self.timings.record(TimedOp::Sync, started);
             result.map_err(|error| self.fail_stop.trip(error))?;
             self.group.publish_synced(committed);

@@ -78,6 +78,17 @@ impl FailStop {
         self.trip(error)
     }
 
+    /// Returns a guard that trips the latch if a panic unwinds through it. The panic may have left
+    /// a change half done, and our locks are not poisoned.
+    #[inline]
+    pub(crate) fn trip_on_panic(&self, operation: StoreOp) -> TripOnPanic<'_> {
+        TripOnPanic {
+            fail_stop: self,
+            operation,
+            was_panicking: std::thread::panicking(),
+        }
+    }
+
     /// Calls `callback` when the latch trips, or immediately if it has tripped already.
     pub(crate) fn on_trip(&self, callback: impl FnOnce(&StoreError) + Send + 'static) {
         let mut callbacks = self.callbacks.lock();
@@ -98,31 +109,23 @@ impl fmt::Debug for FailStop {
     }
 }
 
-/// A guard that trips the latch if a storage operation panics partway through.
+/// See [`FailStop::trip_on_panic`].
 #[derive(Debug)]
-pub(super) struct TripOnUnwind<'a> {
+#[must_use]
+pub(crate) struct TripOnPanic<'a> {
     fail_stop: &'a FailStop,
     operation: StoreOp,
+    /// An application may call the limiter from a destructor while a panic of its own unwinds.
+    was_panicking: bool,
 }
 
-impl<'a> TripOnUnwind<'a> {
-    pub(super) fn new(fail_stop: &'a FailStop, operation: StoreOp) -> Self {
-        Self {
-            fail_stop,
-            operation,
-        }
-    }
-
-    /// Call this when the operation has returned, successfully or not.
-    pub(super) fn disarm(self) {
-        let _disarmed = std::mem::ManuallyDrop::new(self);
-    }
-}
-
-impl Drop for TripOnUnwind<'_> {
+impl Drop for TripOnPanic<'_> {
+    #[inline]
     fn drop(&mut self) {
-        let operation = self.operation;
-        self.fail_stop.trip(StoreError::Abandoned { operation });
+        if std::thread::panicking() && !self.was_panicking {
+            let operation = self.operation;
+            self.fail_stop.trip(StoreError::Abandoned { operation });
+        }
     }
 }
 

@@ -252,6 +252,9 @@ pub(crate) enum StoreOp {
     Compact,
     PutWatermark,
     Repair,
+    Request,
+    Maintenance,
+    Consensus,
 }
 
 impl fmt::Display for StoreOp {
@@ -267,6 +270,9 @@ impl fmt::Display for StoreOp {
             Self::Compact => "compacting the database",
             Self::PutWatermark => "writing the watermark",
             Self::Repair => "repairing damaged files",
+            Self::Request => "handling a request",
+            Self::Maintenance => "background maintenance",
+            Self::Consensus => "the cluster controller",
         })
     }
 }

@@ -8,6 +8,7 @@ mod files;
 mod memory;
 #[path = "../ratelimitctl/pages.rs"]
 mod pages;
+mod panic_hook;
 mod serve;
 mod signals;
 
@@ -27,6 +28,7 @@ use toml::de::{DeTable, DeValue};
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 
 fn main() -> ExitCode {
+    panic_hook::install();
     memory::configure_allocator();
     let arguments = Arguments::parse();
     let result = match &arguments.command {

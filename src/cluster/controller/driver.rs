@@ -519,9 +519,12 @@ impl ConsensusDriver {
             .iter()
             .map(|(slot, chosen)| (*slot, chosen.epoch))
             .collect();
-        if let Err(error) = self.engine.slots().serve(&epochs) {
-            tracing::error!(%error, "failed to serve a chosen slot; please report this bug");
-        }
+        let served = self.engine.slots().serve(&epochs);
+        // After a storage failure, a slot can be chosen although its install has failed.
+        assert!(
+            served.is_ok() || self.engine.fail_stop().is_tripped(),
+            "a chosen slot cannot be served: {served:?}"
+        );
         self.forwarder.notify_changed();
     }
 

@@ -14,6 +14,7 @@ use crate::cluster::peer::PeerListener;
 use crate::cluster::replication::Replicator;
 use crate::engine::{Engine, clock};
 use crate::runtime::Thread;
+use crate::storage::store::StoreOp;
 use crate::types::SlotSet;
 
 /// How long a node may take to start serving its own slots: several synced writes on a slow disk.
@@ -60,7 +61,9 @@ impl ControllerThread {
         let unreplicated = controller.unreplicated_slots();
         let (cluster, listener) = (controller.handle(), controller.listener());
         let (started, started_rx) = oneshot::channel();
+        let fail_stop = Arc::clone(engine.fail_stop());
         let main = async move || {
+            let _guard = fail_stop.trip_on_panic(StoreOp::Consensus);
             Box::pin(controller.run(seeds, started)).await;
             for _ in 0..SHUTDOWN_YIELDS {
                 tokio::task::yield_now().await;
