@@ -76,6 +76,7 @@ impl CommitBench {
             policy: &self.policy,
             limits: &self.policy.limits,
             layout: self.layout,
+            budget: &crate::table::KeyBudget::new(),
             cost: 1,
             journaled: true,
             is_inline: false,

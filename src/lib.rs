@@ -111,7 +111,7 @@ pub use engine::{EngineError, Limiter, LimiterOptions};
 pub use policy::{
     KeyOverride, Limit, LimitKind, Limits, OverrideEntry, OverrideLimits, Policy, PolicySet,
 };
-pub use protocol::error::{Outage, WireError};
+pub use protocol::error::{KeyRefusal, Outage, WireError};
 pub use transport::Role;
 pub use transport::tls::Credentials;
 pub use types::{Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Source};

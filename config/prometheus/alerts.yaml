@@ -117,6 +117,25 @@ groups:
           summary: Disk writes or syncs on {{ $labels.instance }} often take seconds.
           runbook: src/docs/runbooks/disk.md
 
+      # Refusals begin at twice the watermark.
+      - alert: RatelimitDiskSpaceLow
+        expr: ratelimit_disk_free_bytes < 2.5 * ratelimit_disk_watermark_bytes
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of {{ $labels.instance }} is nearly full.
+          runbook: src/docs/runbooks/disk.md
+
+      - alert: RatelimitNewKeysRefused
+        expr: sum by (cluster, namespace, job, policy) (rate(ratelimit_new_keys_refused_total[2m])) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }} refuses new keys of the policy {{ $labels.policy }}.'
+          runbook: src/docs/runbooks/disk.md
+
       - alert: RatelimitSlotsLost
         expr: sum by (cluster, namespace, job) (ratelimit_slots_lost) > 0
         labels:

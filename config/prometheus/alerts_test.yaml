@@ -277,6 +277,33 @@ tests:
               summary: Disk writes or syncs on a1 often take seconds.
               runbook: src/docs/runbooks/disk.md
 
+  - name: A disk fills up, and new keys are refused
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_disk_free_bytes{job="a", instance="a1"}'
+        values: 900x4 240x4 190x4
+      - series: 'ratelimit_disk_watermark_bytes{job="a", instance="a1"}'
+        values: 100x14
+      - series: 'ratelimit_new_keys_refused_total{job="a", instance="a1", policy="api"}'
+        values: 0x9 50+50x4
+    alert_rule_test:
+      - { alertname: RatelimitDiskSpaceLow, eval_time: 4m, exp_alerts: [] }
+      - alertname: RatelimitDiskSpaceLow
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: a1 }
+            exp_annotations:
+              summary: The disk of a1 is nearly full.
+              runbook: src/docs/runbooks/disk.md
+      - { alertname: RatelimitNewKeysRefused, eval_time: 8m, exp_alerts: [] }
+      - alertname: RatelimitNewKeysRefused
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: a, policy: api }
+            exp_annotations:
+              summary: a refuses new keys of the policy api.
+              runbook: src/docs/runbooks/disk.md
+
   - name: Slots lose data, and the loss is acknowledged
     interval: 1m
     input_series:

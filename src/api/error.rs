@@ -111,6 +111,7 @@ impl Error {
                 | WireError::InlineLimitsDisabled
                 | WireError::InvalidInlineLimit { .. }
                 | WireError::TooManyReservations { .. }
+                | WireError::NewKeyRefused { .. }
                 | WireError::UnknownReservation
                 | WireError::BatchTooLarge { .. }
                 | WireError::RoleRefused { .. }

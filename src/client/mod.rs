@@ -68,7 +68,7 @@ use crate::api::{Reservation, TokenKey};
 use crate::policy::KeyOverride;
 pub use crate::policy::{Limit, LimitError, Limits};
 pub use crate::protocol::admin::{
-    ActivePolicies, ActivitySample, CheckCounts, ClockHealth, HandOff, HotKey, HotKeys,
+    ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HotKey, HotKeys,
     InitOutcome, KeyInspection, KeyOwner, LimitInspection, NodeActivity, NodeCommand, NodeLoad,
     NodeState, NodeStatus, PolicyActivity, PolicySummary, RingNode, RingStatus, StorageHealth,
 };

@@ -8,6 +8,7 @@ use super::state_store::StateStore;
 use crate::algorithm::StartupClocks;
 use crate::config::StorageConfig;
 use crate::storage::fail_stop::StorageFailed;
+use crate::storage::store::DiskUsage;
 
 /// An idle checkpoint stores only the clocks. A crash can set a replica's slot clocks back by this
 /// much, which prolongs denials. The write also reveals a disk that has failed.
@@ -38,9 +39,11 @@ pub(super) struct Checkpointer {
 
 impl Checkpointer {
     pub(super) fn new(states: &StateStore, config: &StorageConfig) -> Self {
+        let disk = states.store().disk_usage();
+        let max_on_this_disk = disk.map_or(u64::MAX, DiskUsage::max_log_bytes);
         Self {
             ticks_per_checkpoint: config.checkpoint_interval.as_secs().max(1),
-            max_wal_bytes: config.checkpoint_bytes,
+            max_wal_bytes: config.checkpoint_bytes.min(max_on_this_disk),
             checkpointed_tick: 0,
             checkpointed_bytes: 0,
             stamp: None,

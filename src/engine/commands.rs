@@ -284,17 +284,22 @@ mod tests {
 
     use super::*;
     use crate::engine::test_util::{check, open_on, policies};
+    use crate::storage::memory::MemoryStore;
 
     #[tokio::test]
     async fn an_embedded_engine_grants_nothing_after_a_panic_in_the_table() {
-        let engine = open_on(&Arc::default(), &policies(Durability::Process));
+        let engine = open_on(
+            &Arc::new(MemoryStore::new()),
+            &policies(Durability::Process),
+        );
         assert_eq!(check(&engine, 0..1), [Ok(true)]);
 
         let policies = engine.policies().current();
         let query = engine.key_query(policies.named("api").unwrap(), "key", 0);
         let query = query.unwrap();
         let runner = &engine.commands;
-        let broken = || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_, _| panic!("a bug"));
+        let broken =
+            || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_, _| panic!("a bug"));
         catch_unwind(AssertUnwindSafe(broken)).unwrap_err();
         assert_eq!(check(&engine, 0..1), [Err(WireError::StorageFailed)]);
     }

@@ -311,7 +311,9 @@ impl Decider {
                 let reason = DegradedReason::UntrustedClock;
                 self.degraded_check(check, reason, OUTAGE_RETRY_MS)
             }
-            CheckOutcome::CostAboveLimit(_) | CheckOutcome::ReservationRequired
+            CheckOutcome::CostAboveLimit(_)
+            | CheckOutcome::ReservationRequired
+            | CheckOutcome::NewKeyRefused(_)
                 if check.policy.policy.shadow =>
             {
                 self.shadow_rejection(check, context.mode)
@@ -329,6 +331,10 @@ impl Decider {
                 self.degraded_check(check, reason, retry_after_ms)
             }
             CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => self.reject(self.table_full()),
+            CheckOutcome::NewKeyRefused(cause) => {
+                check.policy.counters.record_new_key_refused();
+                self.reject(WireError::NewKeyRefused { cause })
+            }
             CheckOutcome::TooManyReservations => self.reject(WireError::TooManyReservations {
                 max: u32::try_from(MAX_RESERVATIONS).unwrap_or(u32::MAX),
             }),

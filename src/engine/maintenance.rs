@@ -1,10 +1,11 @@
-//! The maintenance thread: sweeps expired states, watches the wall clock and runs the
+//! The maintenance thread: sweeps expired states, watches the wall clock and the disk, and runs the
 //! [`Checkpointer`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::checkpointer::Checkpointer;
+use super::key_budgets::BudgetUpdater;
 use super::state_store::Wakeup;
 use super::{Engine, clock};
 use crate::config::StorageConfig;
@@ -59,7 +60,9 @@ async fn run(engine: &Engine, config: &StorageConfig) {
     let states = engine.states();
     let table = engine.table();
     let mut checkpointer = Checkpointer::new(states, config);
+    let mut budgets = BudgetUpdater::new(config.min_free_space);
     for tick in 1u64.. {
+        budgets.tick(engine, states.store().disk_usage());
         let eviction_requested = match states.maintenance().wait(TICK).await {
             Wakeup::Tick => false,
             Wakeup::Evict => true,

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::response::CheckResult;
 use crate::protocol::client::WireSource;
 use crate::protocol::error::WireError;
+use crate::table::KeyBudget;
 use crate::telemetry::HistogramSnapshot;
 
 /// Why a request was answered by `on_failure` instead of by its counts.
@@ -58,6 +59,8 @@ pub(crate) struct PolicyMetrics {
     pub(crate) degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
     /// Denials that have blocked their key, because the policy has `block_for`.
     pub(crate) blocks_started: u64,
+    /// Checks refused because of `max_keys` or low disk space.
+    pub(crate) new_keys_refused: u64,
     pub(crate) overrides_set: u64,
     pub(crate) overrides_deleted: u64,
     /// Times that an admin has set a key's usage.
@@ -140,6 +143,7 @@ impl EngineCounters {
 /// The counters behind [`PolicyMetrics`]. They survive policy reloads.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyCounters {
+    pub(super) key_budget: KeyBudget,
     allowed: AtomicU64,
     denied: AtomicU64,
     blocked: AtomicU64,
@@ -148,6 +152,7 @@ pub(crate) struct PolicyCounters {
     /// `[allowed, denied]`, indexed by [`DegradedReason`].
     degraded_by_reason: [[AtomicU64; 2]; DegradedReason::ALL.len()],
     blocks_started: AtomicU64,
+    new_keys_refused: AtomicU64,
     overrides_set: AtomicU64,
     overrides_deleted: AtomicU64,
     usages_set: AtomicU64,
@@ -170,6 +175,7 @@ impl PolicyCounters {
                 denied: load(denied),
             }),
             blocks_started: load(&self.blocks_started),
+            new_keys_refused: load(&self.new_keys_refused),
             overrides_set: load(&self.overrides_set),
             overrides_deleted: load(&self.overrides_deleted),
             usages_set: load(&self.usages_set),
@@ -178,6 +184,14 @@ impl PolicyCounters {
 
     pub(super) fn record_block_started(&self) {
         self.blocks_started.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn new_keys_refused(&self) -> u64 {
+        self.new_keys_refused.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_new_key_refused(&self) {
+        self.new_keys_refused.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts an override that was set, or else deleted.

@@ -16,7 +16,8 @@
 //!
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
-//! runs the [`checkpointer`] in the background.
+//! runs the [`checkpointer`] in the background, and updates the [`key_budgets`] from the
+//! [`disk_space`].
 
 mod checkpointer;
 pub mod clock;
@@ -24,10 +25,12 @@ mod clock_stamp;
 mod commands;
 pub(crate) mod data_dir;
 mod decide;
+mod disk_space;
 mod error;
 mod hot_keys;
 mod incomplete;
 mod inline;
+mod key_budgets;
 mod limiter;
 mod loader;
 pub(crate) mod maintenance;
@@ -59,6 +62,7 @@ use self::commands::CommandRunner;
 pub(crate) use self::commands::NotExecuted;
 pub(crate) use self::decide::OnEvicted;
 use self::decide::{Claim, Claimed, Decider, ResolvedCheck};
+use self::disk_space::DiskSpaceMonitor;
 pub use self::error::EngineError;
 use self::hot_keys::HotKeyTracker;
 use self::incomplete::IncompleteSlots;
@@ -129,6 +133,7 @@ pub(crate) struct Engine {
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
     hot_keys: HotKeyTracker,
+    disk_space: DiskSpaceMonitor,
     stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
     incomplete_slots: IncompleteSlots,
 }
@@ -173,6 +178,7 @@ impl Engine {
             commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),
             decider,
             hot_keys: HotKeyTracker::new(states.now()),
+            disk_space: DiskSpaceMonitor::default(),
             slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
             states,
             quarantine,
@@ -753,6 +759,7 @@ impl Engine {
             policy: &policy.policy,
             limits: &resolved.limits,
             layout: resolved.layout,
+            budget: &policy.counters.key_budget,
             cost,
             journaled: self.info.persistent && policy.policy.durability != Durability::None,
             is_inline: policy.is_inline,
@@ -807,6 +814,7 @@ impl Engine {
             &self.policies.current(),
             &self.quarantine,
             self.wall_clock.health(),
+            &self.disk_space,
             &self.counters,
         )
     }
@@ -853,6 +861,10 @@ impl Engine {
 
     pub(crate) fn wall_clock(&self) -> &WallClockMonitor {
         &self.wall_clock
+    }
+
+    pub(crate) const fn disk_space(&self) -> &DiskSpaceMonitor {
+        &self.disk_space
     }
 
     pub(crate) fn counters(&self) -> &EngineCounters {

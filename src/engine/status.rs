@@ -1,6 +1,7 @@
 //! Converts the engine's state into the messages of the admin protocol.
 
 use super::clock;
+use super::disk_space::DiskSpaceMonitor;
 use super::metrics::EngineCounters;
 use super::policies::{ActivePolicy, PolicySnapshot};
 use super::quarantine::QuarantineManager;
@@ -76,6 +77,7 @@ pub(super) fn node_status(
     policies: &PolicySnapshot,
     quarantine: &QuarantineManager,
     clock: ClockHealth,
+    disk_space: &DiskSpaceMonitor,
     counters: &EngineCounters,
 ) -> NodeStatus {
     let (table, committer, now) = (states.table(), states.committer(), states.now());
@@ -115,6 +117,7 @@ pub(super) fn node_status(
         policies_max: policies.max_policies() as u64,
         durability: [Durability::None, Durability::Process, Durability::Fsync].map(policies_with),
         disk_is_slow: !states.fail_stop().is_tripped() && committer.disk_is_slow(),
+        disk_space: disk_space.latest(),
         clock,
         lost_slots: table.lost_slots(),
         quarantined_slots: table.quarantined_served_slots(now, quarantine.longest_window_ms()),

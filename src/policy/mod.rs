@@ -129,6 +129,9 @@ pub struct Policy {
     /// concurrency limit is quarantined after a loss of counts; the default is
     /// [`MAX_RESERVATION_TTL`].
     pub max_ttl: Option<Duration>,
+    /// If set, a node that owns about this many live keys of the policy refuses new ones with
+    /// [`NewKeyRefused`](crate::WireError::NewKeyRefused).
+    pub max_keys: Option<u64>,
 }
 
 impl Policy {
@@ -146,6 +149,7 @@ impl Policy {
             timezone: TimeZone::UTC,
             block_for: None,
             max_ttl: None,
+            max_keys: None,
         }
     }
 

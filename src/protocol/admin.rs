@@ -627,6 +627,8 @@ pub struct NodeStatus {
     /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests
     /// that wait for it may fail.
     pub disk_is_slow: bool,
+    /// `None` without a data directory.
+    pub disk_space: Option<DiskSpace>,
     /// Whether the wall clock makes calendar quotas unavailable on this node.
     pub clock: ClockHealth,
     /// Served slots that have lost data, and with it any stored overrides. They count until
@@ -650,6 +652,24 @@ pub enum ClockHealth {
     Stepped,
     /// The clock differs from those of most peers by more than twice `clock.max_error`.
     Skewed,
+}
+
+/// The free space on the disk of a node's data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskSpace {
+    /// The bytes that the node could still write.
+    pub free_bytes: u64,
+    /// With less free space than this, the node refuses all new keys.
+    pub watermark_bytes: u64,
+}
+
+impl DiskSpace {
+    /// The free bytes above twice the watermark. At 0, the policies with the most keys get no new
+    /// ones.
+    pub const fn headroom_bytes(self) -> u64 {
+        self.free_bytes
+            .saturating_sub(self.watermark_bytes.saturating_mul(2))
+    }
 }
 
 impl ClockHealth {

@@ -138,6 +138,25 @@ pub enum WireError {
         /// What is wrong, and what to do instead.
         reason: String,
     },
+    /// The key has no counts yet, and its owner accepts no more keys for the policy. Existing keys
+    /// keep working. This is no outage, so `on_failure` does not apply.
+    #[error("the key is new, and {cause}")]
+    NewKeyRefused {
+        /// Which resource is exhausted.
+        cause: KeyRefusal,
+    },
+}
+
+/// The cause of [`WireError::NewKeyRefused`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum KeyRefusal {
+    /// The disk of the key's owner, or of one of its peers, is nearly full.
+    #[error("the limiter is low on disk space; an operator must free or add some")]
+    DiskSpace,
+    /// The key's owner already has the policy's `max_keys`.
+    #[error("its policy has reached max_keys; wait until other keys expire, or raise max_keys")]
+    MaxKeys,
 }
 
 /// The cause of [`WireError::CountsUnavailable`].

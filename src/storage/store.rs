@@ -46,6 +46,11 @@ pub(crate) trait Store: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Measures the store's disk. `None` if it has none, or that fails.
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        None
+    }
+
     /// Frees the disk space, if any, of expired rows and dropped commit records. It may rewrite all
     /// other rows, and must not overlap with [`Store::drop_journal`].
     fn compact(&self) -> Result<(), StoreError> {
@@ -174,6 +179,29 @@ pub(crate) trait Store: Send + Sync + 'static {
 
     /// Syncs and closes the store. Later calls fail with [`StoreError::Closed`].
     fn close(&self) -> Result<(), StoreError>;
+}
+
+/// The size of a file system, and how much of it an unprivileged process can still use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DiskUsage {
+    pub(crate) free_bytes: u64,
+    pub(crate) total_bytes: u64,
+}
+
+impl DiskUsage {
+    /// Measures the file system that contains `path`. Some report no size at all.
+    pub(super) fn of(path: &std::path::Path) -> Option<Self> {
+        let stat = rustix::fs::statvfs(path).ok()?;
+        (stat.f_blocks > 0).then(|| Self {
+            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+            total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+        })
+    }
+
+    /// How large the log may grow. On a small disk, the usual bounds would let existing keys fill it.
+    pub(crate) const fn max_log_bytes(self) -> u64 {
+        self.total_bytes / 8
+    }
 }
 
 /// Everything that is written when a slot's state is installed.

@@ -657,6 +657,10 @@ impl<'a> LockedKey<'a> {
             self.stripe.count_decision(false);
             return Err(CheckOutcome::CostAboveLimit(error));
         }
+        if found.is_none() {
+            let admitted = self.query.budget.admit(self.query.policy.max_keys);
+            admitted.map_err(CheckOutcome::NewKeyRefused)?;
+        }
         Ok(self.adopt_or_insert(found, effective)?)
     }
 

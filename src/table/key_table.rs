@@ -759,6 +759,18 @@ impl Table {
 
     // Background maintenance
 
+    /// Continues `census` over about `max_visits` keys. Once it is complete, returns the number of
+    /// keys by policy tag and starts over. Blocks on the store if keys are evicted.
+    pub(crate) fn advance_census<S: RowStore>(
+        &self,
+        census: &mut super::Census,
+        now: SlotTime,
+        store: &S,
+        max_visits: usize,
+    ) -> Option<std::collections::BTreeMap<u32, u64>> {
+        census.advance(&self.stripes, store, now, max_visits)
+    }
+
     /// Drops expired states, and returns how many. A few may be left for the next sweep.
     pub(crate) fn sweep(&self, now: SlotTime) -> u64 {
         self.evictor.sweep(&self.stripes, now)

@@ -12,6 +12,7 @@
 //! | [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
 //! | [`quarantine`] | keys and slots that get no grants because their counts were lost |
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
+//! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
 //! | [`checkpoint`], [`load`] | rows written to and read from the store |
 //! | [`apply`] | commit records replayed from the WAL or received from a slot's owner |
 //! | [`fuzzy_snapshot`], [`staging`] | slot snapshots: taking one, and verifying it on receipt |
@@ -32,6 +33,7 @@
 //! clock once for a whole batch, before taking any lock.
 
 mod apply;
+mod census;
 mod checkpoint;
 pub(crate) mod codec;
 mod commit;
@@ -39,6 +41,7 @@ pub(crate) mod commit_record;
 mod decide;
 mod evictor;
 mod fuzzy_snapshot;
+mod key_budget;
 mod key_table;
 mod load;
 pub(crate) mod manifest;
@@ -61,10 +64,12 @@ mod tests;
 pub(crate) mod top_keys;
 
 pub(crate) use apply::GroupOutcome;
+pub(crate) use census::Census;
 pub(crate) use checkpoint::CheckpointCursor;
 pub(crate) use commit::TakenCommit;
 pub(crate) use evictor::TableCapacity;
 pub(crate) use fuzzy_snapshot::FuzzySnapshot;
+pub(crate) use key_budget::KeyBudget;
 pub(crate) use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;

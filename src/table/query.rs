@@ -1,10 +1,12 @@
 //! The arguments and results of operations on one key.
 
+use super::key_budget::KeyBudget;
 use crate::algorithm::layout::LayoutId;
 use crate::algorithm::reservation::{ReservationEntry, UnknownReservation};
 use crate::algorithm::window::Bucket;
 use crate::algorithm::{CostAboveLimit, LimitUsage, Verdict};
 use crate::policy::{Limits, OverrideEntry, Policy};
+use crate::protocol::error::KeyRefusal;
 use crate::types::{Grant, ReservationId, SlotTime, StateId};
 
 /// Identifies a key's state and the limits that apply to it.
@@ -16,6 +18,8 @@ pub(crate) struct KeyQuery<'a> {
     pub(crate) limits: &'a Limits,
     /// The layout of `limits`, or [`LayoutId::EXTENDED`] if they have none.
     pub(crate) layout: LayoutId,
+    /// Decides whether a check may create the key.
+    pub(crate) budget: &'a KeyBudget,
     /// The number of permits requested.
     pub(crate) cost: u64,
     /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go
@@ -62,6 +66,8 @@ pub(crate) enum CheckOutcome {
     },
     /// The key is new, the table is full, and nothing can be evicted right now.
     Full,
+    /// The key is new, and its policy's [`KeyBudget`] is used up.
+    NewKeyRefused(KeyRefusal),
     /// The key has [`MAX_RESERVATIONS`](crate::algorithm::reservation::MAX_RESERVATIONS) open
     /// reservations.
     TooManyReservations,

@@ -9,15 +9,28 @@ use super::Slot;
 pub(crate) struct KeyHash(pub(crate) u128);
 
 impl KeyHash {
-    /// The id of this key's state under a policy. The policy hash affects only the low 64 bits, so
-    /// all states of a key share a slot.
+    /// The id of this key's state under a policy. All states of a key share a slot.
+    ///
+    /// | bits | content |
+    /// |---|---|
+    /// | 127 to 96 | those of the key's hash, which begin with the slot |
+    /// | 95 to 64 | the [`policy_tag`] |
+    /// | 63 to 0 | those of the key's hash, XOR the policy's hash |
     pub(crate) const fn state_id(self, policy_hash: u64) -> StateId {
-        StateId(self.0 ^ policy_hash as u128)
+        let key_bits = self.0 & !((u32::MAX as u128) << 64);
+        let tag_bits = (policy_tag(policy_hash) as u128) << 64;
+        StateId((key_bits | tag_bits) ^ policy_hash as u128)
     }
 
     pub(crate) const fn slot(self) -> Slot {
         Slot::from_hash(self.0)
     }
+}
+
+/// The part of a policy's hash that every [`StateId`] of the policy contains, so that a policy's keys
+/// can be counted.
+pub(crate) const fn policy_tag(policy_hash: u64) -> u32 {
+    (policy_hash >> 32) as u32
 }
 
 /// Identifies the state of one key under one policy.
@@ -27,6 +40,13 @@ pub(crate) struct StateId(pub(crate) u128);
 impl StateId {
     pub(crate) const fn slot(self) -> Slot {
         Slot::from_hash(self.0)
+    }
+
+    /// See [`policy_tag`].
+    #[cfg(feature = "server")]
+    #[expect(clippy::cast_possible_truncation, reason = "selects bits 95 to 64")]
+    pub(crate) const fn policy_tag(self) -> u32 {
+        (self.0 >> 64) as u32
     }
 
     /// The lowest id in `slot`. No real key hashes to it, so it also serves as a marker for the

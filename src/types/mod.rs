@@ -50,6 +50,8 @@ pub(crate) use durability::DurabilityLevel;
 pub(crate) use hash::KeyHash;
 #[cfg(feature = "server")]
 pub(crate) use hash::StateId;
+#[cfg(feature = "server")]
+pub(crate) use hash::policy_tag;
 pub use header_style::HeaderStyle;
 #[cfg(feature = "server")]
 pub use http::{BearerToken, InvalidToken, KeyFrom, TokenRole};

@@ -11,7 +11,8 @@ use distributed_rate_limiter::client::{Check, Client, Error};
 
 use crate::support::http::get;
 use crate::support::{
-    Disk, HANG_TIMEOUT, Machine, Node, Sandbox, connected, eventually, field, free_address, now_ns,
+    Disk, HANG_TIMEOUT, Machine, NO_WATERMARK, Node, Sandbox, connected, eventually, field,
+    free_address, now_ns,
 };
 
 const POLICIES: &str = "\
@@ -62,6 +63,9 @@ async fn check_until_full(client: &Client) -> Vec<String> {
 async fn a_full_disk_stops_grants_and_loses_no_count() {
     let Some(disk) = Disk::mount(48) else { return };
     let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
+    sandbox.write_settings(&format!(
+        "{NO_WATERMARK}checkpoint_interval = \"1s\"\n[log]\nformat = \"json\"\n"
+    ));
     let mut node = sandbox.start();
     let api_client = client(&sandbox, &node).await;
     disk.fill(256 * 1024);

@@ -349,6 +349,13 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
         let action = "Check the disk: requests that wait for it may fail.";
         warn(format!("the disk of {name} is slow"), action);
     }
+    if status
+        .disk_space
+        .is_some_and(|space| space.headroom_bytes() == 0)
+    {
+        let action = "Enlarge it: new keys are refused.";
+        warn(format!("the disk of {name} is nearly full"), action);
+    }
     if let Some(problem) = status.clock.problem() {
         let (cause, action) = problem
             .split_once("; ")

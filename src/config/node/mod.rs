@@ -47,7 +47,7 @@ const TABLES: &[TableKeys<'_>] = &[
         "hand_off_bytes_per_second",
     ]),
     ("table", &["max_keys", "max_memory"]),
-    ("storage", &["sync_interval", "checkpoint_interval", "checkpoint_bytes"]),
+    ("storage", &["sync_interval", "checkpoint_interval", "checkpoint_bytes", "min_free_space"]),
     ("clock", &["max_error"]),
     ("server", &["max_connections", "max_in_flight", "drain_timeout"]),
     ("log", &["format", "level", "otlp"]),

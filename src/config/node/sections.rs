@@ -109,6 +109,11 @@ pub struct StorageConfig {
     /// time. Default: 64 MiB.
     #[serde(deserialize_with = "values::size::<_, _, MIB, { 16 * GIB }>")]
     pub checkpoint_bytes: u64,
+    /// With less free disk space than this, or than a quarter of the disk if that is smaller, new
+    /// keys are refused. The policies with the most keys are refused from twice that. Up to 1 TiB;
+    /// 0 turns it off. Default: 1 GiB.
+    #[serde(deserialize_with = "values::size::<_, _, 0, { 1024 * GIB }>")]
+    pub min_free_space: u64,
 }
 
 impl StorageConfig {
@@ -116,6 +121,7 @@ impl StorageConfig {
         sync_interval: Duration::from_secs(1),
         checkpoint_interval: Duration::from_secs(5),
         checkpoint_bytes: 64 * MIB,
+        min_free_space: GIB,
     };
 }
 

@@ -89,6 +89,7 @@ const EVERY_KEY: &str = r#"
     sync_interval = "2s"
     checkpoint_interval = "500ms"
     checkpoint_bytes = "2MiB"
+    min_free_space = "3MiB"
     [clock]
     max_error = "off"
     [server]
@@ -147,6 +148,7 @@ fn a_file_can_set_every_key() {
             sync_interval: Duration::from_secs(2),
             checkpoint_interval: Duration::from_millis(500),
             checkpoint_bytes: 2 << 20,
+            min_free_space: 3 << 20,
         },
         clock: ClockConfig { max_error: None },
         server: ServerConfig {

@@ -29,6 +29,9 @@ const MAX_POLICIES: usize = 65_536;
 /// Tiers are plans, which many keys share. A key with limits of its own needs only an override.
 const MAX_TIERS: usize = 256;
 
+/// The upper bound of `max_keys`: more than one node can hold.
+const MAX_KEYS: usize = 4_000_000_000;
+
 const MAX_BLOCK_FOR: Duration = Duration::from_millis(MAX_WINDOW_MS);
 
 pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] = &[
@@ -47,6 +50,7 @@ const POLICY_KEYS: &[&str] = &[
     "timezone",
     "block_for",
     "max_ttl",
+    "max_keys",
     "tier",
     "override",
 ];
@@ -173,6 +177,9 @@ impl<'a> PolicyParser<'a> {
         let mut duration = |key, max| table.get(key)?.duration(&mut self.reporter, max);
         let block_for = duration("block_for", MAX_BLOCK_FOR);
         let max_ttl = duration("max_ttl", MAX_RESERVATION_TTL);
+        let max_keys = table
+            .get("max_keys")
+            .and_then(|field| field.integer(&mut self.reporter, 1..=MAX_KEYS));
         let tiers = self.subtable(table, "tier");
         let tiers = tiers.map_or_else(BTreeMap::new, |table| self.tiers(&table));
         let overrides = self.subtable(table, "override");
@@ -185,6 +192,7 @@ impl<'a> PolicyParser<'a> {
         policy.timezone = timezone.unwrap_or_default();
         policy.block_for = block_for;
         policy.max_ttl = max_ttl;
+        policy.max_keys = max_keys.map(|max| max as u64);
         policy.tiers = tiers;
         for (target, limits) in overrides {
             match target {

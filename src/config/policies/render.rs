@@ -10,7 +10,7 @@ use crate::policy::descriptors::{DescriptorRule, EntryMatch, RuleAction, ValueMa
 use crate::policy::{Limits, Policy, PolicySet, TimeZone};
 
 /// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
-/// except those of `timezone`, `block_for` and `max_ttl`, which most policies have no use for.
+/// except those of `timezone`, `block_for`, `max_ttl` and `max_keys`, which most policies lack.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
 }
@@ -55,6 +55,9 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
         if let Some(duration) = duration {
             writeln!(f, "{key} = {}", quote(format_duration(duration)))?;
         }
+    }
+    if let Some(max_keys) = policy.max_keys {
+        writeln!(f, "max_keys = {max_keys}")?;
     }
     if !policy.tiers.is_empty() {
         writeln!(f, "\n[policy.{name}.tier]")?;

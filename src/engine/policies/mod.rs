@@ -254,6 +254,11 @@ impl PolicyRegistry {
         Ok(Arc::new(active))
     }
 
+    /// The counters that all inline policies share.
+    pub(super) const fn inline_counters(&self) -> &Arc<PolicyCounters> {
+        &self.inline_counters
+    }
+
     /// The metrics of all policies, sorted by name.
     pub(crate) fn metrics(&self) -> Vec<PolicyMetrics> {
         let snapshot = self.current();

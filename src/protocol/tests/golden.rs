@@ -407,6 +407,12 @@ fn error_encodings_are_stable() {
             WireError::InvalidArgument { reason: text() },
             "0400000015027879",
         ),
+        (
+            WireError::NewKeyRefused {
+                cause: crate::KeyRefusal::MaxKeys,
+            },
+            "020000001601",
+        ),
     ];
     for (error, golden) in cases {
         assert_golden(&error, golden);
@@ -488,8 +494,8 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),
-            "410000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
-             0165222301720162012401252627010177280003292a",
+            "420000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
+             016522230172016201240125262701017728000003292a",
         ),
         (
             AdminResponse::Failed(WireError::Unavailable),
@@ -595,6 +601,7 @@ fn status() -> NodeStatus {
         without_majority: 39,
         acknowledgements_refused: vec![("w".to_owned(), 40)],
         disk_is_slow: false,
+        disk_space: None,
         clock: crate::protocol::admin::ClockHealth::Skewed,
         lost_slots: 41,
         quarantined_slots: 42,

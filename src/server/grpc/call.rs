@@ -204,9 +204,9 @@ pub(super) fn to_status(error: &WireError) -> Status {
         | WireError::VersionMismatch { .. }
         | WireError::ReservationRequired
         | WireError::CommandRefused { .. } => Code::FailedPrecondition,
-        WireError::Overloaded { .. } | WireError::TooManyReservations { .. } => {
-            Code::ResourceExhausted
-        }
+        WireError::Overloaded { .. }
+        | WireError::TooManyReservations { .. }
+        | WireError::NewKeyRefused { .. } => Code::ResourceExhausted,
         WireError::Unavailable
         | WireError::NotOwner { .. }
         | WireError::CountsUnavailable { .. } => Code::Unavailable,

@@ -126,6 +126,8 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
     let file_differs = status.policy_file_differs || file_invalid;
     let blocks = node.policies.iter()
         .map(|policy| ([("policy", policy.policy.as_str())], policy.blocks_started));
+    let refusals = node.policies.iter()
+        .map(|policy| ([("policy", policy.policy.as_str())], policy.new_keys_refused));
     out.counters("ratelimit_checks", by_policy(node, "outcome", check_outcomes),
         "Checks decided by this node, by policy and outcome. Forwarded checks are counted by their owner. An allowed check is counted even if its commit then fails. Inline policies share the label `(from requests)`.")?;
     out.counters("ratelimit_denials", by_policy(node, "reason", denial_reasons),
@@ -134,6 +136,8 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
         "Decisions made by on_failure because the key's counts were unavailable, by policy and outcome.")?;
     out.counters("ratelimit_blocks_started", blocks,
         "Keys blocked by block_for, by policy. Checks during such a block are denied as over the limit.")?;
+    out.counters("ratelimit_new_keys_refused", refusals,
+        "Checks of new keys that were refused, by policy, because it has reached max_keys or a disk is nearly full.")?;
     out.counters("ratelimit_key_changes", by_policy(node, "kind", key_changes),
         "Overrides set or deleted, and usages set, by policy. They are counted by the key's owner.")?;
     out.counter("ratelimit_check_errors", status.errors,
@@ -234,6 +238,10 @@ fn write_storage(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
         "1 if storage is healthy. 0 if it has failed or stalled, in which case the node grants nothing.")?;
     out.gauge("ratelimit_disk_slow", status.disk_is_slow.into(),
         "1 if a write or fsync took seconds within the last 10 s. Requests that wait for the disk may time out.")?;
+    out.gauges("ratelimit_disk_free_bytes", status.disk_space.map(|space| ([], space.free_bytes)),
+        "Free space on the disk of the data directory.")?;
+    out.gauges("ratelimit_disk_watermark_bytes", status.disk_space.map(|space| ([], space.watermark_bytes)),
+        "Below this much free space all new keys are refused, and below twice as much those of the largest policies.")?;
     out.counter("ratelimit_commits", status.commits, "Commits written to the write-ahead log.")?;
     out.counter("ratelimit_commit_bytes", node.commit_bytes, "Bytes written to the write-ahead log.")?;
     out.gauge("ratelimit_unsynced_commits", status.committed.saturating_sub(status.synced),

@@ -92,6 +92,8 @@ problems! {
     UnknownReservation => ("unknown-reservation", NOT_FOUND, "Unknown reservation"),
     NoOverride => ("no-override", NOT_FOUND, "The key has no override"),
     TooManyReservations => ("too-many-reservations", CONFLICT, "Too many open reservations"),
+    // Not 507, because proxies and clients that fail open do so on a 5xx.
+    NewKeyRefused => ("new-key-refused", CONFLICT, "No room for a new key"),
     InvalidPolicies => ("invalid-policies", UNPROCESSABLE_ENTITY, "Invalid policy file"),
     PoliciesChanged => ("policies-changed", PRECONDITION_FAILED, "The policies have changed"),
     IfMatchRequired => ("if-match-required", PRECONDITION_REQUIRED, "If-Match required"),
@@ -152,6 +154,7 @@ impl From<&WireError> for Problem {
             WireError::BatchTooLarge { .. } => Self::BatchTooLarge,
             WireError::UnknownReservation => Self::UnknownReservation,
             WireError::TooManyReservations { .. } => Self::TooManyReservations,
+            WireError::NewKeyRefused { .. } => Self::NewKeyRefused,
             WireError::Overloaded { .. } => Self::Overloaded,
             WireError::DeadlineExceeded => Self::DeadlineExceeded,
             WireError::StorageFailed => Self::StorageFailed,

@@ -108,6 +108,7 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::VersionMismatch { .. }
         | WireError::InlineLimitsDisabled
         | WireError::TooManyReservations { .. }
+        | WireError::NewKeyRefused { .. }
         | WireError::UnknownReservation
         | WireError::ReservationRequired
         | WireError::BatchTooLarge { .. }

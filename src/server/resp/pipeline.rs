@@ -258,6 +258,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::CostAboveLimit { .. } => "COSTABOVELIMIT",
         WireError::ReservationRequired => "RESERVATIONREQUIRED",
         WireError::Overloaded { .. } => "OVERLOADED",
+        WireError::NewKeyRefused { .. } => "NEWKEYREFUSED",
         WireError::DeadlineExceeded => "TIMEOUT",
         // Redis clients know nothing about owners, and can simply retry.
         WireError::Unavailable

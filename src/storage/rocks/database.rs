@@ -23,7 +23,8 @@ use super::scan::scan;
 use crate::storage::data_dir::DirLock;
 use crate::storage::meta::{self, FORMAT_VERSION, NodeIdentity};
 use crate::storage::store::{
-    ReplacementRows, ScanOutcome, SlotInstall, StateRow, StoreError, StoreOp, install_batches,
+    DiskUsage, ReplacementRows, ScanOutcome, SlotInstall, StateRow, StoreError, StoreOp,
+    install_batches,
 };
 use crate::storage::watermark::WatermarkFile;
 use crate::table::slot_clocks::SlotClocks;
@@ -97,6 +98,10 @@ impl Database {
             self.db.cancel_all_background_work(false);
         }
         result
+    }
+
+    pub(super) fn disk_usage(&self) -> Option<DiskUsage> {
+        DiskUsage::of(self.db.path())
     }
 
     /// Whether all column families are empty.

@@ -32,7 +32,8 @@ use super::data_dir::{DataDir, DirContent, DirLock};
 use super::meta::{self, FORMAT_VERSION, NodeIdentity};
 use super::open::{OpenError, StoreOptions};
 use super::store::{
-    BoxError, OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store, StoreError,
+    BoxError, DiskUsage, OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store,
+    StoreError,
 };
 use super::watermark::{Watermark, WatermarkFile};
 use crate::types::{BootCounter, NodeId, Slot, SlotSet, StateId};
@@ -243,6 +244,10 @@ impl Store for RocksStore {
 
     fn check_dir(&self) -> Result<(), StoreError> {
         self.with(Database::check_dir)
+    }
+
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        self.with(|database| Ok(database.disk_usage())).ok()?
     }
 
     fn compact(&self) -> Result<(), StoreError> {

@@ -17,6 +17,7 @@ use super::wal_repair::{self, is_wal, wal_files};
 use crate::storage::data_dir::{DataDir, list_dir};
 use crate::storage::open::OpenError;
 use crate::storage::store::BoxError;
+use crate::storage::store::DiskUsage;
 use crate::storage::watermark::WatermarkFile;
 use crate::table::slot_clocks::SlotClocks;
 
@@ -76,6 +77,9 @@ fn open_writable(
     recovery: WalRecovery,
 ) -> Result<DB, rocksdb::Error> {
     let mut db_options = options::database(recovery, create)?;
+    if let Some(disk) = DiskUsage::of(&dir.root) {
+        db_options.set_max_total_wal_size(disk.max_log_bytes().min(options::MAX_WAL_BYTES as u64));
+    }
     // During recovery the memtables are sized to hold a whole WAL, and RocksDB would preallocate
     // that much disk for the next one. A small memtable budget caps the preallocation.
     let budget = WriteBufferManager::new_write_buffer_manager(WRITE_BUFFER_BYTES, false);

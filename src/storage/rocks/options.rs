@@ -21,7 +21,7 @@ pub(super) const STATE: &str = "state";
 /// The target for the total WAL size, which a start replays in about a second. It covers the writes
 /// between two checkpoints, twice, since the first one's rows may not be flushed yet. The WAL grows
 /// beyond it while flushes lag.
-const MAX_WAL_BYTES: usize = 128 << 20;
+pub(super) const MAX_WAL_BYTES: usize = 128 << 20;
 
 /// The size of one memtable.
 pub(super) const WRITE_BUFFER_BYTES: usize = 8 << 20;

@@ -116,6 +116,7 @@ impl Harness {
             policy: &crate::Policy::new(self.limits.clone()),
             limits: &self.limits,
             layout: self.layout,
+            budget: &crate::table::KeyBudget::new(),
             cost: 1,
             journaled: true,
             is_inline: false,

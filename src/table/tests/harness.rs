@@ -66,10 +66,12 @@ pub(super) const fn is_granted(outcome: CheckOutcome) -> bool {
 
 /// A journaled query for one permit.
 pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQuery<'a> {
+    static BUDGET: crate::table::KeyBudget = crate::table::KeyBudget::new();
     static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy::new(Limits::UNLIMITED));
     KeyQuery {
         id,
         policy: &POLICY,
+        budget: &BUDGET,
         limits,
         layout: table
             .layouts

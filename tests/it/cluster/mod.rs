@@ -10,6 +10,7 @@ mod failover;
 mod follow_policies;
 mod health;
 mod init;
+mod key_flood;
 mod leases;
 mod limit_types;
 mod membership_changes;

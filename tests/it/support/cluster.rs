@@ -18,6 +18,9 @@ use super::node::Node;
 use super::relay::{Cut, Relay};
 use super::{HANG_TIMEOUT, connected, free_address};
 
+/// Settings that let new keys fill a disk.
+pub(crate) const NO_WATERMARK: &str = "[storage]\nmin_free_space = \"0B\"\n";
+
 /// Settings for all nodes. The checkpoint interval is short so that short tests exercise it.
 const SETTINGS: &str = "\
 [server]
@@ -66,18 +69,18 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with the given number of replicas per slot.
     pub(crate) async fn start_replicated(nodes: usize, replicas: u8, policies: &str) -> Self {
-        Self::start_on_disks(nodes, replicas, 0, policies).await
+        Self::launch(nodes, replicas, 0, policies, "").await
     }
 
     /// Like [`Cluster::start_replicated`], with a separate disk for each node if [`Disk::mount`] is
-    /// permitted.
+    /// permitted. The free-space watermark is off, so that new keys can fill a disk.
     pub(crate) async fn start_on_disks(
         nodes: usize,
         replicas: u8,
         disk_mib: u32,
         policies: &str,
     ) -> Self {
-        Self::launch(nodes, replicas, disk_mib, policies, "").await
+        Self::launch(nodes, replicas, disk_mib, policies, NO_WATERMARK).await
     }
 
     /// Like [`Cluster::start_replicated`], with extra `node.toml` settings for all nodes.
@@ -90,7 +93,8 @@ impl Cluster {
         Self::launch(nodes, replicas, 0, policies, settings).await
     }
 
-    async fn launch(
+    /// Starts a cluster whose nodes have disks of `disk_mib`, unless that is 0, and `settings`.
+    pub(crate) async fn launch(
         nodes: usize,
         replicas: u8,
         disk_mib: u32,

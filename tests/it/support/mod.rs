@@ -21,6 +21,7 @@ use std::time::Duration;
 
 pub(crate) use checker::{Granted, fullest_window, violations};
 pub(crate) use cluster::Cluster;
+pub(crate) use cluster::NO_WATERMARK;
 pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;
 use distributed_rate_limiter::client::{ConnectError, Error};

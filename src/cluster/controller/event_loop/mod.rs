@@ -379,6 +379,9 @@ impl Controller {
             for peer in self.members.connected().clone() {
                 self.send_clock(peer);
             }
+            if let Some(space) = self.engine.disk_space().latest() {
+                self.broadcast(&PeerFrame::DiskHeadroom(space.headroom_bytes()));
+            }
             self.log_lost_slots();
             self.network.set_replicated(self.is_replicated());
             self.replace_predecessor(now).await;
@@ -541,6 +544,7 @@ impl Controller {
     async fn on_disconnected(&mut self, peer: NodeId) {
         self.streams.disconnect(peer);
         self.engine.wall_clock().on_disconnected(peer);
+        self.engine.disk_space().set_peer_headroom(peer, None);
         self.members.on_disconnected(peer);
         self.view_changed = true;
         if !self.members.expects_disconnect(peer) {
@@ -587,6 +591,12 @@ impl Controller {
                 {
                     self.spawn_policy_fetch(from);
                 }
+            }
+            PeerFrame::DiskHeadroom(bytes) => {
+                let gets_our_keys =
+                    self.placement.replica_count() > 1 && holds_slots(self.consensus(), from);
+                let headroom = gets_our_keys.then_some(bytes);
+                self.engine.disk_space().set_peer_headroom(from, headroom);
             }
             PeerFrame::Generations(entries) => self.on_generations(entries),
             PeerFrame::Clock(report) => {

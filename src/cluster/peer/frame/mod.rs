@@ -48,6 +48,9 @@ pub(crate) enum PeerFrame {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_GENERATIONS>")]
         Vec<(NodeId, Generation)>,
     ),
+    /// The bytes that the sender's disk can take before it needs a flood of new keys to stop. It
+    /// travels with the digests.
+    DiskHeadroom(u64),
 }
 
 /// Splits a consensus message into one or more frames.

@@ -69,6 +69,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::Malformed { .. } => "malformed",
             WireError::InlineLimitsDisabled => "request_limits_off",
             WireError::InvalidInlineLimit { .. } => "bad_request_limit",
+            WireError::NewKeyRefused { .. } => "new_key_refused",
             WireError::TooManyReservations { .. } => "too_many_reservations",
             WireError::UnknownReservation => "unknown_reservation",
             WireError::BatchTooLarge { .. } => "batch_too_large",

@@ -178,6 +178,7 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
     for (name, value) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
         details.extend(value.map(|value| format!("{name} {}", format_duration(value))));
     }
+    details.extend(policy.max_keys.map(|max| format!("max_keys {max}")));
     let tiers = policy.tiers.iter();
     details.extend(tiers.map(|(name, limits)| format!("tier {name}: {limits}")));
     let overrides = policy.overrides().count();
@@ -202,6 +203,11 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
         let [old, new] = [old, new].map(|it| it.map_or_else(|| "none".to_owned(), format_duration));
         diff_value(label, &old, &new)
     };
+    let max_keys = |policy: &Policy| {
+        policy
+            .max_keys
+            .map_or_else(|| "none".into(), |max| max.to_string())
+    };
     let settings = [
         diff_value(
             "on_failure",
@@ -217,6 +223,7 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
         diff_value("timezone", &old.timezone, &new.timezone),
         diff_duration("block_for", old.block_for, new.block_for),
         diff_duration("max_ttl", old.max_ttl, new.max_ttl),
+        diff_value("max_keys", &max_keys(old), &max_keys(new)),
     ];
     details.extend(settings.into_iter().flatten());
     details.extend(diff_map(&old.tiers, &new.tiers, |name| {

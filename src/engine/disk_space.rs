@@ -1,0 +1,89 @@
+//! How many new keys the disks of this node and of its peers have room for.
+//!
+//! A full disk stops a node, so new keys are refused well before that, in two stages:
+//!
+//! | free space | policies that get no new keys |
+//! |---|---|
+//! | below twice the watermark, here or on a peer that may hold replicas | the largest ones |
+//! | below the watermark, here | all |
+//!
+//! The first stage stops a flood of keys while the other policies still have room. Elasticsearch's
+//! disk watermarks work similarly.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::protocol::admin::DiskSpace;
+use crate::storage::store::DiskUsage;
+use crate::types::NodeId;
+
+/// A generous estimate of the disk space that a new key costs until the next measurement. A key is
+/// written to the log twice and to an SST file, and other owners send their keys too.
+const BYTES_PER_NEW_KEY: u64 = 1024;
+
+/// The size of the row that the next checkpoint writes for a changed key, in the log and an SST file.
+const BYTES_PER_UNSAVED_KEY: u64 = 200;
+
+/// More keys than a node can create between two measurements. Such a bound is not enforced.
+const AMPLE_KEYS: u64 = 4_000_000;
+
+/// How many keys a policy may create until the next measurement. `None` means any number.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct KeyRoom {
+    pub(super) large_policy: Option<u64>,
+    pub(super) small_policy: Option<u64>,
+}
+
+/// The latest measurement of this node's disk, and the latest report of each peer.
+#[derive(Debug, Default)]
+pub(crate) struct DiskSpaceMonitor {
+    local: Mutex<Option<DiskSpace>>,
+    /// The [`DiskSpace::headroom_bytes`] of the connected peers that hold replicas.
+    peer_headroom: Mutex<BTreeMap<NodeId, u64>>,
+}
+
+impl DiskSpaceMonitor {
+    pub(crate) fn latest(&self) -> Option<DiskSpace> {
+        *self.local.lock()
+    }
+
+    /// Records a peer's headroom, or with `None` that its disk does not matter.
+    pub(crate) fn set_peer_headroom(&self, peer: NodeId, bytes: Option<u64>) {
+        let mut peers = self.peer_headroom.lock();
+        match bytes {
+            Some(bytes) => peers.insert(peer, bytes),
+            None => peers.remove(&peer),
+        };
+    }
+
+    /// Records a measurement. `min_free_bytes` is the configured watermark, which 0 turns off.
+    pub(super) fn update(
+        &self,
+        disk: DiskUsage,
+        min_free_bytes: u64,
+        unsaved_keys: u64,
+    ) -> KeyRoom {
+        let space = DiskSpace {
+            free_bytes: disk.free_bytes,
+            watermark_bytes: min_free_bytes.min(disk.total_bytes / 4),
+        };
+        *self.local.lock() = Some(space);
+        if min_free_bytes == 0 {
+            return KeyRoom::default();
+        }
+        let room_for_keys = |bytes: u64| {
+            let uncommitted = bytes.saturating_sub(unsaved_keys * BYTES_PER_UNSAVED_KEY);
+            Some(uncommitted / BYTES_PER_NEW_KEY).filter(|&keys| keys < AMPLE_KEYS)
+        };
+        let peers = self.peer_headroom.lock();
+        let least_headroom = peers
+            .values()
+            .copied()
+            .fold(space.headroom_bytes(), u64::min);
+        KeyRoom {
+            large_policy: room_for_keys(least_headroom),
+            small_policy: room_for_keys(space.free_bytes.saturating_sub(space.watermark_bytes)),
+        }
+    }
+}
