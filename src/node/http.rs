@@ -192,4 +192,9 @@ impl MetricsSource for NodeMetricsSource {
     fn has_policies(&self) -> bool {
         self.policies_version() > 0
     }
+
+    fn knows_owners(&self) -> bool {
+        let cluster = self.cluster.get();
+        cluster.is_some_and(|cluster| cluster.view().knows_owners)
+    }
 }

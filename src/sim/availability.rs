@@ -74,6 +74,27 @@ pub(super) fn two_of_five() {
     });
 }
 
+/// One of three nodes is killed, and returns after its slots have failed over. While it catches up
+/// and takes them back, no check fails or waits as long as for a failover.
+pub(super) fn node_return() {
+    // The news of a failover takes several round trips, during which the node must hold back.
+    let quality = LinkQuality {
+        latency: 20,
+        ..LinkQuality::default()
+    };
+    let mut world = start(3, quality);
+    world.crash(VICTIM, Crash::Kill);
+    world.run_for(5 * SECOND);
+    let probes = Probes::start(&mut world, 100, &[VICTIM]);
+    world.start_node(VICTIM);
+    world.settle();
+    for (_, max) in probes.summarize("all keys", |_| true) {
+        if max >= MAX_FAILOVER_PAUSE {
+            violation("availability", format!("a key paused for {max} ms"));
+        }
+    }
+}
+
 /// With 40 ms each way, a node restarts gracefully, or a new one joins. No check fails.
 pub(super) fn distant_change(is_join: bool) {
     let mut world = start(3, distant());

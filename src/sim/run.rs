@@ -30,6 +30,8 @@ pub enum Scenario {
     Pause,
     /// One of three nodes can send but not receive
     SendOnly,
+    /// One of three nodes returns after its slots have failed over
+    Return,
     /// Two of five nodes are killed
     TwoOfFive,
     /// A planned restart with 40 ms each way
@@ -127,6 +129,7 @@ impl Plan {
             Scenario::Kill => availability::node_failure(NodeFailure::Killed),
             Scenario::Pause => availability::node_failure(NodeFailure::Paused),
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
+            Scenario::Return => availability::node_return(),
             Scenario::TwoOfFive => availability::two_of_five(),
             Scenario::DistantRestart => availability::distant_change(false),
             Scenario::DistantJoin => availability::distant_change(true),

@@ -199,6 +199,11 @@ fn a_node_that_cannot_receive_is_no_worse_than_a_dead_one() {
 }
 
 #[test]
+fn a_node_that_returns_after_a_failover_disturbs_nobody() {
+    assert_passes("--scenario return --seeds 2 --jobs 1");
+}
+
+#[test]
 fn slots_with_a_quorum_are_unaffected_when_two_of_five_nodes_die() {
     assert_passes("--scenario two-of-five --seed 0 --slots 256");
 }

@@ -2,6 +2,10 @@
 //!
 //! Each node sends a digest to one peer at a time, round-robin. The peer replies with its
 //! configurations for the groups of slots that differ, and the node learns those that are newer.
+//!
+//! A node also sends a digest on every new connection, and proposes nothing to the peer before it
+//! has the reply. Suppose that it returns after its slots have failed over. It still takes itself
+//! for their owner, and its `Prepare` would stop the real owners for a second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,6 +63,7 @@ impl AntiEntropy {
                 sent += 1;
             }
         }
+        cx.outbox().end_digest_reply(from);
         // A reply of up to one group is not throttled.
         let excess = u32::try_from(sent.saturating_sub(DIGEST_GROUP_SLOTS)).unwrap_or(u32::MAX);
         let until = cx.now().plus(RECORD_TRANSMISSION_TIME * excess);

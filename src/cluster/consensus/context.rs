@@ -29,6 +29,8 @@ pub(super) struct Context {
     now: MonoTime,
     rng: SplitMix64,
     peers: BTreeSet<NodeId>,
+    /// The connected peers that have answered a digest, so that this node knows what they knew.
+    synced_peers: BTreeSet<NodeId>,
     removed: BTreeSet<NodeId>,
     slots: SlotTable,
     outbox: Outbox,
@@ -48,6 +50,7 @@ impl Context {
             now: MonoTime::default(),
             rng: SplitMix64::new(seed),
             peers: BTreeSet::new(),
+            synced_peers: BTreeSet::new(),
             removed: BTreeSet::new(),
             max_counter: slots.max_counter(),
             slots,
@@ -135,6 +138,17 @@ impl Context {
 
     pub(super) fn remove_peer(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
+        self.synced_peers.remove(&peer);
+    }
+
+    pub(super) fn on_digest_answered(&mut self, peer: NodeId) {
+        if self.is_connected(peer) {
+            self.synced_peers.insert(peer);
+        }
+    }
+
+    pub(super) const fn synced_peers(&self) -> &BTreeSet<NodeId> {
+        &self.synced_peers
     }
 
     /// The nodes that an operator has removed from the cluster.
@@ -149,7 +163,7 @@ impl Context {
         changed
     }
 
-    /// Whether enough replicas are connected for a proposal to succeed.
+    /// Whether enough replicas are connected for a proposal to succeed, and have answered a digest.
     ///
     /// If the local data is incomplete, that takes a quorum without this node, or every replica
     /// that has not been removed (T5). Proposing earlier would pause the slot clock, and so prolong
@@ -160,7 +174,9 @@ impl Context {
             return false;
         };
         let (replicas, quorum) = (chosen.replicas.as_slice(), chosen.replicas.quorum());
-        let connected = replicas.iter().filter(|&&node| self.is_connected(node));
+        let connected = replicas
+            .iter()
+            .filter(|node| self.synced_peers.contains(node));
         let connected = connected.count();
         let available = connected + usize::from(replicas.contains(&self.me));
         if state.is_complete() || state.accepted.is_some() {

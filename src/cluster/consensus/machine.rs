@@ -194,6 +194,11 @@ impl Consensus {
         self.cx.slots().owned().len()
     }
 
+    /// Whether a connected peer has told this node which configurations are chosen.
+    pub(crate) fn is_synced_with_a_peer(&self) -> bool {
+        !self.cx.synced_peers().is_empty()
+    }
+
     /// How much invalid input was ignored so far.
     pub(crate) const fn ignored(&self) -> &IgnoredCounts {
         self.cx.ignored()
@@ -404,6 +409,7 @@ impl Consensus {
             }
             ConsensusMessage::Accepted { .. } => self.on_acceptor_reply(from, message),
             ConsensusMessage::Digest { groups } => self.anti_entropy.on_digest(cx, from, groups),
+            ConsensusMessage::DigestAnswered => cx.on_digest_answered(from),
             ConsensusMessage::Chosen { records } => {
                 if validate_length(cx, records) {
                     for record in records {
@@ -719,6 +725,7 @@ const fn preserves_quiescence(event: &ConsensusEvent) -> bool {
             | ConsensusEvent::Heartbeat { .. }
             | ConsensusEvent::Received {
                 message: ConsensusMessage::Digest { .. }
+                    | ConsensusMessage::DigestAnswered
                     | ConsensusMessage::PreVote { .. }
                     | ConsensusMessage::PreVoteReply { .. },
                 ..

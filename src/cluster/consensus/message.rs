@@ -92,6 +92,8 @@ pub(crate) enum ConsensusMessage {
     PreVote { owner: NodeId },
     /// The reply to `PreVote`.
     PreVoteReply { owner: NodeId, owner_alive: bool },
+    /// Ends the reply to `Digest`, which consists of zero or more `Chosen`.
+    DigestAnswered,
 }
 
 impl ConsensusMessage {
@@ -100,6 +102,7 @@ impl ConsensusMessage {
         match self {
             Self::Prepare { .. }
             | Self::Digest { .. }
+            | Self::DigestAnswered
             | Self::EpochAdopted { .. }
             | Self::PreVote { .. }
             | Self::PreVoteReply { .. } => vec![self],

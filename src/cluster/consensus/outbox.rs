@@ -37,6 +37,7 @@ pub(super) struct Outbox {
     messages: Vec<(NodeId, ConsensusMessage)>,
     chosen_broadcast: Option<SlotSet>,
     chosen_by_peer: BTreeMap<NodeId, SlotSet>,
+    digests_answered: Vec<NodeId>,
 
     wake_at: Option<MonoTime>,
 }
@@ -338,6 +339,11 @@ impl Outbox {
         }
     }
 
+    /// Sends [`ConsensusMessage::DigestAnswered`] after all configurations of this step.
+    pub(super) fn end_digest_reply(&mut self, to: NodeId) {
+        self.digests_answered.push(to);
+    }
+
     /// The only place that creates [`ConsensusEffect::Serve`].
     ///
     /// It includes a slot only if the epoch is that of the chosen configuration and no higher
@@ -389,6 +395,9 @@ impl Outbox {
         }
         for (&to, slots) in &self.chosen_by_peer {
             send_chosen(to, slots);
+        }
+        for to in self.digests_answered {
+            send(to, ConsensusMessage::DigestAnswered);
         }
     }
 }

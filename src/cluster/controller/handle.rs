@@ -104,6 +104,9 @@ pub(crate) struct ClusterView {
     pub(crate) eviction_reason: Option<String>,
     /// Why this node cannot replace the member that had its address.
     pub(crate) replacement_obstacle: Option<String>,
+    /// Whether this node can tell who owns each slot. After a restart it must ask a peer, unless it
+    /// has none or serves slots without them.
+    pub(crate) knows_owners: bool,
     /// The target replicas by slot, with the target owner first. Empty until first computed.
     pub(crate) targets: Arc<Vec<Replicas>>,
 }

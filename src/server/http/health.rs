@@ -40,6 +40,9 @@ pub(crate) trait MetricsSource: Debug + Send + Sync + 'static {
     /// Whether the cluster's policies are active. A joining node uses its own file until it has
     /// fetched them.
     fn has_policies(&self) -> bool;
+
+    /// Whether the node knows where to forward checks. Slots may have moved while it was down.
+    fn knows_owners(&self) -> bool;
 }
 
 /// A snapshot from a [`MetricsSource`]. Counters start at zero with the process.
@@ -180,6 +183,9 @@ impl Readiness {
         }
         if !self.probe.source.has_policies() {
             reasons.push("the node has not fetched the cluster's policies yet".to_owned());
+        }
+        if !self.probe.source.knows_owners() {
+            reasons.push("no peer has told the node yet who owns each slot".to_owned());
         }
         let Some(snapshot) = self.probe.snapshot().await else {
             reasons.push("timed out collecting node status; the disk may be stalled".to_owned());

@@ -279,6 +279,7 @@ impl CheckedNode {
             ConsensusMessage::Digest { .. }
             | ConsensusMessage::Chosen { .. }
             | ConsensusMessage::PreVote { .. }
+            | ConsensusMessage::DigestAnswered
             | ConsensusMessage::PreVoteReply { .. } => {}
         }
     }

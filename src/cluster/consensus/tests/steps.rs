@@ -24,7 +24,7 @@ fn kinds(world: &World, n: u128, from: usize) -> Vec<String> {
         ConsensusEffect::Send { to, message } => {
             let text = format!("{message:?}");
             let name = text.split(' ').next().unwrap_or_default().to_owned();
-            (name != "Digest").then(|| format!("{name} to {}", { to.0 }))
+            (!name.starts_with("Digest")).then(|| format!("{name} to {}", { to.0 }))
         }
         ConsensusEffect::WakeAt(_) => None,
         other => {

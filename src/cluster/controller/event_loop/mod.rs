@@ -474,7 +474,12 @@ impl Controller {
     }
 
     fn publish_view(&self) {
+        let knows_owners = self.handle.view().knows_owners
+            || self.consensus().is_synced_with_a_peer()
+            || self.members.others().next().is_none()
+            || Slot::all().any(|slot| self.engine.serves(slot));
         self.handle.publish_view(ClusterView {
+            knows_owners,
             nodes: self.members.ring_nodes(&self.network),
             hand_offs: status::hand_offs(self.consensus(), self.driver.transfer_bytes_received()),
             rejected_messages: self.network.rejected_count(),

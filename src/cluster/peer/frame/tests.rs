@@ -180,6 +180,7 @@ fn consensus_messages_match_golden_vectors() {
         (EpochAdopted { ballot, slots: slots(), rejected: SlotSet::EMPTY }, "0a0000000007ac02010281040100"),
         (PreVote { owner }, "040000000008ac02"),
         (PreVoteReply { owner, owner_alive: true }, "050000000009ac0201"),
+        (ConsensusMessage::DigestAnswered, "02000000000a"),
     ];
     for (message, golden) in cases {
         assert_golden(&PeerFrame::Consensus(message), golden);

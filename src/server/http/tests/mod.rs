@@ -110,6 +110,10 @@ impl MetricsSource for FixedMetrics {
     fn has_policies(&self) -> bool {
         true
     }
+
+    fn knows_owners(&self) -> bool {
+        true
+    }
 }
 
 /// An HTTP listener in front of a [`FakeBackend`].
