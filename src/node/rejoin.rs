@@ -21,7 +21,10 @@ pub(crate) async fn launch_or_rejoin(
         Err(error) if error.is_damaged_or_stale() => error,
         result => return result,
     };
-    let cluster = options.cluster_options(options.listen);
+    // Nothing is bound now, and a hello needs a valid port. The seed does not dial it.
+    let mut address = options.listen;
+    address.set_port(address.port().max(1));
+    let cluster = options.cluster_options(address);
     if !cluster.has_other_seeds() {
         return Err(error);
     }
