@@ -135,8 +135,8 @@ impl RocksStore {
             && (opened.created || opened.watermark.is_some_and(Watermark::is_uninitialized))
             && self.with(Database::is_empty).map_err(store_error)?;
         if !is_new {
-            let format = format.as_deref().and_then(meta::decode_u32);
-            let format = format.ok_or_else(|| store_error(meta_unreadable(meta::FORMAT)))?;
+            let format = self.required_meta(meta::FORMAT, meta::decode_u32);
+            let format = format.map_err(store_error)?;
             return check_format(&options.path, format);
         }
         if !options.create {

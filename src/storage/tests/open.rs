@@ -108,7 +108,8 @@ fn another_format_and_an_unreadable_identity_are_rejected() {
     );
     for name in ["format", "identity", "boots"] {
         assert_open_fails(true, put(name, b"short".to_vec()), |e| {
-            matches!(e, OpenError::MetaUnreadable { .. })
+            // The checksum is valid, so the directory must not be set aside.
+            matches!(e, OpenError::Io { .. }) && !e.is_damage()
         });
     }
 }
