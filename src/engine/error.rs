@@ -2,7 +2,6 @@
 
 use std::error::Error;
 
-use crate::algorithm::layout::TooManyLayouts;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::open::OpenError;
 use crate::storage::store::StoreError;
@@ -45,11 +44,5 @@ impl From<StoreError> for EngineError {
 impl From<StorageFailed> for EngineError {
     fn from(error: StorageFailed) -> Self {
         Self::Storage(Box::new(error))
-    }
-}
-
-impl From<TooManyLayouts> for EngineError {
-    fn from(error: TooManyLayouts) -> Self {
-        Self::Policies(Box::new(error))
     }
 }

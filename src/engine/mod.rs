@@ -585,11 +585,13 @@ impl Engine {
             let reason = reason.to_owned();
             return Err(WireError::InvalidArgument { reason });
         };
-        self.find_policy(policy).or_else(|error| {
-            let layouts = &self.table().layouts;
-            let stand_in = self.policies.new_inline(name, Limits::UNLIMITED, layouts);
-            stand_in.ok().filter(|_| !must_exist).ok_or(error)
-        })
+        match self.find_policy(policy) {
+            Err(_) if !must_exist => {
+                let layouts = &self.table().layouts;
+                Ok(self.policies.new_inline(name, Limits::UNLIMITED, layouts))
+            }
+            found => found,
+        }
     }
 
     /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
@@ -654,7 +656,7 @@ impl Engine {
         }
         let longest_ms = policies::longest_window_ms(set);
         self.quarantine.record_window(longest_ms)?;
-        self.policies.replace(set, &self.table().layouts)?;
+        self.policies.replace(set, &self.table().layouts);
         self.ipv6_prefix
             .store(set.ipv6_prefix.bits(), Ordering::Relaxed);
         let mut limits = set.policies.values().flat_map(Policy::all_limits);

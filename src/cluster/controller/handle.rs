@@ -284,8 +284,8 @@ impl ClusterHandle {
         Ok(policies.active().to_admin())
     }
 
-    /// Executes the effects and then publishes `policies`. A set that cannot be stored is neither
-    /// activated nor published, so peers only ever learn of stored sets.
+    /// Executes the effects and then publishes `policies`. A set that cannot be stored or
+    /// activated is not published, so peers only ever learn of sets that are in use.
     fn execute_policy_effects(
         &self,
         engine: &Engine,
@@ -304,12 +304,14 @@ impl ClusterHandle {
                     // A failure stops the node, and the set itself is already stored.
                     engine.put_meta(HISTORY_META_NAME, &history.encode()).ok();
                 }
-                PolicyEffect::Activate(change) => match engine.activate_policies(&change.set.set) {
-                    Ok(()) => log_activation(&change),
-                    Err(error) => {
-                        tracing::error!(%error, "failed to activate policies; keeping the previous ones");
+                PolicyEffect::Activate(change) => {
+                    // The set has been validated, so only the storage can fail. That stops the node.
+                    if let Err(error) = engine.activate_policies(&change.set.set) {
+                        tracing::error!(%error, "failed to activate policies");
+                        return;
                     }
-                },
+                    log_activation(&change);
+                }
                 PolicyEffect::Broadcast(set) => {
                     if set.text.len() > MAX_POLICY_TEXT_BYTES {
                         tracing::warn!(

@@ -75,9 +75,8 @@ impl InlinePolicies {
         self.quarantine
             .record_window(limits.longest_window_ms().next_power_of_two())
             .map_err(|_| WireError::StorageFailed)?;
-        let policy = registry
-            .new_inline(&format!("{}/{name}", namespace.as_str()), limits, layouts)
-            .map_err(|error| invalid(&error.to_string()))?;
+        let policy =
+            registry.new_inline(&format!("{}/{name}", namespace.as_str()), limits, layouts);
         self.cache.insert(key, Arc::clone(&policy));
         Ok(policy)
     }

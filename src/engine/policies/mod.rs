@@ -7,9 +7,7 @@ use arc_swap::{ArcSwap, Guard};
 
 use super::metrics::{PolicyCounters, PolicyMetrics};
 use super::response::CommitBarrier;
-use crate::algorithm::layout::{
-    LayoutId, LayoutPins, LayoutRegistry, TooManyLayouts, WindowLayout,
-};
+use crate::algorithm::layout::{LayoutId, LayoutPins, LayoutRegistry, WindowLayout};
 use crate::policy::address::{AddressRange, longest_range};
 use crate::policy::descriptors::DescriptorRules;
 use crate::policy::longest_prefix::longest_prefix;
@@ -55,39 +53,40 @@ impl ActivePolicy {
         is_inline: bool,
         hasher: &KeyHasher,
         layouts: &LayoutRegistry,
-    ) -> Result<Self, TooManyLayouts> {
+    ) -> Self {
         let mut pins = LayoutPins::default();
-        let mut resolve = |limits: &Limits| -> Result<ResolvedLimits, TooManyLayouts> {
+        let mut resolve = |limits: &Limits| {
             let layout = WindowLayout::from_limits(limits);
-            let layout = if is_inline && !layouts.has_room_for(&layout) {
-                LayoutId::EXTENDED
+            let id = if is_inline && !layouts.has_room_for(&layout) {
+                None
             } else {
-                layouts.intern_pinned(layout, &mut pins)?
+                layouts.intern_pinned(layout, &mut pins).ok()
             };
-            Ok(ResolvedLimits {
+            // Without an id, keys use the extended form, which is slower but just as exact.
+            ResolvedLimits {
                 limits: limits.clone(),
-                layout,
-            })
+                layout: id.unwrap_or(LayoutId::EXTENDED),
+            }
         };
         let exact = policy
             .exact
             .iter()
-            .map(|(key, limits)| Ok((key.clone(), resolve(limits)?)))
-            .collect::<Result<_, _>>()?;
+            .map(|(key, limits)| (key.clone(), resolve(limits)))
+            .collect();
         let ranges = policy
             .ranges
             .iter()
-            .map(|(&range, limits)| Ok((range, resolve(limits)?)))
-            .collect::<Result<_, _>>()?;
+            .map(|(&range, limits)| (range, resolve(limits)))
+            .collect();
         let prefixes = policy
             .prefixes
             .iter()
-            .map(|(prefix, limits)| Ok((prefix.clone(), resolve(limits)?)))
-            .collect::<Result<_, _>>()?;
-        Ok(Self {
+            .map(|(prefix, limits)| (prefix.clone(), resolve(limits)))
+            .collect();
+        Self {
             name: name.to_owned(),
             hash: hasher.policy(name),
-            default_limits: resolve(&policy.limits)?,
+            default_limits: resolve(&policy.limits),
             policy,
             is_inline,
             counters: Arc::default(),
@@ -95,7 +94,7 @@ impl ActivePolicy {
             ranges,
             prefixes,
             _pins: pins,
-        })
+        }
     }
 
     /// Like [`Policy::limits_for`], but with the layout.
@@ -219,15 +218,11 @@ impl PolicyRegistry {
     }
 
     /// Replaces the configured policies.
-    pub(super) fn replace(
-        &self,
-        set: &PolicySet,
-        layouts: &LayoutRegistry,
-    ) -> Result<(), TooManyLayouts> {
+    pub(super) fn replace(&self, set: &PolicySet, layouts: &LayoutRegistry) {
         let previous = self.current();
         let mut by_name = BTreeMap::new();
         for (name, policy) in &set.policies {
-            let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, layouts)?;
+            let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, layouts);
             if let Some(old) = previous.by_name.get(name) {
                 active.counters = Arc::clone(&old.counters);
             }
@@ -239,7 +234,6 @@ impl PolicyRegistry {
             allow_request_limits: set.allow_request_limits,
             descriptors: Arc::new(set.descriptors.clone()),
         }));
-        Ok(())
     }
 
     /// Creates an inline policy. It is not registered, so no request can find it by name.
@@ -248,10 +242,10 @@ impl PolicyRegistry {
         name: &str,
         limits: Limits,
         layouts: &LayoutRegistry,
-    ) -> Result<Arc<ActivePolicy>, TooManyLayouts> {
-        let mut active = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, layouts)?;
+    ) -> Arc<ActivePolicy> {
+        let mut active = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, layouts);
         active.counters = Arc::clone(&self.inline_counters);
-        Ok(Arc::new(active))
+        Arc::new(active)
     }
 
     /// The counters that all inline policies share.
