@@ -7,7 +7,7 @@ use super::decide::{Decider, OnEvicted};
 use super::quarantine::QuarantineManager;
 use super::quorum::CommitQuorum;
 use super::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
-use super::state_store::StateStore;
+use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::slot_to_real_ms;
 use crate::policy::{Durability, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideEntry};
 use crate::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
@@ -118,6 +118,9 @@ impl CommandRunner {
         match (error, on_evicted) {
             (UpdateError::NotLoaded { evictions }, OnEvicted::Load) => {
                 let loaded = self.states.load_evicted(query.id, evictions, now);
+                if loaded == Err(StateUnavailable::Damaged) {
+                    return Err(NotExecuted::Deferred);
+                }
                 query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
                 Ok(())
             }
@@ -248,6 +251,9 @@ impl CommandRunner {
                 .states
                 .table()
                 .list_overrides(self.states.now(), from, &*self.states);
+            if self.states.damaged().contains(from.slot()) {
+                break;
+            }
             let Some(listed) = listed.map_err(|_| WireError::StorageFailed)? else {
                 break;
             };

@@ -292,6 +292,10 @@ impl Decider {
         if needs_disk(outcome) {
             outcome = match self.retry_with_store(outcome, check.query, context) {
                 Ok(outcome) => outcome?,
+                Err(StateUnavailable::Damaged) => return None,
+                Err(cause @ StateUnavailable::UnknownFormat) => {
+                    return Some(self.reject(self.unavailable_error(cause)));
+                }
                 Err(cause) => return Some(self.unavailable(check, cause)),
             };
         }
@@ -399,7 +403,9 @@ impl Decider {
             return (!self.states.is_persistent()).then_some(outcome);
         };
         // Most unknown keys are simply new, which the store can often tell without reading.
-        if !self.states.store().is_known_absent(query.id) {
+        if !self.states.store().is_known_absent(query.id)
+            || self.states.damaged().contains(query.id.slot())
+        {
             return None;
         }
         query.absent_at = Some(evictions);
@@ -524,7 +530,10 @@ impl Decider {
     pub(super) fn unavailable_error(&self, cause: StateUnavailable) -> WireError {
         match cause {
             StateUnavailable::TableFull => self.table_full(),
-            StateUnavailable::StorageFailed => WireError::StorageFailed,
+            StateUnavailable::StorageFailed | StateUnavailable::UnknownFormat => {
+                WireError::StorageFailed
+            }
+            StateUnavailable::Damaged => WireError::Unavailable,
         }
     }
 

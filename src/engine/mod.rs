@@ -23,6 +23,7 @@ mod checkpointer;
 pub mod clock;
 mod clock_stamp;
 mod commands;
+mod damage;
 pub(crate) mod data_dir;
 mod decide;
 mod disk_space;

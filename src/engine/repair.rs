@@ -3,7 +3,7 @@
 //!
 //! | Damage | Quarantined | Repair |
 //! |---|---|---|
-//! | corrupt row | its key | a quarantine row replaces it |
+//! | corrupt row | its slot | a quarantine row replaces it |
 //! | unreadable range of rows | every slot that the range touches | the rows are copied to new files |
 //! | lost commits | every slot of which this node has the only copy | a checkpoint, then a new WAL |
 
@@ -116,6 +116,9 @@ impl<'a> Repair<'a> {
             let quarantine = self.table().quarantine(id, self.now);
             rows.push((id, quarantine_row(id, quarantine)));
         }
+        // Each of those rows may have held an override, whose limits are unknown.
+        let slots = report.bad_rows.iter().map(|id| id.slot()).collect();
+        rows.extend(self.quarantine_slots(&slots, MAX_WINDOW_MS, true));
         if let Some(gap) = report.unreadable {
             self.store.repair_states(&mut |copied| {
                 rows.extend(self.quarantine_unreadable(gap, copied));

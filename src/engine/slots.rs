@@ -3,8 +3,10 @@
 //! Every step is made durable before it takes effect in the table, so a crash in between leaves
 //! nothing that could be served by mistake.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::damage::SurvivingRows;
 use super::quarantine::QuarantineManager;
 use super::state_store::StateStore;
 use crate::algorithm::Quarantine;
@@ -16,7 +18,9 @@ use crate::storage::store::{SlotInstall, StoreError, StoreOp};
 use crate::table::codec::{Row, quarantine_row};
 use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
-use crate::table::{GroupOutcome, NotInstalled, PreparedSlot, Table, TableLoadError};
+use crate::table::{
+    FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, Table, TableLoadError,
+};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
 
 /// A slot state to install.
@@ -39,8 +43,11 @@ pub(crate) enum SlotSource {
     Local,
     /// A complete, verified snapshot.
     Rows(Vec<Row>),
-    /// No node has the state. The slot starts empty and its keys are quarantined.
+    /// No quorum has the state. The slot keeps what this node can still read of it, if anything,
+    /// and its keys are quarantined.
     Lost,
+    /// The same, but the best surviving copy is this snapshot.
+    LostExcept(Vec<Row>),
 }
 
 /// Why a replicated slot group was not applied.
@@ -127,7 +134,10 @@ impl SlotManager {
         let update_table = || {
             for install in pending {
                 match install.prepared {
-                    Some(prepared) => table.install(prepared, &install.manifest),
+                    Some(prepared) => {
+                        table.install(prepared, &install.manifest);
+                        self.states.damaged().set(install.slot, false);
+                    }
                     None => table.install_local_state(install.slot, &install.manifest),
                 }
                 if Mutation::ServeBeforeChosen.is_active() && epoch.node == table.node() {
@@ -149,7 +159,7 @@ impl SlotManager {
             slot,
             index,
             acceptor_state,
-            clock,
+            mut clock,
             state,
         } = installation;
         let table = self.table();
@@ -158,10 +168,10 @@ impl SlotManager {
             SlotSource::Local => Some(Vec::new()),
             SlotSource::Rows(rows) => Some(rows),
             SlotSource::Lost => {
-                let id = StateId::first_in_slot(slot);
-                let quarantine = Quarantine::new(clock).with_overrides_lost(true);
-                Some(vec![(id, quarantine_row(id, quarantine))])
+                clock = clock.max(table.slot_now(slot, now));
+                Some(with_quarantine(slot, self.surviving_rows(slot)?, clock))
             }
+            SlotSource::LostExcept(rows) => Some(with_quarantine(slot, rows, clock)),
         };
         let position = Position { epoch, index };
         let (prepared, manifest) = if let Some(rows) = &rows {
@@ -192,6 +202,20 @@ impl SlotManager {
             manifest,
         };
         Ok((write, pending))
+    }
+
+    /// Everything that this node can still read of a slot.
+    fn surviving_rows(&self, slot: Slot) -> Result<Vec<Row>, StorageFailed> {
+        let stored = SurvivingRows(&self.states);
+        let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));
+        let mut rows = Vec::new();
+        loop {
+            match self.table().export_fuzzy(&mut snapshot, &stored, &mut rows) {
+                Ok(true) => {}
+                Ok(false) => return Ok(rows),
+                Err(error) => return Err(self.states.fail_stop().trip(error)),
+            }
+        }
     }
 
     /// Trips the fail-stop latch because a slot cannot be installed.
@@ -233,7 +257,10 @@ impl SlotManager {
         table.freeze(slots, self.states.now());
         let manifest = SlotManifest::Dropped.encode();
         self.states.row_writer().drop_slots(slots, &manifest, || {
-            slots.iter().for_each(|slot| table.drop_slot(slot));
+            for slot in slots.iter() {
+                table.drop_slot(slot);
+                self.states.damaged().set(slot, false);
+            }
         })
     }
 
@@ -353,6 +380,15 @@ impl SlotManager {
         }
         Ok(adopted.into_iter().map(|(slot, _)| slot).collect())
     }
+}
+
+/// Adds the quarantine of a slot that lost data at slot time `lost_at`. It replaces any earlier one.
+fn with_quarantine(slot: Slot, rows: Vec<Row>, lost_at: SlotTime) -> Vec<Row> {
+    let id = StateId::first_in_slot(slot);
+    let quarantine = Quarantine::new(lost_at).with_overrides_lost(true);
+    let mut rows = BTreeMap::from_iter(rows);
+    rows.insert(id, quarantine_row(id, quarantine));
+    rows.into_iter().collect()
 }
 
 /// Replicated slot groups that are in the table and on their way to the WAL.

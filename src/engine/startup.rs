@@ -202,6 +202,7 @@ pub(super) fn recover_node<Q: CommitQuorum>(
             slot_clocks,
             info.persistent,
             report.rows + report.records,
+            options.role,
         ),
         // Uptime does not include recovery.
         info: NodeInfo {
@@ -336,5 +337,6 @@ fn load_states(
     let earliest_now = resume(SlotTime::ZERO).read(clocks.mono);
     let mut loader = TableLoader::new(table, store, earliest_now);
     let report = recover(store, &mut loader)?;
+    loader.check_format()?;
     Ok((report, resume(loader.newest_stamp())))
 }

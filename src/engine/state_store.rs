@@ -6,8 +6,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::startup::NodeRole;
 use super::wal_source::WalSource;
-use super::{clock, clock_stamp};
+use super::{clock, clock_stamp, damage};
 use crate::algorithm::{SlotClock, StartupClocks};
 use crate::runtime::Mutation;
 use crate::storage::committer::Committer;
@@ -20,7 +21,7 @@ use crate::table::staging::MAX_CHUNK_BYTES;
 use crate::table::{ReloadOutcome, RowStore, Table, TableLoadError};
 use crate::telemetry::LogThrottle;
 use crate::transport::error_chain;
-use crate::types::{MonoTime, Slot, SlotTime, StateId};
+use crate::types::{AtomicSlotSet, MonoTime, Slot, SlotTime, StateId};
 
 /// Why a key's state cannot be used right now. Its counts are unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +29,10 @@ pub(super) enum StateUnavailable {
     TableFull,
     /// The store could not be read, or could not be written to free capacity.
     StorageFailed,
+    /// The slot is being replaced with another copy. The request can be retried.
+    Damaged,
+    /// The row is intact, but this version cannot decode it. Never fails open.
+    UnknownFormat,
 }
 
 impl From<StorageFailed> for StateUnavailable {
@@ -51,6 +56,9 @@ pub(crate) struct StateStore {
     persistent: bool,
     /// The rows and commit records that recovery read, including expired ones.
     recovered_entries: u64,
+    /// See [`damage`]. Stays empty in an embedded limiter, which has no other copy to turn to.
+    damaged: AtomicSlotSet,
+    is_embedded: bool,
     maintenance: MaintenanceSignal,
     read_error_log: Mutex<LogThrottle>,
 }
@@ -63,6 +71,7 @@ impl StateStore {
         slot_clocks: Arc<SlotClocks>,
         persistent: bool,
         recovered_entries: u64,
+        role: NodeRole,
     ) -> Self {
         Self {
             table: Arc::clone(committer.source().table()),
@@ -74,6 +83,8 @@ impl StateStore {
             row_lock: RowLock::default(),
             persistent,
             recovered_entries,
+            damaged: AtomicSlotSet::default(),
+            is_embedded: matches!(role, NodeRole::Standalone),
             maintenance: MaintenanceSignal::default(),
             read_error_log: Mutex::default(),
         }
@@ -134,8 +145,66 @@ impl StateStore {
         synced.map_err(|error| self.fail_stop.trip(error))
     }
 
-    /// Loads an evicted state into the table, or only frees capacity for it if the table is full. A
-    /// corrupt row quarantines its key. Blocks.
+    /// The slots that have lost a stored row, and have not been replaced since.
+    pub(crate) const fn damaged(&self) -> &AtomicSlotSet {
+        &self.damaged
+    }
+
+    /// Runs `read`. If it meets a damaged block, repairs the store and runs it again.
+    pub(super) fn read_blocks<T>(
+        &self,
+        read: impl Fn(&dyn Store) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let is_damage =
+            |result: &Result<T, StoreError>| matches!(result, Err(StoreError::Unreadable { .. }));
+        let result = read(&*self.store);
+        if self.is_embedded || !is_damage(&result) {
+            return result;
+        }
+        self.row_writer().exclusively(|| {
+            // Another reader may have repaired the store meanwhile.
+            let result = read(&*self.store);
+            if !is_damage(&result) {
+                return result;
+            }
+            tracing::error!("a stored block of rows is damaged; rewriting the store without it");
+            if let Err(error) = damage::discard_blocks(&*self.store, &self.damaged) {
+                self.fail_stop.write_failed(error);
+                return Err(StoreError::Closed);
+            }
+            read(&*self.store)
+        })
+    }
+
+    /// Reads rows of `slot`, and marks it as damaged if `verify` finds one corrupt.
+    fn read_verified<T>(
+        &self,
+        slot: Slot,
+        read: impl Fn(&dyn Store) -> Result<T, StoreError>,
+        verify: impl Fn(&T) -> Result<(), StoreError>,
+    ) -> Result<T, StoreError> {
+        let read_once = |rows| verify(&rows).map(|()| rows);
+        let mut result = self.read_blocks(&read).and_then(read_once);
+        if !self.is_embedded && matches!(result, Err(StoreError::Unreadable { .. })) {
+            // Under the lock, so that the mark cannot land on a copy that was installed since.
+            result = self.row_writer().exclusively(|| {
+                let result = read(&*self.store).and_then(read_once);
+                if matches!(result, Err(StoreError::Unreadable { .. })) {
+                    self.damaged.set(slot, true);
+                }
+                result
+            });
+        }
+        // After the read, because a repair may have removed the very rows that it looked for.
+        if self.damaged.contains(slot) {
+            let source = format!("this node's copy of slot {slot} is damaged").into();
+            return Err(StoreError::Unreadable { source });
+        }
+        result
+    }
+
+    /// Loads an evicted state into the table, or only frees capacity for it if the table is full.
+    /// In an embedded limiter, a corrupt row quarantines its key. Blocks.
     ///
     /// Returns the `absent_at` for the retried query: `Some(evictions)` if the store has no usable
     /// row.
@@ -145,7 +214,7 @@ impl StateStore {
         evictions: u64,
         now: SlotTime,
     ) -> Result<Option<u64>, StateUnavailable> {
-        let corruption = match self.store.state(id) {
+        let corruption = match self.row(id) {
             Ok(row) => match self.table.reload_state(id, row.as_deref(), evictions, now) {
                 Ok(ReloadOutcome::Retry) => return Ok(None),
                 Ok(ReloadOutcome::Absent) => return Ok(Some(evictions)),
@@ -156,7 +225,14 @@ impl StateStore {
                 Err(TableLoadError::Layouts(_)) => return Err(StateUnavailable::TableFull),
                 Err(error) => error.to_string(),
             },
+            Err(StoreError::Unreadable { .. }) if !self.is_embedded => {
+                return Err(StateUnavailable::Damaged);
+            }
             Err(error @ StoreError::Unreadable { .. }) => error.to_string(),
+            Err(error @ StoreError::UnknownFormat { .. }) => {
+                self.log_read_error(id, &error);
+                return Err(StateUnavailable::UnknownFormat);
+            }
             // A clean shutdown, so there is nothing to log.
             Err(StoreError::Closed) => return Err(StateUnavailable::StorageFailed),
             // An I/O error does not mean that the row is corrupt.
@@ -254,11 +330,22 @@ impl RowStore for StateStore {
     type Error = StoreError;
 
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
-        self.store.state(id)
+        self.read_verified(
+            id.slot(),
+            |store| store.state(id),
+            |row| row.iter().try_for_each(|row| damage::verify(id, row)),
+        )
     }
 
     fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
-        self.store.slot_rows(slot, after, MAX_CHUNK_BYTES)
+        self.read_verified(
+            slot,
+            |store| store.slot_rows(slot, after, MAX_CHUNK_BYTES),
+            |rows| {
+                rows.iter()
+                    .try_for_each(|(id, row)| damage::verify(*id, row))
+            },
+        )
     }
 
     fn free_capacity_for(&self, id: StateId) {

@@ -107,8 +107,8 @@ pub enum NodeCommand {
     Resume,
     /// The node drains and then leaves the cluster permanently.
     Leave,
-    /// Declares another node permanently lost. Its slots restart empty and quarantined on other
-    /// nodes.
+    /// Declares another node permanently lost. Slots that lose their quorum restart from their
+    /// surviving copy, if any, and are quarantined.
     ///
     /// Slots without a surviving replica are recovered only if the receiving node can reach all
     /// remaining nodes. Otherwise, repeat the command once it can.
@@ -126,6 +126,9 @@ pub enum NodeCommand {
     EndQuarantines(u64),
     /// The node clears [`NodeStatus::lost_slots`]. This ends no quarantine.
     AcknowledgeLoss,
+    /// Like [`NodeCommand::AcknowledgeLoss`], but also ends all slot quarantines at once. Grants
+    /// that the surviving copies lack are forgotten, so a key may exceed its limit by that much.
+    ResumeAfterLoss,
 }
 
 /// One node's view of the cluster.

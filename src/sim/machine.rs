@@ -265,7 +265,9 @@ impl Host for Machine {
             let node = self.disk.borrow().node().expect("the node has started");
             self.environment.consensus.borrow_mut().check(node, effect);
             if let ConsensusEffect::Install { slots, .. } = effect
-                && slots.iter().any(|it| matches!(it.source, SlotSource::Lost))
+                && slots
+                    .iter()
+                    .any(|it| matches!(it.source, SlotSource::Lost | SlotSource::LostExcept(_)))
             {
                 self.environment.history.borrow_mut().record_slot_lost();
             }

@@ -113,6 +113,12 @@ impl RowWriter<'_> {
         self.write_then(|store| store.drop_slots(slots, manifest), update_table)
     }
 
+    /// Runs `work` while no rows are being written.
+    pub(crate) fn exclusively<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _guard = self.lock.0.lock();
+        work()
+    }
+
     /// Updates the store and then the table under one acquisition of the lock.
     fn write_then(
         &self,

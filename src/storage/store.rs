@@ -349,6 +349,12 @@ pub(crate) enum StoreError {
     /// A row or commit record is damaged.
     #[error("stored rows cannot be read; `ratelimitctl wal verify` lists the damage")]
     Unreadable { source: BoxError },
+    /// Stored data has a valid checksum, so it is not damaged, but it cannot be decoded.
+    #[error(
+        "{what} is intact, but this version cannot decode it and has left it unchanged; run the \
+         version that wrote it"
+    )]
+    UnknownFormat { what: String, source: BoxError },
     #[error("the store is closed")]
     Closed,
 }
@@ -367,6 +373,7 @@ impl StoreError {
             | Self::MetaUnreadable { .. }
             | Self::MetaUndecodable { .. }
             | Self::Unreadable { .. }
+            | Self::UnknownFormat { .. }
             | Self::Closed => false,
         }
     }

@@ -269,7 +269,7 @@ impl<'a> Iterator for SlotGroups<'a> {
 /// Verifies a record's checksum and splits it into groups.
 pub(crate) fn parse(record: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), CodecError> {
     let mut reader = ByteReader::new(record);
-    if reader.u32()? != crc32fast::hash(reader.remaining()) {
+    if reader.u32().ok() != Some(crc32fast::hash(reader.remaining())) {
         return Err(CodecError::Checksum);
     }
     parse_unchecked(record)

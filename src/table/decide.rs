@@ -678,6 +678,12 @@ impl<'a> LockedKey<'a> {
             self.stripe.mark_recent(index);
         }
         if *effective.limits() == Limits::UNLIMITED {
+            // The override may have been revoked in a commit that was lost.
+            let slot_id = StateId::first_in_slot(self.query.id.slot());
+            let quarantine = self.stripe.quarantine().get(slot_id);
+            if quarantine.is_some_and(|quarantine| quarantine.overrides_lost) {
+                self.require_usable(found, &self.effective_limits(None))?;
+            }
             return Err(CheckOutcome::Unlimited);
         }
         let state = self.extended(found);

@@ -158,8 +158,9 @@ impl World {
         if preparing.with_data.count >= QUORUM {
             return Some(preparing.with_data.best.grants);
         }
-        // A quarantine is equivalent to counting every grant that could have been made.
-        all_replied.then(|| grants(0, 0..epoch * GRANTS))
+        // The best surviving copy is installed with a quarantine, which is equivalent to counting
+        // every grant that could have been made.
+        all_replied.then(|| preparing.with_data.best.grants | grants(0, 0..epoch * GRANTS))
     }
 
     /// Accepts a proposal and delivers the reply (R4). A quorum of acceptances chooses it (T4, T7).

@@ -86,8 +86,10 @@ pub(crate) enum ConsensusEvent {
     /// A ping to `peer` was echoed or has timed out. Sent several times a second for each peer that
     /// can be pinged.
     Heartbeat { peer: NodeId, is_responsive: bool },
+    /// Part of the local data of these slots cannot be read (R5).
+    Damaged { slots: SlotSet },
     /// The operator declares a node permanently lost. Slots that have no other replica left restart
-    /// on this node, empty and quarantined. Must be sent to one node only, and may be repeated.
+    /// on this node, from its copy and quarantined. Must be sent to one node only, and may be repeated.
     ForceRecover { lost: NodeId },
 }
 

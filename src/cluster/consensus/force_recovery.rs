@@ -8,7 +8,8 @@
 //!   incarnation.
 //! - The new version and ballot are far above anything that the lost node can reach by restarting
 //!   on its own, so it steps down as soon as it sees them.
-//! - The slot starts empty and is quarantined until the forgotten grants no longer count.
+//! - The slot keeps this node's copy, which may lack the last commits, and is quarantined until
+//!   the forgotten grants no longer count.
 //!
 //! One node, which must be connected to all remaining ones, recovers all such slots regardless of
 //! the targets. The rebalancer spreads them afterwards. If each node recovered its own targets, two
@@ -94,6 +95,7 @@ impl ForceRecovery {
                 replicas: Replicas::single(me),
             };
             if cx.promise(slot, ballot).is_some() {
+                cx.outbox().freeze(slot);
                 let task = cx.outbox().install_forced(slot, config);
                 self.installs.entry(task).or_default().insert(slot, config);
             }

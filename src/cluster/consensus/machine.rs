@@ -214,7 +214,7 @@ impl Consensus {
         self.failure_detector.is_unresponsive(node)
     }
 
-    /// Whether declaring all of `lost` lost would restart any slot empty on this node.
+    /// Whether declaring all of `lost` lost would restart any slot on this node.
     pub(crate) fn would_force_recover(&self, lost: &BTreeSet<NodeId>) -> bool {
         has_orphaned_slots(&self.cx, lost)
     }
@@ -300,6 +300,7 @@ impl Consensus {
             } => {
                 self.failure_detector.on_heartbeat(cx, peer, is_responsive);
             }
+            ConsensusEvent::Damaged { slots } => self.on_damaged(&slots),
             ConsensusEvent::ForceRecover { lost } => {
                 self.force_recovery
                     .declare_lost(cx, &mut self.proposer, lost);
@@ -331,6 +332,23 @@ impl Consensus {
             if let Some(chosen) = self.chosen(slot).filter(|chosen| chosen.version > 1) {
                 self.owner.start_serving(&mut self.cx, slot, chosen.epoch);
             }
+        }
+    }
+
+    /// Gives up the local data (R5). A follower then catches up, and an owner re-elects itself,
+    /// which fetches the data of another replica (T5).
+    fn on_damaged(&mut self, slots: &SlotSet) {
+        for slot in slots.iter() {
+            self.proposer.abort(slot);
+            self.follower.stop(slot);
+            self.owner.stop_serving(slot);
+            self.replica_sets.clear_in_sync(slot);
+            self.cx
+                .slots_mut()
+                .set_completeness(slot, Completeness::Invalid);
+            self.cx.slots_mut().mark_changed(slot);
+            self.cx.outbox().freeze(slot);
+            self.cx.outbox().persist(slot);
         }
     }
 

@@ -47,8 +47,10 @@
 //! A *position* `(epoch, index)` counts a slot's commits within an epoch. An *incarnation* is one
 //! run of a node's process. Timeouts affect liveness only.
 //!
-//! The rules were model-checked, and the simulator's mutations verify that breaking one is
-//! detected. Change a rule only with a model that shows the change to be safe. Comments cite the
+//! `tests/model` checks every order of a few failovers, power losses and damaged disks, for one
+//! slot on three fixed replicas. It omits changes of the replica set, clocks and forced recovery,
+//! which only the simulator samples. Its mutations verify that breaking a rule is detected.
+//! Change a rule only with a model that shows the change to be safe. Comments cite the
 //! rules by their codes.
 //!
 //! Owner:
@@ -86,7 +88,8 @@
 //!   already be chosen. The proposer first completes the one with the highest ballot, unchanged.
 //! - **T5** From a quorum of replicas with complete data, it takes the data with the highest
 //!   position, and the highest slot clock of that epoch. If all have replied and no quorum is
-//!   complete, truncated data counts too. Failing that, the slot starts empty and quarantined.
+//!   complete, truncated data counts too. Failing that, the slot is quarantined, and starts from
+//!   the usable data with the highest position, or else from what the proposer can read of its own.
 //! - **T6** It installs that data at a quorum of the new replicas. If the replica set does not
 //!   change, installing it locally is enough.
 //! - **T7** It sends `Accept` to the *old* replicas. The configuration is chosen once a quorum of

@@ -143,7 +143,7 @@ impl Outbox {
         self.push_install(snapshot.position.epoch, install)
     }
 
-    /// Installs an empty slot and stores `config` as chosen, without a quorum.
+    /// Installs what is left of a slot and stores `config` as chosen, without a quorum.
     pub(super) fn install_forced(&mut self, slot: Slot, config: SlotConfig) -> TaskId {
         let install = PendingInstall {
             slot,

@@ -61,6 +61,11 @@ impl OwnerRole {
         superseded
     }
 
+    /// Forgets the slot's epoch. The caller freezes the slot.
+    pub(super) fn stop_serving(&mut self, slot: Slot) {
+        self.serving[slot] = None;
+    }
+
     /// Clears the backoff and cancels any scheduled re-election.
     pub(super) fn reset_timers(&mut self, slot: Slot) {
         self.timers[slot] = SlotTimers::default();

@@ -76,8 +76,10 @@ pub(super) struct SlotProposal {
     interrupted: Vec<NodeId>,
     promises: Vec<(NodeId, SlotPromise)>,
 
-    /// The position of the selected data (T5), or `None` if the slot starts empty.
+    /// The position of the selected data (T5), or `None` if no replica has any.
     data_position: Option<Position>,
+    /// Whether no quorum vouches for that data, so that it is installed with a quarantine (T5).
+    is_data_lost: bool,
     /// The slot clock to resume from (T5).
     clock: SlotTime,
     /// Whether the local acceptance was written together with the data.
@@ -131,8 +133,12 @@ enum PrepareResult {
         position: Position,
         clock: SlotTime,
     },
-    /// No quorum has usable data. The slot starts empty and quarantined.
-    DataLost { clock: SlotTime },
+    /// No quorum has usable data. The slot is quarantined, and starts from the best surviving copy.
+    DataLost {
+        /// The replica with the newest usable data, if any has some.
+        survivor: Option<(NodeId, Position)>,
+        clock: SlotTime,
+    },
 }
 
 /// Evaluates the promises received so far (T2, T4, T5).
@@ -195,7 +201,9 @@ fn evaluate_promises(
     }
     let Some(position) = newest.filter(|_| usable().count() >= quorum) else {
         let clock = from_acceptors().map(|(_, promise)| promise.clock).max();
+        let survivor = usable().max_by_key(|(node, promise)| (promise.position, *node == me));
         return PrepareResult::DataLost {
+            survivor: survivor.map(|(node, promise)| (*node, promise.position)),
             clock: clock.unwrap_or(SlotTime::ZERO),
         };
     };
@@ -246,6 +254,7 @@ impl SlotProposal {
             interrupted: Vec::new(),
             promises: Vec::new(),
             data_position: None,
+            is_data_lost: false,
             clock: SlotTime::ZERO,
             accepted_with_install: false,
             adopt_requested: Vec::new(),
@@ -434,7 +443,11 @@ impl SlotProposal {
                 }
                 None
             }
-            PrepareResult::DataLost { clock } => {
+            PrepareResult::DataLost { survivor, clock } => {
+                // Damaged data cannot be fetched, so only a replica can save what is left of it.
+                if survivor.is_none() && !self.base.replicas.contains(cx.me()) {
+                    return Some(ProposalOutcome::Failed);
+                }
                 // New replicas have no data to adopt, so keep the current replica set if possible.
                 if !self.is_local_install_enough() && self.base.replicas.contains(cx.me()) {
                     self.new_replicas = NewReplicas::Unchanged;
@@ -442,9 +455,17 @@ impl SlotProposal {
                 if !self.is_local_install_enough() {
                     return Some(ProposalOutcome::Failed);
                 }
-                self.data_position = None;
+                self.is_data_lost = true;
+                self.data_position = survivor.map(|(_, position)| position);
                 self.clock = clock;
-                self.install(cx, SlotSource::Lost)
+                match survivor {
+                    Some((from, position)) if from != cx.me() => {
+                        let task = cx.outbox().fetch(from, self.ballot, self.slot, position);
+                        self.phase = ProposalPhase::Fetching { from, task };
+                        None
+                    }
+                    Some(_) | None => self.install(cx, SlotSource::Lost),
+                }
             }
         }
     }
@@ -486,7 +507,14 @@ impl SlotProposal {
         }
         match fetched.remove(&self.slot) {
             Some(data) if Some(data.position) == self.data_position => {
-                self.install(cx, data.source)
+                let source = match data.source {
+                    source if !self.is_data_lost => source,
+                    SlotSource::Local | SlotSource::Lost => SlotSource::Lost,
+                    SlotSource::Rows(rows) | SlotSource::LostExcept(rows) => {
+                        SlotSource::LostExcept(rows)
+                    }
+                };
+                self.install(cx, source)
             }
             Some(_) | None => Some(ProposalOutcome::Failed),
         }
@@ -543,7 +571,8 @@ impl SlotProposal {
     /// Sends `AdoptEpoch`, once, to each connected new replica that may have the selected data. A
     /// replica that has promised with different data is skipped and catches up later.
     fn send_adopt_epoch(&mut self, cx: &mut Context) {
-        let Some(position) = self.data_position else {
+        // After a loss, the other copies lack the quarantine.
+        let Some(position) = self.data_position.filter(|_| !self.is_data_lost) else {
             return;
         };
         let expected = SlotPosition {
@@ -877,8 +906,9 @@ mod tests {
         }
     }
 
-    fn lost(clock: u64) -> PrepareResult {
+    fn lost(survivor: u128, clock: u64) -> PrepareResult {
         PrepareResult::DataLost {
+            survivor: Some((node(survivor), promise(9, 4, 0).position)),
             clock: SlotTime::from_ms(clock),
         }
     }
@@ -888,7 +918,7 @@ mod tests {
         let newest = promise(9, 4, 70);
         for (other, expected) in [
             (truncated(&newest), local(70)),
-            (damaged(&newest), lost(70)),
+            (damaged(&newest), lost(1, 70)),
         ] {
             let promises = [(1, newest), (2, other)];
             assert_eq!(evaluate(&promises, &[]), PrepareResult::Wait);
@@ -922,7 +952,7 @@ mod tests {
                 vec![(1, truncated(&promise(9, 3, 60))), (2, truncated(&newest)), (3, promise(9, 2, 50))], fetch(2, &newest)),
             ("local truncated data counts too",
                 vec![(1, truncated(&newest)), (2, damaged(&newest)), (3, promise(9, 3, 60))], local(70)),
-            ("data is lost if no quorum has any", vec![(1, damaged(&newest)), (2, damaged(&newest)), (3, newest)], lost(70)),
+            ("data is lost if no quorum has any", vec![(1, damaged(&newest)), (2, damaged(&newest)), (3, newest)], lost(3, 70)),
             ("an accepted proposal is finished", vec![(1, newest), (2, with_accepted(&newest, 11, 6))],
                 Finish(config(6, epoch(11, 2)))),
             ("the highest accepted ballot wins", vec![(1, with_accepted(&newest, 12, 6)), (2, with_accepted(&newest, 11, 6))],

@@ -169,6 +169,7 @@ impl ConsensusDriver {
     /// Runs the consensus timers, and polls the adoptions and fetches that wait for commits.
     pub(super) async fn tick(&mut self, network: &mut PeerNetwork) {
         self.wake_at = None;
+        self.give_up_damaged_slots(network).await;
         self.step(ConsensusEvent::Tick, network).await;
         let now = clock::mono_now();
         for adoption in std::mem::take(&mut self.adoptions) {
@@ -180,6 +181,27 @@ impl ConsensusDriver {
             if let Some(event) = self.poll_fetch(fetch, network).await {
                 self.step(event, network).await;
             }
+        }
+    }
+
+    /// Reports the slots in which a row has turned out to be corrupt (R5).
+    async fn give_up_damaged_slots(&mut self, network: &mut PeerNetwork) {
+        let damaged = self.engine.states().damaged();
+        if damaged.len() == 0 {
+            return;
+        }
+        let slots: SlotSet = Slot::all()
+            .filter(|&slot| {
+                damaged.contains(slot) && self.consensus.acceptor_state(slot).has_data()
+            })
+            .collect();
+        if !slots.is_empty() {
+            tracing::error!(
+                slots = slots.len(),
+                "stored rows are corrupt; this node gives up its copy of their slots, and gets \
+                 them from other replicas if there are any. Check the disk"
+            );
+            self.step(ConsensusEvent::Damaged { slots }, network).await;
         }
     }
 

@@ -3,10 +3,12 @@
 
 use std::ops::RangeInclusive;
 use std::panic::resume_unwind;
+use std::sync::{Arc, OnceLock};
 use std::{iter, thread};
 
 use crate::storage::recovery::{BadRecord, RecoverySink, RowScan};
 use crate::storage::store::{Store, StoreError};
+use crate::table::codec::CodecError;
 use crate::table::{Table, TableLoadError, commit_record};
 use crate::types::{Slot, SlotTime, StateId};
 
@@ -36,6 +38,8 @@ pub(super) struct TableLoader<'a> {
     result: ReplayResult,
     /// States whose rows were needed for replay but could not be read.
     unreadable: Vec<StateId>,
+    /// The first row or commit that is intact but cannot be decoded. Shared by all threads.
+    undecodable: Arc<OnceLock<(String, CodecError)>>,
     threads: usize,
 }
 
@@ -51,6 +55,7 @@ impl<'a> TableLoader<'a> {
             records: Vec::new(),
             result: Ok(()),
             unreadable: Vec::new(),
+            undecodable: Arc::default(),
             threads: cores.min(MAX_THREADS),
         }
     }
@@ -58,6 +63,27 @@ impl<'a> TableLoader<'a> {
     /// The latest slot time in any commit record.
     pub(super) const fn newest_stamp(&self) -> SlotTime {
         self.newest_stamp
+    }
+
+    /// Fails if anything had a valid checksum but could not be decoded. That is not damage, and a
+    /// repair would destroy it.
+    pub(super) fn check_format(&self) -> Result<(), StoreError> {
+        match self.undecodable.get() {
+            None => Ok(()),
+            Some((what, error)) => Err(StoreError::UnknownFormat {
+                what: what.clone(),
+                source: Box::new(*error),
+            }),
+        }
+    }
+
+    fn reject(&self, what: String, error: TableLoadError) -> BadRecord {
+        if let TableLoadError::Corrupt(error) = error
+            && error != CodecError::Checksum
+        {
+            self.undecodable.get_or_init(|| (what, error));
+        }
+        bad_record(&error)
     }
 
     fn replay_buffered(&mut self) {
@@ -100,20 +126,22 @@ impl<'a> TableLoader<'a> {
 impl RecoverySink for TableLoader<'_> {
     fn load_row(&mut self, id: StateId, row: &[u8]) -> Result<(), BadRecord> {
         let loaded = self.table.load_row(id, row, self.now);
-        loaded.map_err(|error| bad_record(&error))
+        loaded.map_err(|error| self.reject(format!("the row of state {id}"), error))
     }
 
     fn load_rows<S: Store + ?Sized>(&mut self, store: &S) -> Result<Vec<RowScan>, StoreError> {
         // Loading rows leaves no state in the sink, so each thread can use its own.
         let load = |ids| {
             let mut sink = Self::new(self.table, self.store, self.now);
+            sink.undecodable = Arc::clone(&self.undecodable);
             RowScan::read(store, ids, &mut sink)
         };
         for_each_partition(self.threads, load).into_iter().collect()
     }
 
     fn replay(&mut self, seq: u64, record: &[u8]) -> Result<(), BadRecord> {
-        let (header, _) = commit_record::parse(record).map_err(|error| bad_record(&error))?;
+        let (header, _) = commit_record::parse(record)
+            .map_err(|error| self.reject(format!("commit record {seq}"), error.into()))?;
         self.newest_stamp = self.newest_stamp.max(header.stamp);
         self.buffer.extend_from_slice(record);
         self.records.push((seq, self.buffer.len()));
@@ -126,7 +154,7 @@ impl RecoverySink for TableLoader<'_> {
     fn finish(&mut self) -> Result<(), (u64, BadRecord)> {
         self.replay_buffered();
         self.result
-            .map_err(|(seq, error)| (seq, bad_record(&error)))
+            .map_err(|(seq, error)| (seq, self.reject(format!("commit record {seq}"), error)))
     }
 
     fn unreadable_states(&mut self) -> Vec<StateId> {

@@ -142,6 +142,13 @@ impl QuarantineManager {
         self.states.sync()
     }
 
+    /// Ends every slot quarantine now and clears the alert, so that the slots are served from
+    /// whatever has survived. Lost grants no longer count towards any limit. Blocks.
+    pub(crate) fn resume_after_loss(&self) -> Result<(), StorageFailed> {
+        self.set_ends(self.states.now(), |_, _| SlotTime::ZERO)?;
+        self.acknowledge_loss()
+    }
+
     /// Moves the end of each slot's quarantine to `until(quarantine, slot time)`.
     fn set_ends(
         &self,

@@ -1,4 +1,5 @@
 mod blocks;
+mod damage;
 mod decide;
 mod eviction;
 mod follow;

@@ -183,7 +183,7 @@ impl ConsensusChecker {
         let position = match install.source {
             SlotSource::Local => Some(self.engine(ballot.node).table().position(slot)),
             SlotSource::Rows(_) => Some(self.fetched[&(slot, ballot)]),
-            SlotSource::Lost => None,
+            SlotSource::Lost | SlotSource::LostExcept(_) => None,
         };
         let installed = position.map(|position| (position, install.clock));
         let promises = &self.promises[&(slot, ballot)];

@@ -360,9 +360,13 @@ impl KeyHistory {
         let is_replaced = |change: &OverrideChange| latest.is_some_and(|at| is_done_by(change, at));
         let gives_limit = |change: &OverrideChange| {
             let may_be_gone = change.limit.is_none()
-                || (change.expires_in).is_some_and(|span| change.requested + span <= now())
-                || faults.was_slot_lost_since(change.requested);
-            change.limit == Some(limit) || (may_be_gone && limit == default)
+                || (change.expires_in).is_some_and(|span| change.requested + span <= now());
+            // The surviving copy of a lost slot may have any earlier override, or none.
+            let was_earlier =
+                limit == default || self.overrides.iter().any(|it| it.limit == Some(limit));
+            change.limit == Some(limit)
+                || (may_be_gone && limit == default)
+                || (was_earlier && faults.was_slot_lost_since(change.requested))
         };
         let candidates = self.overrides.iter().filter(|it| !is_replaced(it));
         let candidates: Vec<_> = candidates.collect();

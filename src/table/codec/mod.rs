@@ -145,7 +145,7 @@ pub(crate) fn quarantine_row(id: StateId, quarantine: Quarantine) -> Vec<u8> {
 
 pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
     let mut reader = ByteReader::new(row);
-    if reader.u32()? != row_checksum(id, reader.remaining()) {
+    if reader.u32().ok() != Some(row_checksum(id, reader.remaining())) {
         return Err(CodecError::Checksum);
     }
     let version = reader.u8()?;

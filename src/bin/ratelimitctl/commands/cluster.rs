@@ -31,6 +31,10 @@ Examples:
 
 Requires an admin certificate.";
 
+const MAY_BE_MISSING: &str = "A surviving copy lacks the grants, blocks and override changes that \
+    had not reached it, and any rows that were corrupt. A slot without a copy starts from zero. \
+    Keys can exceed their limits by the missing grants, and deleted overrides can return.";
+
 /// `cluster status` warns when fewer new nodes than this can still join.
 const LOW_NODE_IDS: u64 = 1024;
 
@@ -50,7 +54,7 @@ enum ClusterCommand {
     ///
     /// If the cluster already exists, it changes nothing and exits with 0.
     Init(InitArgs),
-    /// Show the cluster's health; exits with 1 unless it can tolerate losing a node
+    /// Show the cluster's health; exits with 1 if keys are unavailable, or unless it can tolerate losing a node
     ///
     /// Queries every node. The first line says how the cluster is, and what to do next.
     ///
@@ -82,11 +86,18 @@ enum ClusterCommand {
     },
     /// Clear the alert about slots that lost their stored overrides
     ///
-    /// A slot that loses its data loses the overrides and blocks of its keys. Restore them with
-    /// `override import` first. This command only clears the alert, and ends no quarantine.
+    /// A slot that loses data may lose overrides and blocks of its keys. Restore them with
+    /// `override import` first. Without --resume, this only clears the alert.
     ///
     /// Exits with 1 if any node could not be reached.
-    AcknowledgeLoss,
+    AcknowledgeLoss {
+        /// Also end all quarantines now, and serve from the surviving copies
+        #[arg(long)]
+        resume: bool,
+        /// Do not prompt before resuming
+        #[arg(long, requires = "resume")]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -129,7 +140,9 @@ impl ClusterArgs {
                     let fetch = async || {
                         let status = FaultTolerance::new(&cluster.poll().await?);
                         let is_healthy = status.health.state == HealthState::Healthy;
-                        tolerant = status.may_lose_one || (is_healthy && status.nodes.len() == 1);
+                        let is_available = status.health.state != HealthState::Unavailable;
+                        tolerant = (is_available && status.may_lose_one)
+                            || (is_healthy && status.nodes.len() == 1);
                         Ok(status)
                     };
                     watch.print(output, fetch).await?;
@@ -162,8 +175,15 @@ impl ClusterArgs {
                 output.print(&result)?;
                 Ok(Exit::success_if(result.is_complete()))
             }
-            ClusterCommand::AcknowledgeLoss => {
-                let command = NodeCommand::AcknowledgeLoss;
+            ClusterCommand::AcknowledgeLoss { resume, yes } => {
+                let command = if resume {
+                    // Printed separately, so that it also appears with --yes.
+                    output::eprint_line(MAY_BE_MISSING);
+                    confirm("End all quarantines, and resume from these copies?", yes).await?;
+                    NodeCommand::ResumeAfterLoss
+                } else {
+                    NodeCommand::AcknowledgeLoss
+                };
                 let acknowledge = async |cluster: &mut ClusterClient<'_>| {
                     let send = async |admin: &Admin| admin.node_command(command).await;
                     cluster.broadcast(send).await

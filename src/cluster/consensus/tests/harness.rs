@@ -260,7 +260,8 @@ impl World {
                     let fetched = matches!(install.source, SlotSource::Rows(_))
                         .then(|| self.node_mut(id).staged.remove(&install.slot).unwrap());
                     lost.extend(
-                        (install.source == SlotSource::Lost).then_some((install.slot, epoch)),
+                        matches!(install.source, SlotSource::Lost | SlotSource::LostExcept(_))
+                            .then_some((install.slot, epoch)),
                     );
                     installs.push((install, fetched));
                 }

@@ -104,7 +104,7 @@ impl Node {
                 for (install, fetched) in slots {
                     let grants = match install.source {
                         SlotSource::Local => self.data[&install.slot].grants.clone(),
-                        SlotSource::Rows(_) => {
+                        SlotSource::Rows(_) | SlotSource::LostExcept(_) => {
                             fetched
                                 .expect("the data was fetched before the install")
                                 .grants

@@ -940,6 +940,12 @@ impl Controller {
                     .quarantine()
                     .end_older_than(window_ms, self.engine.now())?;
             }
+            NodeCommand::ResumeAfterLoss => {
+                tracing::warn!(
+                    "operator resumed all quarantined slots from their surviving copies"
+                );
+                self.engine.quarantine().resume_after_loss()?;
+            }
             NodeCommand::AcknowledgeLoss => {
                 tracing::info!("operator cleared the alert about lost overrides");
                 self.engine.quarantine().acknowledge_loss()?;
@@ -984,7 +990,7 @@ impl Controller {
         }
         tracing::warn!(
             removed = %node,
-            "operator removed a node; slots with no other replica restart empty, in quarantine"
+            "operator removed a node; slots without a quorum restart from what survives, in quarantine"
         );
         if self.members.remove(node) {
             self.on_roster_changed().await;

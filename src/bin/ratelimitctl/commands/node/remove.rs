@@ -82,7 +82,7 @@ impl<'a> Removal<'a> {
             // ring does not show which.
             (_, true) => format!(
                 "It still owns {slots}. Those with enough other replicas keep their counts. The \
-                 rest restart empty, without their stored overrides, and their keys are \
+                 rest restart from their surviving copy, if any, and their keys are \
                  quarantined for one window or calendar period."
             ),
             (_, false) => format!(
