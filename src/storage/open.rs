@@ -126,6 +126,7 @@ impl OpenError {
             StoreError::MetaUndecodable { .. }
             | StoreError::Abandoned { .. }
             | StoreError::Displaced { .. }
+            | StoreError::UnknownFormat { .. }
             | StoreError::Closed => {
                 let source = error.into();
                 Self::Io { path, source }
