@@ -105,7 +105,7 @@ pub(super) const POLICIES: [LimitSpec; 7] =
 const MAX_RECOVERY: Millis = 8 * SECOND;
 
 /// The number of keys per policy. They are few, so that each reaches its limits.
-const KEYS: u32 = 3;
+pub(super) const KEYS: u32 = 3;
 
 pub(super) const fn per_calendar_minute(limit: u64) -> Guarantee {
     Guarantee::Quota {

@@ -17,7 +17,8 @@ use super::world::{CLIENT_MACHINE, World};
 use super::{burst, lease_workload, limit_workload, workload};
 use crate::config::AfterPowerLoss;
 use crate::protocol::admin::NodeCommand;
-use crate::types::{NodeId, Slot};
+use crate::routing::KeyHasher;
+use crate::types::{NodeId, Slot, StateId};
 
 /// How long faults are injected.
 const FAULT_PERIOD: Millis = 15 * SECOND;
@@ -82,6 +83,10 @@ pub(super) enum Fault {
     WallClockStep,
     /// A machine is destroyed with its disk, and the operator removes its node.
     PermanentLoss,
+    /// Two machines are destroyed with their disks, and the operator removes both nodes.
+    QuorumLoss,
+    /// One byte changes in a stored row of one replica.
+    CorruptRow,
     /// An empty machine takes the address of a destroyed one, and replaces its node.
     DiskReplacement,
     /// A node starts from a snapshot of its disk.
@@ -115,7 +120,7 @@ enum Repair {
     Reconnect(Vec<(MachineId, MachineId)>),
     RestoreNetwork,
     Resume(MachineId),
-    RemoveLostNode,
+    RemoveLostNodes,
 }
 
 /// The entries of [`REQUIRED_COVERAGE`] and the faults that `coverage` lacks.
@@ -138,6 +143,9 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         let all = Fault::value_variants().iter().copied();
         faults = all.choose_multiple(&mut rand::rng(), random_range(3..=10));
     }
+    // A running node reads a row only if its key was evicted.
+    let needs_eviction = faults.contains(&Fault::CorruptRow) && random_bool(0.7);
+    let max_keys = if needs_eviction { 16 } else { max_keys };
     let has_bursts = faults.contains(&Fault::FullQueue);
     let mut world = World::start(nodes, &policy_file(workloads), move |options| {
         options.cluster.replicas = replicas;
@@ -188,7 +196,8 @@ pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         quarantines,
         workloads,
         repairs: BTreeMap::new(),
-        lost_node: None,
+        lost_nodes: Vec::new(),
+        corrupted: None,
         has_successor: false,
         backups: BTreeMap::new(),
     };
@@ -229,8 +238,10 @@ struct Nemesis<'a> {
     workloads: Workloads,
     /// By due time.
     repairs: BTreeMap<Millis, Vec<Repair>>,
-    /// At most one node is lost per run: losing a quorum for good loses counts by design.
-    lost_node: Option<NodeId>,
+    /// Only [`Fault::QuorumLoss`] loses more than one node, since that loses counts by design.
+    lost_nodes: Vec<NodeId>,
+    /// The only machine whose rows are corrupted in this run. No node is lost then.
+    corrupted: Option<MachineId>,
     /// Whether a new node has the address of the lost one.
     has_successor: bool,
     backups: BTreeMap<MachineId, Disk>,
@@ -363,12 +374,22 @@ impl Nemesis<'_> {
             Fault::PermanentLoss => {
                 // Identifiers are never reused, so the newest machine stays.
                 let is_newest = machines.last() == Some(&victim);
-                if self.lost_node.is_some() || is_newest || !self.has_three_others(victim) {
+                if self.has_bad_disk() || is_newest || !self.has_three_others(victim) {
                     return;
                 }
-                self.lost_node = self.world.node_id(victim);
+                self.lost_nodes.extend(self.world.node_id(victim));
                 self.world.destroy(victim);
-                self.schedule(Repair::RemoveLostNode);
+                self.schedule(Repair::RemoveLostNodes);
+            }
+            Fault::QuorumLoss => {
+                if !self.destroy_two() {
+                    return;
+                }
+            }
+            Fault::CorruptRow => {
+                if !self.corrupt_row(victim) {
+                    return;
+                }
             }
             Fault::Restart => {
                 self.world.terminate(victim);
@@ -413,10 +434,70 @@ impl Nemesis<'_> {
         recorder::count(&format!("fault: {fault:?}"));
     }
 
+    /// Destroys two machines, and adds new ones if fewer than three remain. Returns `false` if that
+    /// is not possible now.
+    fn destroy_two(&mut self) -> bool {
+        let mut machines = self.world.machines();
+        let have_all_started = machines.iter().all(|&id| self.world.node(id).is_some());
+        if self.has_bad_disk() || !self.is_always_replicated() || !have_all_started {
+            return false;
+        }
+        // Identifiers are never reused, so the newest machine stays.
+        machines.pop();
+        for id in machines.into_iter().choose_multiple(&mut rand::rng(), 2) {
+            self.lost_nodes.extend(self.world.node_id(id));
+            self.world.destroy(id);
+        }
+        while self.world.machines().len() < 3 {
+            self.world.add_node();
+        }
+        // A slot restarts with one replica.
+        (self.world.environment().history.borrow_mut()).record_replicas(1, self.quarantines);
+        self.schedule(Repair::RemoveLostNodes);
+        true
+    }
+
+    /// Corrupts a row of `victim`, or of the machine that already has corrupt rows. Returns `false`
+    /// if that is not possible now.
+    fn corrupt_row(&mut self, victim: MachineId) -> bool {
+        let victim = self.corrupted.unwrap_or(victim);
+        let Some((engine, _)) = self.world.node(victim) else {
+            return false;
+        };
+        if !self.lost_nodes.is_empty() || !self.is_always_replicated() {
+            return false;
+        }
+
+        // Few rows hold an override whose loss a client would notice, so aim at those.
+        let hasher = KeyHasher::new(&engine.info().key_secret);
+        let policy = hasher.policy(limit_workload::PLAN.name);
+        let plans: Vec<StateId> = (0..limit_workload::KEYS)
+            .map(|number| hasher.key(&workload::key(number)).state_id(policy))
+            .collect();
+        let mut rows = (self.world.machine(victim).disk().borrow().store()).state_ids();
+        if random_bool(0.5) && rows.iter().any(|id| plans.contains(id)) {
+            rows.retain(|id| plans.contains(id));
+        }
+        if rows.is_empty() {
+            return false;
+        }
+        self.world.corrupt_row(victim, choose(&rows));
+        self.corrupted = Some(victim);
+        true
+    }
+
+    fn has_bad_disk(&self) -> bool {
+        !self.lost_nodes.is_empty() || self.corrupted.is_some()
+    }
+
+    fn is_always_replicated(&self) -> bool {
+        self.replicas > 1 && !self.faults.contains(&Fault::ReplicaCountChange)
+    }
+
     /// Gives `victim` an empty disk or its backup. Returns `false` if that is not possible now.
     fn replace_disk(&mut self, fault: Fault, victim: MachineId) -> bool {
         let node = self.world.node_id(victim);
-        let Some(node) = node.filter(|_| self.lost_node.is_none()) else {
+        let Some(node) = node.filter(|_| !self.has_bad_disk()) else {
             return false;
         };
         if fault == Fault::DiskReplacement {
@@ -429,14 +510,14 @@ impl Nemesis<'_> {
         } else {
             return false;
         }
-        self.lost_node = Some(node);
+        self.lost_nodes.push(node);
         self.has_successor = true;
         true
     }
 
     /// Whether slots are always replicated, and every other node knows that the backup is old.
     fn is_backup_recognizable(&self, victim: MachineId, node: NodeId) -> bool {
-        let is_replicated = self.replicas > 1 && !self.faults.contains(&Fault::ReplicaCountChange);
+        let is_replicated = self.is_always_replicated();
         let Some(backup) = self.backups.get(&victim).filter(|_| is_replicated) else {
             return false;
         };
@@ -447,8 +528,9 @@ impl Nemesis<'_> {
     }
 
     fn is_stale_node_present(&self) -> bool {
-        let mut machines = self.world.machines().into_iter();
-        self.lost_node.is_some() && machines.any(|id| self.world.node_id(id) == self.lost_node)
+        let machines = self.world.machines().into_iter();
+        let mut nodes = machines.filter_map(|id| self.world.node_id(id));
+        nodes.any(|node| self.lost_nodes.contains(&node))
     }
 
     /// Whether some slot of the lost node has no quorum of complete replicas without it. Otherwise
@@ -526,17 +608,17 @@ impl Nemesis<'_> {
             }
             Repair::RestoreNetwork => self.world.network().set_quality(self.quality),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
-            Repair::RemoveLostNode => self.remove_lost_node(),
+            Repair::RemoveLostNodes => self.remove_lost_nodes(machines[0]),
         }
     }
 
-    /// The command must always go to the same node, and fails until that reaches all others.
-    fn remove_lost_node(&self) {
-        if let Some(lost @ NodeId(node)) = self.lost_node
-            && (!self.has_successor || self.needs_operator(lost))
-        {
-            let first = self.world.machines()[0];
-            self.world.command(first, NodeCommand::Remove { node });
+    /// The command must go to the same node until it succeeds, which it does once that node reaches
+    /// all others.
+    fn remove_lost_nodes(&self, endpoint: MachineId) {
+        for &lost @ NodeId(node) in &self.lost_nodes {
+            if !self.has_successor || self.needs_operator(lost) {
+                self.world.command(endpoint, NodeCommand::Remove { node });
+            }
         }
     }
 
@@ -555,9 +637,17 @@ impl Nemesis<'_> {
             }
         }
         // A node refuses to remove another until it has been connected for a while.
-        for _ in 0..if self.lost_node.is_some() { 4 } else { 0 } {
+        let machines = self.world.machines();
+        for _ in 0..if self.lost_nodes.is_empty() { 0 } else { 4 } {
             self.world.run_for(3 * SECOND);
-            self.remove_lost_node();
+            self.remove_lost_nodes(machines[0]);
+        }
+        // Only the node with the last copy of a slot can restart it.
+        if self.lost_nodes.len() > 1 {
+            for &id in &machines[1..] {
+                self.world.run_for(SECOND);
+                self.remove_lost_nodes(id);
+            }
         }
     }
 }

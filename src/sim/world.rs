@@ -25,7 +25,7 @@ use crate::protocol::admin::NodeCommand;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
 use crate::transport::{Role, error_chain};
-use crate::types::{NodeId, Slot, SlotConfig};
+use crate::types::{NodeId, Slot, SlotConfig, StateId};
 
 const PORT: u16 = 7400;
 
@@ -280,7 +280,7 @@ impl World {
             self.environment.consensus.borrow_mut().on_disk_lost(node);
         }
         let mut history = self.environment.history.borrow_mut();
-        history.record_lost_writes(id, 0..=now());
+        history.record_bad_disk(id, now());
         self.servers.remove(&id);
     }
 
@@ -294,11 +294,16 @@ impl World {
             .consensus
             .borrow_mut()
             .on_disk_restored(node, original);
-        environment
-            .history
-            .borrow_mut()
-            .record_lost_writes(id, 0..=now());
+        environment.history.borrow_mut().record_bad_disk(id, now());
         self.start_node(id);
+    }
+
+    /// Corrupts a row on a machine's disk.
+    pub(super) fn corrupt_row(&self, id: MachineId, state: StateId) {
+        self.machine(id).disk().borrow().store().corrupt_row(state);
+        // The node gives up its copy whenever it finds the row, which may be much later.
+        let mut history = self.environment.history.borrow_mut();
+        history.record_bad_disk(id, Millis::MAX);
     }
 
     /// Begins a graceful shutdown.

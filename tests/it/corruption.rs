@@ -7,7 +7,7 @@ use std::time::Duration;
 use distributed_rate_limiter::client::{Check, Client};
 use distributed_rate_limiter::{Decision, Error, Outage, WireError};
 
-use crate::support::{Node, Sandbox, now_ns};
+use crate::support::{Node, Sandbox, now_ns, rows_file};
 
 /// `api` stays exhausted for the whole test; `soon` has a quarantine short enough to wait for.
 const POLICIES: &str = "\
@@ -92,22 +92,6 @@ fn largest(mut files: Vec<PathBuf>) -> PathBuf {
     files.pop().unwrap()
 }
 
-/// The SST file that holds the rows.
-fn rows_file(sandbox: &Sandbox) -> PathBuf {
-    let path = sandbox.data().join("db");
-    let mut options = rocksdb::Options::default();
-    // Match the node's setting. Without it, RocksDB crashes on WALs that the manifest tracks.
-    options.set_track_and_verify_wals_in_manifest(true);
-    let families = rocksdb::DB::list_cf(&options, &path).unwrap();
-    let db = rocksdb::DB::open_cf_for_read_only(&options, &path, &families, false).unwrap();
-    let files = db.live_files().unwrap();
-    let rows = files
-        .iter()
-        .filter(|file| file.column_family_name == "state");
-    let file = rows.max_by_key(|file| file.size).unwrap();
-    path.join(file.name.trim_start_matches('/'))
-}
-
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
@@ -190,7 +174,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
     let sandbox = exhausted_and_flushed().await;
-    let file = rows_file(&sandbox);
+    let file = rows_file(sandbox.data());
     edit(&file, |bytes| {
         let middle = bytes.len() / 4;
         bytes[middle] ^= 1;
@@ -370,7 +354,7 @@ async fn a_second_process_cannot_use_the_same_directory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_first_start_repairs_a_corrupt_block_and_frees_no_permit() {
     let sandbox = exhausted_and_flushed().await;
-    let file = rows_file(&sandbox);
+    let file = rows_file(sandbox.data());
     edit(&file, |bytes| {
         let middle = bytes.len() / 4;
         bytes[middle] ^= 1;

@@ -137,6 +137,20 @@ fn a_restored_node_replaces_itself_while_others_crash() {
 }
 
 #[test]
+fn a_corrupt_row_on_one_replica_loses_no_override() {
+    let faults = "--nodes 3 --replicas 3 --faults corrupt-row,pause --limit-types true";
+    let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
+    assert!(output.contains("fault: CorruptRow"), "{output}");
+}
+
+#[test]
+fn the_permanent_loss_of_two_replicas_exceeds_no_limit() {
+    let faults = "--replicas 3 --faults quorum-loss --limit-types true";
+    let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
+    assert!(output.contains("fault: QuorumLoss"), "{output}");
+}
+
+#[test]
 fn a_full_queue_is_not_an_outage() {
     let workloads = "--limit-types false --leases false";
     assert_passes(&format!(

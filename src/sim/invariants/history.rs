@@ -53,9 +53,11 @@ pub(in crate::sim) struct History {
     by_key: BTreeMap<(&'static str, String), Vec<GrantId>>,
     /// For each power loss, the machine and the period whose writes it may have lost.
     lost_writes: Vec<(MachineId, RangeInclusive<Millis>)>,
+    /// The machines whose disk was destroyed, restored from a backup, or corrupted.
+    bad_disks: BTreeSet<MachineId>,
     /// When a node's process last ended.
     last_exit: Option<Millis>,
-    /// When a slot last restarted empty and quarantined, with a new clock.
+    /// When a slot last restarted in quarantine, possibly with a new clock.
     last_slot_lost: Option<Millis>,
     was_replicated: bool,
     was_unreplicated: bool,
@@ -103,12 +105,29 @@ impl History {
         self.lost_writes.push((machine, period));
     }
 
+    /// Records that a machine may lose any write made up to `until`, even if it was synced.
+    pub(in crate::sim) fn record_bad_disk(&mut self, machine: MachineId, until: Millis) {
+        self.bad_disks.insert(machine);
+        self.record_lost_writes(machine, 0..=until);
+    }
+
     pub(in crate::sim) fn record_slot_lost(&mut self) {
         self.last_slot_lost = Some(now());
     }
 
-    pub(super) fn was_slot_lost_since(&self, time: Millis) -> bool {
-        self.last_slot_lost >= Some(time)
+    /// Whether an override that was requested at `requested` may be gone.
+    ///
+    /// It is not enough that a node has declared a slot lost, because the node may be wrong. The
+    /// faults must also have been able to leave a slot without a quorum of good copies.
+    pub(super) fn may_have_lost_override(&self, requested: Millis) -> bool {
+        let mut bad_copies = self.bad_disks.clone();
+        if self.quarantines {
+            // With this setting, a node does not trust its copies after a power loss.
+            bad_copies.extend(self.lost_writes.iter().map(|(machine, _)| machine));
+        }
+        let is_replicated = self.was_replicated && !self.was_unreplicated;
+        let has_good_quorum = is_replicated && bad_copies.len() < 2;
+        !has_good_quorum && self.last_slot_lost >= Some(requested)
     }
 
     pub(in crate::sim) const fn record_wrong_clock(&mut self) {

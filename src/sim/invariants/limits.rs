@@ -366,7 +366,7 @@ impl KeyHistory {
                 limit == default || self.overrides.iter().any(|it| it.limit == Some(limit));
             change.limit == Some(limit)
                 || (may_be_gone && limit == default)
-                || (was_earlier && faults.was_slot_lost_since(change.requested))
+                || (was_earlier && faults.may_have_lost_override(change.requested))
         };
         let candidates = self.overrides.iter().filter(|it| !is_replaced(it));
         let candidates: Vec<_> = candidates.collect();

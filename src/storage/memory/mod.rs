@@ -172,6 +172,23 @@ impl MemoryStore {
         self.disk.lock().sync_fault = InjectedFault::at(nth, 1);
     }
 
+    /// The states that have a stored row.
+    #[cfg(feature = "simulator")]
+    pub(crate) fn state_ids(&self) -> Vec<StateId> {
+        self.disk.lock().current.states.keys().copied().collect()
+    }
+
+    /// Changes one byte of a stored row, as a failing disk would.
+    #[cfg(feature = "simulator")]
+    pub(crate) fn corrupt_row(&self, id: StateId) {
+        let disk = &mut *self.disk.lock();
+        for image in [&mut disk.current, &mut disk.synced] {
+            if let Some(byte) = image.states.get_mut(&id).and_then(|row| row.last_mut()) {
+                *byte = byte.wrapping_add(1);
+            }
+        }
+    }
+
     /// The acceptor state of `slot` that would survive a power loss.
     #[cfg(feature = "simulator")]
     pub(crate) fn synced_acceptor_state(&self, slot: Slot) -> Option<Vec<u8>> {

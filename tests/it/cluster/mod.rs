@@ -5,6 +5,7 @@ mod atomic;
 mod chaos;
 mod conformance;
 mod convergence;
+mod corruption;
 mod disk_failures;
 mod failover;
 mod follow_policies;

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use distributed_rate_limiter::client::{Check, Routing};
+use distributed_rate_limiter::policy::Limits;
+use distributed_rate_limiter::{Error, KeyOverride, Limit, Outage, WireError};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Cluster, HANG_TIMEOUT, Machine, connected};
+use crate::support::{Cluster, HANG_TIMEOUT, Machine, connected, eventually, until_available};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_total_outage_the_first_node_back_applies_on_failure() {
@@ -68,4 +70,95 @@ async fn after_a_power_cut_at_all_nodes_what_was_synced_still_counts() {
         let other = client.check("synced", &format!("new-{key}")).await.unwrap();
         assert!(other.allowed, "there is no quarantine: {other:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operator_resumes() {
+    let policy = "[policy.monthly]\nlimit = \"10/calendar-month\"\n";
+    let mut cluster = Cluster::start_replicated(3, 3, policy).await;
+    cluster.wait_in_sync().await;
+    // Enough keys of each kind that every node owns some.
+    let keys = |kind: &'static str| (0..24).map(move |n| format!("{kind}-{n}"));
+    let client = cluster.client_as_admin().await;
+    for (kind, value) in [
+        ("blocked", KeyOverride::blocked()),
+        ("unlimited", KeyOverride::limits(Limits::UNLIMITED)),
+        ("raised", KeyOverride::limits(Limit::per_hour(77).into())),
+    ] {
+        for key in keys(kind) {
+            until_available(async || client.set_override("monthly", &key, value.clone()).await)
+                .await;
+        }
+    }
+    for key in keys("used") {
+        let decision = client.check("monthly", &key).cost(3).await.unwrap();
+        assert!(decision.allowed, "{key}: {decision:?}");
+    }
+    drop(client);
+
+    let mut lost = Vec::new();
+    for index in [0, 1] {
+        lost.push(cluster.admin(index).await.ring().await.unwrap().node);
+    }
+    cluster.wait_in_sync().await;
+    cluster.wipe(0);
+    cluster.wipe(1);
+    for node in lost {
+        let remove = ["node", "remove", &format!("{node:032x}"), "--yes"];
+        eventually("the lost node is removed", || {
+            cluster.ctl(2, &remove).0 == Some(0)
+        });
+    }
+    cluster.wait_balanced().await;
+
+    let client = cluster.client_with_seeds(&[2]);
+    let client = connected(async || client.clone().connect().await).await;
+    for key in keys("blocked") {
+        let decision = until_available(async || client.check("monthly", &key).await).await;
+        assert!(
+            !decision.allowed && !decision.is_degraded(),
+            "{key}: {decision:?}"
+        );
+    }
+    for key in keys("unlimited").chain(keys("raised")).chain(keys("used")) {
+        let result = client.check("monthly", &key).await;
+        let is_quarantined = matches!(
+            result,
+            Err(Error::Refused(WireError::CountsUnavailable {
+                cause: Outage::Quarantine,
+                ..
+            }))
+        );
+        assert!(is_quarantined, "{key}: {result:?}");
+    }
+    let (code, printed) = cluster.ctl(2, &["cluster", "status"]);
+    assert_eq!(code, Some(1), "{printed}");
+    assert!(printed.contains("acknowledge-loss"), "{printed}");
+
+    let resume = ["cluster", "acknowledge-loss", "--resume", "--yes"];
+    let (code, printed) = cluster.ctl(2, &resume);
+    assert_eq!(code, Some(0), "{printed}");
+    // The decision is stored.
+    cluster.kill(2);
+    cluster.restart(2);
+    cluster.wait_balanced().await;
+    let client = cluster.client_with_seeds(&[2]);
+    let client = connected(async || client.clone().connect().await).await;
+    for key in keys("used") {
+        let decision = client.check("monthly", &key).await.unwrap();
+        assert!(decision.allowed, "{key}: {decision:?}");
+        assert_eq!(decision.remaining, 6, "{key}");
+    }
+    for key in keys("raised") {
+        assert_eq!(client.check("monthly", &key).await.unwrap().limit, 77);
+    }
+    for key in keys("unlimited") {
+        let decision = client.check("monthly", &key).cost(11).await.unwrap();
+        assert!(decision.allowed, "{key}: {decision:?}");
+    }
+    for key in keys("blocked") {
+        assert!(!client.check("monthly", &key).await.unwrap().allowed);
+    }
+    let status = cluster.admin(2).await.status().await.unwrap();
+    assert_eq!(status.lost_slots, 0);
 }

@@ -3,6 +3,7 @@
 
 mod checker;
 mod cluster;
+mod data_files;
 mod dev;
 mod disk;
 mod full_disk;
@@ -22,6 +23,7 @@ use std::time::Duration;
 pub(crate) use checker::{Granted, fullest_window, violations};
 pub(crate) use cluster::Cluster;
 pub(crate) use cluster::NO_WATERMARK;
+pub(crate) use data_files::rows_file;
 pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;
 use distributed_rate_limiter::client::{ConnectError, Error};

@@ -1,0 +1,125 @@
+//! A running node whose stored rows are corrupt copies their slots from its peers.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use distributed_rate_limiter::KeyOverride;
+use futures_util::stream::{self, StreamExt};
+
+use crate::support::{Cluster, HANG_TIMEOUT, connected, eventually, rows_file, until_available};
+
+const POLICIES: &str = "[policy.api]\nlimit = \"100/hour\"\n";
+
+/// Nearly every key is evicted, so that a check has to read its row.
+const SETTINGS: &str = "[table]\nmax_keys = 16\n";
+
+const KEYS: usize = 1000;
+
+/// The number of requests in flight.
+const CONCURRENCY: usize = 8;
+
+const GIVES_UP: &str = "gives up its copy";
+
+fn keys() -> impl Iterator<Item = String> {
+    (0..KEYS).map(|n| format!("key-{n}"))
+}
+
+/// Blocks every key, and then changes one byte of a running node's rows, `percent` into their file.
+async fn cluster_with_corrupt_rows(victim: usize, percent: u64) -> Cluster {
+    let mut cluster = Cluster::start_with(3, 3, POLICIES, SETTINGS).await;
+    cluster.wait_in_sync().await;
+    let admin = &cluster.client_as_admin().await;
+    let block = |key: String| async move {
+        let set = async || {
+            admin
+                .set_override("api", &key, KeyOverride::blocked())
+                .await
+        };
+        until_available(set).await;
+    };
+    let keys = stream::iter(keys());
+    keys.for_each_concurrent(CONCURRENCY, block).await;
+
+    // A start moves the rows from the WAL to an SST file.
+    cluster.node_mut(victim).stop();
+    cluster.restart(victim);
+    cluster.wait_balanced().await;
+    cluster.wait_in_sync().await;
+
+    let path = rows_file(&cluster.data(victim));
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let offset = file.metadata().unwrap().len() * percent / 100;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[!byte[0]], offset).unwrap();
+    cluster
+}
+
+async fn assert_all_blocked(cluster: &Cluster, when: &str) {
+    let builder = cluster.client_with_seeds(&cluster.running());
+    let builder = builder.timeout(HANG_TIMEOUT);
+    let client = &connected(async || builder.clone().connect().await).await;
+    let assert_blocked = |key: String| async move {
+        let decision = until_available(async || client.check("api", &key).await).await;
+        let is_blocked = !decision.allowed && !decision.is_degraded();
+        assert!(is_blocked, "{key} {when}: {decision:?}");
+    };
+    let keys = stream::iter(keys());
+    keys.for_each_concurrent(CONCURRENCY, assert_blocked).await;
+}
+
+async fn assert_heals(cluster: &Cluster) {
+    cluster.wait_in_sync().await;
+    eventually("the cluster is healthy", || {
+        cluster.ctl(0, &["cluster", "status"]).0 == Some(0)
+    });
+    for (node, status) in cluster.statuses().await {
+        assert_eq!(status.lost_slots, 0, "node {node}");
+        assert_eq!(status.quarantined_keys, 0, "node {node}");
+        assert_eq!(status.storage.as_str(), "ok", "node {node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_changed_byte_in_the_rows_of_a_running_node_unblocks_no_key() {
+    let mut cluster = cluster_with_corrupt_rows(2, 25).await;
+    assert_all_blocked(&cluster, "after the damage").await;
+    assert!(cluster.node(2).log().wait_for(GIVES_UP).is_some());
+    assert_heals(&cluster).await;
+
+    // Nothing corrupt is left for the next start to find.
+    cluster.kill(2);
+    assert_all_blocked(&cluster, "on the other nodes").await;
+    cluster.restart(2);
+    assert!(!cluster.data(2).join("set-aside").exists());
+    assert_heals(&cluster).await;
+    cluster.kill(0);
+    assert_all_blocked(&cluster, "on the healed node").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_to_a_corrupt_copy_unblocks_no_key() {
+    let mut cluster = cluster_with_corrupt_rows(1, 60).await;
+    cluster.kill(0);
+
+    // The damaged slots have only one good copy that is reachable, so their checks may fail.
+    let builder = cluster.client_with_seeds(&[1, 2]);
+    let builder = builder.timeout(Duration::from_secs(2));
+    let client = connected(async || builder.clone().connect().await).await;
+    let keys: Vec<_> = keys().collect();
+    let check_all_until_noticed = async {
+        while !cluster.node(1).log().contains(GIVES_UP) {
+            let checks = keys.iter().map(|key| ("api", key.as_str()));
+            for (key, result) in keys.iter().zip(client.check_batch(checks).await) {
+                assert!(!result.is_ok_and(|decision| decision.allowed), "{key}");
+            }
+        }
+    };
+    let noticed = tokio::time::timeout(HANG_TIMEOUT, check_all_until_noticed).await;
+    assert!(noticed.is_ok(), "{}", cluster.node(1).log().snapshot());
+
+    cluster.restart(0);
+    assert_all_blocked(&cluster, "once a quorum is back").await;
+    assert_heals(&cluster).await;
+}
