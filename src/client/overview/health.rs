@@ -317,7 +317,7 @@ fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         faults.push(Fault::new(
             format!("{slots} lost data, including any stored overrides"),
             "Restore the overrides with `ratelimitctl override import`, then run \
-             `ratelimitctl cluster acknowledge-loss`.",
+             `ratelimitctl cluster acknowledge-loss`. With `--resume`, that also ends the quarantine.",
         ));
     }
     if !policy_mismatches(cluster).is_empty() {

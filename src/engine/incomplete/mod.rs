@@ -58,8 +58,8 @@ impl IncompleteSlots {
             tracing::error!(
                 slots = invalid,
                 "replicated slots may have lost counts on this node and will be restored from other \
-                 replicas; if another replica lost power or data too, a slot may restart empty once \
-                 all replicas are back, without its stored overrides and with its keys quarantined"
+                 replicas; if another replica lost power or data too, a slot restarts from its best \
+                 copy once all replicas are back, with its keys quarantined"
             );
         }
     }

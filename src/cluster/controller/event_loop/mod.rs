@@ -398,7 +398,7 @@ impl Controller {
                  `ratelimitctl override import`, then clear this alert with `ratelimitctl cluster \
                  acknowledge-loss`. Calendar quotas in these slots are unavailable until their period \
                  ends, unless you set a key's usage with `ratelimitctl usage`, and concurrency limits \
-                 for max_ttl"
+                 for max_ttl. `acknowledge-loss --resume` serves them at once from what has survived"
             );
         }
     }

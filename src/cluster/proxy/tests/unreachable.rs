@@ -168,7 +168,10 @@ async fn errors_after_a_lost_attempt_say_that_it_may_have_been_counted() {
     let one = cluster.node(1);
     let results = one.decide(&["50:a"], LONG, Hop::Client).await;
     assert_eq!(results, [Err(WireError::ResponseLost)]);
-    assert!(flaky.seen.lock().len() > 2, "an overloaded owner is retried");
+    assert!(
+        flaky.seen.lock().len() > 2,
+        "an overloaded owner is retried"
+    );
     // Without a lost attempt, the owner's error is passed through.
     let results = one.decide(&["50:a"], LONG, Hop::Client).await;
     assert!(is_overloaded(&results[0]), "{results:?}");
