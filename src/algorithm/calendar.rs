@@ -13,6 +13,8 @@
 //! earlier than `2e` after the end of `Q`.
 //!
 //! The price is that grants within `e` of a boundary count towards both periods.
+//!
+//! The one exception is an end that a wrong clock has stored, which a confirmed clock corrects.
 
 use jiff::civil::Date;
 use jiff::{Timestamp, ToSpan};
@@ -23,6 +25,9 @@ use super::counter::Counter;
 use crate::policy::CalendarPeriod;
 use crate::runtime::Mutation;
 use crate::types::{Grant, SlotTime};
+
+/// A smaller difference between two clocks may be due to rounding.
+const MIN_CORRECTION_MS: u64 = 1000;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct CalendarQuota {
@@ -76,6 +81,9 @@ impl CalendarQuota {
             let is_live = context.now < self.ended_at;
             return if is_live { self } else { Self::new(self.unit) };
         };
+        if time.wall.is_confirmed {
+            self.correct_wrong_clock(&time, context.now);
+        }
         let has_ended = |period: &Period| period.end_ms <= time.wall.earliest_ms();
         self.previous.take_if(|period| has_ended(period));
 
@@ -100,6 +108,30 @@ impl CalendarQuota {
             since: context.now.max(after_last_grant.unwrap_or_default()),
         };
         self
+    }
+
+    /// Moves grants that were counted under a clock that was ahead to the latest period in which
+    /// they can really have happened.
+    ///
+    /// Suppose that the last grant is dated 9 February, and a minute later a confirmed clock shows
+    /// 10 January. The grants then count towards January, and February starts unused.
+    fn correct_wrong_clock(&mut self, time: &CalendarTime<'_>, now: SlotTime) {
+        let Some(last) = &mut self.last_grant else {
+            return;
+        };
+        // The slot clock never runs fast, so at least this much time has passed since the grant.
+        let age_ms = now.ms_since(last.at);
+        let latest_ms = time.wall.latest_ms().saturating_sub(age_ms);
+        // Two correct clocks differ by up to `2e`, and a confirmed one is within `2e` of those.
+        let tolerance_ms = time.wall.max_error_ms.saturating_mul(4) + MIN_CORRECTION_MS;
+        if last.latest_ms <= latest_ms.saturating_add(tolerance_ms) {
+            return;
+        }
+        last.latest_ms = latest_ms;
+        let end_ms = period_end_ms(self.unit, time, latest_ms).min(self.current.end_ms);
+        // While there is a previous period, every grant is counted in it too.
+        self.current = self.previous.take().unwrap_or(self.current);
+        self.current.end_ms = end_ms;
     }
 
     fn periods(self) -> impl Iterator<Item = Period> {

@@ -22,6 +22,7 @@ impl<'a> Context<'a> {
         let wall = WallTime {
             unix_ms,
             max_error_ms: 0,
+            is_confirmed: false,
         };
         Self {
             now,
@@ -51,6 +52,8 @@ impl From<SlotTime> for Context<'_> {
 pub(crate) struct WallTime {
     pub(crate) unix_ms: u64,
     pub(crate) max_error_ms: u64,
+    /// Whether a majority of the cluster, or the operator, has confirmed the clock.
+    pub(crate) is_confirmed: bool,
 }
 
 impl WallTime {

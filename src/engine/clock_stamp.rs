@@ -10,6 +10,22 @@ use crate::types::{MonoTime, SlotTime};
 
 pub(super) const META_KEY: &str = "clock";
 
+/// Holds one byte, which is 1 while the cluster has other members.
+pub(super) const HAS_PEERS_KEY: &str = "has-peers";
+
+pub(super) fn has_peers(store: &dyn Store) -> Result<bool, StoreError> {
+    Ok(store.meta(HAS_PEERS_KEY)?.is_some_and(|value| value == [1]))
+}
+
+/// Whether the machine has rebooted since the stamp was stored, and peers can check its clock.
+/// That clock may be wrong by any amount, and no peer has been asked yet.
+pub(super) fn needs_confirmation(store: &dyn Store) -> Result<bool, StoreError> {
+    let boot_id = super::clock::start_clocks().boot_id;
+    let has_rebooted =
+        read(store)?.is_some_and(|stamp| stamp.boot_id != boot_id || boot_id.is_empty());
+    Ok(has_rebooted && has_peers(store)?)
+}
+
 pub(super) fn encode(slot_time: SlotTime, clocks: &StartupClocks) -> Vec<u8> {
     let times = [slot_time.as_ms(), clocks.mono.as_ns(), clocks.wall_ms];
     let times = times.into_iter().flat_map(u64::to_le_bytes);
@@ -37,7 +53,8 @@ fn decode(bytes: &[u8]) -> Option<ClockStamp> {
 mod tests {
     use super::*;
     use crate::engine::NodeRole;
-    use crate::engine::test_util::open;
+    use crate::engine::test_util::{open, open_engine, options, policies};
+    use crate::policy::Durability;
 
     #[tokio::test]
     async fn every_start_saves_a_stamp_before_anything_is_granted() {
@@ -48,6 +65,27 @@ mod tests {
         };
         let first = stamp_after_start();
         assert!(stamp_after_start().mono > first.mono);
+    }
+
+    #[tokio::test]
+    async fn a_node_with_peers_credits_no_downtime_by_its_own_wall_clock() {
+        for (peers, error_ms) in [(2, 7_200_000), (1, 2_592_000_000), (0, 7_200_000)] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut options = options(Some(dir.path()), NodeRole::Bootstrap);
+            options.max_clock_error = Some(std::time::Duration::from_secs(5));
+            let open = || open_engine(&options, &policies(Durability::Process)).unwrap();
+            let engine = open();
+            engine.set_peer_count(peers).unwrap();
+            let mut clocks = crate::engine::clock::start_clocks();
+            clocks.wall_ms -= error_ms;
+            clocks.boot_id = "an earlier boot".to_owned();
+            engine
+                .put_meta(META_KEY, &encode(engine.now(), &clocks))
+                .unwrap();
+            drop(engine);
+            let is_credited = open().now().as_ms() > error_ms / 2;
+            assert_eq!(is_credited, peers == 0, "{peers} peers");
+        }
     }
 
     #[test]

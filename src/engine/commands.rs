@@ -247,6 +247,10 @@ impl CommandRunner {
             let Some(from) = next.filter(|id| !self.quorum.lacks_quorum(id.slot())) else {
                 break;
             };
+            // A response has one barrier, which confirms the page's first slot.
+            if from != first && self.states.table().replicated_slots.contains(from.slot()) {
+                break;
+            }
             let listed = self
                 .states
                 .table()

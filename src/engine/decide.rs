@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::metrics::{DegradedReason, EngineCounters};
 use super::policies::ActivePolicy;
 use super::quorum::CommitQuorum;
-use super::response::{CheckMode, OUTAGE_RETRY_MS, PendingDecision};
+use super::response::{CheckMode, CommitBarrier, CommitStatus, OUTAGE_RETRY_MS, PendingDecision};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::reservation::MAX_RESERVATIONS;
 use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
@@ -46,6 +46,16 @@ pub(crate) enum OnEvicted {
 pub(super) struct ResolvedCheck<'a> {
     pub(super) query: KeyQuery<'a>,
     pub(super) policy: &'a ActivePolicy,
+}
+
+impl ResolvedCheck<'_> {
+    /// The barrier of a decision that has changed nothing.
+    fn confirmation(&self, commit_seq: u64) -> CommitBarrier {
+        CommitBarrier {
+            fails_open: self.policy.policy.fails_open(),
+            ..CommitBarrier::confirmation(commit_seq, self.query.id.slot())
+        }
+    }
 }
 
 /// What a request wants in addition to a granted check.
@@ -252,8 +262,8 @@ impl Decider {
             .then(|| self.decide_uncounted(policy, blocked_ms, CheckMode::Consume))
     }
 
-    /// Without a quorum nothing can be counted. A key that is over its limit is still denied by its
-    /// counts; any other is answered by the policy's `on_failure`.
+    /// Without a quorum nothing can be counted. A key whose acknowledged counts fill its limit is
+    /// still denied; any other is answered by the policy's `on_failure`.
     fn decide_without_quorum(
         &self,
         check: &ResolvedCheck<'_>,
@@ -265,17 +275,13 @@ impl Decider {
             ..*context
         };
         let pending = self.decide_from_counts(check, &peek)?;
-        // A quarantined key that fails open is already degraded and must not be recorded twice.
-        let would_grant = pending
-            .decision
-            .as_ref()
-            .is_ok_and(|peeked| match peeked.source {
-                WireSource::Owner => peeked.allowed && !peeked.shadow_denied,
-                // A new owner may already have replaced the override.
-                WireSource::Unlimited => *check.query.limits != Limits::UNLIMITED,
-                _ => false,
-            });
-        if would_grant && context.mode == CheckMode::Consume && check.query.cost > 0 {
+        let is_unconfirmed = pending
+            .barrier
+            .is_some_and(|barrier| self.quorum.status(barrier) != CommitStatus::Durable);
+        let would_grant = pending.decision.as_ref().is_ok_and(|peeked| {
+            peeked.source == WireSource::Owner && peeked.allowed && !peeked.shadow_denied
+        });
+        if is_unconfirmed || would_grant {
             let reason = DegradedReason::NoQuorum;
             return Some(self.degraded_check(check, reason, OUTAGE_RETRY_MS));
         }
@@ -306,7 +312,10 @@ impl Decider {
                 commit_seq,
             } => from_verdict(check, context.mode, verdict, at, commit_seq),
             CheckOutcome::NotServed => return None,
-            CheckOutcome::Unlimited => self.decide_uncounted(check.policy, None, context.mode),
+            CheckOutcome::Unlimited { commit_seq } => PendingDecision {
+                barrier: commit_seq.map(|seq| check.confirmation(seq)),
+                ..self.decide_uncounted(check.policy, None, context.mode)
+            },
             CheckOutcome::Blocked { expires_in_ms } => {
                 let blocked_ms = expires_in_ms.map_or(BLOCKED_RETRY_MS, slot_to_real_ms);
                 self.decide_uncounted(check.policy, Some(blocked_ms), context.mode)
@@ -571,6 +580,14 @@ fn from_verdict(
     } else {
         to_real_ms(verdict.kind, verdict.retry_after_ms)
     };
+    let has_changed = counted || verdict.starts_block;
+    let barrier = commit_seq.map(|seq| {
+        if has_changed {
+            check.policy.barrier(seq, check.query.id.slot())
+        } else {
+            check.confirmation(seq)
+        }
+    });
     PendingDecision {
         decision: Ok(WireDecision {
             allowed: verdict.granted || shadow_denied,
@@ -583,6 +600,6 @@ fn from_verdict(
             source: WireSource::Owner,
             granted_at_ms: counted.then(|| at.as_ms()),
         }),
-        barrier: commit_seq.map(|seq| check.policy.barrier(seq, check.query.id.slot())),
+        barrier,
     }
 }

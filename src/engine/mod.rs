@@ -160,6 +160,7 @@ impl Engine {
         hooks: &ClusterHooks<Q>,
     ) -> Result<(Arc<Self>, Arc<Q>), EngineError> {
         let window_ms = policies::longest_window_ms(policies);
+        let is_clock_unconfirmed = clock_stamp::needs_confirmation(&*opened.store)?;
         let recovered = startup::recover_node(opened, options, window_ms, hooks)?;
         let quorum: Arc<dyn CommitQuorum> = Arc::<Q>::clone(&recovered.quorum);
         let states = Arc::new(recovered.states);
@@ -167,6 +168,9 @@ impl Engine {
         let quarantine = Arc::new(quarantine);
         let counters = Arc::new(EngineCounters::default());
         let wall_clock = Arc::new(WallClockMonitor::new(options.max_clock_error));
+        if is_clock_unconfirmed {
+            wall_clock.await_peers();
+        }
         states
             .table()
             .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
@@ -325,7 +329,42 @@ impl Engine {
 
     /// Executes a [command](RequestBody::command_target). Returns `None` if it was
     /// [deferred](NotExecuted::Deferred).
+    ///
+    /// An answer that was read from the slot without changing it, such as "unknown reservation",
+    /// gets a barrier too: it is true only if this node still owns the slot.
     pub(crate) fn execute(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
+        let slot = match body {
+            RequestBody::ListOverrides { cursor } => Some(StateId(*cursor).slot()),
+            _ => body.command_target().map(|target| self.slot_of(target.key)),
+        };
+        let Some(slot) = slot.filter(|&slot| self.table().replicated_slots.contains(slot)) else {
+            return self.execute_unconfirmed(body, on_evicted);
+        };
+        let epoch = self.table().position(slot).epoch;
+        let (response, barrier) = self.execute_unconfirmed(body, on_evicted)?;
+        let depends_on_slot = matches!(
+            response,
+            ResponseBody::Refunded { .. }
+                | ResponseBody::Usage(_)
+                | ResponseBody::Overrides { .. }
+                | ResponseBody::Failed(
+                    WireError::UnknownReservation | WireError::TooManyReservations { .. }
+                )
+        );
+        if barrier.is_some() || !depends_on_slot {
+            return Some((response, barrier));
+        }
+        // If the slot has moved meanwhile, the command is deferred. It has changed nothing.
+        let commit_seq = self.table().confirm(slot, epoch).ok()?;
+        let barrier = commit_seq.map(|seq| CommitBarrier::confirmation(seq, slot));
+        Some((response, barrier))
+    }
+
+    fn execute_unconfirmed(
         &self,
         body: &RequestBody<'_>,
         on_evicted: OnEvicted,
@@ -783,6 +822,16 @@ impl Engine {
     /// The node's slot clock. Each slot's own clock is this plus the slot's offset.
     pub(crate) fn now(&self) -> SlotTime {
         self.states.now()
+    }
+
+    /// Sets the number of other members, and stores whether there are any for the next start.
+    pub(crate) fn set_peer_count(&self, count: usize) -> Result<(), StorageFailed> {
+        self.wall_clock.set_peer_count(count);
+        let has_peers = count > 0;
+        if clock_stamp::has_peers(&**self.store()).is_ok_and(|stored| stored == has_peers) {
+            return Ok(());
+        }
+        self.put_meta(clock_stamp::HAS_PEERS_KEY, &[u8::from(has_peers)])
     }
 
     /// Writes and syncs a metadata value. A failure trips the fail-stop latch.

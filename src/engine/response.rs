@@ -3,6 +3,9 @@
 //! A grant may be sent only once its commit is durable. If that cannot be confirmed, the grant is
 //! replaced with an error, or with a degraded decision if its policy fails open. The permits may
 //! stay counted, which is safe.
+//!
+//! An answer that changes nothing waits in the same way for a commit that confirms it, because the
+//! node may have been replaced as the slot's owner without knowing it.
 
 use std::time::Duration;
 
@@ -64,6 +67,16 @@ pub(crate) struct CommitBarrier {
 }
 
 impl CommitBarrier {
+    /// The barrier of an answer that has changed nothing, and so needs no sync.
+    pub(super) const fn confirmation(commit: u64, slot: Slot) -> Self {
+        Self {
+            commit,
+            durability: Durability::Process,
+            slot,
+            fails_open: false,
+        }
+    }
+
     pub(crate) const fn level(self) -> DurabilityLevel {
         self.durability.level()
     }
@@ -88,6 +101,14 @@ impl CommitStatus {
             Self::Pending | Self::InDoubt => Some(WireError::ResponseLost),
             Self::StorageFailed => Some(WireError::StorageFailed),
         }
+    }
+}
+
+/// The error for a request that has changed nothing, and whose answer could not be confirmed.
+fn unconfirmed(error: WireError) -> WireError {
+    match error {
+        WireError::ResponseLost => WireError::Unavailable,
+        error => error,
     }
 }
 
@@ -128,7 +149,7 @@ impl PendingDecision {
         }
     }
 
-    /// The result to send now. A grant that is not durable yet is replaced.
+    /// The result to send now. A decision whose commit is not durable yet is replaced.
     #[inline]
     pub(crate) fn release(mut self, tracker: &dyn GrantTracker) -> CheckResult {
         self.try_release(tracker, true);
@@ -155,19 +176,23 @@ impl PendingDecision {
 
     #[cold]
     fn replace_grant(&mut self, error: WireError, fails_open: bool, tracker: &dyn GrantTracker) {
-        let Ok(grant @ WireDecision { allowed: true, .. }) = self.decision else {
+        let Ok(grant) = self.decision else {
             return;
         };
         tracker.record_replaced_grant(fails_open);
         self.decision = if fails_open {
             Ok(WireDecision {
+                allowed: true,
+                retry_after_ms: 0,
                 remaining: 0,
                 source: WireSource::Degraded,
                 granted_at_ms: None,
                 ..grant
             })
-        } else {
+        } else if grant.allowed && grant.source != WireSource::Unlimited {
             Err(error)
+        } else {
+            Err(unconfirmed(error))
         };
     }
 }
@@ -187,6 +212,9 @@ pub(crate) fn release_command_response(
     let (decision, respond): (_, fn(_) -> _) = match body {
         ResponseBody::Reserved { decision, .. } => (decision, ResponseBody::unreserved),
         ResponseBody::Leased { decision, .. } => (decision, ResponseBody::unleased),
+        ResponseBody::Failed(_) | ResponseBody::Usage(_) | ResponseBody::Overrides { .. } => {
+            return ResponseBody::Failed(unconfirmed(error));
+        }
         _ => return ResponseBody::Failed(error),
     };
     let mut pending = PendingDecision {

@@ -15,6 +15,7 @@ use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
 use crate::algorithm::{SlotClock, resume_slot_clock};
 use crate::config::AfterPowerLoss;
+use crate::runtime::Mutation;
 use crate::storage::NodeIdentity;
 use crate::storage::checkpoint::POSITIONS_KEY;
 use crate::storage::committer::Committer;
@@ -331,6 +332,10 @@ fn load_states(
     max_clock_error: Option<Duration>,
 ) -> Result<(RecoveryReport, SlotClock), EngineError> {
     let stamp = clock_stamp::read(store)?;
+    // Crediting too much would expire counts and blocks for good; too little only prolongs them.
+    let is_unconfirmed =
+        clock_stamp::needs_confirmation(store)? && !Mutation::NegativeDowntimeCredited.is_active();
+    let max_clock_error = max_clock_error.filter(|_| !is_unconfirmed);
     let clocks = clock::start_clocks();
     let resume = |at_least| resume_slot_clock(stamp.as_ref(), at_least, &clocks, max_clock_error);
     // The WAL may hold later stamps, so this is only a lower bound on the slot time.

@@ -129,6 +129,9 @@ pub enum NodeCommand {
     /// Like [`NodeCommand::AcknowledgeLoss`], but also ends all slot quarantines at once. Grants
     /// that the surviving copies lack are forgotten, so a key may exceed its limit by that much.
     ResumeAfterLoss,
+    /// The node takes its wall clock to be right, and shortens the calendar periods that were
+    /// stored while the clock was ahead.
+    ConfirmClock,
 }
 
 /// One node's view of the cluster.
@@ -693,7 +696,8 @@ impl ClockHealth {
                 "calendar quotas are unavailable, because the wall clock differs from those of \
                  most reachable peers by more than twice clock.max_error; check the time on all \
                  nodes. If no majority agrees, as in a cluster of two, correct clocks are \
-                 distrusted too",
+                 distrusted too. After a reboot, the clock is not trusted until a majority is \
+                 reachable, or `ratelimitctl node confirm-clock` is run",
             ),
         }
     }

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use crossbeam::utils::CachePadded;
 
 use super::commit_record::{CommitHeader, GroupWriter, write_record};
-use super::stripe::DirtyKey;
+use super::stripe::{DirtyKey, Stripe};
 use super::stripes::{STRIPE_COUNT, Stripes};
 use super::sync::{AtomicU64, Mutex};
 use crate::types::{AtomicSlotSet, NodeId, Slot, SlotTime};
@@ -83,6 +83,18 @@ impl CommitSequencer {
             word.fetch_or(bit, SeqCst);
         }
         self.open_seq.load(SeqCst)
+    }
+
+    /// Returns a commit that reaches a quorum only if this node still owns `slot`, which it serves.
+    /// `None` if the slot has no other replica to ask.
+    ///
+    /// A replica that has promised a higher ballot rejects the slot's group, even an empty one. So
+    /// this does the job of the heartbeat in Raft's read-only queries (Ongaro, 2014, section 6.4).
+    pub(super) fn confirm(&self, stripe: &mut Stripe, slot: Slot) -> Option<u64> {
+        self.is_replicated(slot).then(|| {
+            stripe.add_heartbeat(slot);
+            self.register_change(stripe.index())
+        })
     }
 
     /// Opens the next commit, and returns the sequence number of the one that was open.
@@ -175,6 +187,7 @@ impl StripeRange {
                 stripes.prefetch_slot(id.slot());
                 stripes.prefetch_record(id);
             });
+            stripe.write_heartbeats(seq, &mut writer);
             bits &= bits - 1;
         }
         writer.finish();

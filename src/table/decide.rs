@@ -168,8 +168,8 @@ impl<'a> LockedKey<'a> {
         let verdict = state.peek(effective.limits(), self.query.cost, effective.context);
         let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
         Ok(match self.blocked_ms(found) {
-            0 => self.decided(verdict, None),
-            blocked_ms => self.decided(verdict.blocked_for(blocked_ms), None),
+            0 => self.decided_without_change(verdict),
+            blocked_ms => self.decided_without_change(verdict.blocked_for(blocked_ms)),
         })
     }
 
@@ -278,7 +278,7 @@ impl<'a> LockedKey<'a> {
         context: Context<'_>,
     ) -> CheckOutcome {
         match self.count_if_allowed(index, limits, context) {
-            Ok(verdict) if self.query.cost == 0 => self.decided(verdict, None),
+            Ok(verdict) if self.query.cost == 0 => self.decided_without_change(verdict),
             Ok(verdict) if verdict.granted => {
                 let commit_seq = self.record_change(index, StateFlags::NONE);
                 self.decided(verdict, commit_seq)
@@ -320,7 +320,7 @@ impl<'a> LockedKey<'a> {
             Some(duration) if self.blocked_ms(Some(index)) == 0 => {
                 self.start_block(index, verdict, limits, context, duration)
             }
-            _ => self.decided(verdict, None),
+            _ => self.decided_without_change(verdict),
         }
     }
 
@@ -336,7 +336,7 @@ impl<'a> LockedKey<'a> {
         let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let usage = self.stripe.records()[index].state.usage(limits, context);
         let Some(block) = Block::after_denial(&usage, self.query.cost, self.now, blocked_ms) else {
-            return self.decided(verdict, None);
+            return self.decided_without_change(verdict);
         };
         (self.stripe).modify_extended(index, |state| state.set_block(block));
         if Mutation::BlockNotCommitted.is_active() {
@@ -360,6 +360,27 @@ impl<'a> LockedKey<'a> {
             }
             _ => 0,
         }
+    }
+
+    /// Reports a verdict that has changed nothing, with the commit on which its truth depends.
+    ///
+    /// Acknowledged counts deny a key on any owner, so a denial only waits until the slot's changes
+    /// are acknowledged. But a new owner may have counted more than this node knows, or settled the
+    /// key's reservations, so the other verdicts need a quorum's confirmation.
+    #[inline]
+    fn decided_without_change(&mut self, verdict: Verdict) -> CheckOutcome {
+        let id = self.query.id;
+        if !self.commits.is_replicated(id.slot()) {
+            return self.decided(verdict, None);
+        }
+        let reservations = self.stripe.reservations(id);
+        let has_reservations = reservations.open_at(self.now).next().is_some();
+        let commit_seq = if verdict.granted || has_reservations {
+            self.commits.confirm(&mut self.stripe, id.slot())
+        } else {
+            self.stripe.slots().last_change(id.slot())
+        };
+        self.decided(verdict, commit_seq)
     }
 
     #[inline]
@@ -684,7 +705,13 @@ impl<'a> LockedKey<'a> {
             if quarantine.is_some_and(|quarantine| quarantine.overrides_lost) {
                 self.require_usable(found, &self.effective_limits(None))?;
             }
-            return Err(CheckOutcome::Unlimited);
+            // A new owner may already have replaced a stored override.
+            let commit_seq = if *self.query.limits == Limits::UNLIMITED {
+                None
+            } else {
+                self.commits.confirm(&mut self.stripe, self.query.id.slot())
+            };
+            return Err(CheckOutcome::Unlimited { commit_seq });
         }
         let state = self.extended(found);
         let expires_in_ms = state.and_then(|state| state.override_left_ms(self.now));
@@ -851,7 +878,10 @@ impl<'a> LockedKey<'a> {
             return None;
         }
         self.stripe.mark_dirty(index, self.now);
-        Some(self.commits.register_change(self.stripe.index()))
+        let seq = self.commits.register_change(self.stripe.index());
+        let slot = self.query.id.slot();
+        self.stripe.slots_mut().set_last_change(slot, seq);
+        Some(seq)
     }
 
     /// Like [`Self::record_change`], for a change that a delta cannot express, and after which the

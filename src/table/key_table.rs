@@ -295,6 +295,16 @@ impl Table {
 
     // Commits and checkpoints
 
+    /// Returns the commit that confirms what was read from `slot` since it was at `epoch`, or
+    /// `None` if the slot has no other replica. Fails if that epoch is no longer served.
+    pub(crate) fn confirm(&self, slot: Slot, epoch: Epoch) -> Result<Option<u64>, UpdateError> {
+        let mut stripe = self.stripes.lock(slot);
+        if !stripe.slots().is_served(slot) || stripe.slots().position(slot).epoch != epoch {
+            return Err(UpdateError::NotServed);
+        }
+        Ok(self.commits.confirm(&mut stripe, slot))
+    }
+
     /// Closes the open commit, opens the next one, and appends the closed commit's record to `out`.
     /// Calls must not overlap.
     pub(crate) fn take_commit(&self, now: SlotTime, out: &mut Vec<u8>) -> TakenCommit {

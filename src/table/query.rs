@@ -39,12 +39,15 @@ pub(crate) enum CheckOutcome {
         verdict: Verdict,
         /// The slot time of the decision.
         at: SlotTime,
-        /// The commit that must be durable before the decision is sent. `None` if nothing has
-        /// changed or the change is not journaled.
+        /// The commit that must be durable before the decision is sent. It has the decision's
+        /// change, or else confirms the state on which the decision rests.
         commit_seq: Option<u64>,
     },
     /// The key's limits allow everything.
-    Unlimited,
+    Unlimited {
+        /// The commit that confirms the key's stored override, if one is needed.
+        commit_seq: Option<u64>,
+    },
     /// The key's limits deny everything.
     Blocked {
         /// The time until the override that blocks it expires, if it does.

@@ -52,6 +52,8 @@ struct Gate {
     served: bool,
     offset_ms: i64,
     floor: SlotTime,
+    /// The commit with the slot's latest journaled change in this epoch, or 0.
+    last_change: u64,
 }
 
 impl Gate {
@@ -60,6 +62,7 @@ impl Gate {
             served: false,
             offset_ms: CLOCK_STOPPED,
             floor: time,
+            last_change: 0,
         }
     }
 
@@ -203,6 +206,7 @@ impl SlotStates {
             served: false,
             offset_ms: installed.offset_ms,
             floor: installed.clock,
+            last_change: 0,
         };
         self.logs[index(slot)].0 = Some(SlotLog::installed_at(installed.position));
         self.cold[index(slot)].replay_after = installed.replay_after;
@@ -293,6 +297,21 @@ impl SlotStates {
     }
 
     // Log
+
+    /// The commit with the slot's latest journaled change in this epoch.
+    pub(super) fn last_change(&self, slot: Slot) -> Option<u64> {
+        Some(self.gates[index(slot)].last_change).filter(|&seq| seq > 0)
+    }
+
+    pub(super) const fn set_last_change(&mut self, slot: Slot, seq: u64) {
+        self.gates[index(slot)].last_change = seq;
+    }
+
+    /// Whether the local commit `seq` already has a group for the slot.
+    pub(super) fn is_in_commit(&self, slot: Slot, seq: u64) -> bool {
+        self.log(slot)
+            .is_some_and(|log| log.wal == WalProgress::AwaitingCommit(seq))
+    }
 
     /// Allocates the slot's next log position for the local commit `seq`, taken at slot time
     /// `time`.

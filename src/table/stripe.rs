@@ -35,6 +35,8 @@ pub(super) struct Stripe {
     overridden: BTreeSet<StateId>,
     /// The keys flagged [`StateFlags::DIRTY`] since the last commit.
     dirty: Vec<DirtyKey>,
+    /// The slots that get a group in the next commit even if nothing has changed in them.
+    heartbeats: Vec<Slot>,
     /// The number of records flagged [`StateFlags::UNSAVED`].
     unsaved: u64,
     quarantine: QuarantineMap,
@@ -71,6 +73,7 @@ impl Stripe {
             reservations: BTreeMap::new(),
             overridden: BTreeSet::new(),
             dirty: Vec::new(),
+            heartbeats: Vec::new(),
             unsaved: 0,
             quarantine: QuarantineMap::default(),
             slots: SlotStates::new(clocks),
@@ -299,6 +302,23 @@ impl Stripe {
 
     // Commits
 
+    /// Adds `slot` to the next commit, even if nothing changes in it.
+    pub(super) fn add_heartbeat(&mut self, slot: Slot) {
+        if !self.heartbeats.contains(&slot) {
+            self.heartbeats.push(slot);
+        }
+    }
+
+    /// Writes an empty group for each heartbeat whose slot is not in commit `seq` yet.
+    pub(super) fn write_heartbeats(&mut self, seq: u64, writer: &mut GroupWriter<'_>) {
+        for slot in self.heartbeats.drain(..) {
+            if !self.slots.is_in_commit(slot, seq) {
+                let time = self.slots.time(slot, self.node_time);
+                writer.begin_slot(slot, self.slots.append_local(slot, seq, time), time);
+            }
+        }
+    }
+
     /// Writes all dirty states as part of commit `seq`, one group per slot.
     ///
     /// `scratch` is an empty list that is swapped with the stripe's, to reuse allocations.
@@ -501,6 +521,7 @@ impl Stripe {
     pub(super) fn detach_slot(&mut self, slot: Slot) -> Vec<StateId> {
         self.slots.remove(slot);
         self.dirty.retain(|dirty| dirty.id.slot() != slot);
+        self.heartbeats.retain(|&other| other != slot);
         self.quarantine.retain(|id, _| id.slot() != slot);
         self.invalidate_pending_loads();
         let ids = self.records.iter().map(|record| record.id);

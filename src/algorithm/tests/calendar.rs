@@ -154,3 +154,20 @@ fn a_refund_of_yesterdays_grant_returns_nothing_today() {
     assert!(key.settle(1, 0));
     assert_eq!(key.used(), [7]);
 }
+
+#[test]
+fn only_a_confirmed_clock_shortens_a_period_that_a_wrong_clock_has_stored() {
+    for (period, error_ms, left_ms) in [("minute", 30 * DAY, MINUTE), ("day", 400 * DAY, 12 * HOUR)]
+    {
+        let mut key = Key::new(&format!("3/calendar-{period}"));
+        key.clocks.wall.unix_ms += error_ms;
+        key.check(3);
+        key.clocks.wall.unix_ms -= error_ms;
+        assert_eq!(key.peek(1).retry_after_ms, error_ms + left_ms, "{period}");
+
+        key.clocks.wall.is_confirmed = true;
+        key.assert_denied_for(1, left_ms);
+        key.wait(left_ms);
+        assert!(key.check(3).granted, "{period}");
+    }
+}

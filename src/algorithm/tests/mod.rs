@@ -74,6 +74,7 @@ impl Key {
                 wall: WallTime {
                     unix_ms: unix_ms(time),
                     max_error_ms: 0,
+                    is_confirmed: false,
                 },
                 zone: TimeZone::UTC,
                 reset_day: 1,

@@ -1,4 +1,5 @@
 mod blocks;
+mod confirmation;
 mod damage;
 mod decide;
 mod eviction;

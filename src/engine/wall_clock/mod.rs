@@ -28,6 +28,8 @@ pub(crate) struct WallClockMonitor {
     trust: Mutex<ClockTrust>,
     /// A copy of [`ClockTrust::baseline_ms`], or [`SKEWED`].
     baseline_ms: AtomicI64,
+    /// A copy of [`ClockTrust::is_confirmed`].
+    is_confirmed: AtomicBool,
     /// Whether a configured policy has a calendar quota, or one has been unavailable since the
     /// policies were loaded.
     is_needed: AtomicBool,
@@ -42,6 +44,7 @@ impl WallClockMonitor {
             max_error_ms,
             baseline_ms: AtomicI64::new(trust.baseline_ms()),
             trust: Mutex::new(trust),
+            is_confirmed: AtomicBool::new(false),
             is_needed: AtomicBool::new(false),
             log: Mutex::default(),
         }
@@ -99,6 +102,16 @@ impl WallClockMonitor {
         self.update(|trust, _| trust.set_peer_count(count));
     }
 
+    /// Takes the operator's word that the clock is right.
+    pub(crate) fn confirm(&self) {
+        self.update(ClockTrust::confirm);
+    }
+
+    /// Distrusts the clock of a machine that has rebooted, until its peers confirm it.
+    pub(super) fn await_peers(&self) {
+        self.update(|trust, _| trust.await_peers());
+    }
+
     /// Applies `change`, evaluates the clock and publishes the result.
     fn update(&self, change: impl FnOnce(&mut ClockTrust, ClockReading)) -> ClockHealth {
         let mut trust = self.trust.lock();
@@ -110,6 +123,8 @@ impl WallClockMonitor {
             _ => trust.baseline_ms(),
         };
         self.baseline_ms.store(baseline_ms, Ordering::Relaxed);
+        self.is_confirmed
+            .store(trust.is_confirmed(), Ordering::Relaxed);
         health
     }
 
@@ -120,6 +135,7 @@ impl WallClockMonitor {
         is_trusted.then_some(WallTime {
             unix_ms: now.wall_ms,
             max_error_ms,
+            is_confirmed: self.is_confirmed.load(Ordering::Relaxed),
         })
     }
 }

@@ -230,3 +230,22 @@ fn a_node_without_calendar_quotas_warns_only_once() {
         assert_eq!(log.next_entry(health, is_needed), expected);
     }
 }
+
+#[test]
+fn after_a_reboot_a_clock_is_not_trusted_until_peers_or_the_operator_confirm_it() {
+    let mut cluster = Cluster::new(MAX_ERROR_MS, &[0, 0, 2 * HOUR_MS]);
+    for node in &mut cluster.nodes {
+        node.await_peers();
+    }
+    assert_eq!(cluster.health(), [Skewed; 3]);
+    cluster.exchange_all(1);
+    assert_eq!(cluster.health(), [OK, OK, Skewed]);
+    assert!(cluster.nodes[0].is_confirmed() && !cluster.nodes[2].is_confirmed());
+
+    let monitor = WallClockMonitor::new(Some(Duration::from_secs(5)));
+    assert!(!monitor.read().unwrap().is_confirmed);
+    monitor.await_peers();
+    assert_eq!(monitor.read(), None);
+    monitor.confirm();
+    assert!(monitor.read().unwrap().is_confirmed);
+}

@@ -88,6 +88,8 @@ pub(super) struct ClockTrust {
     /// The boot clock at the last evaluation.
     evaluated_at_s: u64,
     is_skewed: bool,
+    /// Whether a majority, or the operator, has confirmed the baseline.
+    is_confirmed: bool,
     peer_count: usize,
     connected: BTreeMap<NodeId, PeerClock>,
 }
@@ -100,6 +102,7 @@ impl ClockTrust {
             baseline_ms: now.offset_ms(),
             evaluated_at_s: now.boot_ms / 1000,
             is_skewed: false,
+            is_confirmed: false,
             peer_count: 0,
             connected: BTreeMap::new(),
         }
@@ -108,6 +111,23 @@ impl ClockTrust {
     /// The offset against which steps are measured.
     pub(super) const fn baseline_ms(&self) -> i64 {
         self.baseline_ms
+    }
+
+    pub(super) const fn is_confirmed(&self) -> bool {
+        self.is_confirmed
+    }
+
+    /// Accepts the clock as it is `now`. Peers that disagree can still overrule that.
+    pub(super) const fn confirm(&mut self, now: ClockReading) {
+        self.baseline_ms = now.offset_ms();
+        self.is_skewed = false;
+        self.is_confirmed = true;
+    }
+
+    /// Distrusts the clock until it is confirmed, or the node has no peers any more.
+    pub(super) const fn await_peers(&mut self) {
+        self.is_skewed = true;
+        self.peer_count = 1;
     }
 
     pub(super) const fn set_peer_count(&mut self, count: usize) {
@@ -144,7 +164,7 @@ impl ClockTrust {
         let has_majority = agreeing + 1 > cluster_size / 2;
 
         if has_majority && agreeing > 0 {
-            self.baseline_ms = offset_ms;
+            self.confirm(now);
         } else if has_stepped(now, self.baseline_ms, self.max_error_ms) {
             // `is_skewed` is left alone, so that the clock is trusted again once it steps back.
             return ClockHealth::Stepped;
@@ -158,6 +178,7 @@ impl ClockTrust {
         if has_majority {
             self.is_skewed = false;
         } else if disagreeing > votes.len() / 2 {
+            self.is_confirmed = false;
             self.is_skewed = !Mutation::ClockSkewIgnored.is_active();
         }
         if self.is_skewed {

@@ -373,8 +373,12 @@ impl RequestBatch {
         {
             output.truncate(start);
             for request in &self.requests {
-                if let AdmittedBody::Checks(CheckMode::Consume, range) = &request.body {
-                    for decision in &mut self.decisions.checks[range.clone()] {
+                if let AdmittedBody::Checks(mode, range) = &request.body {
+                    let decisions = match mode {
+                        CheckMode::Consume => &mut self.decisions.checks,
+                        CheckMode::Peek => &mut self.decisions.peeks,
+                    };
+                    for decision in &mut decisions[range.clone()] {
                         decision.try_release(grants, false);
                     }
                 }

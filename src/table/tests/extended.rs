@@ -95,7 +95,10 @@ fn an_override_beats_the_file_and_keeps_the_usage() {
         assert_eq!(usage(&mut node), [(9, 9)]);
 
         set(&mut node, own("unlimited"));
-        assert_eq!(node.check(KEY, 99), CheckOutcome::Unlimited);
+        assert_eq!(
+            node.check(KEY, 99),
+            CheckOutcome::Unlimited { commit_seq: None }
+        );
         node.limits = limits("5/hour");
         set(&mut node, None);
         assert_eq!((usage(&mut node), get(&mut node)), (vec![(9, 5)], None));

@@ -158,6 +158,7 @@ impl WallClock for TestWallClock {
         self.0.lock().map(|unix_ms| WallTime {
             unix_ms,
             max_error_ms: 0,
+            is_confirmed: false,
         })
     }
 }

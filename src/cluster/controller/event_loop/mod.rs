@@ -713,7 +713,7 @@ impl Controller {
     async fn on_roster_changed(&mut self) {
         self.view_changed = true;
         let peer_count = self.members.others().count();
-        self.engine.wall_clock().set_peer_count(peer_count);
+        self.engine.set_peer_count(peer_count).ok();
         let roster = self.members.roster();
         if self
             .engine
@@ -945,6 +945,10 @@ impl Controller {
                     "operator resumed all quarantined slots from their surviving copies"
                 );
                 self.engine.quarantine().resume_after_loss()?;
+            }
+            NodeCommand::ConfirmClock => {
+                tracing::info!("an operator has confirmed the wall clock");
+                self.engine.wall_clock().confirm();
             }
             NodeCommand::AcknowledgeLoss => {
                 tracing::info!("operator cleared the alert about lost overrides");

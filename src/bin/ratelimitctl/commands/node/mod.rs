@@ -52,6 +52,11 @@ enum NodeSubcommand {
     },
     /// Let a drained node take slots again
     Resume(TargetNode),
+    /// Tell a node that its wall clock is right, if it has no peers to confirm that
+    ///
+    /// Calendar quotas that were counted while the clock was ahead then reset with the real period.
+    /// Check the clock first: one that is behind would reset quotas early.
+    ConfirmClock(TargetNode),
     /// Hand off all slots of a running node and take it out of the cluster
     ///
     /// No counts are lost. The command waits until other nodes hold all of its data. Then shut the
@@ -126,6 +131,10 @@ impl NodeArgs {
             NodeSubcommand::Resume(target) => {
                 let node = target.send(connector, NodeCommand::Resume).await?;
                 NodeOutput::done(node, "takes slots again")
+            }
+            NodeSubcommand::ConfirmClock(target) => {
+                let node = target.send(connector, NodeCommand::ConfirmClock).await?;
+                NodeOutput::done(node, "trusts its wall clock")
             }
             NodeSubcommand::Weight { weight, target } => {
                 let node = target.send(connector, NodeCommand::Weight(weight)).await?;
