@@ -198,9 +198,7 @@ impl Engine {
             let info = &engine.info;
             engine.slots.serve_standalone(info.node, info.boot_counter);
             // An embedded limiter has no way to show or clear the alert. The repair has logged it.
-            if engine.table().lost_slots() > 0 {
-                engine.quarantine.acknowledge_loss()?;
-            }
+            engine.quarantine.clear_alert();
         }
         Ok((Arc::new(engine), recovered.quorum))
     }

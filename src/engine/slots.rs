@@ -234,10 +234,13 @@ impl SlotManager {
     /// # Errors
     /// For the first slot that was not installed, or was frozen since. The others are served.
     pub(crate) fn serve(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
-        slots
+        let served = slots
             .iter()
             .map(|&(slot, epoch)| self.table().serve(slot, epoch))
-            .fold(Ok(()), Result::and)
+            .fold(Ok(()), Result::and);
+        self.quarantine
+            .take_over(slots.iter().map(|&(slot, _)| slot));
+        served
     }
 
     /// Serves every local slot under a new, higher epoch, without consensus. Only for the embedded
@@ -249,6 +252,7 @@ impl SlotManager {
         for slot in table.local_slots().iter() {
             table.serve_standalone(slot, Epoch { counter, node });
         }
+        self.quarantine.take_over(Slot::all());
     }
 
     /// Deletes everything about `slots` except their acceptor states. Blocks.

@@ -139,12 +139,6 @@ impl StateStore {
         written.map_err(|error| self.fail_stop.trip(error))
     }
 
-    /// Syncs the store. A failure trips the fail-stop latch.
-    pub(super) fn sync(&self) -> Result<(), StorageFailed> {
-        let synced = self.store.sync();
-        synced.map_err(|error| self.fail_stop.trip(error))
-    }
-
     /// The slots that have lost a stored row, and have not been replaced since.
     pub(crate) const fn damaged(&self) -> &AtomicSlotSet {
         &self.damaged

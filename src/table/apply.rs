@@ -206,7 +206,7 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
         }
         let new_keys = entries
             .iter()
-            .filter(|(entry, _)| !stripe.records().contains(entry.id));
+            .filter(|(entry, _)| entry.is_for_key() && !stripe.records().contains(entry.id));
         if self.evictor.would_overshoot(new_keys.count() as u64) {
             return Ok(GroupOutcome::Full);
         }
@@ -222,7 +222,6 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
             }
         }
         for (entry, layout) in entries {
-            stripe.quarantine_mut().remove(entry.id);
             stripe.apply_entry(entry, *layout);
         }
         Ok(GroupOutcome::Applied)
@@ -231,7 +230,8 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
     /// Evicts states in favour of the entries' new keys. Returns the first key for which that
     /// fails.
     fn evict_for(&self, stripe: &mut Stripe, entries: &[InternedEntry]) -> Option<StateId> {
-        let mut ids = entries.iter().map(|(entry, _)| entry.id);
+        let keys = entries.iter().filter(|(entry, _)| entry.is_for_key());
+        let mut ids = keys.map(|(entry, _)| entry.id);
         ids.find(|&id| !stripe.records().contains(id) && !self.evictor.ensure_capacity(stripe, id))
     }
 
@@ -281,6 +281,9 @@ fn ids_to_fetch(
 /// For a quarantined key, that requires that the entry replaces the lost counts or that they have
 /// expired.
 fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
+    if !entry.is_for_key() {
+        return true;
+    }
     let Some(quarantine) = stripe.quarantine().get(entry.id) else {
         return true;
     };
@@ -338,7 +341,6 @@ pub(super) fn replay_group(
         if !can_apply(stripe, &entry, group.clock) {
             continue;
         }
-        stripe.quarantine_mut().remove(entry.id);
         // Decoding errors can be ignored: loading the rows already found them, and quarantines the
         // key.
         if has_evicted

@@ -28,9 +28,16 @@ impl CheckpointCursor {
             if self.next_stripe == STRIPE_COUNT {
                 return false;
             }
-            self.pending = unsaved_ids(stripes.lock_index(self.next_stripe).records().iter());
+            let mut stripe = stripes.lock_index(self.next_stripe);
+            self.pending = unsaved_ids(stripe.records().iter());
+            let quarantines = stripe.quarantine_mut().take_unsaved();
+            drop(stripe);
             self.pending.sort_unstable_by(|a, b| b.cmp(a));
             self.next_stripe += 1;
+            if !quarantines.is_empty() {
+                rows.extend(quarantines);
+                return true;
+            }
         }
         let batch_start = self.pending.len().saturating_sub(MAX_ROWS_PER_LOCK);
         let batch = self.pending.drain(batch_start..).rev();

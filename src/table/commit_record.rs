@@ -7,23 +7,25 @@
 //!          then `length` bytes of entries
 //! entry  = state id (16, big-endian) kind (1) body
 //!          [reservations, if kind is FULL] [patch, if kind is PATCH]
+//!        | the slot's first state id (16, big-endian) QUARANTINE (1) quarantine
 //! ```
 //!
-//! See [`super::codec`] for `body`, `reservations` and `patch`. A group's epoch is its counter plus
-//! the record's `owner`.
+//! See [`super::codec`] for `body`, `reservations`, `patch` and `quarantine`. A group's epoch is
+//! its counter plus the record's `owner`.
 //!
 //! Counts are absolute, so replaying a record twice is harmless. Groups are also the unit of
 //! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of
 //! its own.
 
 use super::codec::{
-    CodecError, DecodedBuckets, DecodedState, put_body, put_patch, put_reservations, read_body,
-    read_bucket, read_patch, read_reservations, read_spec,
+    CodecError, DecodedBuckets, DecodedState, put_body, put_patch, put_quarantine,
+    put_reservations, read_body, read_bucket, read_patch, read_quarantine, read_reservations,
+    read_spec,
 };
-use crate::algorithm::KeyState;
 use crate::algorithm::layout::{WindowLayout, WindowSpec};
 use crate::algorithm::reservation::{ReservationPatch, Reservations};
 use crate::algorithm::window::Bucket;
+use crate::algorithm::{KeyState, Quarantine};
 use crate::types::{
     ByteReader, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId, put_varint,
 };
@@ -36,6 +38,8 @@ const DELTA: u8 = 0;
 const FULL: u8 = 1;
 /// Entry kind: replaces all buckets, and changes some reservations.
 const PATCH: u8 = 2;
+/// Entry kind: replaces the quarantine of the whole slot.
+const QUARANTINE: u8 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CommitHeader {
@@ -118,6 +122,13 @@ impl<'a> GroupWriter<'a> {
         put_patch(self.out, patch);
     }
 
+    pub(crate) fn write_quarantine(&mut self, slot: Slot, quarantine: Quarantine) {
+        self.out
+            .extend_from_slice(&StateId::first_in_slot(slot).to_bytes());
+        self.out.push(QUARANTINE);
+        put_quarantine(self.out, quarantine);
+    }
+
     /// Completes the last group.
     pub(crate) fn finish(mut self) {
         self.close_group();
@@ -159,7 +170,7 @@ pub(crate) fn write_groups<'g>(
     });
 }
 
-/// The change to one key.
+/// The change to one key, or to the quarantine of its slot.
 #[derive(Debug)]
 pub(crate) struct CommitEntry {
     pub(crate) id: StateId,
@@ -176,12 +187,19 @@ pub(crate) enum EntryKind {
     Full,
     /// It replaces all buckets, and the patch is applied to the reservations.
     Patch(Box<ReservationPatch>),
+    /// The entry has no state, and replaces the quarantine of the whole slot.
+    Quarantine(Quarantine),
 }
 
 impl CommitEntry {
     /// Whether it can be applied without the key's previous state.
     pub(crate) const fn is_full(&self) -> bool {
-        matches!(self.kind, EntryKind::Full)
+        matches!(self.kind, EntryKind::Full | EntryKind::Quarantine(_))
+    }
+
+    /// Whether it changes a key, as opposed to the slot's quarantine.
+    pub(crate) const fn is_for_key(&self) -> bool {
+        !matches!(self.kind, EntryKind::Quarantine(_))
     }
 }
 
@@ -368,6 +386,13 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
     let kind = reader.u8()?;
     if id.slot() != slot {
         return Err(MalformedBytes);
+    }
+    if kind == QUARANTINE && id == StateId::first_in_slot(slot) {
+        return Ok(CommitEntry {
+            id,
+            kind: EntryKind::Quarantine(read_quarantine(reader)?),
+            state: DecodedState::default(),
+        });
     }
     let mut state = read_body(reader)?;
     let kind = match kind {

@@ -743,20 +743,36 @@ impl Table {
         per_stripe.sum()
     }
 
-    /// Replaces each slot's quarantine with `change(quarantine, slot time)`. Returns the rows that
-    /// changed, for the caller to store.
-    pub(crate) fn update_slot_quarantines(
+    /// Replaces the quarantine of a served slot with `change(quarantine, slot time)`, as part of
+    /// the next commit. Returns its new row if it has changed.
+    pub(crate) fn update_slot_quarantine(
         &self,
+        slot: Slot,
         now: SlotTime,
-        change: impl Fn(Quarantine, SlotTime) -> Quarantine,
-    ) -> Vec<Row> {
-        let changed = Slot::all().filter_map(|slot| {
-            let mut stripe = self.stripes.lock(slot);
-            let slot_now = stripe.slots().time(slot, now);
-            let quarantines = stripe.quarantine_mut();
-            quarantines.update_slot(slot, |quarantine| change(quarantine, slot_now))
-        });
-        changed.collect()
+        change: impl FnOnce(Quarantine, SlotTime) -> Quarantine,
+    ) -> Option<Row> {
+        let id = StateId::first_in_slot(slot);
+        let mut stripe = self.stripes.lock(slot);
+        let previous = stripe.quarantine().get(id)?;
+        let changed = change(previous, stripe.slots().time(slot, now));
+        if changed == previous || !stripe.slots().is_served(slot) {
+            return None;
+        }
+        stripe.commit_quarantine(slot, changed);
+        self.commits.register_change(stripe.index());
+        Some((id, quarantine_row(id, changed)))
+    }
+
+    /// Adds the quarantine of a served, replicated slot to the next commit, if it has one.
+    pub(crate) fn replicate_slot_quarantine(&self, slot: Slot) {
+        let mut stripe = self.stripes.lock(slot);
+        if let Some(quarantine) = stripe.quarantine().get(StateId::first_in_slot(slot))
+            && stripe.slots().is_served(slot)
+            && self.commits.is_replicated(slot)
+        {
+            stripe.commit_quarantine(slot, quarantine);
+            self.commits.register_change(stripe.index());
+        }
     }
 
     /// Removes the quarantines that have ended for every possible window, unless they record lost

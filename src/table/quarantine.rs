@@ -1,6 +1,6 @@
 //! The quarantined keys and slots of one stripe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::codec::{Row, quarantine_row};
 use crate::algorithm::Quarantine;
@@ -12,6 +12,10 @@ pub(super) struct QuarantineMap {
     /// [`StateId::first_in_slot`] stands for every key of the slot, so that a slot's quarantine is
     /// stored and transferred like any other row.
     entries: BTreeMap<StateId, Quarantine>,
+    /// The slot quarantines that the next commit must include.
+    uncommitted: BTreeSet<StateId>,
+    /// The slot quarantines that the next checkpoint must write.
+    unsaved: BTreeSet<StateId>,
 }
 
 impl QuarantineMap {
@@ -45,8 +49,48 @@ impl QuarantineMap {
         self.entries.remove(&id).is_some()
     }
 
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(StateId, Quarantine) -> bool) {
-        self.entries.retain(|&id, &mut entry| keep(id, entry));
+    pub(super) fn remove_slot(&mut self, slot: Slot) {
+        self.entries.retain(|id, _| id.slot() != slot);
+        self.uncommitted.remove(&StateId::first_in_slot(slot));
+        self.unsaved.remove(&StateId::first_in_slot(slot));
+    }
+
+    /// Forgets the quarantines that have expired, once their end is committed and saved.
+    pub(super) fn purge_expired(&mut self, slot_time: impl Fn(Slot) -> SlotTime) {
+        self.entries.retain(|id, quarantine| {
+            let is_pending = self.uncommitted.contains(id) || self.unsaved.contains(id);
+            is_pending || slot_time(id.slot()) < quarantine.expires_at()
+        });
+    }
+
+    /// Replaces a slot's quarantine, unless the current one is for a later loss.
+    ///
+    /// Suppose that an operator ends a quarantine, and the next start finds a new loss and stores
+    /// a row for it. If the node crashes again, replaying the old end must not lift the new one.
+    pub(super) fn replace_slot(&mut self, slot: Slot, quarantine: Quarantine) {
+        let id = StateId::first_in_slot(slot);
+        let entry = self.entries.entry(id).or_insert(quarantine);
+        if entry.since <= quarantine.since {
+            *entry = quarantine;
+            self.unsaved.insert(id);
+        }
+    }
+
+    /// Returns `false` if the slot's quarantine was already waiting for a commit.
+    pub(super) fn mark_uncommitted(&mut self, slot: Slot) -> bool {
+        self.uncommitted.insert(StateId::first_in_slot(slot))
+    }
+
+    /// The slot quarantine stored under `id`, if it was waiting for a commit.
+    pub(super) fn take_uncommitted(&mut self, id: StateId) -> Option<Quarantine> {
+        self.uncommitted.take(&id).and_then(|id| self.get(id))
+    }
+
+    /// The rows of the slot quarantines that have changed since the last call.
+    pub(super) fn take_unsaved(&mut self) -> Vec<Row> {
+        let ids = std::mem::take(&mut self.unsaved).into_iter();
+        ids.filter_map(|id| Some((id, quarantine_row(id, self.get(id)?))))
+            .collect()
     }
 
     pub(super) fn slot_left_ms(&self, slot: Slot, window_ms: u64, now: SlotTime) -> u64 {

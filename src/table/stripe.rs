@@ -295,6 +295,17 @@ impl Stripe {
         }
     }
 
+    /// Replaces the quarantine of a served slot, and adds it to the next commit.
+    pub(super) fn commit_quarantine(&mut self, slot: Slot, quarantine: Quarantine) {
+        self.quarantine.replace_slot(slot, quarantine);
+        if self.quarantine.mark_uncommitted(slot) {
+            self.dirty.push(DirtyKey {
+                id: StateId::first_in_slot(slot),
+                since: SlotTime::ZERO,
+            });
+        }
+    }
+
     #[inline]
     pub(super) fn mark_recent(&mut self, index: RecordIndex) {
         self.records[index].flags.insert(StateFlags::RECENT);
@@ -339,15 +350,23 @@ impl Stripe {
 
         let (mut layout_id, mut layout) = (None, WindowLayout::default());
         for DirtyKey { id, since } in scratch.drain(..) {
-            // A key that was quarantined after it changed is gone.
+            let slot = id.slot();
+            let mut open_group = |writer: &mut GroupWriter<'_>| {
+                if writer.open_slot() != Some(slot) {
+                    let time = self.slots.time(slot, self.node_time);
+                    writer.begin_slot(slot, self.slots.append_local(slot, seq, time), time);
+                }
+            };
+            // Without a record, the id stands for its slot's quarantine, or for a key that was
+            // quarantined after it changed and is gone.
             let Some(record) = self.records.get_mut(id) else {
+                if let Some(quarantine) = self.quarantine.take_uncommitted(id) {
+                    open_group(writer);
+                    writer.write_quarantine(slot, quarantine);
+                }
                 continue;
             };
-            let slot = id.slot();
-            if writer.open_slot() != Some(slot) {
-                let time = self.slots.time(slot, self.node_time);
-                writer.begin_slot(slot, self.slots.append_local(slot, seq, time), time);
-            }
+            open_group(writer);
             if layout_id != Some(record.layout) {
                 (layout_id, layout) = (Some(record.layout), self.layouts.get(record.layout));
             }
@@ -371,6 +390,11 @@ impl Stripe {
     /// Applies an entry from the WAL or from the slot's owner. Unless it is full, the key's
     /// previous state must be in memory if it has one. `layout` is the id of the entry's layout.
     pub(super) fn apply_entry(&mut self, entry: &mut CommitEntry, layout: LayoutId) {
+        if let EntryKind::Quarantine(quarantine) = entry.kind {
+            self.quarantine.replace_slot(entry.id.slot(), quarantine);
+            return;
+        }
+        self.quarantine.remove(entry.id);
         let now = self.slot_time(entry.id.slot());
         let index = self.records.find(entry.id).unwrap_or_else(|| {
             self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
@@ -511,9 +535,8 @@ impl Stripe {
     /// Removes the quarantines that have ended for even the longest possible window.
     pub(super) fn purge_expired_quarantines(&mut self, node_now: SlotTime) {
         let node_now = self.advance(node_now);
-        self.quarantine.retain(|id, quarantine| {
-            self.slots.time(id.slot(), node_now) < quarantine.expires_at()
-        });
+        self.quarantine
+            .purge_expired(|slot| self.slots.time(slot, node_now));
     }
 
     /// Removes everything about a slot except its records, and returns their ids so that the caller
@@ -522,7 +545,7 @@ impl Stripe {
         self.slots.remove(slot);
         self.dirty.retain(|dirty| dirty.id.slot() != slot);
         self.heartbeats.retain(|&other| other != slot);
-        self.quarantine.retain(|id, _| id.slot() != slot);
+        self.quarantine.remove_slot(slot);
         self.invalidate_pending_loads();
         let ids = self.records.iter().map(|record| record.id);
         ids.filter(|id| id.slot() == slot).collect()

@@ -61,12 +61,10 @@ impl SnapshotPlan {
         }
         let plan = |&SlotRequest { slot, held, .. }: &SlotRequest| {
             let position = table.position(slot);
-            // A quarantine does not advance the position.
-            let needs_rows = held != Some(position) || engine.quarantine().covers(slot);
             PlannedSlot {
                 slot,
                 position,
-                needs_rows,
+                needs_rows: held != Some(position),
             }
         };
         Some(Self {

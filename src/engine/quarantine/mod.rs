@@ -3,6 +3,9 @@
 //! Every [`Quarantine`] is a row of its slot, so it is stored, replicated and handed off with the
 //! slot's counts. A node that may have lost any of its counts quarantines each of its slots.
 //!
+//! Only a slot's owner changes its quarantine, with a commit entry. The change therefore advances
+//! the slot's position, and reaches replicas and later owners like a grant.
+//!
 //! A node that is not in a cluster knows every window that it has counted under, so its quarantine
 //! ends for good after the longest one. That includes inline policies, which are forgotten on
 //! restart, so the longest window is persisted before the first grant under it. Each key is denied
@@ -21,6 +24,7 @@ use super::state_store::StateStore;
 use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
+use crate::table::codec::Row;
 use crate::types::{Slot, SlotTime};
 
 /// Completes a log message that ends with "quarantined".
@@ -67,6 +71,7 @@ impl QuarantineManager {
     }
 
     /// Whether `slot` is quarantined for any window that this node knows.
+    #[cfg(test)]
     pub(crate) fn covers(&self, slot: Slot) -> bool {
         let (table, now) = (self.states.table(), self.states.now());
         table.slot_quarantine_left_ms(slot, self.longest_window_ms(), now) > 0
@@ -97,13 +102,10 @@ impl QuarantineManager {
         let _sync_waiter = self.quorum.sync_waiters().register();
         let _guard = self.write_lock.lock();
         if window_ms > self.longest_window_ms() {
-            self.set_ends(self.states.now(), |quarantine, slot_now| {
-                let extended = Quarantine::with_window(quarantine.since, window_ms);
-                if slot_now < quarantine.until {
-                    quarantine.until.max(extended.until)
-                } else {
-                    quarantine.until
-                }
+            // This cannot wait for a commit, so it stores the rows too. The sync below covers them.
+            let source = self.states.committer().source();
+            self.states.row_writer().save(source, |rows| {
+                rows.extend(Slot::all().filter_map(|slot| self.extend(slot, window_ms)));
             })?;
             self.states
                 .store()
@@ -114,62 +116,85 @@ impl QuarantineManager {
         Ok(())
     }
 
-    /// Ends the slot quarantines that have lasted for `window_ms` plus the longest lease. Blocks.
+    /// Takes over the quarantines of slots that this node has just begun to serve.
+    pub(super) fn take_over(&self, slots: impl Iterator<Item = Slot>) {
+        // A concurrent `record_window` may have skipped these slots, so wait for its window.
+        let _guard = self.write_lock.lock();
+        for slot in slots {
+            self.extend(slot, self.longest_window_ms());
+            // A repair at startup stores quarantines without a commit, so a replica at the same
+            // position may lack them.
+            self.states.table().replicate_slot_quarantine(slot);
+        }
+    }
+
+    /// Extends the quarantine of a served slot to `window_ms`, unless it has ended. Returns its
+    /// new row if it has changed.
+    fn extend(&self, slot: Slot, window_ms: u64) -> Option<Row> {
+        let extend = |mut quarantine: Quarantine, slot_now: SlotTime| {
+            if slot_now < quarantine.until {
+                let extended = Quarantine::with_window(quarantine.since, window_ms);
+                quarantine.until = quarantine.until.max(extended.until);
+            }
+            quarantine
+        };
+        self.states
+            .table()
+            .update_slot_quarantine(slot, self.states.now(), extend)
+    }
+
+    /// Ends the quarantines of served slots that have lasted for `window_ms` plus the longest
+    /// lease, and syncs the commit.
     ///
     /// The operator asserts that no longer window was active when the counts were lost. No node can
     /// know that: a lost node may have had inline policies that no other node has seen.
-    pub(crate) fn end_older_than(
+    pub(crate) async fn end_older_than(
         &self,
         window_ms: u64,
         now: SlotTime,
     ) -> Result<(), StorageFailed> {
-        self.set_ends(now, |quarantine, slot_now| {
-            match quarantine.left_ms(window_ms, slot_now) {
+        self.update(now, |mut quarantine, slot_now| {
+            if quarantine.left_ms(window_ms, slot_now) == 0 {
                 // Not `slot_now`, because the clock may resume earlier after a reboot.
-                0 => SlotTime::ZERO,
-                _ => quarantine.until,
+                quarantine.until = SlotTime::ZERO;
             }
-        })?;
-        // Once the command is acknowledged, a power loss must not bring the quarantines back.
-        self.states.sync()
+            quarantine
+        });
+        self.states.committer().flush().await
     }
 
-    /// Clears the alert about lost overrides. Ends no quarantine. Blocks.
-    pub(crate) fn acknowledge_loss(&self) -> Result<(), StorageFailed> {
+    /// Clears the alert about lost overrides of served slots, and syncs the commit. Ends no
+    /// quarantine.
+    pub(crate) async fn acknowledge_loss(&self) -> Result<(), StorageFailed> {
+        self.clear_alert();
+        self.states.committer().flush().await
+    }
+
+    /// Like [`Self::acknowledge_loss`], but leaves the change to the next commit.
+    pub(super) fn clear_alert(&self) {
         self.update(self.states.now(), |quarantine, _| {
             quarantine.with_overrides_lost(false)
-        })?;
-        self.states.sync()
+        });
     }
 
-    /// Ends every slot quarantine now and clears the alert, so that the slots are served from
-    /// whatever has survived. Lost grants no longer count towards any limit. Blocks.
-    pub(crate) fn resume_after_loss(&self) -> Result<(), StorageFailed> {
-        self.set_ends(self.states.now(), |_, _| SlotTime::ZERO)?;
-        self.acknowledge_loss()
+    /// Ends the quarantine of every served slot now, clears the alert, and syncs the commit. The
+    /// slots are served from whatever has survived, so lost grants count towards no limit.
+    pub(crate) async fn resume_after_loss(&self) -> Result<(), StorageFailed> {
+        self.update(self.states.now(), |quarantine, _| Quarantine {
+            since: quarantine.since,
+            until: SlotTime::ZERO,
+            overrides_lost: false,
+        });
+        self.states.committer().flush().await
     }
 
-    /// Moves the end of each slot's quarantine to `until(quarantine, slot time)`.
-    fn set_ends(
-        &self,
-        now: SlotTime,
-        until: impl Fn(Quarantine, SlotTime) -> SlotTime,
-    ) -> Result<(), StorageFailed> {
-        self.update(now, |quarantine, slot_now| Quarantine {
-            until: until(quarantine, slot_now),
-            ..quarantine
-        })
-    }
-
-    /// Changes each slot's quarantine, and writes the changed rows without syncing them.
-    fn update(
-        &self,
-        now: SlotTime,
-        change: impl Fn(Quarantine, SlotTime) -> Quarantine,
-    ) -> Result<(), StorageFailed> {
-        let (table, source) = (self.states.table(), self.states.committer().source());
-        let collect = |rows: &mut Vec<_>| rows.extend(table.update_slot_quarantines(now, change));
-        self.states.row_writer().save(source, collect).map(drop)
+    /// Changes the quarantine of each served slot, as part of the next commit.
+    fn update(&self, now: SlotTime, change: impl Fn(Quarantine, SlotTime) -> Quarantine) {
+        for slot in Slot::all() {
+            self.states
+                .table()
+                .update_slot_quarantine(slot, now, &change);
+        }
     }
 
     /// Quarantines all slots, as a single node does when it finds that commits were lost.

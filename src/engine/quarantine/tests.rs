@@ -5,9 +5,10 @@ use std::time::Duration;
 use super::*;
 use crate::config::AfterPowerLoss;
 use crate::engine::policies::INLINE_POLICIES_LABEL;
-use crate::engine::slots::ApplyRejection;
+use crate::engine::slots::{ApplyRejection, SlotSource};
 use crate::engine::test_util::{
-    ReplicaPair, apply_frames, lose_power, open, open_after, open_with, policies, replicator,
+    ReplicaPair, apply_frames, install, lose_power, open, open_after, open_with, policies,
+    replicator,
 };
 use crate::engine::{
     CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted,
@@ -19,7 +20,7 @@ use crate::protocol::client::{
 };
 use crate::protocol::error::WireError;
 use crate::table::codec::quarantine_row;
-use crate::types::{SLOT_COUNT, StateId};
+use crate::types::{Epoch, SLOT_COUNT, StateId};
 
 /// Restarts an engine that was not closed as if the machine had lost power.
 fn open_quarantined(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
@@ -185,7 +186,11 @@ async fn an_operator_can_end_the_quarantine_of_a_lost_slot() {
     // The hourly window was introduced after the loss, but no node can know that.
     for (after_ms, allowed) in [(LONGEST_MS, false), (LONGEST_MS + 1, true)] {
         let now = lost_at.plus_ms(after_ms + MAX_LEASE_MS);
-        engine.quarantine().end_older_than(LONGEST_MS, now).unwrap();
+        engine
+            .quarantine()
+            .end_older_than(LONGEST_MS, now)
+            .await
+            .unwrap();
         let is_allowed = check_hourly(&engine, "one").is_ok_and(|decision| decision.allowed);
         assert_eq!(is_allowed, allowed, "{after_ms}");
     }
@@ -303,4 +308,122 @@ async fn wal_replay_does_not_restore_part_of_a_quarantined_key() {
     drop(owner);
     let owner = open(dirs[0].path(), NodeRole::Bootstrap);
     assert_eq!(owner.table().counters().keys, 0);
+}
+
+/// A pair whose copies of all slots are quarantined for ten minutes, and have lost overrides.
+fn quarantined_pair() -> ReplicaPair {
+    let pair = ReplicaPair::new();
+    for engine in [&pair.owner, &pair.replica] {
+        let rows = Slot::all().filter_map(|slot| {
+            engine
+                .table()
+                .quarantine_slot(slot, 600_000, SlotTime::ZERO);
+            engine.table().mark_overrides_lost(slot)
+        });
+        let rows: Vec<_> = rows.collect();
+        engine.store().put_states(&rows).unwrap();
+    }
+    pair
+}
+
+/// Passes the owner's next commit to the replica.
+async fn replicate(pair: &ReplicaPair) {
+    let commit = pair.grant(0..0);
+    let (rejected, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&commit]);
+    assert_eq!(rejected, []);
+    appended.await.unwrap();
+}
+
+fn promote_replica(pair: &ReplicaPair) {
+    let epoch = Epoch {
+        counter: pair.epoch.counter + 1,
+        node: pair.replica.info().node,
+    };
+    install(&pair.replica, epoch, 0, || SlotSource::Local);
+    let slots: Vec<_> = Slot::all().map(|slot| (slot, epoch)).collect();
+    pair.replica.slots().serve(&slots).unwrap();
+}
+
+/// The time until the quarantine of some slot ends even for the longest window.
+fn left_ms(engine: &Engine) -> u64 {
+    let slot = engine.slot_of("key");
+    engine
+        .table()
+        .slot_quarantine_left_ms(slot, MAX_WINDOW_MS, engine.now())
+}
+
+const DAY_MS: u64 = 86_400_000;
+
+#[tokio::test]
+async fn an_extension_reaches_the_replica_and_survives_its_restart_and_a_failover() {
+    for is_clean in [false, true] {
+        let mut pair = quarantined_pair();
+        pair.owner.quarantine().record_window(10 * DAY_MS).unwrap();
+        replicate(&pair).await;
+        assert!(pair.owner_positions().iter().all(|at| at.index == 1));
+        pair.restart(is_clean).await;
+        promote_replica(&pair);
+        assert!(left_ms(&pair.replica) > 9 * DAY_MS, "{is_clean}");
+    }
+}
+
+#[tokio::test]
+async fn a_replica_extends_a_quarantine_to_its_own_window_only_once_it_is_the_owner() {
+    let pair = quarantined_pair();
+    pair.replica
+        .quarantine()
+        .record_window(10 * DAY_MS)
+        .unwrap();
+    assert!(left_ms(&pair.replica) < DAY_MS);
+    promote_replica(&pair);
+    assert!(left_ms(&pair.replica) > 9 * DAY_MS);
+}
+
+#[tokio::test]
+async fn the_end_of_a_quarantine_is_replicated_and_saved_before_it_is_forgotten() {
+    for is_clean in [false, true] {
+        let mut pair = quarantined_pair();
+        let end = |quarantine: Quarantine, _| Quarantine {
+            until: SlotTime::ZERO,
+            ..quarantine.with_overrides_lost(false)
+        };
+        pair.owner.quarantine().update(pair.owner.now(), end);
+        pair.owner
+            .table()
+            .purge_expired_quarantines(pair.owner.now());
+        replicate(&pair).await;
+        pair.replica
+            .table()
+            .purge_expired_quarantines(pair.replica.now());
+        pair.restart(is_clean).await;
+        promote_replica(&pair);
+        assert_eq!(left_ms(&pair.replica), 0, "{is_clean}");
+        assert_eq!(pair.replica.status().lost_slots, 0, "{is_clean}");
+    }
+}
+
+#[tokio::test]
+async fn each_operator_command_is_a_commit_of_the_owner_alone() {
+    let pair = quarantined_pair();
+    for engine in [&pair.owner, &pair.replica] {
+        let later = engine.now().plus_ms(DAY_MS);
+        engine.quarantine().end_older_than(0, later).await.unwrap();
+        engine.quarantine().acknowledge_loss().await.unwrap();
+    }
+    assert!(pair.owner_positions().iter().all(|at| at.index == 2));
+    assert!(pair.positions().iter().all(|(at, _)| at.index == 0));
+    assert!(left_ms(&pair.replica) > 0);
+
+    let pair = quarantined_pair();
+    pair.owner.quarantine().resume_after_loss().await.unwrap();
+    assert!(pair.owner_positions().iter().all(|at| at.index == 1));
+}
+
+#[tokio::test]
+async fn replaying_the_end_of_an_old_quarantine_does_not_lift_a_later_one() {
+    let ReplicaPair { dirs, owner, .. } = quarantined_pair();
+    owner.quarantine().resume_after_loss().await.unwrap();
+    owner.quarantine().begin(owner.now().plus_ms(1000));
+    drop(owner);
+    assert!(left_ms(&open(dirs[0].path(), NodeRole::Bootstrap)) > 0);
 }

@@ -93,7 +93,7 @@ async fn a_surviving_copy_blocks_at_once_but_is_unlimited_only_after_resuming() 
     assert!(source_of(&engine, "free").unwrap_err().is_outage());
     assert!(source_of(&engine, "other").unwrap_err().is_outage());
 
-    engine.quarantine().resume_after_loss().unwrap();
+    engine.quarantine().resume_after_loss().await.unwrap();
     assert_eq!(source_of(&engine, "blocked"), Ok(WireSource::Blocked));
     assert_eq!(source_of(&engine, "free"), Ok(WireSource::Unlimited));
     assert_eq!(source_of(&engine, "other"), Ok(WireSource::Owner));

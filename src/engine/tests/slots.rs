@@ -181,7 +181,7 @@ async fn the_alert_about_lost_slots_outlasts_their_quarantine_a_restart_and_a_ha
     engine.slots().freeze(&all()).await.unwrap();
     install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
     let later = engine.now().plus_ms(1 + MAX_LEASE_MS);
-    engine.quarantine().end_older_than(0, later).unwrap();
+    engine.quarantine().end_older_than(0, later).await.unwrap();
     engine.table().purge_expired_quarantines(later);
     drop(engine);
     let engine = open(dir.path(), Durability::Process);
@@ -200,7 +200,7 @@ async fn acknowledging_a_loss_durably_clears_the_alert_but_ends_no_quarantine() 
     let engine = open(dir.path(), Durability::Process);
     engine.slots().freeze(&all()).await.unwrap();
     install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
-    engine.quarantine().acknowledge_loss().unwrap();
+    engine.quarantine().acknowledge_loss().await.unwrap();
     drop(engine);
     let engine = open(dir.path(), Durability::Process);
     install_and_serve(&engine, 8, |_| (SlotSource::Local, SlotTime::from_ms(5)));

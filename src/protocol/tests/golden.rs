@@ -433,6 +433,10 @@ fn admin_request_encodings_are_stable() {
             AdminRequest::Node(NodeCommand::AcknowledgeLoss),
             "020000000507",
         ),
+        (
+            AdminRequest::Node(NodeCommand::ResumeAfterLoss),
+            "020000000508",
+        ),
         (AdminRequest::Hot, "0100000009"),
         (
             AdminRequest::Init(InitStep::Create("a")),

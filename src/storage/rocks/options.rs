@@ -7,7 +7,7 @@ use rocksdb::{
     DBRecoveryMode, LogLevel, Options, ReadOptions,
 };
 
-use crate::table::codec::expires_at;
+use crate::table::codec::{decode_row, expires_at};
 use crate::table::slot_clocks::SlotClocks;
 use crate::types::{SlotTime, StateId};
 
@@ -218,14 +218,16 @@ fn base_family(blocks: &BlockBasedOptions) -> Options {
 ///
 /// Expiry goes by the slot clock. RocksDB's own TTL uses wall time, and would drop live counts when
 /// the wall clock jumps. Rows of slots that this node neither serves nor follows are kept, and so
-/// are unreadable rows, so that recovery can report them.
+/// are rows that are corrupt or of another version, whose expiry time cannot be trusted.
 fn expiry_filter(
     clocks: Arc<SlotClocks>,
 ) -> impl Fn(u32, &[u8], &[u8]) -> CompactionDecision + Send + Sync + 'static {
     move |_level, key, row| {
-        let id = key.try_into().ok().map(StateId::from_bytes);
-        let now = id.and_then(|id| clocks.lower_bound(id.slot()));
-        if now.is_some_and(|now| has_expired(row, now)) {
+        let Ok(id) = key.try_into().map(StateId::from_bytes) else {
+            return CompactionDecision::Keep;
+        };
+        let now = clocks.lower_bound(id.slot());
+        if now.is_some_and(|now| has_expired(id, row, now)) {
             CompactionDecision::Remove
         } else {
             CompactionDecision::Keep
@@ -233,17 +235,28 @@ fn expiry_filter(
     }
 }
 
-fn has_expired(row: &[u8], now: SlotTime) -> bool {
-    now > SlotTime::ZERO && expires_at(row).is_some_and(|expiry| expiry <= now)
+fn has_expired(id: StateId, row: &[u8], now: SlotTime) -> bool {
+    let is_due = now > SlotTime::ZERO && expires_at(row).is_some_and(|expiry| expiry <= now);
+    // Decoding comes last, so that live rows do not pay for it.
+    is_due && decode_row(id, row).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::table::codec::row_expiring_at;
 
     #[test]
     fn a_row_expires_only_if_it_is_readable_and_its_time_has_come() {
-        let row = |expires_ms: u64| [&[0; 5], expires_ms.to_le_bytes().as_slice()].concat();
+        let id = StateId(7);
+        let row = |expires_ms| row_expiring_at(id, expires_ms);
+        // One flipped bit brings the expiry forward by 1,024 ms.
+        let mut corrupt = row(3072);
+        corrupt[6] ^= 4;
+        let mut newer = row(1000);
+        newer[4] = 99;
+        let checksum = crc32fast::hash(&[id.to_bytes().as_slice(), &newer[4..]].concat());
+        newer[..4].copy_from_slice(&checksum.to_le_bytes());
         let cases = [
             (row(1000), 999, false),
             (row(1000), 1000, true),
@@ -252,10 +265,12 @@ mod tests {
             (row(u64::MAX), u64::MAX - 1, false),
             (row(1000)[..12].to_vec(), 2000, false),
             (Vec::new(), 2000, false),
+            (corrupt, 2500, false),
+            (newer, 2000, false),
         ];
         for (row, now_ms, expected) in cases {
             let now = SlotTime::from_ms(now_ms);
-            assert_eq!(has_expired(&row, now), expected, "{row:?} at {now}");
+            assert_eq!(has_expired(id, &row, now), expected, "{row:?} at {now}");
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::storage::open::OpenError;
 use crate::storage::rocks::{Database, RocksStore, open_database};
 use crate::storage::store::{BoxError, Store, StoreError};
 use crate::storage::watermark::{Watermark, WatermarkFile};
+use crate::table::codec::row_expiring_at;
 use crate::types::{BootCounter, NodeId, SlotTime, StateId};
 
 fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
@@ -289,12 +290,13 @@ fn compaction_drops_expired_rows_only_by_the_published_clock() {
     let options = options(dir.path().to_owned(), true);
     let clocks = options.slot_clocks.clone();
     let store = RocksStore::open(&options).unwrap();
-    let row = |expires_ms: u64| [&[0; 5], expires_ms.to_le_bytes().as_slice()].concat();
+    let row = |id, expires_ms| (id, row_expiring_at(id, expires_ms));
     store
-        .put_states(&[(StateId(1), row(1000)), (StateId(2), row(2000))])
+        .put_states(&[row(StateId(1), 1000), row(StateId(2), 2000)])
         .unwrap();
+    // The checksum covers the id, so this row is corrupt.
     store
-        .put_states(&[(StateId(3), b"unreadable".to_vec())])
+        .put_states(&[(StateId(3), row_expiring_at(StateId(1), 1000))])
         .unwrap();
     clocks.publish(SlotTime::from_ms(5000));
     store.with(Database::compact_states).unwrap();

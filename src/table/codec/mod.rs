@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! row            = crc32 (4) version 1 (1) expires_at_ms (8) body reservations
-//! quarantine row = crc32 (4) version 2 (1) expires_at_ms (8) since_ms (8) until_ms (8)
-//!                  overrides lost (1)
+//! quarantine row = crc32 (4) version 2 (1) expires_at_ms (8) quarantine
+//! quarantine     = since_ms (8) until_ms (8) overrides lost (1)
 //! body           = limit count (1), then for each limit:
 //!                    window_ms (varint) bucket_ms (varint) bucket count (varint),
 //!                    then for each bucket: start_ms / bucket_ms (varint) permits (varint)
@@ -137,9 +137,29 @@ pub(crate) fn encode_row(
 /// Encodes the row which records that the counts of `id` were lost.
 pub(crate) fn quarantine_row(id: StateId, quarantine: Quarantine) -> Vec<u8> {
     build_row(id, QUARANTINE_VERSION, quarantine.expires_at(), |row| {
-        row.extend_from_slice(&quarantine.since.as_ms().to_le_bytes());
-        row.extend_from_slice(&quarantine.until.as_ms().to_le_bytes());
-        row.push(quarantine.overrides_lost.into());
+        put_quarantine(row, quarantine);
+    })
+}
+
+/// A valid row that expires at `expires_ms`.
+#[cfg(test)]
+pub(crate) fn row_expiring_at(id: StateId, expires_ms: u64) -> Vec<u8> {
+    let mut quarantine = Quarantine::new(SlotTime::ZERO);
+    quarantine.until = SlotTime::from_ms(expires_ms);
+    quarantine_row(id, quarantine)
+}
+
+pub(super) fn put_quarantine(out: &mut Vec<u8>, quarantine: Quarantine) {
+    out.extend_from_slice(&quarantine.since.as_ms().to_le_bytes());
+    out.extend_from_slice(&quarantine.until.as_ms().to_le_bytes());
+    out.push(quarantine.overrides_lost.into());
+}
+
+pub(super) fn read_quarantine(reader: &mut ByteReader<'_>) -> Result<Quarantine, MalformedBytes> {
+    Ok(Quarantine {
+        since: SlotTime::from_ms(reader.u64()?),
+        until: SlotTime::from_ms(reader.u64()?),
+        overrides_lost: reader.u8()? != 0,
     })
 }
 
@@ -155,11 +175,7 @@ pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecE
     let _expires_at_ms = reader.u64()?;
     let mut decoded = DecodedState::default();
     if version == QUARANTINE_VERSION {
-        decoded.quarantine = Some(Quarantine {
-            since: SlotTime::from_ms(reader.u64()?),
-            until: SlotTime::from_ms(reader.u64()?),
-            overrides_lost: reader.u8()? != 0,
-        });
+        decoded.quarantine = Some(read_quarantine(&mut reader)?);
     } else {
         decoded = read_body(&mut reader)?;
         decoded.reservations = read_reservations(&mut reader)?;

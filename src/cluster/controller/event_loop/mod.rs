@@ -938,13 +938,14 @@ impl Controller {
                 );
                 self.engine
                     .quarantine()
-                    .end_older_than(window_ms, self.engine.now())?;
+                    .end_older_than(window_ms, self.engine.now())
+                    .await?;
             }
             NodeCommand::ResumeAfterLoss => {
                 tracing::warn!(
                     "operator resumed all quarantined slots from their surviving copies"
                 );
-                self.engine.quarantine().resume_after_loss()?;
+                self.engine.quarantine().resume_after_loss().await?;
             }
             NodeCommand::ConfirmClock => {
                 tracing::info!("an operator has confirmed the wall clock");
@@ -952,7 +953,7 @@ impl Controller {
             }
             NodeCommand::AcknowledgeLoss => {
                 tracing::info!("operator cleared the alert about lost overrides");
-                self.engine.quarantine().acknowledge_loss()?;
+                self.engine.quarantine().acknowledge_loss().await?;
             }
         }
         Ok(())

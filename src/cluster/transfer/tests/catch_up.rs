@@ -147,15 +147,17 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
 }
 
 #[tokio::test]
-async fn an_up_to_date_replica_still_receives_the_owners_quarantine() {
+async fn a_replica_needs_a_quarantined_slots_rows_only_if_it_missed_a_change() {
     let pair = ReplicaPair::new();
     let owner = &*pair.owner;
     owner.quarantine().begin(owner.now());
     let request = request_all(pair.epoch, |slot| Some(owner.table().position(slot)));
     let plan = SnapshotPlan::served(owner, &request, |_| true).unwrap();
+    assert_eq!(plan.outdated_count(), 0);
+
+    owner.quarantine().resume_after_loss().await.unwrap();
+    let plan = SnapshotPlan::served(owner, &request, |_| true).unwrap();
     assert_eq!(plan.outdated_count(), Slot::all().len());
-    // Nothing was granted, so each slot's only row is its quarantine marker.
-    assert_eq!(rows_of(owner).len(), Slot::all().len());
 }
 
 #[tokio::test]
