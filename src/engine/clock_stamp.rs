@@ -13,6 +13,16 @@ pub(super) const META_KEY: &str = "clock";
 /// Holds one byte, which is 1 while the cluster has other members.
 pub(super) const HAS_PEERS_KEY: &str = "has-peers";
 
+/// Holds one byte, which is 1 from a reboot until the clock is trusted again. Otherwise a second
+/// start would find no reboot, and trust the clock.
+pub(super) const UNCONFIRMED_KEY: &str = "clock-unconfirmed";
+
+pub(super) fn is_marked_unconfirmed(store: &dyn Store) -> Result<bool, StoreError> {
+    Ok(store
+        .meta(UNCONFIRMED_KEY)?
+        .is_some_and(|value| value == [1]))
+}
+
 pub(super) fn has_peers(store: &dyn Store) -> Result<bool, StoreError> {
     Ok(store.meta(HAS_PEERS_KEY)?.is_some_and(|value| value == [1]))
 }
@@ -23,7 +33,7 @@ pub(super) fn needs_confirmation(store: &dyn Store) -> Result<bool, StoreError> 
     let boot_id = super::clock::start_clocks().boot_id;
     let has_rebooted =
         read(store)?.is_some_and(|stamp| stamp.boot_id != boot_id || boot_id.is_empty());
-    Ok(has_rebooted && has_peers(store)?)
+    Ok((has_rebooted || is_marked_unconfirmed(store)?) && has_peers(store)?)
 }
 
 pub(super) fn encode(slot_time: SlotTime, clocks: &StartupClocks) -> Vec<u8> {
@@ -65,6 +75,21 @@ mod tests {
         };
         let first = stamp_after_start();
         assert!(stamp_after_start().mono > first.mono);
+    }
+
+    #[tokio::test]
+    async fn a_second_start_after_a_reboot_does_not_confirm_the_clock() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), NodeRole::Bootstrap);
+        engine.set_peer_count(2).unwrap();
+        let mut clocks = crate::engine::clock::start_clocks();
+        clocks.boot_id = "an earlier boot".to_owned();
+        let stamp = encode(engine.now(), &clocks);
+        engine.put_meta(META_KEY, &stamp).unwrap();
+        drop(engine);
+
+        let engine = open(dir.path(), NodeRole::Bootstrap);
+        assert!(needs_confirmation(&**engine.store()).unwrap());
     }
 
     #[tokio::test]

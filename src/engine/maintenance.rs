@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::checkpointer::Checkpointer;
 use super::key_budgets::BudgetUpdater;
 use super::state_store::Wakeup;
-use super::{Engine, clock};
+use super::{Engine, clock, clock_stamp};
 use crate::config::StorageConfig;
 use crate::runtime::Thread;
 use crate::storage::store::StoreOp;
@@ -61,6 +61,8 @@ async fn run(engine: &Engine, config: &StorageConfig) {
     let table = engine.table();
     let mut checkpointer = Checkpointer::new(states, config);
     let mut budgets = BudgetUpdater::new(config.min_free_space);
+    let marked = clock_stamp::is_marked_unconfirmed(&**states.store());
+    let mut is_clock_unconfirmed = marked.unwrap_or(true);
     for tick in 1u64.. {
         budgets.tick(engine, states.store().disk_usage());
         let eviction_requested = match states.maintenance().wait(TICK).await {
@@ -69,6 +71,11 @@ async fn run(engine: &Engine, config: &StorageConfig) {
             Wakeup::Stop => return,
         };
         engine.wall_clock().tick();
+        if is_clock_unconfirmed && engine.wall_clock().health().problem().is_none() {
+            is_clock_unconfirmed = false;
+            // The fail-stop latch logs any failure.
+            states.put_meta(clock_stamp::UNCONFIRMED_KEY, &[0]).ok();
+        }
         let sweep = eviction_requested || tick.is_multiple_of(TICKS_PER_SWEEP);
         if sweep {
             table.sweep(states.now());

@@ -170,6 +170,7 @@ impl Engine {
         let wall_clock = Arc::new(WallClockMonitor::new(options.max_clock_error));
         if is_clock_unconfirmed {
             wall_clock.await_peers();
+            states.put_meta(clock_stamp::UNCONFIRMED_KEY, &[1])?;
         }
         states
             .table()

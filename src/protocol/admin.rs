@@ -689,8 +689,8 @@ impl ClockHealth {
             ),
             Self::Stepped => Some(
                 "calendar quotas are unavailable, because the wall clock has stepped by more than \
-                 twice clock.max_error; correct the clock. If the new time is right, restart to \
-                 accept it, or in a cluster wait until most nodes agree with it",
+                 twice clock.max_error; correct the clock. If the new time is right, run \
+                 `ratelimitctl node confirm-clock`, or wait until most nodes agree with it",
             ),
             Self::Skewed => Some(
                 "calendar quotas are unavailable, because the wall clock differs from those of \

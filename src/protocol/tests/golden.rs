@@ -437,6 +437,10 @@ fn admin_request_encodings_are_stable() {
             AdminRequest::Node(NodeCommand::ResumeAfterLoss),
             "020000000508",
         ),
+        (
+            AdminRequest::Node(NodeCommand::ConfirmClock),
+            "020000000509",
+        ),
         (AdminRequest::Hot, "0100000009"),
         (
             AdminRequest::Init(InitStep::Create("a")),
