@@ -14,6 +14,7 @@ use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use crate::policy::{Limits, OnFailure};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::{Outage, WireError};
+use crate::runtime::simulation::{self, VerdictEvent};
 use crate::storage::store::StoreOp;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest};
 use crate::types::{ReservationId, SlotTime};
@@ -575,6 +576,13 @@ fn from_verdict(
     }
     let shadow_denied = check.policy.policy.shadow && !verdict.granted;
     let counted = verdict.granted && mode == CheckMode::Consume;
+    simulation::observe(&VerdictEvent {
+        state: check.query.id,
+        at,
+        cost: check.query.cost,
+        is_granted: verdict.granted,
+        is_counted: counted,
+    });
     let retry_after_ms = if shadow_denied {
         0
     } else {

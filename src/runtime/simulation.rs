@@ -79,6 +79,21 @@ pub(crate) struct LeaseEvent {
     pub(crate) change: LeaseChange,
 }
 
+/// A slot's owner has decided a check by the key's counts. The response may never be sent.
+#[cfg(feature = "server")]
+#[derive(Debug)]
+#[cfg_attr(
+    not(feature = "simulator"),
+    expect(dead_code, reason = "only the simulator reads the fields")
+)]
+pub(crate) struct VerdictEvent {
+    pub(crate) state: crate::types::StateId,
+    pub(crate) at: crate::types::SlotTime,
+    pub(crate) cost: u64,
+    pub(crate) is_granted: bool,
+    pub(crate) is_counted: bool,
+}
+
 #[cfg(feature = "server")]
 #[derive(Debug, Clone, Copy)]
 #[cfg_attr(

@@ -205,7 +205,8 @@ impl LimitCaller {
                 let policy = choose(&[BUCKET, QUOTA, CONCURRENT, CONCURRENT, MIXED, MIXED]);
                 self.random_work(policy, key, cost).await;
             }
-            65..90 => drop(self.check(choose(&[PLAN, PLAN, LOGIN]), key, 1).await),
+            65..70 => self.read_override(PLAN, key).await,
+            70..90 => drop(self.check(choose(&[PLAN, PLAN, LOGIN]), key, 1).await),
             90..93 => {
                 let value = Some(override_with(choose(&MORPHS))).filter(|_| random_bool(0.8));
                 self.set_override(MORPHING, key, value).await;
@@ -367,12 +368,7 @@ impl LimitCaller {
         key: &str,
         value: Option<KeyOverride>,
     ) {
-        let limit = value.as_ref().map(|value| match &value.limits {
-            OverrideLimits::Limits(limits) => {
-                limits.as_slice().first().map_or(0, |it| it.permits())
-            }
-            OverrideLimits::Tier(_) => PRO_LIMIT,
-        });
+        let limit = value.as_ref().map(limit_of);
         let expires_in = value.as_ref().and_then(|value| value.expires_in_ms);
         let change = self.history(policy, key).record_override(limit, expires_in);
         let result = match value {
@@ -382,6 +378,17 @@ impl LimitCaller {
         count_result("override", &result);
         if result.is_ok() {
             (self.history(policy, key)).record_override_acknowledged(change);
+        }
+    }
+
+    async fn read_override(&self, policy: LimitSpec, key: &str) {
+        let requested = now();
+        let result = self.client.get_override(policy.name, key).await;
+        count_result("read override", &result);
+        if let Ok(value) = result {
+            let faults = self.environment.history.borrow();
+            let history = self.history(policy, key);
+            history.check_read_override(requested, value.as_ref().map(limit_of), &faults);
         }
     }
 
@@ -415,6 +422,14 @@ impl LimitCaller {
     fn history(&self, policy: LimitSpec, key: &str) -> RefMut<'_, KeyHistory> {
         let history = self.environment.limit_history.borrow_mut();
         RefMut::map(history, |history| history.key(policy, key))
+    }
+}
+
+/// The limit by which the history identifies an override: 0 for a block.
+fn limit_of(value: &KeyOverride) -> u64 {
+    match &value.limits {
+        OverrideLimits::Limits(limits) => limits.as_slice().first().map_or(0, |it| it.permits()),
+        OverrideLimits::Tier(_) => PRO_LIMIT,
     }
 }
 

@@ -16,14 +16,16 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
 use super::disk::Disk;
-use super::invariants::{ConsensusChecker, History, LimitHistory, ReplicationChecker};
+use super::invariants::{
+    ConsensusChecker, DenialChecker, History, LimitHistory, ReplicationChecker,
+};
 use super::network::{MachineId, Network};
 use super::recorder;
 use super::time::{MIDNIGHT, Millis, now};
 use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use crate::engine::Engine;
 use crate::engine::slots::SlotSource;
-use crate::runtime::simulation::{self, Host, LeaseEvent};
+use crate::runtime::simulation::{self, Host, LeaseEvent, VerdictEvent};
 use crate::storage::memory::DiskAccess;
 use crate::types::MonoTime;
 
@@ -44,6 +46,7 @@ pub(super) struct Environment {
     pub(super) consensus: RefCell<ConsensusChecker>,
     pub(super) replication: RefCell<ReplicationChecker>,
     pub(super) history: RefCell<History>,
+    pub(super) denials: RefCell<DenialChecker>,
     pub(super) limit_history: RefCell<LimitHistory>,
     pub(super) breakpoint: RefCell<Breakpoint>,
     /// The points that any node has reached so far.
@@ -107,6 +110,7 @@ pub(super) struct Machine {
     nanos_per_milli: u64,
     /// What the wall clock would have shown at the start of the run, with the lowest error.
     wall_base: Cell<Millis>,
+    wall_offset_ms: Cell<i64>,
     /// Between 0 and twice [`MAX_CLOCK_ERROR`].
     wall_error: Cell<Millis>,
     /// The rate of the timers and of the lease clock, in percent of true time.
@@ -128,6 +132,7 @@ impl Machine {
             booted_at: Cell::new(now()),
             nanos_per_milli: 1_000_000 - MAX_DRIFT_PPM + random_range(0..=2 * MAX_DRIFT_PPM),
             wall_base: Cell::new(START_OF_RUN - MAX_CLOCK_ERROR),
+            wall_offset_ms: Cell::new(0),
             wall_error: Cell::new(MAX_CLOCK_ERROR),
             clock_speed: Cell::new(100),
             frozen: Cell::new((Freeze::Pause, 0)),
@@ -195,6 +200,12 @@ impl Machine {
         self.wall_base.set(self.wall_base.get() + span);
     }
 
+    /// Puts the wall clock ahead, or with a negative `offset_ms` behind, until this is called again.
+    /// That excuses no excess of a quota.
+    pub(super) fn set_wall_clock_offset(&self, offset_ms: i64) {
+        self.wall_offset_ms.set(offset_ms);
+    }
+
     fn reach(&self, point: String) {
         recorder::count(&point);
         if point == "send Prepare" {
@@ -226,7 +237,8 @@ impl Host for Machine {
     }
 
     fn wall_now_ms(&self) -> u64 {
-        self.wall_base.get() + self.wall_error.get() + now()
+        let wall_ms = self.wall_base.get() + self.wall_error.get() + now();
+        wall_ms.saturating_add_signed(self.wall_offset_ms.get())
     }
 
     fn boot_now_ms(&self) -> u64 {
@@ -258,6 +270,9 @@ impl Host for Machine {
     }
 
     fn observe(&self, event: &dyn Any) {
+        if let Some(event) = event.downcast_ref::<VerdictEvent>() {
+            return self.environment.denials.borrow_mut().observe(event);
+        }
         if !self.is_up() {
             return;
         }
@@ -284,6 +299,8 @@ impl Host for Machine {
             consensus.check_message(node, reply);
         } else if let Some(engine) = event.downcast_ref::<Arc<Engine>>() {
             self.environment.consensus.borrow_mut().on_recovered(engine);
+            let mut denials = self.environment.denials.borrow_mut();
+            denials.set_key_secret(&engine.info().key_secret);
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
             self.disk.borrow_mut().on_access(*access);
             self.reach(format!("disk {access:?}"));

@@ -101,6 +101,8 @@ pub(super) enum Fault {
     Inspection,
     /// A burst of checks fills a forwarding queue.
     FullQueue,
+    /// A machine reboots with its wall clock hours or weeks off, alone or in a blackout of all.
+    WrongClockReboot,
 }
 
 /// The optional clients of a run.
@@ -119,6 +121,7 @@ enum Repair {
     Continue(MachineId),
     Reconnect(Vec<(MachineId, MachineId)>),
     RestoreNetwork,
+    CorrectClock(MachineId),
     Resume(MachineId),
     RemoveLostNodes,
 }
@@ -365,6 +368,11 @@ impl Nemesis<'_> {
                 });
                 self.schedule(Repair::RestoreNetwork);
             }
+            Fault::WrongClockReboot => {
+                if !self.reboot_with_wrong_clock(victim) {
+                    return;
+                }
+            }
             Fault::WallClockStep => self.world.machine(victim).step_wall_clock(),
             Fault::DiskReplacement | Fault::RestoredDirectory => {
                 if !self.replace_disk(fault, victim) {
@@ -562,6 +570,27 @@ impl Nemesis<'_> {
         others.count() >= 3
     }
 
+    /// Returns `false` if another clock is still wrong: the guarantee is for one wrong clock.
+    fn reboot_with_wrong_clock(&mut self, victim: MachineId) -> bool {
+        const HOUR_MS: i64 = 3_600_000;
+        let mut pending = self.repairs.values().flatten();
+        if pending.any(|repair| matches!(repair, Repair::CorrectClock(_))) {
+            return false;
+        }
+        let is_blackout = random_bool(0.3);
+        for id in self.world.machines() {
+            if id == victim || is_blackout {
+                self.crash(id, Crash::PowerLoss);
+            }
+        }
+        let offset_ms = choose(&[2, 30 * 24, -2]) * HOUR_MS;
+        self.world.machine(victim).set_wall_clock_offset(offset_ms);
+        // Start it first, so that it recovers before any peer can object.
+        self.world.start_node(victim);
+        self.schedule(Repair::CorrectClock(victim));
+        true
+    }
+
     fn crash(&mut self, victim: MachineId, crash: Crash) {
         self.world.crash(victim, crash);
         self.schedule(Repair::Start(victim));
@@ -606,6 +635,8 @@ impl Nemesis<'_> {
                     self.world.network().set_cut(from, to, false);
                 }
             }
+            Repair::CorrectClock(id) if !machines.contains(&id) => {}
+            Repair::CorrectClock(id) => self.world.machine(id).set_wall_clock_offset(0),
             Repair::RestoreNetwork => self.world.network().set_quality(self.quality),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
             Repair::RemoveLostNodes => self.remove_lost_nodes(machines[0]),

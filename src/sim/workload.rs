@@ -15,7 +15,7 @@ use super::time::{Millis, SECOND, now, sleep};
 use super::world::World;
 use crate::client::Routing;
 use crate::policy::Durability;
-use crate::{Check, Client, Decision, Error, Limit, Source};
+use crate::{Check, Client, Decision, Error, Limit, Source, WireError};
 
 /// Rarely denies, so every grant reveals whether an earlier one was lost.
 const COUNTER: PolicySpec = policy("counter", 5000, 12 * SECOND, Durability::Process);
@@ -48,6 +48,8 @@ shadow = true
 
 /// The longest window of any policy.
 const MAX_WINDOW: Millis = COUNTER.window;
+
+const RESERVATION_TTL: Millis = 2 * SECOND;
 
 /// The number of keys per policy.
 const KEYS: u32 = 24;
@@ -206,7 +208,7 @@ impl Caller {
     async fn reserve(&self, policy: PolicySpec, key: &str, estimate: u64) {
         let requested = now();
         let call = self.client.reserve(policy.name, key, estimate);
-        let result = call.ttl(Duration::from_secs(2)).await;
+        let result = call.ttl(Duration::from_millis(RESERVATION_TTL)).await;
         let decision = result.as_ref().map(|reserved| &reserved.decision);
         let Some(id) = self.record(policy, key, estimate, requested, decision) else {
             return;
@@ -222,10 +224,16 @@ impl Caller {
             .history
             .borrow_mut()
             .record_refund(id, estimate - actual);
-        if actual == 0 {
-            count_result("cancel", &reservation.cancel().await);
+        let (request, result) = if actual == 0 {
+            ("cancel", reservation.cancel().await)
         } else {
-            count_result("settle", &reservation.settle(actual).await);
+            ("settle", reservation.settle(actual).await)
+        };
+        count_result(request, &result);
+        let refusal = result.as_ref().err().and_then(|it| it.error().refusal());
+        if refusal == Some(&WireError::UnknownReservation) {
+            let history = self.environment.history.borrow();
+            history.check_reservation_is_gone(id, RESERVATION_TTL);
         }
     }
 
@@ -296,6 +304,13 @@ impl Caller {
             Err(Error::Refused(error)) => format!("check: {}", variant_name(error)),
             Err(error) => format!("check: {}", variant_name(error)),
         });
+        if let Ok(denial) = result
+            && !denial.allowed
+            && policy.name != CHANGING.name
+        {
+            let mut denials = self.environment.denials.borrow_mut();
+            denials.check(policy, key, cost, requested, denial);
+        }
         let decision = result
             .ok()
             .filter(|it| it.allowed && it.source != Source::Degraded)?;

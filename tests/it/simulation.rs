@@ -151,6 +151,11 @@ fn the_permanent_loss_of_two_replicas_exceeds_no_limit() {
 }
 
 #[test]
+fn a_reboot_with_a_wrong_clock_expires_nothing_and_freezes_nothing() {
+    assert_passes("--nodes 3 --faults wrong-clock-reboot --limit-types true --seeds 3 --jobs 1");
+}
+
+#[test]
 fn a_full_queue_is_not_an_outage() {
     let workloads = "--limit-types false --leases false";
     assert_passes(&format!(

@@ -97,6 +97,16 @@ impl History {
         self.grants[grant.0].refund = Some((now(), permits));
     }
 
+    /// H2. Call this when the first settlement of a reservation finds it unknown.
+    pub(in crate::sim) fn check_reservation_is_gone(&self, grant: GrantId, ttl: Millis) {
+        let grant = &self.grants[grant.0];
+        let may_have_expired = now() + 1 >= grant.requested + ttl;
+        let was_slot_lost = self.last_slot_lost >= Some(grant.requested);
+        if !may_have_expired && !was_slot_lost && !self.may_be_lost(grant) {
+            violation("H2: an open reservation is found", describe(grant));
+        }
+    }
+
     pub(in crate::sim) fn record_lost_writes(
         &mut self,
         machine: MachineId,

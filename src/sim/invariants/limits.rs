@@ -253,6 +253,20 @@ impl KeyHistory {
         self.overrides[change].acknowledged = Some(now());
     }
 
+    /// H2. Checks the `limit` of an override that was read, or with `None` that there is none.
+    pub(in crate::sim) fn check_read_override(
+        &self,
+        requested: Millis,
+        limit: Option<u64>,
+        faults: &History,
+    ) {
+        for &guarantee in self.guarantees {
+            if let Guarantee::Overrides { default, .. } = guarantee {
+                self.check_override(requested, limit.unwrap_or(default), default, faults);
+            }
+        }
+    }
+
     fn check_denial(&mut self, requested: Millis, denial: &Decision, faults: &History) {
         for &guarantee in self.guarantees {
             match (guarantee, denial.source) {

@@ -1,6 +1,6 @@
 //! What must hold in every run.
 //!
-//! [`history`] and [`limits`] check the responses that clients received. [`consensus`] and
+//! [`history`], [`denials`] and [`limits`] check the responses that clients received. [`consensus`] and
 //! [`replication`] check the messages, disks and tables of the nodes:
 //!
 //! - **I1** Acknowledged, unrefunded grants are at most the limit in every window of real time.
@@ -12,6 +12,9 @@
 //! - **I5** A replica that has applied a slot's latest commit counts every acknowledged, unrefunded
 //!   grant in the window.
 //! - **I6** Between two acknowledged grants, the slot clock advances by at most the real time.
+//! - **H1** A key is denied only if its grants fill its limit, counting those in doubt as used.
+//! - **H2** An open reservation is never reported as unknown. Reading an override gives what L4
+//!   allows, so a stored one is never reported as missing.
 //! - **L1** In any interval, a token bucket grants at most its burst and what refills meanwhile.
 //! - **L2** A calendar quota grants at most its limit in each period of real time.
 //! - **L3** No more clients than a concurrency limit allows rely on a permit at once. A client does
@@ -39,11 +42,13 @@
 //! A failed assertion in the node is a violation too.
 
 mod consensus;
+mod denials;
 mod history;
 mod limits;
 mod replication;
 
 pub(super) use self::consensus::ConsensusChecker;
+pub(super) use self::denials::DenialChecker;
 pub(super) use self::history::{GrantId, GrantRecord, History, PolicySpec};
 pub(super) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
 pub(super) use self::replication::ReplicationChecker;

@@ -1,0 +1,92 @@
+//! Checks that only a key that is over its limit is denied (H1).
+//!
+//! A client cannot know how often its retries were counted, so the owners report every permit that
+//! they count. All of those are taken as used, even if no quorum has stored them.
+
+use std::collections::BTreeMap;
+
+use super::PolicySpec;
+use crate::routing::KeyHasher;
+use crate::runtime::simulation::VerdictEvent;
+use crate::sim::recorder::violation;
+use crate::sim::time::{Millis, SECOND, now};
+use crate::types::{SlotTime, StateId};
+use crate::{Decision, Source};
+
+/// How old a cached denial can be: a second in the cache, after up to five on its way.
+const MAX_CACHED_AGE: Millis = 6 * SECOND;
+
+/// What all owners have decided, by key.
+#[derive(Debug, Default)]
+pub(in crate::sim) struct DenialChecker {
+    hasher: Option<KeyHasher>,
+    keys: BTreeMap<StateId, Verdicts>,
+}
+
+#[derive(Debug, Default)]
+struct Verdicts {
+    /// The slot time and cost of every grant.
+    counted: Vec<(SlotTime, u64)>,
+    denials: Vec<Denial>,
+}
+
+#[derive(Debug)]
+struct Denial {
+    decided: Millis,
+    slot_time: SlotTime,
+    /// The length of [`Verdicts::counted`] at the time.
+    earlier_grants: usize,
+}
+
+impl DenialChecker {
+    pub(in crate::sim) fn set_key_secret(&mut self, secret: &[u8; 16]) {
+        self.hasher = Some(KeyHasher::new(secret));
+    }
+
+    pub(in crate::sim) fn observe(&mut self, event: &VerdictEvent) {
+        let verdicts = self.keys.entry(event.state).or_default();
+        if event.is_counted {
+            verdicts.counted.push((event.at, event.cost));
+        } else if !event.is_granted {
+            verdicts.denials.push(Denial {
+                decided: now(),
+                slot_time: event.at,
+                earlier_grants: verdicts.counted.len(),
+            });
+        }
+    }
+
+    /// Checks a denial that a client has just received, of a policy whose limit never changes.
+    pub(in crate::sim) fn check(
+        &mut self,
+        policy: PolicySpec,
+        key: &str,
+        cost: u64,
+        requested: Millis,
+        denial: &Decision,
+    ) {
+        let hasher = self.hasher.as_ref().expect("a node has started");
+        let state = hasher.key(key).state_id(hasher.policy(policy.name));
+        let verdicts = self.keys.entry(state).or_default();
+        let earliest = match denial.source {
+            Source::Cached => requested.saturating_sub(MAX_CACHED_AGE),
+            _ => requested,
+        };
+        let was_over_limit = |denial: &Denial| {
+            // A grant counts until its whole bucket has left the window.
+            let counts_for = policy.window + policy.window / 50;
+            let grants = verdicts.counted[..denial.earlier_grants].iter();
+            let live = grants.filter(|(at, _)| at.plus_ms(counts_for) >= denial.slot_time);
+            let used: u64 = live.map(|(_, cost)| cost).sum();
+            used + cost > policy.limit
+        };
+        let mut recent = verdicts.denials.iter().filter(|it| it.decided >= earliest);
+        if !recent.any(was_over_limit) {
+            let details = format!(
+                "{cost} of {}/{key} at {requested} ms: {denial:?}",
+                policy.name
+            );
+            violation("H1: a key within its limit is not denied", details);
+        }
+    }
+}
