@@ -63,9 +63,7 @@ async fn check_until_full(client: &Client) -> Vec<String> {
 async fn a_full_disk_stops_grants_and_loses_no_count() {
     let Some(disk) = Disk::mount(48) else { return };
     let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
-    sandbox.write_settings(&format!(
-        "{NO_WATERMARK}checkpoint_interval = \"1s\"\n[log]\nformat = \"json\"\n"
-    ));
+    sandbox.write_settings(&format!("{NO_WATERMARK}[log]\nformat = \"json\"\n"));
     let mut node = sandbox.start();
     let api_client = client(&sandbox, &node).await;
     disk.fill(256 * 1024);

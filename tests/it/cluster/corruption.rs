@@ -41,9 +41,18 @@ async fn cluster_with_corrupt_rows(victim: usize, percent: u64) -> Cluster {
     let keys = stream::iter(keys());
     keys.for_each_concurrent(CONCURRENCY, block).await;
 
-    // A start moves the rows from the WAL to an SST file.
-    cluster.node_mut(victim).stop();
-    cluster.restart(victim);
+    // A start moves the rows from the WAL to an SST file. The other nodes must not go on meanwhile,
+    // or the victim would catch up, and so replace that file's rows.
+    cluster.wait_in_sync().await;
+    for node in 0..3 {
+        cluster.node(node).signal("STOP");
+    }
+    for node in 0..3 {
+        cluster.kill(node);
+    }
+    for offset in 0..3 {
+        cluster.restart((victim + offset) % 3);
+    }
     cluster.wait_balanced().await;
     cluster.wait_in_sync().await;
 

@@ -19,14 +19,15 @@ use super::relay::{Cut, Relay};
 use super::{HANG_TIMEOUT, connected, free_address};
 
 /// Settings that let new keys fill a disk.
-pub(crate) const NO_WATERMARK: &str = "[storage]\nmin_free_space = \"0B\"\n";
+pub(crate) const NO_WATERMARK: &str =
+    "[storage]\ncheckpoint_interval = \"1s\"\nmin_free_space = \"0B\"\n";
 
 /// Settings for all nodes. The checkpoint interval is short so that short tests exercise it.
+const STORAGE: &str = "[storage]\ncheckpoint_interval = \"1s\"\n";
+
 const SETTINGS: &str = "\
 [server]
 drain_timeout = \"20s\"
-[storage]
-checkpoint_interval = \"1s\"
 [log]
 format = \"json\"
 ";
@@ -126,14 +127,18 @@ impl Cluster {
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
         let level = std::env::var("RATELIMIT_TEST_LOG_LEVEL");
         let level = level.map_or_else(|_| String::new(), |level| format!("level = \"{level}\"\n"));
-        let http = if settings.contains("[http]") {
-            ""
-        } else {
-            HTTP
+        let unless_set = |table, default| {
+            if settings.contains(table) {
+                ""
+            } else {
+                default
+            }
         };
+        let http = unless_set("[http]", HTTP);
+        let storage = unless_set("[storage]", STORAGE);
         std::fs::write(
             dir.path().join("node.toml"),
-            format!("{SETTINGS}{level}{settings}{http}"),
+            format!("{SETTINGS}{level}{settings}{http}{storage}"),
         )
         .unwrap();
         let authority = CertificateAuthority::create("test").unwrap();

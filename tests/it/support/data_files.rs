@@ -2,18 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
-/// The SST file that holds the rows.
+/// How an SST file's properties name the column family of the rows: the end of the key
+/// `rocksdb.column.family.name`, followed by its value.
+const STATE_FAMILY: &[u8] = b"namestate";
+
+/// The largest SST file that holds rows. It does not open the database, so the node may be running.
 pub(crate) fn rows_file(data: &Path) -> PathBuf {
-    let path = data.join("db");
-    let mut options = rocksdb::Options::default();
-    // Match the node's setting. Without it, RocksDB crashes on WALs that the manifest tracks.
-    options.set_track_and_verify_wals_in_manifest(true);
-    let families = rocksdb::DB::list_cf(&options, &path).unwrap();
-    let db = rocksdb::DB::open_cf_for_read_only(&options, &path, &families, false).unwrap();
-    let files = db.live_files().unwrap();
-    let rows = files
-        .iter()
-        .filter(|file| file.column_family_name == "state");
-    let file = rows.max_by_key(|file| file.size).unwrap();
-    path.join(file.name.trim_start_matches('/'))
+    let entries = std::fs::read_dir(data.join("db")).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path());
+    let tables = paths.filter(|path| path.extension().is_some_and(|it| it == "sst"));
+    let with_size = tables.filter_map(|path| {
+        let bytes = std::fs::read(&path).ok()?;
+        let mut windows = bytes.windows(STATE_FAMILY.len());
+        windows
+            .any(|it| it == STATE_FAMILY)
+            .then_some((bytes.len(), path))
+    });
+    with_size.max().unwrap().1
 }
