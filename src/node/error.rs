@@ -54,7 +54,7 @@ pub enum StartError {
     Join(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The node would create a cluster, or belong to another one than that in its configuration.
     #[error(
-        "[cluster] id is {expected:032x}, but this node would belong to another cluster; correct \
+        "[cluster] id is {expected:032x}, but this node would create or join another; check \
          data_dir and --join, or remove the id to create a new cluster"
     )]
     WrongCluster {

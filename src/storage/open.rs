@@ -66,7 +66,9 @@ pub(crate) enum OpenError {
     Damaged { path: PathBuf, source: BoxError },
     #[error("meta value `{name}` in {path} is missing or damaged; {REINITIALIZE_HINT}")]
     MetaUnreadable { path: PathBuf, name: String },
-    #[error("{path} has no room for more old data; check the disk, and delete what is in there")]
+    #[error(
+        "{path} holds too many old data directories; check the disk for faults, delete them, and restart"
+    )]
     TooManySetAside { path: PathBuf },
     #[error("cannot open data directory {path}")]
     Io { path: PathBuf, source: BoxError },

@@ -75,7 +75,8 @@ impl Replacement {
         self.set_obstacle(cause.map(|cause| {
             format!(
                 "waiting to replace node {old}, which had this address: {cause}; start the nodes \
-                 that are down, or give up its data with `ratelimitctl node remove {old}`"
+                 that are down. If they are gone for good, `ratelimitctl node remove {old}` goes on \
+                 without them, and may lose counts"
             )
         }));
         None

@@ -22,9 +22,10 @@ use super::{HANG_TIMEOUT, connected, free_address};
 pub(crate) const NO_WATERMARK: &str =
     "[storage]\ncheckpoint_interval = \"1s\"\nmin_free_space = \"0B\"\n";
 
-/// Settings for all nodes. The checkpoint interval is short so that short tests exercise it.
+/// The checkpoint interval is short so that short tests exercise it.
 const STORAGE: &str = "[storage]\ncheckpoint_interval = \"1s\"\n";
 
+/// Settings for all nodes.
 const SETTINGS: &str = "\
 [server]
 drain_timeout = \"20s\"

@@ -54,7 +54,7 @@ enum ClusterCommand {
     ///
     /// If the cluster already exists, it changes nothing and exits with 0.
     Init(InitArgs),
-    /// Show the cluster's health; exits with 1 if keys are unavailable, or unless it can tolerate losing a node
+    /// Show the cluster's health; exits with 0 if all keys are available and it can lose a node
     ///
     /// Queries every node. The first line says how the cluster is, and what to do next.
     ///
@@ -87,7 +87,8 @@ enum ClusterCommand {
     /// Clear the alert about slots that lost their stored overrides
     ///
     /// A slot that loses data may lose overrides and blocks of its keys. Restore them with
-    /// `override import` first. Without --resume, this only clears the alert.
+    /// `override import` first. Without --resume, this only clears the alert. Stored `unlimited`
+    /// overrides then apply again.
     ///
     /// Exits with 1 if any node could not be reached.
     AcknowledgeLoss {

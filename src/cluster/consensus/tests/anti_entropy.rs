@@ -74,6 +74,10 @@ fn an_empty_digest_is_answered_with_all_records() {
             message: ConsensusMessage::Chosen { records },
             ..
         },
+        ConsensusEffect::Send {
+            message: ConsensusMessage::DigestAnswered,
+            ..
+        },
     ] = effects.as_slice()
     else {
         panic!("expected records, got {effects:?}");
