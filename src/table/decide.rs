@@ -678,11 +678,20 @@ impl<'a> LockedKey<'a> {
             self.stripe.count_decision(false);
             return Err(CheckOutcome::CostAboveLimit(error));
         }
-        if found.is_none() {
-            let admitted = self.query.budget.admit(self.query.policy.max_keys);
-            admitted.map_err(CheckOutcome::NewKeyRefused)?;
+        if let Some(index) = found {
+            self.adopt(index, effective);
+            return Ok(index);
         }
-        Ok(self.adopt_or_insert(found, effective)?)
+        // Capacity first: a check that finds the table full is repeated, and must be admitted once.
+        if !self
+            .evictor
+            .ensure_capacity(&mut self.stripe, self.query.id)
+        {
+            return Err(CheckOutcome::Full);
+        }
+        let admitted = self.query.budget.admit(self.query.policy.max_keys);
+        admitted.map_err(CheckOutcome::NewKeyRefused)?;
+        Ok(self.insert(effective))
     }
 
     /// Fails with the outcome of a key that is unlimited or blocked.

@@ -30,17 +30,28 @@ fn recovered_into(
     try_recover_into(capacity, engine, threads).unwrap()
 }
 
+/// Returns `None` if a read fails.
+fn try_recover_table(
+    capacity: TableCapacity,
+    engine: &Engine,
+    threads: usize,
+) -> Option<(Table, RecoveryReport)> {
+    let table = Table::new(capacity, 1, NodeId(1), Arc::default());
+    Slot::all().for_each(|slot| table.load_without_manifest(slot));
+    let mut loader = TableLoader::new(&table, &**engine.store(), SlotTime::ZERO);
+    loader.threads = threads;
+    let report = recover(&**engine.store(), &mut loader).ok()?;
+    drop(loader);
+    Some((table, report))
+}
+
 /// Like [`recovered_into`], but returns `None` if a read fails.
 fn try_recover_into(
     capacity: TableCapacity,
     engine: &Engine,
     threads: usize,
 ) -> Option<(RecoveryReport, BTreeMap<StateId, Vec<u8>>)> {
-    let table = Table::new(capacity, 1, NodeId(1), Arc::default());
-    Slot::all().for_each(|slot| table.load_without_manifest(slot));
-    let mut loader = TableLoader::new(&table, &**engine.store(), SlotTime::ZERO);
-    loader.threads = threads;
-    let report = recover(&**engine.store(), &mut loader).ok()?;
+    let (table, report) = try_recover_table(capacity, engine, threads)?;
     let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
     let (stored, mut rows) = (engine.slots().stored_rows(), Vec::new());
     while table.export_fuzzy(&mut snapshot, stored, &mut rows).ok()? {}
@@ -101,7 +112,7 @@ async fn a_commit_on_top_of_a_corrupt_row_quarantines_no_other_key() {
         max_keys: 0,
         ..engine.table().capacity()
     };
-    let (report, _) = recovered_into(capacity, &engine, 1);
+    let (_, report) = try_recover_table(capacity, &engine, 1).unwrap();
     assert_eq!(report.records, 1);
     assert_eq!((report.lost_commits, report.bad_rows), (None, vec![id]));
 }

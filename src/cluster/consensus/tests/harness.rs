@@ -257,8 +257,11 @@ impl World {
                 let mut installs = Vec::new();
                 let mut lost = Vec::new();
                 for install in slots {
-                    let fetched = matches!(install.source, SlotSource::Rows(_))
-                        .then(|| self.node_mut(id).staged.remove(&install.slot).unwrap());
+                    let fetched = matches!(
+                        install.source,
+                        SlotSource::Rows(_) | SlotSource::LostExcept(_)
+                    )
+                    .then(|| self.node_mut(id).staged.remove(&install.slot).unwrap());
                     lost.extend(
                         matches!(install.source, SlotSource::Lost | SlotSource::LostExcept(_))
                             .then_some((install.slot, epoch)),

@@ -25,6 +25,7 @@ fn an_owner_serves_only_after_a_quorum_has_accepted() {
         "one node is not a quorum"
     );
     world.connect_all();
+    world.run();
     world.now = world.now.plus(Duration::from_secs(1));
     world.event(1, ConsensusEvent::Tick);
     while world.node(1).serves().is_empty() {
@@ -318,7 +319,7 @@ fn the_newest_data_is_served_after_a_power_loss_on_all_replicas() {
 }
 
 #[test]
-fn slots_start_empty_only_after_all_replicas_have_replied() {
+fn lost_slots_restart_only_after_all_replicas_have_replied() {
     let mut world = settled_cluster(3);
     world.damage(1);
     world.damage(2);
@@ -338,7 +339,7 @@ fn slots_start_empty_only_after_all_replicas_have_replied() {
 }
 
 #[test]
-fn slots_start_empty_once_the_missing_replica_is_removed() {
+fn lost_slots_restart_once_the_missing_replica_is_removed() {
     let mut world = settled_cluster(3);
     world.damage(1);
     world.damage(2);

@@ -451,7 +451,7 @@ impl Controller {
         }
         let consensus = self.driver.consensus();
         if let Some(old) = self.replacement.update(&self.members, consensus, now) {
-            tracing::info!(replaced = %old, "replaced the node that had this address");
+            tracing::info!(predecessor = %old, "replaced the node that had this address");
             self.members.retire(old);
             self.on_roster_changed().await;
             self.members.broadcast_entry(old, &mut self.network);
