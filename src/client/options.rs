@@ -29,8 +29,10 @@ pub enum OnUnavailable {
 impl OnUnavailable {
     /// Replaces `error` with a degraded decision, if this fallback applies to it.
     pub(super) fn apply(self, error: Error) -> Result<Decision, Error> {
+        // An end user can provoke overload with a burst, so it must not switch off a limit.
+        let is_overload = matches!(error.refusal(), Some(crate::WireError::Overloaded { .. }));
         match self {
-            Self::Allow if error.is_unavailable() && !error.is_outage() => {
+            Self::Allow if error.is_unavailable() && !error.is_outage() && !is_overload => {
                 Ok(Decision::new(true, 0, 0, Source::Degraded))
             }
             Self::Deny if error.is_unavailable() => Ok(Decision {
@@ -110,8 +112,9 @@ mod tests {
             Error::Overloaded,
             Error::ConnectionLost,
             Error::Refused(WireError::Unavailable),
-            Error::Refused(WireError::Overloaded { retry_ms: 5 }),
         ];
+        let overloaded = Error::Refused(WireError::Overloaded { retry_ms: 5 });
+        assert!(OnUnavailable::Allow.apply(overloaded).is_err());
         for (fallback, allowed) in [
             (OnUnavailable::Error, None),
             (OnUnavailable::Allow, Some(true)),

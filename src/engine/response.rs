@@ -104,7 +104,7 @@ impl CommitStatus {
     }
 }
 
-/// The error for a request that has changed nothing, and whose answer could not be confirmed.
+/// The error for a command that has changed nothing, and whose answer could not be confirmed.
 fn unconfirmed(error: WireError) -> WireError {
     match error {
         WireError::ResponseLost => WireError::Unavailable,
@@ -168,7 +168,10 @@ impl PendingDecision {
             return false;
         }
         if let Some(error) = status.error() {
-            self.replace_grant(error, barrier.fails_open, tracker);
+            // A commit that is merely slow, as in a burst, must not turn a denial into a grant.
+            let is_slow_denial = status == CommitStatus::Pending
+                && self.decision.as_ref().is_ok_and(|it| !it.allowed);
+            self.replace_grant(error, barrier.fails_open && !is_slow_denial, tracker);
         }
         self.barrier = None;
         true
@@ -189,10 +192,9 @@ impl PendingDecision {
                 granted_at_ms: None,
                 ..grant
             })
-        } else if grant.allowed && grant.source != WireSource::Unlimited {
-            Err(error)
         } else {
-            Err(unconfirmed(error))
+            // Also for a denial. `Unavailable` would make a caller such as Envoy fail open.
+            Err(error)
         };
     }
 }

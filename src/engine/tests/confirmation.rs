@@ -64,7 +64,12 @@ async fn an_isolated_owner_denies_nothing_because_of_its_unacknowledged_grants()
             .owner
             .check_single(&CheckRequest::named("api", "key", 1), mode);
         pair.owner.committer().commit_all().await.unwrap();
-        assert_eq!(pending.release(&*pair.owner), Err(WireError::Unavailable));
+        let mut on_failure_allow = pending.clone();
+        on_failure_allow.barrier.as_mut().unwrap().fails_open = true;
+        for pending in [pending, on_failure_allow] {
+            let error = pending.release(&*pair.owner).unwrap_err();
+            assert!(error.is_outage() && !error.may_fail_open(), "{error}");
+        }
     }
 }
 
