@@ -20,6 +20,7 @@ use crate::policy::PolicySet;
 use crate::protocol::peer::PeerRejection;
 use crate::runtime::Mutation;
 use crate::storage::store::StoreError;
+use crate::telemetry::LogThrottle;
 use crate::transport::tls::Credentials;
 use crate::transport::{CertError, certs, error_chain};
 use crate::types::{BootCounter, NodeId, Slot};
@@ -146,10 +147,18 @@ pub(crate) async fn join_cluster(
 pub(crate) async fn is_cluster_replicated(
     options: &ClusterOptions<'_>,
 ) -> Result<bool, ClusterStartError> {
+    let mut log = LogThrottle::default();
     loop {
         let joined = wait_for_seed(options, NodeId(rand::random())).await?;
         if let Some(is_replicated) = joined.is_replicated {
             return Ok(is_replicated);
+        }
+        let now = Duration::from_nanos(clock::mono_now().as_ns());
+        if log.check(now).is_some() {
+            tracing::warn!(
+                "the data directory stays in place while some slots have no reachable quorum \
+                 without it; start the nodes that are down"
+            );
         }
         tokio::time::sleep(SEED_RETRY_DELAY).await;
     }

@@ -72,6 +72,23 @@ async fn a_damaged_directory_is_set_aside_and_rebuilt_from_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
+    let mut cluster = counted_cluster().await;
+    cluster.kill(1);
+    cluster.kill(2);
+    // A restart makes node 0 forget its connections at once.
+    cluster.kill(0);
+    cluster.restart(0);
+    let data = cluster.data(2);
+    damage(&data, "MANIFEST");
+    cluster.spawn(2);
+    let waits = cluster.node(2).log().wait_for("no reachable quorum");
+    assert!(waits.is_some() && !data.join("set-aside").exists());
+    cluster.restart(1);
+    assert_replaced(&cluster, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
     let mut cluster = counted_cluster().await;
     let data = cluster.data(2);

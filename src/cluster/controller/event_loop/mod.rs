@@ -275,6 +275,23 @@ impl Controller {
         others.filter(|node| replicas.contains(node)).collect()
     }
 
+    /// Whether a node that is not connected may set its data directory aside. `None` tells it to
+    /// wait, because some slot has no reachable quorum without it.
+    fn can_spare_a_node(&self) -> Option<bool> {
+        if !self.is_replicated()? {
+            return Some(false);
+        }
+        let local = self.members.local_node();
+        let is_up = |node: &&NodeId| **node == local || self.members.is_connected(**node);
+        let has_quorum = |slot| {
+            self.consensus().chosen(slot).is_some_and(|config| {
+                let replicas = config.replicas.as_slice().iter();
+                replicas.filter(is_up).count() >= config.replicas.quorum()
+            })
+        };
+        Slot::all().all(has_quorum).then_some(true)
+    }
+
     /// Whether every slot has several replicas, or `None` if some configuration is unknown.
     fn is_replicated(&self) -> Option<bool> {
         Slot::all().try_fold(true, |so_far, slot| {
@@ -288,7 +305,7 @@ impl Controller {
     /// Runs until the node stops or steps down. Signals `started` once consensus has started.
     pub(super) async fn run(mut self, seeds: Vec<Address>, started: oneshot::Sender<()>) {
         self.network.require_checks_by(self.fellow_replicas());
-        self.network.set_replicated(self.is_replicated());
+        self.network.set_replicated(self.can_spare_a_node());
         self.network.set_seeds(seeds);
         self.publish_local_entry().await;
         self.step_consensus(ConsensusEvent::Start).await;
@@ -383,7 +400,7 @@ impl Controller {
                 self.broadcast(&PeerFrame::DiskHeadroom(space.headroom_bytes()));
             }
             self.log_lost_slots();
-            self.network.set_replicated(self.is_replicated());
+            self.network.set_replicated(self.can_spare_a_node());
             self.replace_predecessor(now).await;
         }
     }
