@@ -313,15 +313,17 @@ async fn wal_replay_does_not_restore_part_of_a_quarantined_key() {
 /// A pair whose copies of all slots are quarantined for ten minutes, and have lost overrides.
 fn quarantined_pair() -> ReplicaPair {
     let pair = ReplicaPair::new();
-    for engine in [&pair.owner, &pair.replica] {
-        let rows = Slot::all().filter_map(|slot| {
-            engine
-                .table()
-                .quarantine_slot(slot, 600_000, SlotTime::ZERO);
-            engine.table().mark_overrides_lost(slot)
-        });
-        let rows: Vec<_> = rows.collect();
-        engine.store().put_states(&rows).unwrap();
+    let rows = Slot::all().filter_map(|slot| {
+        let table = pair.owner.table();
+        table.quarantine_slot(slot, 600_000, SlotTime::ZERO);
+        table.mark_overrides_lost(slot)
+    });
+    let rows: Vec<_> = rows.collect();
+    pair.owner.store().put_states(&rows).unwrap();
+    pair.replica.store().put_states(&rows).unwrap();
+    for (id, row) in &rows {
+        let table = pair.replica.table();
+        table.load_row(*id, row, SlotTime::ZERO).unwrap();
     }
     pair
 }

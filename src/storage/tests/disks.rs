@@ -131,9 +131,11 @@ fn a_failed_wal_sync_at_start_up_makes_the_next_start_assume_a_power_loss() {
 #[test]
 fn a_start_needs_no_space_to_flush_the_wal_and_detects_its_later_truncation() {
     const MEGABYTE: usize = 1 << 20;
-    let Some(disk) = Tmpfs::mount("56m") else {
+    let Some(disk) = Tmpfs::mount("400m") else {
         return;
     };
+    // The WAL may take an eighth of the disk, so the disk is large, but only 56 MB of it are free.
+    fs::write(disk.path().join("filler"), vec![0; 344 * MEGABYTE]).unwrap();
     let path = disk.path().join("data");
     let append = |store: &RocksStore, seq| {
         let record = padded_commit(seq, MEGABYTE);
@@ -161,7 +163,7 @@ fn a_start_needs_no_space_to_flush_the_wal_and_detects_its_later_truncation() {
         append(&store, recovery.next_commit);
     }
     // Salvaging a damaged WAL flushes it, which does need space.
-    disk.remount("size=200m");
+    disk.remount("size=544m");
     edit(&first_wal, |bytes| bytes.truncate(bytes.len() / 2));
     let store = open(&path, false).unwrap();
     let mut loaded = Loaded::default();
