@@ -111,6 +111,9 @@ impl Rebalancer {
             };
             if proposer.is_busy(slot)
                 || active_sources.contains(&hand_off.owner)
+                // The owner's promise would queue behind its long reply to the first digest, and
+                // the slots would stay frozen meanwhile.
+                || !cx.synced_peers().contains(&hand_off.owner)
                 || failure_detector.is_unresponsive(hand_off.owner)
                 || !owner_role.may_propose(cx.now(), slot)
             {

@@ -363,7 +363,13 @@ impl CheckedNode {
                 self.now = self.now.plus(Duration::from_millis(100 * ticks));
                 self.step(ConsensusEvent::Tick);
             }
-            Action::Connected(n) => self.step(ConsensusEvent::Connected { peer: node(n) }),
+            Action::Connected(n) => {
+                self.step(ConsensusEvent::Connected { peer: node(n) });
+                self.step(ConsensusEvent::Received {
+                    from: node(n),
+                    message: ConsensusMessage::DigestAnswered,
+                });
+            }
             Action::Disconnected(n) => self.step(ConsensusEvent::Disconnected { peer: node(n) }),
             Action::SingleTarget(n) => self.step(ConsensusEvent::TargetsChanged {
                 targets: vec![Replicas::single(node(n)); usize::from(SLOT_COUNT)],

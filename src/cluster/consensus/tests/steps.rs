@@ -332,6 +332,14 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
     let reachable = vec![owner, me];
     step(1, ConsensusEvent::Connected { peer: owner });
+    let message = ConsensusMessage::DigestAnswered;
+    step(
+        1,
+        ConsensusEvent::Received {
+            from: owner,
+            message,
+        },
+    );
     let effects = step(2, ConsensusEvent::TargetsChanged { targets, reachable });
     let effects = step(3, caught_up(&effects));
     let Some(ConsensusEffect::Install { task, slots, .. }) = effects.first() else {
