@@ -179,7 +179,7 @@ impl ExtendedState {
         if verdict.granted {
             self.record_bursts(limits);
             self.count(cost, context, |counter, cost, context| {
-                counter.count(cost, context)
+                counter.count(cost, context);
             });
             let counter = self.counters[index].get();
             verdict.remaining -= counter.demand(cost);
@@ -234,7 +234,7 @@ impl ExtendedState {
             self.record_bursts(limits);
         }
         self.count(cost, context, |counter, cost, context| {
-            counter.count_overrun(cost, context)
+            counter.count_overrun(cost, context);
         });
     }
 

@@ -429,15 +429,7 @@ impl Nemesis<'_> {
                 });
             }
             Fault::FullQueue => burst::start(self.world, self.faults == [Fault::FullQueue]),
-            Fault::Inspection => self.world.admin(victim, async |admin| {
-                admin.status().await?;
-                admin.ring().await?;
-                admin.hot_keys().await?;
-                admin.activity(u16::MAX).await?;
-                admin.policies().await?;
-                admin.slot(admin.owner("key-0").await?.slot).await?;
-                admin.inspect("counter", "key-0").await.map(drop)
-            }),
+            Fault::Inspection => self.inspect(victim),
         }
         recorder::count(&format!("fault: {fault:?}"));
     }
@@ -568,6 +560,18 @@ impl Nemesis<'_> {
         let members = self.world.machines().into_iter();
         let others = members.filter(|&id| id != victim && self.world.node_id(id).is_some());
         others.count() >= 3
+    }
+
+    fn inspect(&self, victim: MachineId) {
+        self.world.admin(victim, async |admin| {
+            admin.status().await?;
+            admin.ring().await?;
+            admin.hot_keys().await?;
+            admin.activity(u16::MAX).await?;
+            admin.policies().await?;
+            admin.slot(admin.owner("key-0").await?.slot).await?;
+            admin.inspect("counter", "key-0").await.map(drop)
+        });
     }
 
     /// Returns `false` if another clock is still wrong: the guarantee is for one wrong clock.

@@ -32,7 +32,7 @@ async fn send_new_keys(client: &Client, policy: &str, batch: usize, cause: KeyRe
         match result {
             Ok(decision) if decision.allowed && !decision.is_degraded() => granted += 1,
             Err(Error::Refused(error)) if error == WireError::NewKeyRefused { cause } => {}
-            other => panic!("{other:?}"),
+            other => unreachable!("{other:?}"),
         }
     }
     granted

@@ -113,6 +113,7 @@ impl Lifecycle {
 }
 
 /// The state of the controller's thread.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Controller {
     engine: Arc<Engine>,
     replicator: Arc<Replicator>,
