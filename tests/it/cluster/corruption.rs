@@ -25,8 +25,9 @@ fn keys() -> impl Iterator<Item = String> {
     (0..KEYS).map(|n| format!("key-{n}"))
 }
 
-/// Blocks every key, and then changes one byte of a running node's rows, `percent` into their file.
-async fn cluster_with_corrupt_rows(victim: usize, percent: u64) -> Cluster {
+/// Blocks every key, and then changes one byte of a running node's rows, at `offset` in their file.
+/// The rows take up its first 60 kB or more.
+async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
     let mut cluster = Cluster::start_with(3, 3, POLICIES, SETTINGS).await;
     cluster.wait_in_sync().await;
     let admin = &cluster.client_as_admin().await;
@@ -58,7 +59,6 @@ async fn cluster_with_corrupt_rows(victim: usize, percent: u64) -> Cluster {
 
     let path = rows_file(&cluster.data(victim));
     let file = File::options().read(true).write(true).open(path).unwrap();
-    let offset = file.metadata().unwrap().len() * percent / 100;
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset).unwrap();
     file.write_all_at(&[!byte[0]], offset).unwrap();
@@ -92,7 +92,7 @@ async fn assert_heals(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_changed_byte_in_the_rows_of_a_running_node_unblocks_no_key() {
-    let mut cluster = cluster_with_corrupt_rows(2, 25).await;
+    let mut cluster = cluster_with_corrupt_rows(2, 10_000).await;
     assert_all_blocked(&cluster, "after the damage").await;
     assert!(cluster.node(2).log().wait_for(GIVES_UP).is_some());
     assert_heals(&cluster).await;
@@ -109,7 +109,7 @@ async fn a_changed_byte_in_the_rows_of_a_running_node_unblocks_no_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_to_a_corrupt_copy_unblocks_no_key() {
-    let mut cluster = cluster_with_corrupt_rows(1, 60).await;
+    let mut cluster = cluster_with_corrupt_rows(1, 40_000).await;
     cluster.kill(0);
 
     // The damaged slots have only one good copy that is reachable, so their checks may fail.

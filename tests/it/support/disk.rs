@@ -50,15 +50,22 @@ impl Disk {
 
     /// Allocates all free space except `spare` bytes.
     pub(crate) fn fill(&self, spare: u64) {
-        let stat = rustix::fs::statvfs(self.path()).unwrap();
         let mut options = std::fs::File::options();
         let filler = options.create(true).append(true).open(self.filler());
         let filler = filler.unwrap();
-        let taken = filler.metadata().unwrap().len();
-        let bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(spare);
-        if bytes > 0 {
+        loop {
+            let stat = rustix::fs::statvfs(self.path()).unwrap();
+            let taken = filler.metadata().unwrap().len();
+            let bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(spare);
+            if bytes == 0 {
+                return;
+            }
             let all = rustix::fs::FallocateFlags::empty();
-            rustix::fs::fallocate(filler, all, taken, bytes).unwrap();
+            match rustix::fs::fallocate(&filler, all, taken, bytes) {
+                // A node has written something meanwhile.
+                Err(rustix::io::Errno::NOSPC) => {}
+                result => return result.unwrap(),
+            }
         }
     }
 
