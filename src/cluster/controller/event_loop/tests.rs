@@ -78,6 +78,10 @@ async fn begin_move(controller: &mut Controller) {
         from: OTHER,
         message: ConsensusMessage::Chosen { records },
     });
+    step(ConsensusEvent::Received {
+        from: OTHER,
+        message: ConsensusMessage::DigestAnswered,
+    });
     let effects = step(ConsensusEvent::TargetsChanged { targets, reachable });
     let Some(&ConsensusEffect::CatchUp { task, .. }) = effects.first() else {
         panic!("{effects:?}");
