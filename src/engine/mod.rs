@@ -557,6 +557,9 @@ impl Engine {
                 .with_loaded_key(query, on_evicted, |now, query| {
                     self.table().update(now, query, update)
                 })?;
+        if let KeyUpdate::Settle(..) = update {
+            simulation::observe(&simulation::SettlementEvent { state: query.id });
+        }
         let barrier = commit_seq.map(|seq| policy.barrier(seq, query.id.slot()));
         Ok((permits, barrier))
     }

@@ -79,6 +79,17 @@ pub(crate) struct LeaseEvent {
     pub(crate) change: LeaseChange,
 }
 
+/// A slot's owner has closed a reservation of this key. The response may never be sent.
+#[cfg(feature = "server")]
+#[derive(Debug)]
+#[cfg_attr(
+    not(feature = "simulator"),
+    expect(dead_code, reason = "only the simulator reads the fields")
+)]
+pub(crate) struct SettlementEvent {
+    pub(crate) state: crate::types::StateId,
+}
+
 /// A slot's owner has decided a check by the key's counts. The response may never be sent.
 #[cfg(feature = "server")]
 #[derive(Debug)]

@@ -25,7 +25,7 @@ use super::time::{MIDNIGHT, Millis, now};
 use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use crate::engine::Engine;
 use crate::engine::slots::SlotSource;
-use crate::runtime::simulation::{self, Host, LeaseEvent, VerdictEvent};
+use crate::runtime::simulation::{self, Host, LeaseEvent, SettlementEvent, VerdictEvent};
 use crate::storage::memory::DiskAccess;
 use crate::types::MonoTime;
 
@@ -272,6 +272,10 @@ impl Host for Machine {
     fn observe(&self, event: &dyn Any) {
         if let Some(event) = event.downcast_ref::<VerdictEvent>() {
             return self.environment.denials.borrow_mut().observe(event);
+        }
+        if let Some(event) = event.downcast_ref::<SettlementEvent>() {
+            let mut denials = self.environment.denials.borrow_mut();
+            return denials.record_settlement(event.state);
         }
         if !self.is_up() {
             return;

@@ -224,6 +224,7 @@ impl Caller {
             .history
             .borrow_mut()
             .record_refund(id, estimate - actual);
+        let sent = now();
         let (request, result) = if actual == 0 {
             ("cancel", reservation.cancel().await)
         } else {
@@ -231,7 +232,11 @@ impl Caller {
         };
         count_result(request, &result);
         let refusal = result.as_ref().err().and_then(|it| it.error().refusal());
-        if refusal == Some(&WireError::UnknownReservation) {
+        // The client resends after a lost response, and its first attempt may have closed it.
+        let denials = self.environment.denials.borrow();
+        if refusal == Some(&WireError::UnknownReservation)
+            && !denials.was_settled_since(policy.name, key, sent)
+        {
             let history = self.environment.history.borrow();
             history.check_reservation_is_gone(id, RESERVATION_TTL);
         }

@@ -28,6 +28,7 @@ struct Verdicts {
     /// The slot time and cost of every grant.
     counted: Vec<(SlotTime, u64)>,
     denials: Vec<Denial>,
+    last_settlement: Option<Millis>,
 }
 
 #[derive(Debug)]
@@ -56,6 +57,21 @@ impl DenialChecker {
         }
     }
 
+    pub(in crate::sim) fn record_settlement(&mut self, state: StateId) {
+        self.keys.entry(state).or_default().last_settlement = Some(now());
+    }
+
+    /// Whether an owner has closed any reservation of the key since `time`.
+    pub(in crate::sim) fn was_settled_since(&self, policy: &str, key: &str, time: Millis) -> bool {
+        let verdicts = self.keys.get(&self.state_id(policy, key));
+        verdicts.is_some_and(|verdicts| verdicts.last_settlement >= Some(time))
+    }
+
+    fn state_id(&self, policy: &str, key: &str) -> StateId {
+        let hasher = self.hasher.as_ref().expect("a node has started");
+        hasher.key(key).state_id(hasher.policy(policy))
+    }
+
     /// Checks a denial that a client has just received, of a policy whose limit never changes.
     pub(in crate::sim) fn check(
         &mut self,
@@ -65,8 +81,7 @@ impl DenialChecker {
         requested: Millis,
         denial: &Decision,
     ) {
-        let hasher = self.hasher.as_ref().expect("a node has started");
-        let state = hasher.key(key).state_id(hasher.policy(policy.name));
+        let state = self.state_id(policy.name, key);
         let verdicts = self.keys.entry(state).or_default();
         let earliest = match denial.source {
             Source::Cached => requested.saturating_sub(MAX_CACHED_AGE),
