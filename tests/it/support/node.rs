@@ -100,6 +100,13 @@ impl Node {
             .arg(format!("kill -{name} {pid}"))
             .status();
         assert!(sent.unwrap().success());
+        if name == "STOP" {
+            // On a busy machine, its other threads run on until one has received the signal.
+            eventually("the node is stopped", || {
+                let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
+                stat.unwrap().contains(") T ")
+            });
+        }
     }
 
     /// Waits for the process to exit. Returns its exit code, or `None` if a signal killed it.
