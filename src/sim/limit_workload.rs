@@ -242,6 +242,7 @@ impl LimitCaller {
         }
         // The last holders take two seconds, and their permits may take two more to expire.
         let deadline = now() + 4 * SECOND + MAX_RECOVERY;
+        let mut needs_reset = quota.is_some();
         for attempt in 0.. {
             if let Some(permit) = self.reserve(policy, key, 1, SECOND).await {
                 return self.hold(policy, key, &permit, 0).await;
@@ -254,14 +255,13 @@ impl LimitCaller {
             if attempt == 0 && policy.name == PLAN.name {
                 self.set_override(PLAN, key, None).await;
             }
-            if attempt == 0 && quota.is_some() {
+            if needs_reset {
                 let limits = policy.guarantees.iter();
                 let used: Vec<_> = limits.map(|it| is_quota(it).then_some(0)).collect();
                 self.history(policy, key).record_reset();
-                count_result(
-                    "set usage",
-                    &self.client.set_usage(policy.name, key, &used).await,
-                );
+                let result = self.client.set_usage(policy.name, key, &used).await;
+                count_result("set usage", &result);
+                needs_reset = result.is_err();
             }
             sleep(SECOND / 2).await;
         }
