@@ -1,10 +1,10 @@
 //! Encoding and decoding of rows: `cargo bench --features internals --bench codec`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use distributed_rate_limiter::SlotTime;
-use distributed_rate_limiter::algorithm::KeyState;
-use distributed_rate_limiter::internals::{decode, encode};
 use distributed_rate_limiter::policy::Limits;
+use ratelimit_core::types::SlotTime;
+use ratelimit_engine::algorithm::KeyState;
+use ratelimit_engine::bench::{decode, encode};
 
 fn codec(criterion: &mut Criterion) {
     let limit = "1000/min".parse().expect("a limit");

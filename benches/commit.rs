@@ -2,10 +2,10 @@
 //! `cargo bench --features internals --bench commit`.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use distributed_rate_limiter::SlotTime;
-use distributed_rate_limiter::internals::CommitBench;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use ratelimit_core::types::SlotTime;
+use ratelimit_engine::bench::CommitBench;
 
 fn commit(criterion: &mut Criterion) {
     let mut random = StdRng::seed_from_u64(1);

@@ -1,9 +1,9 @@
 //! Decisions on one key with a full window: `cargo bench --bench window`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use distributed_rate_limiter::SlotTime;
-use distributed_rate_limiter::algorithm::KeyState;
 use distributed_rate_limiter::policy::Limits;
+use ratelimit_core::types::SlotTime;
+use ratelimit_engine::algorithm::KeyState;
 
 fn window(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("one key");

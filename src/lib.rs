@@ -54,71 +54,27 @@
 //!    executes its effects, and [`cluster::transfer`] copies the counts.
 //! 3. **A slot is served only once its configuration is chosen.** This is enforced by
 //!    `SlotProposal::conclude_if_chosen` in `src/cluster/consensus/proposal.rs`.
-#![cfg_attr(
-    not(feature = "server"),
-    allow(
-        rustdoc::broken_intra_doc_links,
-        reason = "the overview links to modules that a client-only build lacks"
-    )
-)]
 
-#[cfg(feature = "server")]
-pub mod algorithm;
-mod api;
-pub mod client;
-#[cfg(feature = "server")]
-mod cluster;
-#[cfg(feature = "server")]
-pub mod config;
-#[cfg(all(any(doc, doctest), feature = "server"))]
+#[cfg(any(doc, doctest))]
 pub mod docs;
-#[cfg(feature = "server")]
-mod engine;
-#[cfg(all(feature = "internals", feature = "server"))]
-#[doc(hidden)]
-pub mod internals;
-#[cfg(feature = "server")]
-pub mod node;
-pub mod policy;
-mod protocol;
-mod routing;
-mod runtime;
-#[cfg(feature = "server")]
-mod server;
-#[cfg(feature = "simulator")]
-#[doc(hidden)]
-pub mod sim;
-#[cfg(feature = "server")]
-mod storage;
-#[cfg(feature = "server")]
-pub(crate) mod table;
-#[doc(hidden)]
-pub mod telemetry;
-#[cfg(feature = "server")]
-pub mod testing;
-pub mod transport;
-mod types;
 
-pub use api::{
-    AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, ConnectError,
-    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, KeyCall, MAX_ATOMIC_CHECKS, OverrideCursor,
-    OverridePage, ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError,
-    Usage, WaitCall,
+#[doc(inline)]
+pub use ratelimit_client as client;
+pub use ratelimit_client::{
+    Allowed, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Client, ClientBuilder,
+    ConnectError, Credentials, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Decision, Denied, Error,
+    Grant, KeyCall, KeyError, KeyOverride, KeyRefusal, Limit, LimitKind, Limits, MAX_ATOMIC_CHECKS,
+    MAX_KEY_BYTES, OnUnavailable, Outage, OverrideCursor, OverrideEntry, OverrideLimits,
+    OverridePage, ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy,
+    Role, SettleError, Source, Usage, WaitCall, WireError, transport,
 };
-pub use client::{Client, ClientBuilder, OnUnavailable, RetryPolicy};
-#[cfg(feature = "server")]
-pub use engine::{EngineError, Limiter, LimiterOptions};
-pub use policy::{
-    KeyOverride, Limit, LimitKind, Limits, OverrideEntry, OverrideLimits, Policy, PolicySet,
+pub use ratelimit_core::policy::{
+    Policy, PolicySet, {self},
 };
-pub use protocol::error::{KeyRefusal, Outage, WireError};
-pub use transport::Role;
-pub use transport::tls::Credentials;
-pub use types::{Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Source};
-#[doc(hidden)]
-pub use types::{MonoTime, SlotTime};
+pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};
+pub use ratelimit_server::{node, testing};
 
 /// Compiles the README's examples as doctests.
-#[cfg(all(doctest, feature = "server"))]
+#[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -14,7 +14,9 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 
-use crate::echo::{self, EchoStream, MESSAGE_BYTES};
+use crate::echo::{
+    EchoStream, MESSAGE_BYTES, {self},
+};
 use crate::{now_ns, runtime};
 
 /// The number of client threads, equal to that of server threads in the published benchmarks.

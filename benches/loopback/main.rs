@@ -13,10 +13,10 @@ mod echo;
 mod load;
 
 use distributed_rate_limiter::client::Client;
-use distributed_rate_limiter::node::clock::mono_now;
 use distributed_rate_limiter::policy::{Durability, Limit, Policy, PolicySet};
 use distributed_rate_limiter::testing::Server;
 use load::Layout;
+use ratelimit_engine::clock::mono_now;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 

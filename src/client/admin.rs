@@ -3,20 +3,22 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::conn::EstablishedSession;
-use crate::api::{Check, Error};
-use crate::policy::Limits;
-use crate::protocol::admin::{
+use ratelimit_core::api::{Check, Error};
+use ratelimit_core::policy::Limits;
+use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
     KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, RingStatus,
 };
-use crate::protocol::client::PolicyKey;
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{
-    self, FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
+use ratelimit_core::protocol::client::PolicyKey;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame;
+use ratelimit_core::protocol::frame::{
+    FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
 };
-use crate::protocol::replicas::SlotView;
-use crate::types::validate_key;
+use ratelimit_core::protocol::replicas::SlotView;
+use ratelimit_core::types::validate_key;
+
+use super::conn::EstablishedSession;
 
 /// The size of a frame's length prefix.
 const PREFIX_BYTES: usize = size_of::<u32>();
@@ -53,7 +55,7 @@ pub struct Admin {
 
 #[expect(clippy::missing_errors_doc, reason = "documented on the type")]
 impl Admin {
-    pub(super) const fn new(session: EstablishedSession, timeout: Duration) -> Self {
+    pub(crate) const fn new(session: EstablishedSession, timeout: Duration) -> Self {
         Self { session, timeout }
     }
 
@@ -127,7 +129,7 @@ impl Admin {
         self.init_step(InitStep::Request).await
     }
 
-    pub(crate) async fn init_step(&self, step: InitStep<'_>) -> Result<InitOutcome, Error> {
+    pub async fn init_step(&self, step: InitStep<'_>) -> Result<InitOutcome, Error> {
         match self.call(&AdminRequest::Init(step)).await? {
             AdminResponse::Init(outcome) => Ok(outcome),
             _ => Err(Error::UnexpectedResponse),
@@ -228,8 +230,7 @@ impl Admin {
     }
 
     /// Counts acknowledgements too, so it tells a slow node from a dead one.
-    #[cfg(feature = "server")]
-    pub(super) fn datagrams_received(&self) -> u64 {
+    pub fn datagrams_received(&self) -> u64 {
         self.session.connection.quic.stats().udp_rx.datagrams
     }
 

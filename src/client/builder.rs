@@ -4,6 +4,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::api::{ConnectError, Stopwatch};
+use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
 use tokio::sync::{Notify, watch};
 
 use super::Client;
@@ -16,8 +18,6 @@ use super::pool::PoolContext;
 use super::route_watch::watch_routes;
 use super::router::ClientRouter;
 use super::tasks::ClientTasks;
-use crate::api::{ConnectError, Stopwatch};
-use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
 use crate::transport::endpoint::client_config;
 use crate::transport::tls::Credentials;
 
@@ -89,7 +89,7 @@ impl ClientBuilder {
     }
 
     /// Sets the time limit of each call, including its retries. It is accurate to a few
-    /// milliseconds. The default is [`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT).
+    /// milliseconds. The default is [`DEFAULT_TIMEOUT`](ratelimit_core::api::DEFAULT_TIMEOUT).
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = timeout;
         self
@@ -121,7 +121,7 @@ impl ClientBuilder {
     /// [`DEFAULT_MAX_PENDING`].
     ///
     /// When all connections to a key's owner are full, a check fails with
-    /// [`Error::Overloaded`](crate::Error::Overloaded). A request that returns permits, such as a
+    /// [`Error::Overloaded`](ratelimit_core::api::Error::Overloaded). A request that returns permits, such as a
     /// refund, is sent through another node instead.
     pub const fn max_pending(mut self, calls: usize) -> Self {
         self.max_pending = calls;
@@ -139,7 +139,7 @@ impl ClientBuilder {
     ///
     /// For a second after a denial, or until its `retry_after` if that is sooner, checks and
     /// reservations of that key with the same cost are denied locally, with
-    /// [`Source::Cached`](crate::Source::Cached) and the remaining retry time. Peeks, inline
+    /// [`Source::Cached`](ratelimit_core::types::Source::Cached) and the remaining retry time. Peeks, inline
     /// policies, reservations with an id and the denials of a concurrency limit bypass the cache.
     ///
     /// A refund, settlement, reset or override through this client drops the key's entry at once.
@@ -152,7 +152,7 @@ impl ClientBuilder {
     /// Sets whether checks of hot keys are granted locally, from permits that the key's owner has
     /// counted in advance. The default is `false`.
     ///
-    /// Such decisions have [`Source::Leased`](crate::Source::Leased), and no window exceeds its
+    /// Such decisions have [`Source::Leased`](ratelimit_core::types::Source::Leased), and no window exceeds its
     /// limit. A lease lasts at most a second, after which its unspent permits are refunded. Until
     /// then they count against other clients, and a block or a lowered limit does not affect them.
     /// A reset, an override or a change of usage through this client ends the key's lease at once.
@@ -172,7 +172,7 @@ impl ClientBuilder {
     /// This must be called in a tokio runtime with I/O and time enabled. That runtime runs the
     /// client's tasks, including its timeouts, while calls may be awaited on any executor. Note
     /// that a `current_thread` runtime runs tasks only inside `block_on`. Once the runtime shuts
-    /// down, calls fail with [`Error::Closed`](crate::Error::Closed).
+    /// down, calls fail with [`Error::Closed`](ratelimit_core::api::Error::Closed).
     ///
     /// This method is cancel safe.
     ///
@@ -224,7 +224,7 @@ impl ClientBuilder {
     }
 
     /// Validates the configuration and creates a dialer for the protocol `alpn`.
-    pub(super) fn dialer(&self, alpn: &[u8]) -> Result<Dialer, ConnectError> {
+    pub(crate) fn dialer(&self, alpn: &[u8]) -> Result<Dialer, ConnectError> {
         check_range("connections", self.connections, 1..=MAX_CONNECTIONS)?;
         check_range("max_pending", self.max_pending, 1..=usize::MAX)?;
         let cache_size = self.denial_cache_size;

@@ -15,9 +15,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
-
-use crate::runtime::Mutation;
-use crate::types::{Decision, Source};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Decision, Source};
 
 /// The longest time for which a denial is served without contacting the node, and so the longest
 /// that the cache can hide a raised limit, a lifted block or a refund.
@@ -31,7 +30,7 @@ const POLICY_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 const INVALIDATION_BUCKETS: usize = 1024;
 
 /// The hash of a policy name and key under the cluster's secret.
-pub(super) type DenialId = u128;
+pub(crate) type DenialId = u128;
 
 #[derive(Debug, Clone, Copy)]
 struct CachedDenial {
@@ -45,7 +44,7 @@ struct CachedDenial {
 }
 
 #[derive(Debug)]
-pub(super) struct DenialCache {
+pub(crate) struct DenialCache {
     /// `None` if the cache is disabled.
     entries: Option<Cache<DenialId, CachedDenial>>,
     /// Whether the client is being notified of policy changes. If not, the cache is bypassed.
@@ -71,7 +70,7 @@ struct Validity {
 impl DenialCache {
     /// Creates a cache for about `capacity` denials; 0 disables it. It is inactive until
     /// [`DenialCache::set_policy_hash`] is called.
-    pub(super) fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
             entries: (capacity > 0).then(|| Cache::new(capacity)),
             active: AtomicBool::new(false),
@@ -85,13 +84,13 @@ impl DenialCache {
     }
 
     /// Lets tests on a real clock rely on a denial staying cached until its retry time.
-    #[cfg(all(test, feature = "server"))]
-    pub(super) fn disable_max_ttl(&self) {
+    #[cfg(test)]
+    pub(crate) fn disable_max_ttl(&self) {
         self.validity.lock().max_ttl = Duration::MAX;
     }
 
     /// Returns the cached denial that applies to a check of `cost`.
-    pub(super) fn get(&self, id: DenialId, cost: u64, now: Duration) -> Option<Decision> {
+    pub(crate) fn get(&self, id: DenialId, cost: u64, now: Duration) -> Option<Decision> {
         let entries = self.entries.as_ref()?;
         let denial = entries.get(&id)?;
         if denial.expires_at <= now {
@@ -109,7 +108,7 @@ impl DenialCache {
     /// Caches the decision on a check of `cost` that started at `started_at`, if it is a denial
     /// based on the key's counts and nothing has invalidated it since. A window of zero marks a
     /// concurrency limit.
-    pub(super) fn insert(
+    pub(crate) fn insert(
         &self,
         id: DenialId,
         cost: u64,
@@ -142,7 +141,7 @@ impl DenialCache {
     }
 
     /// Drops the key's denial, including any that is still in flight.
-    pub(super) fn invalidate(&self, id: DenialId, now: Duration) {
+    pub(crate) fn invalidate(&self, id: DenialId, now: Duration) {
         if let Some(entries) = &self.entries {
             let mut validity = self.validity.lock();
             let invalidated_at = &mut validity.invalidated_at[bucket(id)];
@@ -152,7 +151,7 @@ impl DenialCache {
     }
 
     /// Records the hash of the active policy set and activates the cache. A changed hash clears it.
-    pub(super) fn set_policy_hash(&self, hash: u64, now: Duration) {
+    pub(crate) fn set_policy_hash(&self, hash: u64, now: Duration) {
         let mut validity = self.validity.lock();
         let previous = validity.policy_hash.replace(hash);
         if previous != Some(hash) && !Mutation::DenialsKept.is_active() {
@@ -167,14 +166,14 @@ impl DenialCache {
 
     /// Bypasses the cache until the next [`DenialCache::set_policy_hash`], because the policies
     /// could change unnoticed.
-    pub(super) fn suspend(&self, now: Duration) {
+    pub(crate) fn suspend(&self, now: Duration) {
         let mut validity = self.validity.lock();
         validity.cutoff = validity.cutoff.max(now);
         self.active.store(false, Ordering::SeqCst);
     }
 
     /// Suspends the cache and discards it on reactivation, because it belongs to another cluster.
-    pub(super) fn reset(&self, now: Duration) {
+    pub(crate) fn reset(&self, now: Duration) {
         self.suspend(now);
         self.validity.lock().policy_hash = None;
     }

@@ -7,6 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ratelimit_core::api::{Check, DenialHints, Error, coop_yield};
+use ratelimit_core::protocol::batch::CheckKind;
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Decision, KeyHash, Slot};
 use tokio::sync::oneshot;
 
 use super::conn::{
@@ -19,13 +26,6 @@ use super::options::{CallOptions, RetryPolicy};
 use super::retry::{RequestClass, RetryState};
 use super::router::ClientRouter;
 use super::topology::{KeyRoute, SendParams};
-use crate::api::{Check, DenialHints, Error, coop_yield};
-use crate::protocol::batch::CheckKind;
-use crate::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
-};
-use crate::runtime::Mutation;
-use crate::types::{Decision, KeyHash, Slot};
 
 /// The number of frames of one batch that may be outstanding at one node. It keeps the node busy
 /// while bounding the memory of a very long batch.
@@ -39,7 +39,7 @@ const LEASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that all clones of a client share. Dropping it stops the background tasks.
 #[derive(Debug)]
-pub(super) struct CallDriver {
+pub(crate) struct CallDriver {
     router: Arc<ClientRouter>,
     denials: Arc<DenialCache>,
     denial_hints: DenialHints,
@@ -56,7 +56,7 @@ struct BatchEntry<'a> {
 }
 
 impl CallDriver {
-    pub(super) fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>, leases: bool) -> Self {
+    pub(crate) fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>, leases: bool) -> Self {
         Self {
             router,
             denials,
@@ -66,7 +66,7 @@ impl CallDriver {
         }
     }
 
-    pub(super) fn router(&self) -> &ClientRouter {
+    pub(crate) fn router(&self) -> &ClientRouter {
         &self.router
     }
 
@@ -74,7 +74,7 @@ impl CallDriver {
         self.router.context().clock.now()
     }
 
-    pub(super) const fn denial_hints(&self) -> &DenialHints {
+    pub(crate) const fn denial_hints(&self) -> &DenialHints {
         &self.denial_hints
     }
 
@@ -85,7 +85,7 @@ impl CallDriver {
     }
 
     /// Decides a single check, which may share its frame with those of other callers.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         self: &Arc<Self>,
         check: &Check<'_>,
         options: CallOptions,
@@ -221,7 +221,7 @@ impl CallDriver {
     }
 
     /// Refunds the leases, and closes the connections.
-    pub(super) async fn close(&self) {
+    pub(crate) async fn close(&self) {
         if let Some(leases) = &self.leases {
             tokio::select! {
                 biased;
@@ -233,7 +233,7 @@ impl CallDriver {
     }
 
     /// Executes a command on one key, or lists overrides.
-    pub(super) async fn execute(
+    pub(crate) async fn execute(
         &self,
         body: &RequestBody<'_>,
         options: CallOptions,
@@ -344,13 +344,13 @@ impl CallDriver {
         result
     }
 
-    #[cfg(all(test, feature = "server"))]
-    pub(super) fn has_logged_closed(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn has_logged_closed(&self) -> bool {
         self.logged_closed.load(Ordering::Relaxed)
     }
 
-    #[cfg(all(test, feature = "server"))]
-    pub(super) fn denials(&self) -> &DenialCache {
+    #[cfg(test)]
+    pub(crate) fn denials(&self) -> &DenialCache {
         &self.denials
     }
 
@@ -369,7 +369,7 @@ impl CallDriver {
 
     /// Decides independent checks, or peeks at them, and returns the results in the same order. A
     /// check that failed validation keeps its error.
-    pub(super) async fn batch(
+    pub(crate) async fn batch(
         &self,
         checks: Vec<Result<CheckRequest<'_>, Error>>,
         kind: CheckKind,

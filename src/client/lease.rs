@@ -14,13 +14,13 @@ use std::{fmt, iter};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam::utils::CachePadded;
 use parking_lot::Mutex;
+use ratelimit_core::api::Check;
+use ratelimit_core::runtime::{Mutation, lease_clock};
+use ratelimit_core::types::{Decision, Grant, Source};
 use tokio::sync::watch;
 
 use super::denial_cache::DenialId;
 use super::tasks::Latch;
-use crate::api::Check;
-use crate::runtime::{Mutation, lease_clock};
-use crate::types::{Decision, Grant, Source};
 
 /// The maximum number of keys with leases. Further hot keys use ordinary checks.
 const MAX_HOT_KEYS: usize = 1024;
@@ -45,7 +45,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_JOIN_AGE: Duration = Duration::from_millis(50);
 
 /// The leases of one client.
-pub(super) struct LeaseTable {
+pub(crate) struct LeaseTable {
     /// Sorted by name. Replaced only while `swept_at` is locked.
     keys: ArcSwap<Vec<Arc<LeasedKey>>>,
     swept_at: Mutex<Duration>,
@@ -56,7 +56,7 @@ pub(super) struct LeaseTable {
 }
 
 /// What a check does if it has found no leased permits.
-pub(super) enum LeaseStep {
+pub(crate) enum LeaseStep {
     /// Nothing more: a lease has arrived meanwhile.
     Spent(Decision),
     /// Request a lease along with the check.
@@ -69,7 +69,7 @@ pub(super) enum LeaseStep {
 
 /// What happens to the unspent permits of a lease that is revoked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Revocation {
+pub(crate) enum Revocation {
     Refund,
     /// The key's counts are being replaced, so a refund would remove permits of later grants.
     Forfeit,
@@ -77,7 +77,7 @@ pub(super) enum Revocation {
 
 impl LeaseTable {
     /// Returns `None` if the system has no suitable clock.
-    pub(super) fn new() -> Option<Self> {
+    pub(crate) fn new() -> Option<Self> {
         lease_clock().map(|_| Self {
             keys: ArcSwap::default(),
             swept_at: Mutex::default(),
@@ -89,7 +89,7 @@ impl LeaseTable {
 
     /// Grants `check` from its key's lease, if possible.
     #[inline]
-    pub(super) fn spend(&self, check: &Check<'_>) -> Option<Decision> {
+    pub(crate) fn spend(&self, check: &Check<'_>) -> Option<Decision> {
         let keys = self.keys.load();
         let lease = keys[position(&keys, check).ok()?].lease.load();
         lease.as_ref()?.spend(check.permits(), lease_clock()?)
@@ -97,7 +97,7 @@ impl LeaseTable {
 
     /// Decides how to go on with a check for which [`Self::spend`] has failed. `now` and `deadline`
     /// are on the client's stopwatch.
-    pub(super) fn next_step(
+    pub(crate) fn next_step(
         &self,
         check: &Check<'_>,
         id: DenialId,
@@ -191,7 +191,7 @@ impl LeaseTable {
 
     /// Ends the leases on the counts `id`, including any that is still being requested. Several
     /// keys can share their counts, as the addresses of an IPv6 prefix do.
-    pub(super) fn revoke(&self, id: DenialId, revocation: Revocation) {
+    pub(crate) fn revoke(&self, id: DenialId, revocation: Revocation) {
         for lease in self.leases().iter().filter(|lease| lease.id == id) {
             if revocation == Revocation::Forfeit {
                 lease.is_forfeited.store(true, Ordering::SeqCst);
@@ -201,7 +201,7 @@ impl LeaseTable {
     }
 
     /// Ends all leases and refuses new ones. Resolves once their holders have finished.
-    pub(super) async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
         for lease in self.leases() {
             lease.ended.set();
@@ -290,7 +290,7 @@ impl Demand {
 
 /// One lease, from its request to its refund.
 #[derive(Debug, Default)]
-pub(super) struct Lease {
+pub(crate) struct Lease {
     id: DenialId,
     /// When the request started and when it times out, on the client's stopwatch.
     started_at: Duration,
@@ -367,14 +367,14 @@ impl Lease {
     }
 
     /// Resolves once the request has succeeded or failed. Cancel safe.
-    pub(super) async fn answered(&self) {
+    pub(crate) async fn answered(&self) {
         self.answered.wait().await;
     }
 }
 
 /// Its owner requests a lease and refunds the unspent permits. Dropping it wakes waiting checks.
 #[derive(Debug)]
-pub(super) struct LeaseHolder {
+pub(crate) struct LeaseHolder {
     lease: Arc<Lease>,
     want: u64,
     /// Zero, except under [`Mutation::LeaseSpentAfterRefund`].
@@ -384,13 +384,13 @@ pub(super) struct LeaseHolder {
 
 impl LeaseHolder {
     /// The number of permits to request, including the check's cost.
-    pub(super) const fn want(&self) -> u64 {
+    pub(crate) const fn want(&self) -> u64 {
         self.want
     }
 
     /// Makes the node's response available to other checks. Returns when the lease expires, on the
     /// client's stopwatch.
-    pub(super) fn activate(&self, decision: Decision, extra: u64, valid_for_ms: u64) -> Duration {
+    pub(crate) fn activate(&self, decision: Decision, extra: u64, valid_for_ms: u64) -> Duration {
         let lease = &self.lease;
         let valid_for = Duration::from_millis(valid_for_ms);
         let valid_for = Mutation::LeaseWithoutDriftMargin.replace(valid_for * 9 / 10, valid_for);
@@ -413,12 +413,12 @@ impl LeaseHolder {
     }
 
     /// Resolves if the lease is ended before it expires. Cancel safe.
-    pub(super) async fn ended(&self) {
+    pub(crate) async fn ended(&self) {
         self.lease.ended.wait().await;
     }
 
     /// Ends the lease, and returns the permits to refund.
-    pub(super) fn finish(&self) -> Option<Grant> {
+    pub(crate) fn finish(&self) -> Option<Grant> {
         let cost = self.lease.end();
         let grant = self.lease.terms.get()?.decision.grant?;
         let is_forfeited = self.lease.is_forfeited.load(Ordering::SeqCst);
@@ -476,10 +476,10 @@ mod tests {
     use std::{io, thread};
 
     use futures_util::FutureExt;
+    use ratelimit_core::runtime::isolate_test;
+    use ratelimit_core::types::SlotTime;
 
     use super::*;
-    use crate::runtime::isolate_test;
-    use crate::types::SlotTime;
 
     const CHECK: Check<'static> = Check::new("api", "hot");
     const ID: DenialId = 7;

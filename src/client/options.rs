@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use ratelimit_core::api::{DEFAULT_TIMEOUT, Error};
+use ratelimit_core::types::{Decision, Source};
+
 use super::conn::MAX_RECONNECT_DELAY;
-use crate::api::{DEFAULT_TIMEOUT, Error};
-use crate::types::{Decision, Source};
 
 /// The fallback used when no node can decide a request, that is, for every error for which
 /// [`Error::is_unavailable`] is true.
@@ -28,9 +29,12 @@ pub enum OnUnavailable {
 
 impl OnUnavailable {
     /// Replaces `error` with a degraded decision, if this fallback applies to it.
-    pub(super) fn apply(self, error: Error) -> Result<Decision, Error> {
+    pub(crate) fn apply(self, error: Error) -> Result<Decision, Error> {
         // An end user can provoke overload with a burst, so it must not switch off a limit.
-        let is_overload = matches!(error.refusal(), Some(crate::WireError::Overloaded { .. }));
+        let is_overload = matches!(
+            error.refusal(),
+            Some(ratelimit_core::protocol::error::WireError::Overloaded { .. })
+        );
         match self {
             Self::Allow if error.is_unavailable() && !error.is_outage() && !is_overload => {
                 Ok(Decision::new(true, 0, 0, Source::Degraded))
@@ -59,7 +63,7 @@ pub enum RetryPolicy {
     ///
     /// A check is resent once after a lost connection, once more if the second connection turns
     /// out to have been dead already (as after a cluster restart), and up to twice if a node
-    /// reports [`ResponseLost`](crate::WireError::ResponseLost) while the key's slot is moving.
+    /// reports [`ResponseLost`](ratelimit_core::protocol::error::WireError::ResponseLost) while the key's slot is moving.
     #[default]
     AtLeastOnce,
     /// Never resend. The call fails, for example with [`Error::ConnectionLost`].
@@ -85,10 +89,10 @@ pub enum Routing {
 
 /// The options that each clone of a client can override.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct CallOptions {
-    pub(super) timeout: Duration,
-    pub(super) on_unavailable: OnUnavailable,
-    pub(super) retry_policy: RetryPolicy,
+pub(crate) struct CallOptions {
+    pub(crate) timeout: Duration,
+    pub(crate) on_unavailable: OnUnavailable,
+    pub(crate) retry_policy: RetryPolicy,
 }
 
 impl Default for CallOptions {
@@ -103,8 +107,9 @@ impl Default for CallOptions {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::protocol::error::WireError;
+
     use super::*;
-    use crate::protocol::error::WireError;
 
     #[test]
     fn on_unavailable_replaces_outages_but_not_invalid_requests() {
@@ -133,7 +138,7 @@ mod tests {
     #[test]
     fn allow_does_not_override_a_policy_that_failed_closed() {
         let unavailable = WireError::CountsUnavailable {
-            cause: crate::Outage::NoQuorum,
+            cause: ratelimit_core::protocol::error::Outage::NoQuorum,
             retry_ms: 5,
         };
         for error in [

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::ClientConfig;
+use ratelimit_core::api::{ConnectError, Stopwatch};
+use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::types::has_room;
 use tokio::task::JoinSet;
 
 use super::conn::{
     CallFailure, Connector, Destination, Dialer, EncodedRequest, EnqueueError, Envelope,
     EstablishedSession, Handshake, Health, MAX_RECONNECT_DELAY, ManagedConnection, Payload, Reply,
 };
-use crate::api::{ConnectError, Stopwatch};
-use crate::protocol::client::ResponseBody;
-use crate::types::has_room;
 
 /// A connection attempt older than this probably sent its first packet before the peer was
 /// listening, and QUIC retransmits that packet at growing intervals.
@@ -30,7 +30,7 @@ const OLD_OWNER_WAIT: Duration = Duration::from_millis(500);
 
 /// Why a forwarded request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ForwardError {
+pub enum ForwardError {
     /// Nothing was sent, because too many requests are pending at a peer that seems to be up.
     Overloaded,
     NotSent {
@@ -43,23 +43,23 @@ pub(crate) enum ForwardError {
 
 /// How a node connects to its peers.
 #[derive(Debug, Clone)]
-pub(crate) struct PeerClientConfig {
+pub struct PeerClientConfig {
     /// The node's certificate and the ALPN protocol.
-    pub(crate) config: ClientConfig,
-    pub(crate) handshake: Handshake,
+    pub config: ClientConfig,
+    pub handshake: Handshake,
     /// The source address of outgoing packets, or `None` to let the OS choose.
-    pub(crate) bind_ip: Option<IpAddr>,
+    pub bind_ip: Option<IpAddr>,
 }
 
 /// Limits the checks that are pending at one peer, across all workers.
 #[derive(Debug)]
-pub(crate) struct PeerBacklog {
+pub struct PeerBacklog {
     checks: AtomicUsize,
     max_checks: usize,
 }
 
 impl PeerBacklog {
-    pub(crate) const fn new(max_checks: usize) -> Self {
+    pub const fn new(max_checks: usize) -> Self {
         Self {
             checks: AtomicUsize::new(0),
             max_checks,
@@ -67,11 +67,7 @@ impl PeerBacklog {
     }
 
     /// Admits `checks` of a caller that has `load` checks outstanding, if it [`has_room`].
-    pub(crate) fn try_acquire(
-        self: &Arc<Self>,
-        checks: usize,
-        load: usize,
-    ) -> Option<BacklogPermit> {
+    pub fn try_acquire(self: &Arc<Self>, checks: usize, load: usize) -> Option<BacklogPermit> {
         // One large request must not fill a small backlog by itself.
         let checks = checks.min(self.max_checks.div_ceil(4));
         let pending = self.checks.fetch_add(checks, Ordering::Relaxed);
@@ -85,7 +81,7 @@ impl PeerBacklog {
 
 /// A share of a [`PeerBacklog`], released on drop.
 #[derive(Debug)]
-pub(crate) struct BacklogPermit {
+pub struct BacklogPermit {
     backlog: Arc<PeerBacklog>,
     checks: usize,
 }
@@ -100,7 +96,7 @@ impl Drop for BacklogPermit {
 
 /// A connection to one peer, which is kept up until this is dropped.
 #[derive(Debug)]
-pub(crate) struct PeerClient {
+pub struct PeerClient {
     connection: Arc<ManagedConnection>,
     backlog: Arc<PeerBacklog>,
     clock: Stopwatch,
@@ -111,7 +107,7 @@ pub(crate) struct PeerClient {
 
 impl PeerClient {
     /// Starts connecting to `address` (`host:port`) on the current tokio runtime.
-    pub(crate) fn new(address: &str, config: PeerClientConfig, backlog: Arc<PeerBacklog>) -> Self {
+    pub fn new(address: &str, config: PeerClientConfig, backlog: Arc<PeerBacklog>) -> Self {
         let clock = Stopwatch::start();
         let connection = ManagedConnection::new(backlog.max_checks, clock);
         let down_since = Arc::default();
@@ -134,18 +130,18 @@ impl PeerClient {
     }
 
     /// Returns whether the runtime that ran the connection has shut down.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.connection.health() == Health::Closed
     }
 
     /// Reports that the peer is alive. If there is no connection, an attempt is made at once and
     /// requests wait for it.
-    pub(crate) fn reconnect_now(&self) {
+    pub fn reconnect_now(&self) {
         self.connection.reconnect_now();
     }
 
     /// Closes the current QUIC connection, which must have no pending requests.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         if let Some(connection) = self.connection.current() {
             connection.close();
         }
@@ -156,7 +152,7 @@ impl PeerClient {
     /// Once `moved` resolves, the request is withdrawn if it has not been sent. A sent request gets
     /// a short grace period, unless the peer is unresponsive. Cancel safe: dropping the future
     /// withdraws an unsent request. `load` is the caller's, as for [`PeerBacklog::try_acquire`].
-    pub(crate) async fn request(
+    pub async fn request(
         &self,
         request: &EncodedRequest,
         load: usize,

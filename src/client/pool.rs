@@ -6,34 +6,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::api::{ConnectError, Stopwatch};
+use ratelimit_core::types::NodeId;
 use tokio::sync::{Notify, watch};
 
 use super::conn::{Connector, Dialer, EstablishedSession, Health, ManagedConnection, Seed};
 use super::tasks::ClientTasks;
-use crate::api::{ConnectError, Stopwatch};
-use crate::types::NodeId;
 
 /// What all pools of a client have in common.
 #[derive(Debug)]
-pub(super) struct PoolContext {
+pub(crate) struct PoolContext {
     /// The number of connections in each pool.
-    pub(super) connections: usize,
+    pub(crate) connections: usize,
     /// The maximum number of pending calls on each connection.
-    pub(super) max_pending: usize,
+    pub(crate) max_pending: usize,
     /// Connects to the seeds.
-    pub(super) dialer: Dialer,
-    pub(super) tasks: ClientTasks,
-    pub(super) clock: Stopwatch,
+    pub(crate) dialer: Dialer,
+    pub(crate) tasks: ClientTasks,
+    pub(crate) clock: Stopwatch,
     /// Notified whenever a connection is established.
-    pub(super) connected: Notify,
+    pub(crate) connected: Notify,
     /// The last node that has not echoed a ping.
-    pub(super) unresponsive: watch::Sender<NodeId>,
+    pub(crate) unresponsive: watch::Sender<NodeId>,
     /// When the routes last gave one of a node's slots to another node.
-    pub(super) lost_slot_at: Mutex<BTreeMap<NodeId, Duration>>,
+    pub(crate) lost_slot_at: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
 impl PoolContext {
-    pub(super) fn has_lost_slot(&self, node: NodeId, since: Duration) -> bool {
+    pub(crate) fn has_lost_slot(&self, node: NodeId, since: Duration) -> bool {
         let lost_slot_at = self.lost_slot_at.lock();
         lost_slot_at.get(&node).is_some_and(|&at| at >= since)
     }
@@ -41,7 +41,7 @@ impl PoolContext {
 
 /// A fixed number of connections to the same destination.
 #[derive(Debug)]
-pub(super) struct NodePool {
+pub(crate) struct NodePool {
     connections: Box<[Arc<ManagedConnection>]>,
     /// `None` for the seed pool, whose connections are started by the router.
     connector: Option<NodeConnector>,
@@ -50,12 +50,12 @@ pub(super) struct NodePool {
 
 impl NodePool {
     /// Creates the seed pool. The caller must run its connections.
-    pub(super) fn for_seeds(context: &PoolContext) -> Arc<Self> {
+    pub(crate) fn for_seeds(context: &PoolContext) -> Arc<Self> {
         Self::new(context, None)
     }
 
     /// Creates a pool for a node of `cluster`. It connects when it is first used.
-    pub(super) fn for_node(context: &Arc<PoolContext>, address: Seed, cluster: u128) -> Arc<Self> {
+    pub(crate) fn for_node(context: &Arc<PoolContext>, address: Seed, cluster: u128) -> Arc<Self> {
         let connector = NodeConnector {
             context: Arc::clone(context),
             address,
@@ -75,26 +75,26 @@ impl NodePool {
         })
     }
 
-    pub(super) fn connections(&self) -> &[Arc<ManagedConnection>] {
+    pub(crate) fn connections(&self) -> &[Arc<ManagedConnection>] {
         &self.connections
     }
 
     /// Returns the node's address, or `None` for the seed pool.
-    pub(super) fn address(&self) -> Option<&Seed> {
+    pub(crate) fn address(&self) -> Option<&Seed> {
         self.connector.as_ref().map(|connector| &connector.address)
     }
 
-    pub(super) fn has_connection(&self, health: Health) -> bool {
+    pub(crate) fn has_connection(&self, health: Health) -> bool {
         let mut connections = self.connections.iter();
         connections.any(|connection| connection.health() == health)
     }
 
-    pub(super) fn is_started(&self) -> bool {
+    pub(crate) fn is_started(&self) -> bool {
         self.started.load(Ordering::Relaxed)
     }
 
     /// Starts connecting in the background, unless that has already happened.
-    pub(super) fn start(&self) {
+    pub(crate) fn start(&self) {
         if !self.is_started()
             && !self.started.swap(true, Ordering::Relaxed)
             && let Some(connector) = &self.connector
@@ -107,7 +107,7 @@ impl NodePool {
     }
 
     /// Closes the connections once their pending calls have completed.
-    pub(super) fn retire(&self) {
+    pub(crate) fn retire(&self) {
         for connection in &self.connections {
             connection.retire();
         }

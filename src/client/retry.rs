@@ -13,11 +13,12 @@
 
 use std::time::Duration;
 
+use ratelimit_core::api::Error;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{NodeId, Slot};
+
 use super::conn::{CallFailure, StaleFilter};
 use super::topology::SendParams;
-use crate::api::Error;
-use crate::protocol::error::WireError;
-use crate::types::{NodeId, Slot};
 
 /// The maximum number of backoffs per call. Starting from 100 ms they add up to 1.5 s, longer than
 /// any slot takes to move, while an overloaded node sees each request at most five times.
@@ -36,7 +37,7 @@ const MAX_CONNECTION_LOST_RESENDS: u8 = 1;
 
 /// How a request may be retried and shed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestClass {
+pub(crate) enum RequestClass {
     /// May be resent even if it may have been counted.
     Repeatable,
     /// Resent only if it certainly had no effect.
@@ -46,7 +47,7 @@ pub(super) enum RequestClass {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct RetryState {
+pub(crate) struct RetryState {
     params: SendParams,
     started_at: Duration,
     timeout: Duration,
@@ -63,7 +64,7 @@ pub(super) struct RetryState {
 }
 
 impl RetryState {
-    pub(super) const fn new(
+    pub(crate) const fn new(
         class: RequestClass,
         slot: Option<Slot>,
         now: Duration,
@@ -91,14 +92,14 @@ impl RetryState {
     }
 
     /// Returns the parameters of the next attempt.
-    pub(super) const fn params(&self) -> &SendParams {
+    pub(crate) const fn params(&self) -> &SendParams {
         &self.params
     }
 
     /// Returns the delay before the next attempt, or the error that ends the call.
     ///
     /// `jitter` is a random number from 0 to 1, which lengthens a backoff by up to half.
-    pub(super) fn on_failure(
+    pub(crate) fn on_failure(
         &mut self,
         failure: CallFailure,
         now: Duration,

@@ -6,24 +6,25 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes};
+use ratelimit_core::types::{MAX_ADVERTISED_REPLICAS, NodeId, SLOT_COUNT, Slot};
+
 use super::conn::Seed;
-use crate::policy::address::Ipv6Prefix;
-use crate::protocol::routes::{NO_INDEX, ReplicaRoutes};
-use crate::types::{MAX_ADVERTISED_REPLICAS, NodeId, SLOT_COUNT, Slot};
 
 /// A slot's owner, followed by its other replicas in failover order, as indices into
 /// [`RouteTable::nodes`].
-pub(super) type SlotReplicas = [Option<u16>; MAX_ADVERTISED_REPLICAS];
+pub(crate) type SlotReplicas = [Option<u16>; MAX_ADVERTISED_REPLICAS];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct KnownNode {
-    pub(super) id: NodeId,
+pub(crate) struct KnownNode {
+    pub(crate) id: NodeId,
     /// The advertised address, or `None` if it is not a valid `host:port`.
-    pub(super) address: Option<Seed>,
+    pub(crate) address: Option<Seed>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum InvalidRoutes {
+pub(crate) enum InvalidRoutes {
     #[error("the routes cover {slots} slots instead of {SLOT_COUNT}")]
     SlotCount { slots: usize },
     #[error("the routes refer to a node or replica set that they do not list")]
@@ -33,7 +34,7 @@ pub(super) enum InvalidRoutes {
 }
 
 #[derive(Debug)]
-pub(super) struct RouteTable {
+pub(crate) struct RouteTable {
     /// The version tag of the last complete routes.
     tag: u64,
     ipv6_prefix: Ipv6Prefix,
@@ -57,23 +58,23 @@ impl Default for RouteTable {
 }
 
 impl RouteTable {
-    pub(super) const fn ipv6_prefix(&self) -> Ipv6Prefix {
+    pub(crate) const fn ipv6_prefix(&self) -> Ipv6Prefix {
         self.ipv6_prefix
     }
 
     /// Returns all known nodes. The list is empty until the first routes arrive.
-    pub(super) fn nodes(&self) -> &[KnownNode] {
+    pub(crate) fn nodes(&self) -> &[KnownNode] {
         &self.nodes
     }
 
     /// Returns the replicas of every slot, indexed by slot.
-    pub(super) fn slots(&self) -> &[SlotReplicas] {
+    pub(crate) fn slots(&self) -> &[SlotReplicas] {
         &self.slots
     }
 
     /// Returns the nodes that own at least one slot. A node that only holds replicas has just
     /// joined or is about to stop, and is not worth a connection.
-    pub(super) fn owners(&self) -> impl Iterator<Item = &KnownNode> {
+    pub(crate) fn owners(&self) -> impl Iterator<Item = &KnownNode> {
         let mut is_owner = vec![false; self.nodes.len()];
         for index in self.slots.iter().filter_map(|[owner, ..]| *owner) {
             is_owner[usize::from(index)] = true;
@@ -83,13 +84,13 @@ impl RouteTable {
     }
 
     /// Returns the owner of every slot, in slot order.
-    pub(super) fn slot_owners(&self) -> impl Iterator<Item = Option<NodeId>> {
+    pub(crate) fn slot_owners(&self) -> impl Iterator<Item = Option<NodeId>> {
         let owners = self.slots.iter().map(|&[owner, ..]| owner);
         owners.map(|index| Some(self.nodes[usize::from(index?)].id))
     }
 
     /// Replaces the table with `routes` and returns whether it changed. On error it is unchanged.
-    pub(super) fn replace(&mut self, routes: &ReplicaRoutes) -> Result<bool, InvalidRoutes> {
+    pub(crate) fn replace(&mut self, routes: &ReplicaRoutes) -> Result<bool, InvalidRoutes> {
         if self.tag == routes.tag && self.redirect_epochs.is_empty() {
             return Ok(false);
         }
@@ -109,7 +110,7 @@ impl RouteTable {
 
     /// Records that `owner` owns `slot` at `epoch`, and moves the previous owner to the end of the
     /// failover order. Returns whether the table changed.
-    pub(super) fn redirect(&mut self, slot: Slot, epoch: u64, owner: NodeId) -> bool {
+    pub(crate) fn redirect(&mut self, slot: Slot, epoch: u64, owner: NodeId) -> bool {
         let latest_epoch = self.redirect_epochs.entry(slot).or_default();
         if epoch < *latest_epoch {
             return false;
@@ -152,9 +153,9 @@ fn expand_runs(routes: &ReplicaRoutes) -> Result<Vec<SlotReplicas>, InvalidRoute
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use ratelimit_core::protocol::routes::RouteNode;
 
     use super::*;
-    use crate::protocol::routes::RouteNode;
 
     /// Builds routes in which set `n` contains only node `n`, and the set after those is empty.
     fn routes(tag: u64, nodes: &[u128], runs: &[(u16, u16)]) -> ReplicaRoutes {

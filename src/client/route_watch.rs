@@ -10,16 +10,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::protocol::client::{Request, RequestBody, Response, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::protocol::routes::ReplicaRoutes;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
 use super::conn::{MAX_RECONNECT_DELAY, NodeConnection, StreamError, read_frame};
 use super::route_table::InvalidRoutes;
 use super::router::ClientRouter;
-use crate::protocol::client::{Request, RequestBody, Response, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{self, FrameBuffer};
-use crate::protocol::routes::ReplicaRoutes;
 use crate::transport::Backoff;
 
 /// How long the node may hold a poll before it responds with unchanged routes.
@@ -48,7 +49,7 @@ enum WatchError {
 }
 
 /// Watches the routes until the client stops.
-pub(super) async fn watch_routes(router: Arc<ClientRouter>) {
+pub(crate) async fn watch_routes(router: Arc<ClientRouter>) {
     let mut backoff = Backoff::up_to(MAX_RECONNECT_DELAY);
     let mut failures = 0;
     // The nodes that were recently unresponsive, or reported being partitioned from their cluster.

@@ -11,6 +11,11 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
+use ratelimit_core::api::{ConnectError, Error};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::routes::ReplicaRoutes;
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::types::{NodeId, Slot};
 
 use super::conn::{
     Connector, EnqueueError, EstablishedSession, FanOut, Health, NodeConnection, Payload,
@@ -21,13 +26,8 @@ use super::options::Routing;
 use super::pool::{NodePool, PoolContext};
 use super::route_table::{InvalidRoutes, RouteTable};
 use super::topology::{SEED_POOL, SendParams, Topology};
-use crate::api::{ConnectError, Error};
-use crate::protocol::error::WireError;
-use crate::protocol::routes::ReplicaRoutes;
-use crate::routing::KeyHasher;
-use crate::types::{NodeId, Slot};
 
-pub(super) struct ClientRouter {
+pub(crate) struct ClientRouter {
     context: Arc<PoolContext>,
     routing: Routing,
     seeds: Arc<NodePool>,
@@ -54,7 +54,7 @@ struct RouterState {
 }
 
 impl ClientRouter {
-    pub(super) fn new(
+    pub(crate) fn new(
         context: Arc<PoolContext>,
         routing: Routing,
         denials: Arc<DenialCache>,
@@ -73,7 +73,7 @@ impl ClientRouter {
     }
 
     /// Starts the seed connections. The first one takes over `session`, if there is one.
-    pub(super) fn start(self: &Arc<Self>, mut session: Option<EstablishedSession>) {
+    pub(crate) fn start(self: &Arc<Self>, mut session: Option<EstablishedSession>) {
         // Known as soon as `connect` returns, although the connections' tasks have yet to run.
         self.state.lock().cluster = session
             .as_ref()
@@ -85,17 +85,17 @@ impl ClientRouter {
         }
     }
 
-    pub(super) fn context(&self) -> &PoolContext {
+    pub(crate) fn context(&self) -> &PoolContext {
         &self.context
     }
 
     /// Returns the current snapshot. Do not hold it across an `await`.
-    pub(super) fn topology(&self) -> Guard<Arc<Topology>> {
+    pub(crate) fn topology(&self) -> Guard<Arc<Topology>> {
         self.topology.load()
     }
 
     /// Queues a request on the best available connection.
-    pub(super) fn enqueue(
+    pub(crate) fn enqueue(
         &self,
         payload: Payload<'_>,
         params: &SendParams,
@@ -114,7 +114,7 @@ impl ClientRouter {
         })
     }
 
-    pub(super) fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.topology().pools().iter().any(|pool| {
             pool.has_connection(Health::Up) || pool.has_connection(Health::Unresponsive)
         })
@@ -125,7 +125,7 @@ impl ClientRouter {
     }
 
     /// Rejects new requests, waits for pending ones, closes the connections and stops all tasks.
-    pub(super) async fn close(&self) {
+    pub(crate) async fn close(&self) {
         let topology = {
             let _state = self.state.lock();
             self.closing.store(true, Ordering::Relaxed);
@@ -141,7 +141,7 @@ impl ClientRouter {
     }
 
     /// Returns one established connection to each node, starting with a seed.
-    pub(super) fn established_connections(&self) -> Vec<NodeConnection> {
+    pub(crate) fn established_connections(&self) -> Vec<NodeConnection> {
         let mut seen = BTreeSet::new();
         let topology = self.topology();
         let all = topology.pools().iter().flat_map(|pool| pool.connections());
@@ -150,17 +150,16 @@ impl ClientRouter {
             .collect()
     }
 
-    pub(super) fn cluster_id(&self) -> Option<u128> {
+    pub(crate) fn cluster_id(&self) -> Option<u128> {
         self.state.lock().cluster_id()
     }
 
-    #[cfg(feature = "server")]
-    pub(super) fn key_secret(&self) -> Option<[u8; 16]> {
+    pub(crate) fn key_secret(&self) -> Option<[u8; 16]> {
         self.state.lock().cluster.map(|(_, key_secret)| key_secret)
     }
 
     /// Returns the addresses of all known nodes, which serve as additional seeds.
-    pub(super) fn known_addresses(&self) -> Vec<Seed> {
+    pub(crate) fn known_addresses(&self) -> Vec<Seed> {
         if self.routing == Routing::Seeds {
             return Vec::new();
         }
@@ -170,7 +169,7 @@ impl ClientRouter {
     }
 
     /// Applies complete routes that were received from a node of `cluster`.
-    pub(super) fn apply_routes(
+    pub(crate) fn apply_routes(
         &self,
         cluster: u128,
         routes: &ReplicaRoutes,
@@ -195,12 +194,12 @@ impl ClientRouter {
     }
 
     /// Records that no node is sending routes, so that a policy change would go unnoticed.
-    pub(super) fn on_routes_lost(&self) {
+    pub(crate) fn on_routes_lost(&self) {
         self.denials.suspend(self.context.clock.now());
     }
 
     /// Updates the routes if `error` is a redirect.
-    pub(super) fn apply_redirect(&self, error: &WireError) {
+    pub(crate) fn apply_redirect(&self, error: &WireError) {
         if let WireError::NotOwner { slot, epoch, owner } = *error
             && let Some(slot) = Slot::new(slot)
         {
@@ -360,13 +359,13 @@ impl Connector for SeedConnector {
 }
 
 #[cfg(test)]
-#[cfg(feature = "server")]
 mod tests {
+    use ratelimit_core::policy::address::Ipv6Prefix;
+    use ratelimit_core::protocol::routes::{NO_INDEX, RouteNode};
+    use ratelimit_core::types::SLOT_COUNT;
+
     use super::*;
-    use crate::client::tests::fake_node::pool_context;
-    use crate::policy::address::Ipv6Prefix;
-    use crate::protocol::routes::{NO_INDEX, RouteNode};
-    use crate::types::SLOT_COUNT;
+    use crate::tests::fake_node::pool_context;
 
     /// Returns a router for cluster 1 that has not started connecting.
     fn router() -> Arc<ClientRouter> {

@@ -11,23 +11,23 @@ use tokio::time::timeout;
 
 /// A flag that is set once and can be awaited.
 #[derive(Debug, Default)]
-pub(super) struct Latch {
+pub(crate) struct Latch {
     is_set: AtomicBool,
     notify: Notify,
 }
 
 impl Latch {
-    pub(super) fn set(&self) {
+    pub(crate) fn set(&self) {
         self.is_set.store(true, Ordering::SeqCst);
         self.notify.notify_waiters();
     }
 
-    pub(super) fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.is_set.load(Ordering::SeqCst)
     }
 
     /// Resolves once the flag is set. Cancel safe.
-    pub(super) async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         // Created before the test, so that a concurrent `set` is not missed.
         let notified = self.notify.notified();
         if !self.is_set() {
@@ -39,7 +39,7 @@ impl Latch {
 /// Spawns tasks on the runtime in which the client was created. A caller's own thread may have no
 /// runtime, or one that ends too early.
 #[derive(Debug, Clone)]
-pub(super) struct ClientTasks {
+pub(crate) struct ClientTasks {
     runtime: Handle,
     stopped: Arc<Latch>,
 }
@@ -47,7 +47,7 @@ pub(super) struct ClientTasks {
 impl ClientTasks {
     /// # Panics
     /// Outside a tokio runtime.
-    pub(super) fn on_current_runtime() -> Self {
+    pub(crate) fn on_current_runtime() -> Self {
         Self {
             runtime: Handle::current(),
             stopped: Arc::default(),
@@ -56,7 +56,7 @@ impl ClientTasks {
 
     /// Runs `task` until it completes or the client stops. If it panics or the runtime shuts down,
     /// the whole client stops, so that calls fail instead of hanging.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stopped = Arc::clone(&self.stopped);
         let mut guard = StopOnDrop(Some(Arc::clone(&stopped)));
         self.runtime.spawn(async move {
@@ -70,7 +70,7 @@ impl ClientTasks {
     }
 
     /// Sleeps for `duration` or until the client stops. Can be awaited on any executor.
-    pub(super) async fn sleep(&self, duration: Duration) {
+    pub(crate) async fn sleep(&self, duration: Duration) {
         let stopped = Arc::clone(&self.stopped);
         // A task, because polling a timer whose runtime has shut down would panic.
         let mut task = JoinSet::new();
@@ -79,11 +79,11 @@ impl ClientTasks {
         task.join_next().await;
     }
 
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stopped.set();
     }
 
-    pub(super) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.is_set()
     }
 }

@@ -5,41 +5,42 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::types::Slot;
+
 use super::conn::{
     Destination, EnqueueError, Envelope, FanOut, Health, Payload, PendingResponse, StaleFilter,
 };
 use super::denial_cache::DenialId;
 use super::pool::NodePool;
 use super::route_table::SlotReplicas;
-use crate::policy::address::Ipv6Prefix;
-use crate::routing::KeyHasher;
-use crate::types::Slot;
 
 /// The index of the seed pool in [`Topology::pools`].
-pub(super) const SEED_POOL: usize = 0;
+pub(crate) const SEED_POOL: usize = 0;
 
 /// The values derived from the hash of a policy name and key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct KeyRoute {
-    pub(super) slot: Slot,
-    pub(super) denial_id: DenialId,
+pub(crate) struct KeyRoute {
+    pub(crate) slot: Slot,
+    pub(crate) denial_id: DenialId,
 }
 
 /// Everything about a request that affects the choice of its connection and frame.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SendParams {
+pub(crate) struct SendParams {
     /// `None` if no routes were known when the call started.
-    pub(super) slot: Option<Slot>,
-    pub(super) queued_at: Duration,
-    pub(super) deadline: Duration,
+    pub(crate) slot: Option<Slot>,
+    pub(crate) queued_at: Duration,
+    pub(crate) deadline: Duration,
     /// Wait for a connection to the owner rather than use a proxy. Set after a redirect.
-    pub(super) prefer_owner: bool,
+    pub(crate) prefer_owner: bool,
     /// The request returns permits, which would stay counted if it were shed.
-    pub(super) is_refund: bool,
-    pub(super) stale_filter: Option<StaleFilter>,
+    pub(crate) is_refund: bool,
+    pub(crate) stale_filter: Option<StaleFilter>,
 }
 
-pub(super) struct Topology {
+pub(crate) struct Topology {
     /// `None` until routes are known.
     hasher: Option<(KeyHasher, Ipv6Prefix)>,
     /// The seed pool, followed by the node pools.
@@ -52,7 +53,7 @@ pub(super) struct Topology {
 }
 
 impl Topology {
-    pub(super) fn new(
+    pub(crate) fn new(
         hasher: Option<(KeyHasher, Ipv6Prefix)>,
         pools: Vec<Arc<NodePool>>,
         node_pools: Vec<Option<usize>>,
@@ -68,18 +69,18 @@ impl Topology {
     }
 
     /// Creates a topology that sends everything to the seeds.
-    pub(super) fn seeds_only(
+    pub(crate) fn seeds_only(
         hasher: Option<(KeyHasher, Ipv6Prefix)>,
         seeds: Arc<NodePool>,
     ) -> Self {
         Self::new(hasher, vec![seeds], Vec::new(), &[SlotReplicas::default()])
     }
 
-    pub(super) fn pools(&self) -> &[Arc<NodePool>] {
+    pub(crate) fn pools(&self) -> &[Arc<NodePool>] {
         &self.pools
     }
 
-    pub(super) fn fan_out(&self) -> FanOut {
+    pub(crate) fn fan_out(&self) -> FanOut {
         if self.node_pools.len() > 1 {
             FanOut::ManyNodes
         } else {
@@ -88,7 +89,7 @@ impl Topology {
     }
 
     /// Hashes the key as the nodes do. Returns `None` until routes are known.
-    pub(super) fn route(&self, policy: &str, key: &str) -> Option<KeyRoute> {
+    pub(crate) fn route(&self, policy: &str, key: &str) -> Option<KeyRoute> {
         let (hasher, ipv6_prefix) = self.hasher.as_ref()?;
         let state_id = hasher
             .key(&ipv6_prefix.group(key))
@@ -112,7 +113,7 @@ impl Topology {
 
     /// Returns the index of the pool that requests for `slot` will most likely use: the owner's, or
     /// the next replica's while the owner is not up.
-    pub(super) fn likely_pool(&self, slot: Option<Slot>) -> usize {
+    pub(crate) fn likely_pool(&self, slot: Option<Slot>) -> usize {
         let (owner, replicas) = self.replica_pools(slot);
         let first = owner.unwrap_or(SEED_POOL);
         let mut candidates = std::iter::once(first).chain(replicas);
@@ -125,7 +126,7 @@ impl Topology {
     /// The order of preference is: a healthy connection to the owner; to a replica, which is the
     /// first to learn of a new owner; to any other node; then unresponsive connections, those still
     /// connecting, and finally those that the stale filter had excluded.
-    pub(super) fn enqueue(
+    pub(crate) fn enqueue(
         &self,
         payload: Payload<'_>,
         params: &SendParams,
@@ -251,11 +252,11 @@ const fn rank(error: &EnqueueError) -> u8 {
 }
 
 #[cfg(test)]
-#[cfg(feature = "server")]
 mod tests {
+    use ratelimit_core::types::NodeId;
+
     use super::*;
-    use crate::client::tests::fake_node::pool_context;
-    use crate::types::NodeId;
+    use crate::tests::fake_node::pool_context;
 
     const SEED: NodeId = NodeId(10);
     const OWNER: NodeId = NodeId(11);

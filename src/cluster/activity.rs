@@ -5,11 +5,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::protocol::admin::{ActivitySample, NodeActivity, PolicyActivity};
+use ratelimit_core::types::MonoTime;
 
-use crate::protocol::admin::{ActivitySample, NodeActivity, PolicyActivity};
-use crate::types::MonoTime;
-
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 const MAX_AGE: Duration = Duration::from_secs(15 * 60);
 
@@ -17,7 +16,7 @@ const MAX_POLICIES: usize = 256;
 
 /// A ring buffer of samples, and the busiest policies of the latest one.
 #[derive(Debug, Default)]
-pub(crate) struct ActivityHistory(Mutex<Samples>);
+pub struct ActivityHistory(Mutex<Samples>);
 
 #[derive(Debug, Default)]
 struct Samples {
@@ -28,7 +27,7 @@ struct Samples {
 
 impl ActivityHistory {
     /// Appends the traffic from `start` to `end`.
-    pub(crate) fn push(
+    pub fn push(
         &self,
         start: MonoTime,
         end: MonoTime,
@@ -66,8 +65,9 @@ fn millis(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::protocol::admin::CheckCounts;
+
     use super::*;
-    use crate::protocol::admin::CheckCounts;
 
     fn at(seconds: u64) -> MonoTime {
         MonoTime::from_ns(seconds * 1_000_000_000)

@@ -3,25 +3,28 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::activity::ActivityHistory;
-use super::controller::{self, ClusterHandle};
-use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
-use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
-use crate::engine::{Engine, clock};
-use crate::protocol::admin::{
+use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeState, NodeStatus, RingNode,
 };
-use crate::protocol::error::WireError;
-use crate::protocol::replicas::ReplicaLink;
-use crate::runtime::spawn_blocking;
-use crate::types::{SLOT_COUNT, Slot};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::replicas::ReplicaLink;
+use ratelimit_core::runtime::spawn_blocking;
+use ratelimit_core::types::{SLOT_COUNT, Slot};
+use ratelimit_engine::{Engine, clock};
+
+use super::activity::ActivityHistory;
+use super::controller::{
+    ClusterHandle, {self},
+};
+use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
+use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
 
 /// The status truncates a policy file error to this many characters.
 const MAX_FILE_ERROR_CHARS: usize = 1000;
 
 /// Executes admin requests on this node.
 #[derive(Debug)]
-pub(crate) struct AdminApi {
+pub struct AdminApi {
     engine: Arc<Engine>,
     cluster: Arc<ClusterHandle>,
     replicator: Arc<Replicator>,
@@ -30,7 +33,7 @@ pub(crate) struct AdminApi {
 }
 
 impl AdminApi {
-    pub(crate) fn new(
+    pub fn new(
         engine: Arc<Engine>,
         cluster: Arc<ClusterHandle>,
         replicator: Arc<Replicator>,
@@ -44,16 +47,16 @@ impl AdminApi {
         }
     }
 
-    pub(crate) const fn activity(&self) -> &ActivityHistory {
+    pub const fn activity(&self) -> &ActivityHistory {
         &self.activity
     }
 
     /// Sets the number of client connections that the status reports.
-    pub(crate) fn set_open_connections(&self, open: usize) {
+    pub fn set_open_connections(&self, open: usize) {
         self.open_connections.store(open as u64, Ordering::Relaxed);
     }
 
-    pub(crate) async fn handle(
+    pub async fn handle(
         self: &Arc<Self>,
         request: &AdminRequest<'_>,
     ) -> Result<AdminResponse, WireError> {
@@ -215,8 +218,9 @@ const fn describe(rejection: AckRejection) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::types::NodeId;
+
     use super::*;
-    use crate::types::NodeId;
 
     #[test]
     fn links_to_nodes_that_left_the_cluster_are_omitted() {

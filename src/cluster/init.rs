@@ -18,16 +18,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::{Client, Error};
+use ratelimit_core::protocol::admin::{InitOutcome, InitStep};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::MonoTime;
+use ratelimit_engine::clock::mono_now;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-
-use crate::client::{Client, Error};
-use crate::engine::clock::mono_now;
-use crate::protocol::admin::{InitOutcome, InitStep};
-use crate::protocol::error::WireError;
-use crate::transport::error_chain;
-use crate::transport::tls::Credentials;
-use crate::types::MonoTime;
 
 /// How long the founder waits for a seed.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,7 +39,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Answers [`InitStep`]s on a node that does not belong to a cluster yet.
 #[derive(Debug)]
-pub(crate) struct ClusterInit<'a> {
+pub struct ClusterInit<'a> {
     /// Sorted, so the first is the founder.
     seeds: BTreeSet<&'a str>,
     advertise: &'a str,
@@ -56,7 +55,7 @@ pub(crate) struct ClusterInit<'a> {
 
 impl<'a> ClusterInit<'a> {
     /// `seeds` must not be empty.
-    pub(crate) fn new(
+    pub fn new(
         seeds: &'a [String],
         advertise: &'a str,
         credentials: &'a Credentials,
@@ -74,7 +73,7 @@ impl<'a> ClusterInit<'a> {
     }
 
     /// Records that the member of a cluster at `address` has dialled this node.
-    pub(crate) fn on_dialled_by_member(&self, address: &str) {
+    pub fn on_dialled_by_member(&self, address: &str) {
         if self.last_dialled.lock().replace(mono_now()).is_none() {
             tracing::info!(
                 ?address,
@@ -90,7 +89,7 @@ impl<'a> ClusterInit<'a> {
     }
 
     /// Resolves when this node is to create the cluster. Cancel safe.
-    pub(crate) async fn creation_requested(&self) {
+    pub async fn creation_requested(&self) {
         // Cannot fail, since `self` holds the sender.
         drop(
             self.should_create
@@ -103,7 +102,7 @@ impl<'a> ClusterInit<'a> {
     /// # Errors
     /// [`WireError::CommandRefused`] if the join lists do not determine a single founder, or this
     /// node expects an existing cluster.
-    pub(crate) async fn handle(&self, step: InitStep<'_>) -> Result<InitOutcome, WireError> {
+    pub async fn handle(&self, step: InitStep<'_>) -> Result<InitOutcome, WireError> {
         if *self.should_create.borrow() {
             return Ok(being_created());
         }

@@ -23,7 +23,7 @@ const TICKS_PER_COMPACTION: u64 = 60;
 
 /// Runs on the maintenance thread, once per tick of about a second.
 #[derive(Debug)]
-pub(super) struct Checkpointer {
+pub(crate) struct Checkpointer {
     ticks_per_checkpoint: u64,
     max_wal_bytes: u64,
     checkpointed_tick: u64,
@@ -38,7 +38,7 @@ pub(super) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(super) fn new(states: &StateStore, config: &StorageConfig) -> Self {
+    pub(crate) fn new(states: &StateStore, config: &StorageConfig) -> Self {
         let disk = states.store().disk_usage();
         let max_on_this_disk = disk.map_or(u64::MAX, DiskUsage::max_log_bytes);
         Self {
@@ -54,7 +54,7 @@ impl Checkpointer {
     }
 
     /// Writes whatever is due, and evicts states if the table needs it. Blocks.
-    pub(super) fn tick(
+    pub(crate) fn tick(
         &mut self,
         states: &StateStore,
         tick: u64,
@@ -135,12 +135,13 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
+    use ratelimit_core::policy::Durability;
+    use ratelimit_core::types::MonoTime;
+
     use super::*;
-    use crate::engine::test_util::{check, open_engine, open_on, options, policies};
-    use crate::engine::{Engine, NodeRole, clock};
-    use crate::policy::Durability;
     use crate::storage::memory::MemoryStore;
-    use crate::types::MonoTime;
+    use crate::test_util::{check, open_engine, open_on, options, policies};
+    use crate::{Engine, NodeRole, clock};
 
     /// Ticks a checkpointer on simulated clocks.
     struct Driver {

@@ -2,11 +2,11 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ratelimit_core::runtime::simulation;
+use ratelimit_core::types::MonoTime;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::algorithm::StartupClocks;
-use crate::runtime::simulation;
-use crate::types::MonoTime;
 
 /// Reads `CLOCK_MONOTONIC_RAW`, which all processes of one boot and time namespace share. NTP does
 /// not slew it, whereas chrony can make the other clocks run up to 8 % fast.
@@ -29,7 +29,7 @@ pub fn mono_now() -> MonoTime {
     clippy::disallowed_methods,
     reason = "the one place that reads the wall clock"
 )]
-pub(crate) fn wall_now_ms() -> u64 {
+pub fn wall_now_ms() -> u64 {
     if let Some(host) = simulation::host() {
         return host.wall_now_ms();
     }
@@ -51,7 +51,7 @@ fn boot_now_ms() -> u64 {
 
 /// The wall clock and the boot clock at the same moment.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ClockReading {
+pub struct ClockReading {
     pub(crate) wall_ms: u64,
     pub(crate) boot_ms: u64,
 }
@@ -65,7 +65,7 @@ impl ClockReading {
 
 /// Reads both clocks. Tries again if the thread was preempted in between, which would look like a
 /// step.
-pub(crate) fn wall_and_boot_now() -> ClockReading {
+pub fn wall_and_boot_now() -> ClockReading {
     loop {
         let (boot_ms, wall_ms) = (boot_now_ms(), wall_now_ms());
         if boot_now_ms() <= boot_ms + 1 {

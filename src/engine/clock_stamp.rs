@@ -4,46 +4,47 @@
 //! Format: slot time in ms, monotonic time in ns and wall time in ms, each a little-endian `u64`,
 //! followed by the boot ID.
 
+use ratelimit_core::types::{MonoTime, SlotTime};
+
 use crate::algorithm::{ClockStamp, StartupClocks};
 use crate::storage::store::{Store, StoreError};
-use crate::types::{MonoTime, SlotTime};
 
-pub(super) const META_KEY: &str = "clock";
+pub(crate) const META_KEY: &str = "clock";
 
 /// Holds one byte, which is 1 while the cluster has other members.
-pub(super) const HAS_PEERS_KEY: &str = "has-peers";
+pub(crate) const HAS_PEERS_KEY: &str = "has-peers";
 
 /// Holds one byte, which is 1 from a reboot until the clock is trusted again. Otherwise a second
 /// start would find no reboot, and trust the clock.
-pub(super) const UNCONFIRMED_KEY: &str = "clock-unconfirmed";
+pub(crate) const UNCONFIRMED_KEY: &str = "clock-unconfirmed";
 
-pub(super) fn is_marked_unconfirmed(store: &dyn Store) -> Result<bool, StoreError> {
+pub(crate) fn is_marked_unconfirmed(store: &dyn Store) -> Result<bool, StoreError> {
     Ok(store
         .meta(UNCONFIRMED_KEY)?
         .is_some_and(|value| value == [1]))
 }
 
-pub(super) fn has_peers(store: &dyn Store) -> Result<bool, StoreError> {
+pub(crate) fn has_peers(store: &dyn Store) -> Result<bool, StoreError> {
     Ok(store.meta(HAS_PEERS_KEY)?.is_some_and(|value| value == [1]))
 }
 
 /// Whether the machine has rebooted since the stamp was stored, and peers can check its clock.
 /// That clock may be wrong by any amount, and no peer has been asked yet.
-pub(super) fn needs_confirmation(store: &dyn Store) -> Result<bool, StoreError> {
+pub(crate) fn needs_confirmation(store: &dyn Store) -> Result<bool, StoreError> {
     let boot_id = super::clock::start_clocks().boot_id;
     let has_rebooted =
         read(store)?.is_some_and(|stamp| stamp.boot_id != boot_id || boot_id.is_empty());
     Ok((has_rebooted || is_marked_unconfirmed(store)?) && has_peers(store)?)
 }
 
-pub(super) fn encode(slot_time: SlotTime, clocks: &StartupClocks) -> Vec<u8> {
+pub(crate) fn encode(slot_time: SlotTime, clocks: &StartupClocks) -> Vec<u8> {
     let times = [slot_time.as_ms(), clocks.mono.as_ns(), clocks.wall_ms];
     let times = times.into_iter().flat_map(u64::to_le_bytes);
     times.chain(clocks.boot_id.bytes()).collect()
 }
 
 /// Reads the stored stamp, if there is a usable one.
-pub(super) fn read(store: &dyn Store) -> Result<Option<ClockStamp>, StoreError> {
+pub(crate) fn read(store: &dyn Store) -> Result<Option<ClockStamp>, StoreError> {
     Ok(store.meta(META_KEY)?.as_deref().and_then(decode))
 }
 
@@ -61,10 +62,11 @@ fn decode(bytes: &[u8]) -> Option<ClockStamp> {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::policy::Durability;
+
     use super::*;
-    use crate::engine::NodeRole;
-    use crate::engine::test_util::{open, open_engine, options, policies};
-    use crate::policy::Durability;
+    use crate::NodeRole;
+    use crate::test_util::{open, open_engine, options, policies};
 
     #[tokio::test]
     async fn every_start_saves_a_stamp_before_anything_is_granted() {
@@ -82,7 +84,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path(), NodeRole::Bootstrap);
         engine.set_peer_count(2).unwrap();
-        let mut clocks = crate::engine::clock::start_clocks();
+        let mut clocks = crate::clock::start_clocks();
         clocks.boot_id = "an earlier boot".to_owned();
         let stamp = encode(engine.now(), &clocks);
         engine.put_meta(META_KEY, &stamp).unwrap();
@@ -101,7 +103,7 @@ mod tests {
             let open = || open_engine(&options, &policies(Durability::Process)).unwrap();
             let engine = open();
             engine.set_peer_count(peers).unwrap();
-            let mut clocks = crate::engine::clock::start_clocks();
+            let mut clocks = crate::clock::start_clocks();
             clocks.wall_ms -= error_ms;
             clocks.boot_id = "an earlier boot".to_owned();
             engine

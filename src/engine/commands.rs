@@ -3,19 +3,20 @@
 
 use std::sync::Arc;
 
+use ratelimit_core::policy::{Durability, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideEntry};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
+use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Slot, SlotTime, StateId};
+
 use super::decide::{Decider, OnEvicted};
 use super::quarantine::QuarantineManager;
 use super::quorum::CommitQuorum;
 use super::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::slot_to_real_ms;
-use crate::policy::{Durability, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideEntry};
-use crate::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
-use crate::protocol::error::{Outage, WireError};
-use crate::runtime::Mutation;
 use crate::storage::store::StoreOp;
 use crate::table::{KeyQuery, UpdateError};
-use crate::types::{Slot, SlotTime, StateId};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
@@ -52,7 +53,7 @@ impl From<NotExecuted> for WireError {
 
 /// The counterpart of [`Decider`] for everything but checks.
 #[derive(Debug)]
-pub(super) struct CommandRunner {
+pub(crate) struct CommandRunner {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     quarantine: Arc<QuarantineManager>,
@@ -60,7 +61,7 @@ pub(super) struct CommandRunner {
 }
 
 impl CommandRunner {
-    pub(super) fn new(
+    pub(crate) fn new(
         states: &Arc<StateStore>,
         quorum: &Arc<dyn CommitQuorum>,
         quarantine: &Arc<QuarantineManager>,
@@ -75,7 +76,7 @@ impl CommandRunner {
     }
 
     /// Checks that the slot is served here and has a quorum, and that the storage works.
-    pub(super) fn check_slot_available(&self, slot: Slot) -> Result<(), NotExecuted> {
+    pub(crate) fn check_slot_available(&self, slot: Slot) -> Result<(), NotExecuted> {
         if !self.states.table().is_served(slot) {
             return Err(NotExecuted::Deferred);
         }
@@ -89,7 +90,7 @@ impl CommandRunner {
     }
 
     /// Runs a table operation, and runs it again after loading its key if that was evicted.
-    pub(super) fn with_loaded_key<T>(
+    pub(crate) fn with_loaded_key<T>(
         &self,
         mut query: KeyQuery<'_>,
         on_evicted: OnEvicted,
@@ -108,7 +109,7 @@ impl CommandRunner {
 
     /// Loads the key or frees capacity for it, if `error` asks for that, so that the caller can
     /// retry. Any other error is final.
-    pub(super) fn prepare_retry(
+    pub(crate) fn prepare_retry(
         &self,
         error: UpdateError,
         query: &mut KeyQuery<'_>,
@@ -148,7 +149,7 @@ impl CommandRunner {
 
     /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
     /// quarantine, but not that of its slot.
-    pub(super) fn check_reset_allowed(
+    pub(crate) fn check_reset_allowed(
         &self,
         query: KeyQuery<'_>,
         on_evicted: OnEvicted,
@@ -171,7 +172,7 @@ impl CommandRunner {
     }
 
     /// Replaces the usage of the limits that have a value in `used`.
-    pub(super) fn set_usage(
+    pub(crate) fn set_usage(
         &self,
         query: KeyQuery<'_>,
         used: &[Option<u64>],
@@ -183,7 +184,7 @@ impl CommandRunner {
     }
 
     /// Validates and stores a key's override, or removes it.
-    pub(super) fn set_override(
+    pub(crate) fn set_override(
         &self,
         query: KeyQuery<'_>,
         entry: Option<&OverrideEntry>,
@@ -232,7 +233,7 @@ impl CommandRunner {
 
     /// Returns the [`ResponseBody::Overrides`] from `first` on, as far as this node serves their
     /// slots.
-    pub(super) fn list_overrides(
+    pub(crate) fn list_overrides(
         &self,
         first: StateId,
         on_evicted: OnEvicted,
@@ -293,8 +294,8 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use super::*;
-    use crate::engine::test_util::{check, open_on, policies};
     use crate::storage::memory::MemoryStore;
+    use crate::test_util::{check, open_on, policies};
 
     #[tokio::test]
     async fn an_embedded_engine_grants_nothing_after_a_panic_in_the_table() {

@@ -4,15 +4,16 @@
 //! replaces it. It marks the slot as damaged, which fails every further read of the slot's rows.
 //! The controller then gives up the copy (R5), and installing another one clears the mark.
 
+use ratelimit_core::types::{AtomicSlotSet, Slot, StateId};
+
 use super::state_store::StateStore;
 use crate::storage::store::{ScanOutcome, StateRow, Store, StoreError};
 use crate::table::RowStore;
 use crate::table::codec::{CodecError, Row, decode_row};
 use crate::table::staging::MAX_CHUNK_BYTES;
-use crate::types::{AtomicSlotSet, Slot, StateId};
 
 /// Verifies a stored row. One with a valid checksum is not corrupt, even if it cannot be decoded.
-pub(super) fn verify(id: StateId, row: &[u8]) -> Result<(), StoreError> {
+pub(crate) fn verify(id: StateId, row: &[u8]) -> Result<(), StoreError> {
     match decode_row(id, row) {
         Ok(_) => Ok(()),
         Err(error @ CodecError::Checksum) => Err(StoreError::Unreadable {
@@ -28,7 +29,7 @@ pub(super) fn verify(id: StateId, row: &[u8]) -> Result<(), StoreError> {
 /// Rewrites the store without its damaged blocks, which would otherwise stay unreadable and fail
 /// the compaction that reaches them. Marks the slots that this may take rows from. Blocks all
 /// other users of the store.
-pub(super) fn discard_blocks(store: &dyn Store, damaged: &AtomicSlotSet) -> Result<(), StoreError> {
+pub(crate) fn discard_blocks(store: &dyn Store, damaged: &AtomicSlotSet) -> Result<(), StoreError> {
     store.repair_states(&mut |outcome| {
         let ScanOutcome::Damaged { after, before } = outcome else {
             return Vec::new();
@@ -47,7 +48,7 @@ pub(super) fn discard_blocks(store: &dyn Store, damaged: &AtomicSlotSet) -> Resu
 }
 
 /// The rows that can still be read, for a slot that has no better copy.
-pub(super) struct SurvivingRows<'a>(pub(super) &'a StateStore);
+pub(crate) struct SurvivingRows<'a>(pub(crate) &'a StateStore);
 
 impl SurvivingRows<'_> {
     fn survives(id: StateId, row: &[u8]) -> Result<bool, StoreError> {

@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use ratelimit_core::types::{SlotTime, StateId};
 use serde::Serialize;
 
 use crate::storage::data_dir::is_new;
-use crate::storage::inspect::{self, DatabaseReport};
+use crate::storage::inspect;
+use crate::storage::inspect::DatabaseReport;
 use crate::storage::recovery::{BadRecord, RecoveryReport, RecoverySink};
 use crate::table::{codec, commit_record};
-use crate::types::{SlotTime, StateId};
 
 /// Further corrupt rows are only counted.
 const MAX_LISTED_ERRORS: usize = 20;

@@ -4,6 +4,13 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use ratelimit_core::policy::{Limits, OnFailure};
+use ratelimit_core::protocol::client::{WireDecision, WireSource};
+use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::runtime::simulation;
+use ratelimit_core::runtime::simulation::VerdictEvent;
+use ratelimit_core::types::{ReservationId, SlotTime};
+
 use super::metrics::{DegradedReason, EngineCounters};
 use super::policies::ActivePolicy;
 use super::quorum::CommitQuorum;
@@ -11,13 +18,8 @@ use super::response::{CheckMode, CommitBarrier, CommitStatus, OUTAGE_RETRY_MS, P
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::reservation::MAX_RESERVATIONS;
 use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
-use crate::policy::{Limits, OnFailure};
-use crate::protocol::client::{WireDecision, WireSource};
-use crate::protocol::error::{Outage, WireError};
-use crate::runtime::simulation::{self, VerdictEvent};
 use crate::storage::store::StoreOp;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest};
-use crate::types::{ReservationId, SlotTime};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
 /// because of another eviction in the stripe, or because another key takes the freed space.
@@ -35,7 +37,7 @@ const TABLE_FULL_RETRY_MS: u32 = 100;
 
 /// What to do when a request needs disk I/O, to load its key or to free capacity for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnEvicted {
+pub enum OnEvicted {
     /// Do the I/O, blocking the calling thread.
     Load,
     /// Return the request to the caller, which retries it on a thread that may block.
@@ -44,9 +46,9 @@ pub(crate) enum OnEvicted {
 
 /// A check whose policy has been looked up and whose key has been hashed.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ResolvedCheck<'a> {
-    pub(super) query: KeyQuery<'a>,
-    pub(super) policy: &'a ActivePolicy,
+pub(crate) struct ResolvedCheck<'a> {
+    pub(crate) query: KeyQuery<'a>,
+    pub(crate) policy: &'a ActivePolicy,
 }
 
 impl ResolvedCheck<'_> {
@@ -61,7 +63,7 @@ impl ResolvedCheck<'_> {
 
 /// What a request wants in addition to a granted check.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Claim {
+pub(crate) enum Claim {
     /// Record the permits under a reservation.
     Reservation(ReservationRequest),
     /// Lease up to this many further permits.
@@ -70,15 +72,15 @@ pub(super) enum Claim {
 
 /// The result of a [`Claim`].
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Claimed {
+pub(crate) struct Claimed {
     /// The reservation that the decision opened or repeated.
-    pub(super) reservation: Option<ReservationId>,
-    pub(super) lease: LeaseTerms,
+    pub(crate) reservation: Option<ReservationId>,
+    pub(crate) lease: LeaseTerms,
 }
 
 /// The time, options and node health that all decisions of a batch share.
 #[derive(Debug)]
-pub(super) struct DecisionContext {
+pub(crate) struct DecisionContext {
     now: SlotTime,
     mode: CheckMode,
     on_evicted: OnEvicted,
@@ -89,18 +91,18 @@ pub(super) struct DecisionContext {
 }
 
 impl DecisionContext {
-    pub(super) const fn now(&self) -> SlotTime {
+    pub(crate) const fn now(&self) -> SlotTime {
         self.now
     }
 
-    pub(super) const fn with_claim(self, claim: Claim) -> Self {
+    pub(crate) const fn with_claim(self, claim: Claim) -> Self {
         Self {
             claim: Some(claim),
             ..self
         }
     }
 
-    pub(super) const fn claimed(&self) -> Claimed {
+    pub(crate) const fn claimed(&self) -> Claimed {
         self.claimed.get()
     }
 
@@ -112,14 +114,14 @@ impl DecisionContext {
 
 /// Decides resolved checks.
 #[derive(Debug, Clone)]
-pub(super) struct Decider {
+pub(crate) struct Decider {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
 }
 
 impl Decider {
-    pub(super) fn new(
+    pub(crate) fn new(
         states: &Arc<StateStore>,
         quorum: &Arc<dyn CommitQuorum>,
         counters: &Arc<EngineCounters>,
@@ -131,7 +133,7 @@ impl Decider {
         }
     }
 
-    pub(super) fn context(&self, mode: CheckMode, on_evicted: OnEvicted) -> DecisionContext {
+    pub(crate) fn context(&self, mode: CheckMode, on_evicted: OnEvicted) -> DecisionContext {
         DecisionContext {
             now: self.states.now(),
             mode,
@@ -148,7 +150,7 @@ impl Decider {
     /// The first pass decides the keys whose state fits in their table record and prefetches the
     /// others, which the second pass decides.
     #[inline]
-    pub(super) fn decide_batch(
+    pub(crate) fn decide_batch(
         &self,
         checks: &[Result<ResolvedCheck<'_>, WireError>],
         context: &DecisionContext,
@@ -198,7 +200,7 @@ impl Decider {
     }
 
     /// Decides one check. Returns `None` if it is deferred.
-    pub(super) fn decide(
+    pub(crate) fn decide(
         &self,
         check: &ResolvedCheck<'_>,
         context: &DecisionContext,
@@ -253,7 +255,7 @@ impl Decider {
 
     /// Decides for a key whose state cannot be read, if its policy makes it unlimited or blocked.
     /// An override that is stored with the key is then not applied.
-    pub(super) fn decide_by_policy_alone(
+    pub(crate) fn decide_by_policy_alone(
         &self,
         policy: &ActivePolicy,
         limits: &Limits,
@@ -472,7 +474,7 @@ impl Decider {
     /// Answers according to the policy's `on_failure`: with a degraded grant, or with an error.
     /// `limits` are those that apply to the key. A quarantine's `retry_after_ms` is in slot time.
     #[inline(never)]
-    pub(super) fn degraded(
+    pub(crate) fn degraded(
         &self,
         active: &ActivePolicy,
         limits: &Limits,
@@ -520,7 +522,7 @@ impl Decider {
 
     /// Fails a check and counts the error.
     #[inline(never)]
-    pub(super) fn reject(&self, error: WireError) -> PendingDecision {
+    pub(crate) fn reject(&self, error: WireError) -> PendingDecision {
         self.counters.record_errors(1);
         PendingDecision::failed(error)
     }
@@ -537,7 +539,7 @@ impl Decider {
         self.reject(self.unavailable_error(cause))
     }
 
-    pub(super) fn unavailable_error(&self, cause: StateUnavailable) -> WireError {
+    pub(crate) fn unavailable_error(&self, cause: StateUnavailable) -> WireError {
         match cause {
             StateUnavailable::TableFull => self.table_full(),
             StateUnavailable::StorageFailed | StateUnavailable::UnknownFormat => {
@@ -549,7 +551,7 @@ impl Decider {
 
     /// Wakes the maintenance thread to free memory, and returns the error to send meanwhile.
     #[cold]
-    pub(super) fn table_full(&self) -> WireError {
+    pub(crate) fn table_full(&self) -> WireError {
         self.states.maintenance().request_eviction();
         self.counters.record_overload();
         WireError::Overloaded {

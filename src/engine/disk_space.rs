@@ -13,10 +13,10 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use ratelimit_core::protocol::admin::DiskSpace;
+use ratelimit_core::types::NodeId;
 
-use crate::protocol::admin::DiskSpace;
 use crate::storage::store::DiskUsage;
-use crate::types::NodeId;
 
 /// A generous estimate of the disk space that a new key costs until the next measurement. A key is
 /// written to the log twice and to an SST file, and other owners send their keys too.
@@ -30,26 +30,26 @@ const AMPLE_KEYS: u64 = 4_000_000;
 
 /// How many keys a policy may create until the next measurement. `None` means any number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct KeyRoom {
-    pub(super) large_policy: Option<u64>,
-    pub(super) small_policy: Option<u64>,
+pub(crate) struct KeyRoom {
+    pub(crate) large_policy: Option<u64>,
+    pub(crate) small_policy: Option<u64>,
 }
 
 /// The latest measurement of this node's disk, and the latest report of each peer.
 #[derive(Debug, Default)]
-pub(crate) struct DiskSpaceMonitor {
+pub struct DiskSpaceMonitor {
     local: Mutex<Option<DiskSpace>>,
     /// The [`DiskSpace::headroom_bytes`] of the connected peers that hold replicas.
     peer_headroom: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 impl DiskSpaceMonitor {
-    pub(crate) fn latest(&self) -> Option<DiskSpace> {
+    pub fn latest(&self) -> Option<DiskSpace> {
         *self.local.lock()
     }
 
     /// Records a peer's headroom, or with `None` that its disk does not matter.
-    pub(crate) fn set_peer_headroom(&self, peer: NodeId, bytes: Option<u64>) {
+    pub fn set_peer_headroom(&self, peer: NodeId, bytes: Option<u64>) {
         let mut peers = self.peer_headroom.lock();
         match bytes {
             Some(bytes) => peers.insert(peer, bytes),
@@ -58,7 +58,7 @@ impl DiskSpaceMonitor {
     }
 
     /// Records a measurement. `min_free_bytes` is the configured watermark, which 0 turns off.
-    pub(super) fn update(
+    pub(crate) fn update(
         &self,
         disk: DiskUsage,
         min_free_bytes: u64,

@@ -4,13 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::types::policy_tag;
+
 use super::disk_space::KeyRoom;
 use super::metrics::PolicyCounters;
 use super::{Engine, clock};
 use crate::storage::store::DiskUsage;
 use crate::table::Census;
-use crate::telemetry::LogThrottle;
-use crate::types::policy_tag;
 
 /// A tick counts at least this many keys, which takes a few milliseconds in memory.
 const MIN_VISITS_PER_TICK: u64 = 100_000;
@@ -20,7 +21,7 @@ const TICKS_PER_CENSUS: u64 = 5;
 
 /// Runs on the maintenance thread, once per tick of about a second.
 #[derive(Debug)]
-pub(super) struct BudgetUpdater {
+pub(crate) struct BudgetUpdater {
     min_free_bytes: u64,
     census: Census,
     /// The policies that the running census will correct. Empty between two censuses.
@@ -40,7 +41,7 @@ struct Estimate {
 }
 
 impl BudgetUpdater {
-    pub(super) fn new(min_free_bytes: u64) -> Self {
+    pub(crate) fn new(min_free_bytes: u64) -> Self {
         Self {
             min_free_bytes,
             census: Census::default(),
@@ -51,7 +52,7 @@ impl BudgetUpdater {
     }
 
     /// Blocks on the store if keys are evicted.
-    pub(super) fn tick(&mut self, engine: &Engine, disk: Option<DiskUsage>) {
+    pub(crate) fn tick(&mut self, engine: &Engine, disk: Option<DiskUsage>) {
         let unsaved_keys = engine.table().unsaved_count();
         let monitor = engine.disk_space();
         let room = disk.map(|disk| monitor.update(disk, self.min_free_bytes, unsaved_keys));
@@ -143,13 +144,14 @@ fn estimates(engine: &Engine) -> Vec<Estimate> {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+    use ratelimit_core::protocol::error::{KeyRefusal, WireError};
+    use ratelimit_core::types::NodeId;
+
     use super::*;
     use crate::config::PolicyFile;
-    use crate::engine::test_util::{open_engine, options};
-    use crate::engine::{NodeRole, OnEvicted};
-    use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
-    use crate::protocol::error::{KeyRefusal, WireError};
-    use crate::types::NodeId;
+    use crate::test_util::{open_engine, options};
+    use crate::{NodeRole, OnEvicted};
 
     const MIB: u64 = 1 << 20;
 

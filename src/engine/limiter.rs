@@ -5,6 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::api;
+use ratelimit_core::api::{
+    AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error, KeyBackend,
+    KeyCall, OverrideCursor, OverridePage, RateLimiter, ReserveCall, Usage, WaitCall,
+};
+use ratelimit_core::policy::{KeyOverride, PolicySet};
+use ratelimit_core::protocol::batch::CheckKind;
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Decision, Grant};
 use tokio::sync::OnceCell;
 
 use super::maintenance::MaintenanceThread;
@@ -12,17 +22,8 @@ use super::{
     CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
     release_command_response,
 };
-use crate::api::{
-    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
-    KeyBackend, KeyCall, OverrideCursor, OverridePage, RateLimiter, ReserveCall, Usage, WaitCall,
-};
 use crate::config::{AfterPowerLoss, StorageConfig};
-use crate::policy::{KeyOverride, PolicySet};
-use crate::protocol::batch::CheckKind;
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
-use crate::protocol::error::WireError;
 use crate::table::prefetch_str;
-use crate::types::{Decision, Grant};
 
 /// The embedded limiter waits only for its own disk.
 const NO_TIMEOUT: Duration = Duration::MAX;
@@ -75,7 +76,7 @@ impl LimiterOptions {
 
 /// A rate limiter that runs inside this process, for tests and single-process applications.
 ///
-/// It has the same methods and error type as [`Client`](crate::Client); code that should work with
+/// It has the same methods and error type as `Client`; code that should work with
 /// both can use [`RateLimiter`]. Timeouts set on a call are ignored, because there is no network.
 ///
 /// Clones are cheap and share their counts. Call [`Limiter::close`] at shutdown: a limiter that is
@@ -185,7 +186,7 @@ impl Limiter {
     }
 
     /// Counts all of `checks` or none of them. See
-    /// [`Client::check_all`](crate::Client::check_all).
+    /// `Client::check_all`.
     ///
     /// # Errors
     /// If a check fails, or there are too many.
@@ -198,14 +199,14 @@ impl Limiter {
     }
 
     /// Counts `estimate` now, for work whose cost is known only afterwards. See
-    /// [`Client::reserve`](crate::Client::reserve).
+    /// `Client::reserve`.
     pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {
         let check = Check::new(policy, key).cost(estimate);
         ReserveCall::one(Arc::new(self.clone()), NO_TIMEOUT, check)
     }
 
     /// Reserves the costs of all `checks` or of none. See
-    /// [`Client::reserve_all`](crate::Client::reserve_all).
+    /// `Client::reserve_all`.
     pub fn reserve_all<'a>(
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
@@ -215,7 +216,7 @@ impl Limiter {
     }
 
     /// Returns the key's usage of each of the policy's limits, and counts nothing. See
-    /// [`Client::usage`](crate::Client::usage).
+    /// `Client::usage`.
     pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, Vec<Usage>> {
         KeyCall::usage(self, NO_TIMEOUT, Check::new(policy, key))
     }
@@ -240,7 +241,7 @@ impl Limiter {
     }
 
     /// Gives `key` its own limits, and resolves once they are synced to disk. See
-    /// [`Client::set_override`](crate::Client::set_override).
+    /// `Client::set_override`.
     ///
     /// # Errors
     /// [`WireError::InvalidArgument`] if the override does not suit the policy.
@@ -274,7 +275,7 @@ impl Limiter {
     }
 
     /// Returns one page of the stored overrides, blocking its thread during the scan. See
-    /// [`Client::list_overrides`](crate::Client::list_overrides).
+    /// `Client::list_overrides`.
     ///
     /// # Errors
     /// If the storage has failed.
@@ -286,7 +287,7 @@ impl Limiter {
     }
 
     /// Replaces the key's usage of each limit, and ends its quarantine. See
-    /// [`Client::set_usage`](crate::Client::set_usage).
+    /// `Client::set_usage`.
     ///
     /// # Errors
     /// [`WireError::InvalidArgument`] if `used` does not match the key's limits.

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::runtime::Thread;
+
 use super::checkpointer::Checkpointer;
 use super::key_budgets::BudgetUpdater;
 use super::state_store::Wakeup;
 use super::{Engine, clock, clock_stamp};
 use crate::config::StorageConfig;
-use crate::runtime::Thread;
 use crate::storage::store::StoreOp;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -25,13 +26,13 @@ const TICKS_PER_LAYOUT_RELEASE: u64 = 600;
 
 /// Handle to the maintenance thread. Dropping it stops the thread.
 #[derive(Debug)]
-pub(crate) struct MaintenanceThread {
+pub struct MaintenanceThread {
     engine: Arc<Engine>,
     thread: Option<Thread>,
 }
 
 impl MaintenanceThread {
-    pub(crate) fn start(engine: Arc<Engine>, config: StorageConfig) -> std::io::Result<Self> {
+    pub fn start(engine: Arc<Engine>, config: StorageConfig) -> std::io::Result<Self> {
         let thread_engine = Arc::clone(&engine);
         let thread = Thread::spawn("maintenance", async move || {
             run(&thread_engine, &config).await;
@@ -43,7 +44,7 @@ impl MaintenanceThread {
     }
 
     /// Stops the thread and waits for it to exit.
-    pub(crate) fn stop(&mut self) {
+    pub fn stop(&mut self) {
         self.engine.states().maintenance().request_stop();
         self.thread = None;
     }

@@ -2,15 +2,16 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ratelimit_core::protocol::client::WireSource;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::telemetry::HistogramSnapshot;
+
 use super::response::CheckResult;
-use crate::protocol::client::WireSource;
-use crate::protocol::error::WireError;
 use crate::table::KeyBudget;
-use crate::telemetry::HistogramSnapshot;
 
 /// Why a request was answered by `on_failure` instead of by its counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DegradedReason {
+pub enum DegradedReason {
     StorageFailed,
     /// Counts may have been lost, and could still count towards a limit.
     Quarantine,
@@ -22,7 +23,7 @@ pub(crate) enum DegradedReason {
 
 impl DegradedReason {
     /// All reasons, in declaration order.
-    pub(crate) const ALL: [Self; 5] = [
+    pub const ALL: [Self; 5] = [
         Self::StorageFailed,
         Self::Quarantine,
         Self::NoQuorum,
@@ -31,7 +32,7 @@ impl DegradedReason {
     ];
 
     /// The value of the metric label.
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::StorageFailed => "storage_failed",
             Self::Quarantine => "quarantine",
@@ -45,49 +46,49 @@ impl DegradedReason {
 /// The checks of one policy that this node has answered. Forwarded checks are counted by the node
 /// that decides them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PolicyMetrics {
-    pub(crate) policy: String,
-    pub(crate) allowed: u64,
-    pub(crate) denied: u64,
+pub struct PolicyMetrics {
+    pub policy: String,
+    pub allowed: u64,
+    pub denied: u64,
     /// The part of `denied` whose keys are blocked.
-    pub(crate) blocked: u64,
+    pub blocked: u64,
     /// Allowed only because the policy is in shadow mode.
-    pub(crate) shadow_denied: u64,
+    pub shadow_denied: u64,
     /// Answered by `on_failure`.
-    pub(crate) degraded: u64,
+    pub degraded: u64,
     /// All degraded decisions, including peeks, in the order of [`DegradedReason::ALL`].
-    pub(crate) degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
+    pub degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
     /// Denials that have blocked their key, because the policy has `block_for`.
-    pub(crate) blocks_started: u64,
+    pub blocks_started: u64,
     /// Checks refused because of `max_keys` or low disk space.
-    pub(crate) new_keys_refused: u64,
-    pub(crate) overrides_set: u64,
-    pub(crate) overrides_deleted: u64,
+    pub new_keys_refused: u64,
+    pub overrides_set: u64,
+    pub overrides_deleted: u64,
     /// Times that an admin has set a key's usage.
-    pub(crate) usages_set: u64,
+    pub usages_set: u64,
 }
 
 /// Degraded decisions by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct DegradedCounts {
-    pub(crate) allowed: u64,
+pub struct DegradedCounts {
+    pub allowed: u64,
     /// Rejected with an error, because the policy fails closed.
-    pub(crate) denied: u64,
+    pub denied: u64,
 }
 
 /// Latency histograms of the group commit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct CommitLatencies {
+pub struct CommitLatencies {
     /// From collecting the dirty states to the end of the write.
-    pub(crate) total: HistogramSnapshot,
-    pub(crate) writes: HistogramSnapshot,
+    pub total: HistogramSnapshot,
+    pub writes: HistogramSnapshot,
     /// One sync can cover several commits.
-    pub(crate) syncs: HistogramSnapshot,
+    pub syncs: HistogramSnapshot,
 }
 
 /// Node-wide counters since the process started. Other grants and denials are counted by the table.
 #[derive(Debug, Default)]
-pub(crate) struct EngineCounters {
+pub struct EngineCounters {
     unlimited: AtomicU64,
     blocked: AtomicU64,
     degraded: AtomicU64,
@@ -97,7 +98,7 @@ pub(crate) struct EngineCounters {
 
 impl EngineCounters {
     /// Counts a check of a key that is unlimited or blocked.
-    pub(super) fn record_uncounted(&self, granted: bool) {
+    pub(crate) fn record_uncounted(&self, granted: bool) {
         let counter = if granted {
             &self.unlimited
         } else {
@@ -106,28 +107,28 @@ impl EngineCounters {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn unlimited(&self) -> u64 {
+    pub(crate) fn unlimited(&self) -> u64 {
         self.unlimited.load(Ordering::Relaxed)
     }
 
-    pub(super) fn blocked(&self) -> u64 {
+    pub(crate) fn blocked(&self) -> u64 {
         self.blocked.load(Ordering::Relaxed)
     }
 
-    pub(super) fn record_degraded(&self) {
+    pub(crate) fn record_degraded(&self) {
         self.degraded.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn record_errors(&self, count: u64) {
+    pub(crate) fn record_errors(&self, count: u64) {
         self.errors.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Counts a request that was rejected because a limit of the node was reached.
-    pub(crate) fn record_overload(&self) {
+    pub fn record_overload(&self) {
         self.overloaded.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn degraded(&self) -> u64 {
+    pub fn degraded(&self) -> u64 {
         self.degraded.load(Ordering::Relaxed)
     }
 
@@ -143,7 +144,7 @@ impl EngineCounters {
 /// The counters behind [`PolicyMetrics`]. They survive policy reloads.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyCounters {
-    pub(super) key_budget: KeyBudget,
+    pub(crate) key_budget: KeyBudget,
     allowed: AtomicU64,
     denied: AtomicU64,
     blocked: AtomicU64,
@@ -159,7 +160,7 @@ pub(crate) struct PolicyCounters {
 }
 
 impl PolicyCounters {
-    pub(super) fn snapshot(&self, policy: &str) -> PolicyMetrics {
+    pub(crate) fn snapshot(&self, policy: &str) -> PolicyMetrics {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let blocked = load(&self.blocked);
         let by_reason = self.degraded_by_reason.each_ref();
@@ -182,20 +183,20 @@ impl PolicyCounters {
         }
     }
 
-    pub(super) fn record_block_started(&self) {
+    pub(crate) fn record_block_started(&self) {
         self.blocks_started.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn new_keys_refused(&self) -> u64 {
+    pub(crate) fn new_keys_refused(&self) -> u64 {
         self.new_keys_refused.load(Ordering::Relaxed)
     }
 
-    pub(super) fn record_new_key_refused(&self) {
+    pub(crate) fn record_new_key_refused(&self) {
         self.new_keys_refused.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts an override that was set, or else deleted.
-    pub(super) fn record_override_change(&self, was_set: bool) {
+    pub(crate) fn record_override_change(&self, was_set: bool) {
         let counter = if was_set {
             &self.overrides_set
         } else {
@@ -204,18 +205,18 @@ impl PolicyCounters {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn record_usage_set(&self) {
+    pub(crate) fn record_usage_set(&self) {
         self.usages_set.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn record_degraded_reason(&self, reason: DegradedReason, was_allowed: bool) {
+    pub(crate) fn record_degraded_reason(&self, reason: DegradedReason, was_allowed: bool) {
         let [allowed, denied] = &self.degraded_by_reason[reason as usize];
         let counter = if was_allowed { allowed } else { denied };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a degraded check that is not part of a [`CounterBatch`].
-    pub(super) fn record_degraded_check(&self) {
+    pub(crate) fn record_degraded_check(&self) {
         self.degraded.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -223,7 +224,7 @@ impl PolicyCounters {
 /// Accumulates the results of a batch locally, so that a check costs no write to shared memory.
 /// Flushes when the policy changes and on drop.
 #[derive(Debug, Default)]
-pub(super) struct CounterBatch<'a> {
+pub(crate) struct CounterBatch<'a> {
     target: Option<&'a PolicyCounters>,
     allowed: u64,
     denied: u64,
@@ -235,7 +236,7 @@ pub(super) struct CounterBatch<'a> {
 impl<'a> CounterBatch<'a> {
     /// Counts one check, unless it failed.
     #[inline]
-    pub(super) fn record(&mut self, counters: &'a PolicyCounters, result: &CheckResult) {
+    pub(crate) fn record(&mut self, counters: &'a PolicyCounters, result: &CheckResult) {
         if !self.target.is_some_and(|old| std::ptr::eq(old, counters)) {
             self.flush();
             self.target = Some(counters);

@@ -6,13 +6,13 @@ use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
+use ratelimit_core::types::Slot;
 
 use super::response::{CommitBarrier, CommitStatus};
 use crate::table::codec::CodecError;
-use crate::types::Slot;
 
 /// Ships commits to the other replicas and tracks when a quorum has them.
-pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
+pub trait CommitQuorum: Any + Debug + Send + Sync {
     /// Called with every commit, in sequence order, before it is written to the local WAL. Must not
     /// block.
     ///
@@ -46,7 +46,7 @@ pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
 
 /// Counts the tasks that are waiting for an fsync.
 #[derive(Debug, Default)]
-pub(crate) struct SyncWaiters(AtomicUsize);
+pub struct SyncWaiters(AtomicUsize);
 
 impl SyncWaiters {
     /// Counts the caller until the guard is dropped.
@@ -55,7 +55,7 @@ impl SyncWaiters {
         SyncWaiterGuard(&self.0)
     }
 
-    pub(crate) fn any(&self) -> bool {
+    pub fn any(&self) -> bool {
         self.0.load(Ordering::Acquire) > 0
     }
 }
@@ -72,7 +72,7 @@ impl Drop for SyncWaiterGuard<'_> {
 
 /// The quorum of the embedded limiter, which is its own only replica.
 #[derive(Debug, Default)]
-pub(super) struct NoReplicas(SyncWaiters);
+pub(crate) struct NoReplicas(SyncWaiters);
 
 impl CommitQuorum for NoReplicas {
     fn on_commit(&self, _seq: u64, _record: &[u8], _empty: bool) -> Result<(), CodecError> {

@@ -7,24 +7,25 @@
 //! | unreadable range of rows | every slot that the range touches | the rows are copied to new files |
 //! | lost commits | every slot of which this node has the only copy | a checkpoint, then a new WAL |
 
+use ratelimit_core::policy::MAX_WINDOW_MS;
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
+
 use super::error::EngineError;
 use super::incomplete::{HeldSlots, RowGap, gap_touches};
 use super::quarantine::DURATION;
 use super::wal_source::WalSource;
 use super::{clock, quarantine};
 use crate::config::AfterPowerLoss;
-use crate::policy::MAX_WINDOW_MS;
-use crate::runtime::Mutation;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::recovery::RecoveryReport;
 use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::{ScanOutcome, StateRow, Store};
 use crate::table::Table;
 use crate::table::codec::quarantine_row;
-use crate::types::{Slot, SlotSet, SlotTime, StateId};
 
 /// Repairs a store that nothing else is using yet.
-pub(super) struct Repair<'a> {
+pub(crate) struct Repair<'a> {
     store: &'a dyn Store,
     source: &'a WalSource,
     fail_stop: &'a FailStop,
@@ -33,7 +34,7 @@ pub(super) struct Repair<'a> {
 }
 
 impl<'a> Repair<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         store: &'a dyn Store,
         source: &'a WalSource,
         fail_stop: &'a FailStop,
@@ -50,7 +51,7 @@ impl<'a> Repair<'a> {
 
     /// Quarantines and repairs whatever `report` lists. If this fails, nothing has been granted and
     /// the next start tries again. `window_ms` is the longest window of the configured policies.
-    pub(super) fn run(
+    pub(crate) fn run(
         &self,
         report: &RecoveryReport,
         after_power_loss: AfterPowerLoss,

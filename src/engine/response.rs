@@ -10,34 +10,33 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-
-use crate::policy::Durability;
-use crate::protocol::batch::CheckKind;
-use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
-use crate::protocol::error::{Outage, WireError};
-use crate::types::{DurabilityLevel, Slot};
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::batch::CheckKind;
+use ratelimit_core::protocol::client::{ResponseBody, WireDecision, WireSource};
+use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::types::{DurabilityLevel, Slot};
 
 /// The final result of a check.
-pub(crate) type CheckResult = Result<WireDecision, WireError>;
+pub type CheckResult = Result<WireDecision, WireError>;
 
 /// Retry hint for an outage that a failover may end.
-pub(super) const OUTAGE_RETRY_MS: u64 = 1000;
+pub(crate) const OUTAGE_RETRY_MS: u64 = 1000;
 
 /// The error when no owner of a key has answered, and nothing was counted.
-pub(crate) const OWNER_UNREACHABLE: WireError = WireError::CountsUnavailable {
+pub const OWNER_UNREACHABLE: WireError = WireError::CountsUnavailable {
     cause: Outage::OwnerUnreachable,
     retry_ms: OUTAGE_RETRY_MS,
 };
 
 /// The error for a command on a slot that has no quorum.
-pub(super) const NO_QUORUM: WireError = WireError::CountsUnavailable {
+pub(crate) const NO_QUORUM: WireError = WireError::CountsUnavailable {
     cause: Outage::NoQuorum,
     retry_ms: OUTAGE_RETRY_MS,
 };
 
 /// Whether a check consumes permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CheckMode {
+pub enum CheckMode {
     /// The cost is counted if it is granted.
     Consume,
     /// Nothing is counted.
@@ -56,19 +55,19 @@ impl From<CheckKind> for CheckMode {
 /// The commit that must be durable, locally and on a quorum of the slot's replicas, before a
 /// response may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CommitBarrier {
+pub struct CommitBarrier {
     /// Sequence number of the commit that contains the change.
-    pub(crate) commit: u64,
-    pub(crate) durability: Durability,
+    pub commit: u64,
+    pub durability: Durability,
     /// The slot that changed.
-    pub(crate) slot: Slot,
+    pub slot: Slot,
     /// Whether the policy allows a request even if its grant cannot be made durable.
     pub(crate) fails_open: bool,
 }
 
 impl CommitBarrier {
     /// The barrier of an answer that has changed nothing, and so needs no sync.
-    pub(super) const fn confirmation(commit: u64, slot: Slot) -> Self {
+    pub(crate) const fn confirmation(commit: u64, slot: Slot) -> Self {
         Self {
             commit,
             durability: Durability::Process,
@@ -77,14 +76,14 @@ impl CommitBarrier {
         }
     }
 
-    pub(crate) const fn level(self) -> DurabilityLevel {
+    pub const fn level(self) -> DurabilityLevel {
         self.durability.level()
     }
 }
 
 /// How far the change behind a [`CommitBarrier`] has got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CommitStatus {
+pub enum CommitStatus {
     /// It is stored on this node and on a quorum of its slot's replicas.
     Durable,
     Pending,
@@ -113,7 +112,7 @@ fn unconfirmed(error: WireError) -> WireError {
 }
 
 /// Reports when the changes behind a limiter's decisions are durable.
-pub(crate) trait GrantTracker: Send + Sync {
+pub trait GrantTracker: Send + Sync {
     /// Waits until none of `barriers` is pending, and returns whether all are durable. Once their
     /// commits are durable on this node, it waits for replicas only up to `quorum_timeout`.
     ///
@@ -132,17 +131,17 @@ pub(crate) trait GrantTracker: Send + Sync {
 
 /// A decision that may not be sent before its barrier is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PendingDecision {
-    pub(crate) decision: CheckResult,
+pub struct PendingDecision {
+    pub decision: CheckResult,
     /// `None` if the decision can be sent immediately.
-    pub(crate) barrier: Option<CommitBarrier>,
+    pub barrier: Option<CommitBarrier>,
 }
 
 impl PendingDecision {
     /// Stands in for a deferred check until its real decision is known.
-    pub(crate) const PLACEHOLDER: Self = Self::failed(WireError::Unavailable);
+    pub const PLACEHOLDER: Self = Self::failed(WireError::Unavailable);
 
-    pub(crate) const fn failed(error: WireError) -> Self {
+    pub const fn failed(error: WireError) -> Self {
         Self {
             decision: Err(error),
             barrier: None,
@@ -151,7 +150,7 @@ impl PendingDecision {
 
     /// The result to send now. A decision whose commit is not durable yet is replaced.
     #[inline]
-    pub(crate) fn release(mut self, tracker: &dyn GrantTracker) -> CheckResult {
+    pub fn release(mut self, tracker: &dyn GrantTracker) -> CheckResult {
         self.try_release(tracker, true);
         self.decision
     }
@@ -159,7 +158,7 @@ impl PendingDecision {
     /// Makes the decision final and removes its barrier, unless that is still pending and `expired`
     /// is false. Returns whether it is final.
     #[inline]
-    pub(crate) fn try_release(&mut self, tracker: &dyn GrantTracker, expired: bool) -> bool {
+    pub fn try_release(&mut self, tracker: &dyn GrantTracker, expired: bool) -> bool {
         let Some(barrier) = self.barrier else {
             return true;
         };
@@ -200,7 +199,7 @@ impl PendingDecision {
 }
 
 /// The response to send now for a command. It is an error unless the command's change is durable.
-pub(crate) fn release_command_response(
+pub fn release_command_response(
     body: ResponseBody,
     barrier: Option<CommitBarrier>,
     tracker: &dyn GrantTracker,

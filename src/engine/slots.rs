@@ -6,12 +6,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ratelimit_core::runtime::simulation::CommitEvent;
+use ratelimit_core::runtime::{Mutation, simulation};
+use ratelimit_core::types::{
+    Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
+};
+
 use super::damage::SurvivingRows;
 use super::quarantine::QuarantineManager;
 use super::state_store::StateStore;
 use crate::algorithm::Quarantine;
-use crate::runtime::Mutation;
-use crate::runtime::simulation::{self, CommitEvent};
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotInstall, StoreError, StoreOp};
@@ -21,24 +25,23 @@ use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::{
     FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, Table, TableLoadError,
 };
-use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
 
 /// A slot state to install.
 #[derive(Debug)]
-pub(crate) struct Installation {
-    pub(crate) slot: Slot,
+pub struct Installation {
+    pub slot: Slot,
     /// How many commits of the epoch the state includes.
-    pub(crate) index: u64,
+    pub index: u64,
     /// The encoded acceptor state, written atomically with the slot's state.
-    pub(crate) acceptor_state: Vec<u8>,
+    pub acceptor_state: Vec<u8>,
     /// The highest slot time that the state has seen.
-    pub(crate) clock: SlotTime,
-    pub(crate) state: SlotSource,
+    pub clock: SlotTime,
+    pub state: SlotSource,
 }
 
 /// Where the state of an [`Installation`] comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum SlotSource {
+pub enum SlotSource {
     /// The state that this node already has.
     Local,
     /// A complete, verified snapshot.
@@ -52,7 +55,7 @@ pub(crate) enum SlotSource {
 
 /// Why a replicated slot group was not applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ApplyRejection {
+pub enum ApplyRejection {
     /// Earlier commits of the slot are missing.
     Gap,
     /// The slot does not follow the group's epoch.
@@ -73,13 +76,13 @@ struct PendingInstall {
 
 /// Changes the slots of this node, in the store and in the table.
 #[derive(Debug)]
-pub(crate) struct SlotManager {
+pub struct SlotManager {
     states: Arc<StateStore>,
     quarantine: Arc<QuarantineManager>,
 }
 
 impl SlotManager {
-    pub(super) const fn new(states: Arc<StateStore>, quarantine: Arc<QuarantineManager>) -> Self {
+    pub(crate) const fn new(states: Arc<StateStore>, quarantine: Arc<QuarantineManager>) -> Self {
         Self { states, quarantine }
     }
 
@@ -91,7 +94,7 @@ impl SlotManager {
     /// position and clock of each slot, including those that were not being served.
     ///
     /// The slots stay frozen on error.
-    pub(crate) async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
+    pub async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
         let (table, now) = (self.table(), self.states.now());
         if !Mutation::OwnerIgnoresItsPromise.is_active() {
             table.freeze(slots, now);
@@ -113,7 +116,7 @@ impl SlotManager {
     ///
     /// # Errors
     /// If the store fails or a row cannot be decoded. Either trips the fail-stop latch.
-    pub(crate) fn install(
+    pub fn install(
         &self,
         epoch: Epoch,
         installations: Vec<Installation>,
@@ -233,7 +236,7 @@ impl SlotManager {
     ///
     /// # Errors
     /// For the first slot that was not installed, or was frozen since. The others are served.
-    pub(crate) fn serve(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
+    pub fn serve(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
         let served = slots
             .iter()
             .map(|&(slot, epoch)| self.table().serve(slot, epoch))
@@ -245,7 +248,7 @@ impl SlotManager {
 
     /// Serves every local slot under a new, higher epoch, without consensus. Only for the embedded
     /// limiter, whose slots no other node can own.
-    pub(super) fn serve_standalone(&self, node: NodeId, boot_counter: u64) {
+    pub(crate) fn serve_standalone(&self, node: NodeId, boot_counter: u64) {
         let table = self.table();
         let counter = table.max_epoch_counter().saturating_add(1);
         let counter = counter.max(boot_counter);
@@ -256,7 +259,7 @@ impl SlotManager {
     }
 
     /// Deletes everything about `slots` except their acceptor states. Blocks.
-    pub(crate) fn drop_slots(&self, slots: &SlotSet) -> Result<(), StorageFailed> {
+    pub fn drop_slots(&self, slots: &SlotSet) -> Result<(), StorageFailed> {
         let table = self.table();
         table.freeze(slots, self.states.now());
         let manifest = SlotManifest::Dropped.encode();
@@ -269,7 +272,7 @@ impl SlotManager {
     }
 
     /// The stored rows, which a snapshot needs for evicted states.
-    pub(crate) fn stored_rows(&self) -> &StateStore {
+    pub fn stored_rows(&self) -> &StateStore {
         &self.states
     }
 
@@ -277,7 +280,7 @@ impl SlotManager {
     ///
     /// # Errors
     /// For the first slot that is not installed at its epoch. The others follow.
-    pub(crate) fn follow(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
+    pub fn follow(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
         slots
             .iter()
             .map(|&(slot, epoch)| self.table().follow(slot, epoch))
@@ -293,7 +296,7 @@ impl SlotManager {
     ///
     /// Blocks to load evicted states or free capacity. Only one task per owner may call it at a
     /// time.
-    pub(crate) fn apply_replicated<'a>(
+    pub fn apply_replicated<'a>(
         &'a self,
         owner: NodeId,
         groups: &[SlotGroup<'_>],
@@ -357,7 +360,7 @@ impl SlotManager {
     /// synced; acceptor states are not written. Blocks.
     ///
     /// Returns the slots that adopted the epoch. The others are unchanged.
-    pub(crate) fn adopt_epoch(
+    pub fn adopt_epoch(
         &self,
         epoch: Epoch,
         slots: &[SlotPosition],

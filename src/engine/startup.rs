@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{AtomicSlotSet, MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime};
+
 use super::error::EngineError;
 use super::incomplete::{DecodeSlotState, HeldSlots, IncompleteSlots};
 use super::loader::TableLoader;
@@ -15,7 +18,6 @@ use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
 use crate::algorithm::{SlotClock, resume_slot_clock};
 use crate::config::AfterPowerLoss;
-use crate::runtime::Mutation;
 use crate::storage::NodeIdentity;
 use crate::storage::checkpoint::POSITIONS_KEY;
 use crate::storage::committer::Committer;
@@ -29,11 +31,10 @@ use crate::storage::watermark::BootId;
 use crate::table::manifest::SlotManifest;
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{Table, TableCapacity, positions};
-use crate::types::{AtomicSlotSet, MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime};
 
 /// Options for opening an engine.
 #[derive(Debug, Clone)]
-pub(crate) struct EngineOptions {
+pub struct EngineOptions {
     /// `None` keeps all counts in memory.
     pub(crate) data_dir: Option<PathBuf>,
     /// Initialize the directory if it is missing or empty.
@@ -53,7 +54,7 @@ pub(crate) struct EngineOptions {
 
 /// How the engine is used, which determines the identity of a new data directory.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum NodeRole {
+pub enum NodeRole {
     /// The embedded limiter, which serves all slots without consensus.
     Standalone,
     /// A cluster node. If its data directory is new, it creates a new cluster.
@@ -69,38 +70,38 @@ pub(crate) enum NodeRole {
 
 /// The cluster layer's part in opening an engine.
 #[derive(Debug)]
-pub(crate) struct ClusterHooks<Q> {
+pub struct ClusterHooks<Q> {
     /// Creates the quorum from the node's ID and the table's set of replicated slots, which the
     /// quorum keeps up to date.
-    pub(crate) new_quorum: fn(NodeId, &Arc<AtomicSlotSet>) -> Q,
-    pub(crate) decode_slot_state: DecodeSlotState,
+    pub new_quorum: fn(NodeId, &Arc<AtomicSlotSet>) -> Q,
+    pub decode_slot_state: DecodeSlotState,
 }
 
 /// Facts about the node that do not change while it runs.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeInfo {
-    pub(crate) node: NodeId,
-    pub(crate) cluster: u128,
-    pub(crate) key_secret: [u8; 16],
+pub struct NodeInfo {
+    pub node: NodeId,
+    pub cluster: u128,
+    pub key_secret: [u8; 16],
     /// Whether this node created the cluster, and therefore initially owned all slots.
-    pub(crate) is_bootstrap_node: bool,
-    pub(crate) boot_counter: u64,
-    pub(crate) started: MonoTime,
+    pub is_bootstrap_node: bool,
+    pub boot_counter: u64,
+    pub started: MonoTime,
     pub(crate) data_dir: String,
-    pub(crate) max_in_flight: u32,
+    pub max_in_flight: u32,
     /// False if there is no data directory. All policies then count in memory only.
-    pub(crate) persistent: bool,
+    pub persistent: bool,
 }
 
 /// A store that has been opened but not recovered yet.
-pub(crate) struct OpenedStore {
-    pub(super) store: Arc<dyn Store>,
-    pub(super) info: NodeInfo,
+pub struct OpenedStore {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) info: NodeInfo,
     /// Shared with the store's compaction filter.
-    pub(super) slot_clocks: Arc<SlotClocks>,
+    pub(crate) slot_clocks: Arc<SlotClocks>,
 }
 
-#[cfg(feature = "simulator")]
+#[cfg(feature = "test-util")]
 impl OpenedStore {
     /// Wraps a simulated disk. `identity` is `None` if the disk is new, and is then filled in.
     pub(crate) fn simulated(
@@ -119,17 +120,17 @@ impl OpenedStore {
 }
 
 /// The result of [`recover_node`].
-pub(super) struct RecoveredNode<Q> {
-    pub(super) info: NodeInfo,
-    pub(super) states: StateStore,
-    pub(super) quorum: Arc<Q>,
-    pub(super) acceptor_states: Vec<(Slot, Vec<u8>)>,
-    pub(super) incomplete_slots: IncompleteSlots,
+pub(crate) struct RecoveredNode<Q> {
+    pub(crate) info: NodeInfo,
+    pub(crate) states: StateStore,
+    pub(crate) quorum: Arc<Q>,
+    pub(crate) acceptor_states: Vec<(Slot, Vec<u8>)>,
+    pub(crate) incomplete_slots: IncompleteSlots,
 }
 
 /// Recovers the store, repairs any damage, and starts the committer. `window_ms` is the longest
 /// window of the configured policies.
-pub(super) fn recover_node<Q: CommitQuorum>(
+pub(crate) fn recover_node<Q: CommitQuorum>(
     opened: OpenedStore,
     options: &EngineOptions,
     window_ms: u64,
@@ -227,7 +228,7 @@ fn ensure_undamaged(store: &dyn Store, report: &RecoveryReport) -> Result<(), St
     Err(StoreError::Unreadable { source })
 }
 
-pub(crate) fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
+pub fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
     let slot_clocks = Arc::new(SlotClocks::default());
     let new_identity = new_identity(options.role);
     let Some(path) = &options.data_dir else {

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::telemetry::{LogThrottle, error_chain};
+use ratelimit_core::types::{AtomicSlotSet, MonoTime, Slot, SlotTime, StateId};
 use tokio::sync::Notify;
 
 use super::startup::NodeRole;
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp, damage};
 use crate::algorithm::{SlotClock, StartupClocks};
-use crate::runtime::Mutation;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::row_writer::{RowLock, RowWriter};
@@ -19,13 +21,10 @@ use crate::table::codec::{Row, quarantine_row};
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::staging::MAX_CHUNK_BYTES;
 use crate::table::{ReloadOutcome, RowStore, Table, TableLoadError};
-use crate::telemetry::LogThrottle;
-use crate::transport::error_chain;
-use crate::types::{AtomicSlotSet, MonoTime, Slot, SlotTime, StateId};
 
 /// Why a key's state cannot be used right now. Its counts are unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StateUnavailable {
+pub(crate) enum StateUnavailable {
     TableFull,
     /// The store could not be read, or could not be written to free capacity.
     StorageFailed,
@@ -42,7 +41,7 @@ impl From<StorageFailed> for StateUnavailable {
 }
 
 /// Moves key states between the table and the store: commits, checkpoints, eviction and reloading.
-pub(crate) struct StateStore {
+pub struct StateStore {
     table: Arc<Table>,
     clock: SlotClock,
     store: Arc<dyn Store>,
@@ -64,7 +63,7 @@ pub(crate) struct StateStore {
 }
 
 impl StateStore {
-    pub(super) fn new(
+    pub(crate) fn new(
         committer: Committer<WalSource>,
         store: Arc<dyn Store>,
         fail_stop: Arc<FailStop>,
@@ -90,38 +89,38 @@ impl StateStore {
         }
     }
 
-    pub(super) fn now(&self) -> SlotTime {
+    pub(crate) fn now(&self) -> SlotTime {
         if Mutation::WallClock.is_active() {
             return SlotTime::from_ms(clock::wall_now_ms());
         }
         self.clock.read(clock::mono_now())
     }
 
-    pub(super) const fn table(&self) -> &Arc<Table> {
+    pub(crate) const fn table(&self) -> &Arc<Table> {
         &self.table
     }
 
-    pub(super) fn store(&self) -> &Arc<dyn Store> {
+    pub(crate) fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
 
-    pub(super) const fn committer(&self) -> &Committer<WalSource> {
+    pub(crate) const fn committer(&self) -> &Committer<WalSource> {
         &self.committer
     }
 
-    pub(super) const fn fail_stop(&self) -> &Arc<FailStop> {
+    pub(crate) const fn fail_stop(&self) -> &Arc<FailStop> {
         &self.fail_stop
     }
 
-    pub(super) const fn maintenance(&self) -> &MaintenanceSignal {
+    pub(crate) const fn maintenance(&self) -> &MaintenanceSignal {
         &self.maintenance
     }
 
-    pub(super) const fn is_persistent(&self) -> bool {
+    pub(crate) const fn is_persistent(&self) -> bool {
         self.persistent
     }
 
-    pub(super) const fn recovered_entries(&self) -> u64 {
+    pub(crate) const fn recovered_entries(&self) -> u64 {
         self.recovered_entries
     }
 
@@ -134,18 +133,18 @@ impl StateStore {
     }
 
     /// Writes and syncs a metadata value. A failure trips the fail-stop latch.
-    pub(super) fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StorageFailed> {
+    pub(crate) fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StorageFailed> {
         let written = self.store.put_meta(name, value);
         written.map_err(|error| self.fail_stop.trip(error))
     }
 
     /// The slots that have lost a stored row, and have not been replaced since.
-    pub(crate) const fn damaged(&self) -> &AtomicSlotSet {
+    pub const fn damaged(&self) -> &AtomicSlotSet {
         &self.damaged
     }
 
     /// Runs `read`. If it meets a damaged block, repairs the store and runs it again.
-    pub(super) fn read_blocks<T>(
+    pub(crate) fn read_blocks<T>(
         &self,
         read: impl Fn(&dyn Store) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -202,7 +201,7 @@ impl StateStore {
     ///
     /// Returns the `absent_at` for the retried query: `Some(evictions)` if the store has no usable
     /// row.
-    pub(super) fn load_evicted(
+    pub(crate) fn load_evicted(
         &self,
         id: StateId,
         evictions: u64,
@@ -257,7 +256,7 @@ impl StateStore {
 
     /// Saves dirty states so that one of them can be evicted in favor of `id`: those near its
     /// position in the table, or all of them if that is not enough. Blocks.
-    pub(super) fn try_free_capacity_for(&self, id: StateId) -> Result<(), StateUnavailable> {
+    pub(crate) fn try_free_capacity_for(&self, id: StateId) -> Result<(), StateUnavailable> {
         if !self.persistent {
             return Err(StateUnavailable::TableFull);
         }
@@ -285,30 +284,30 @@ impl StateStore {
     }
 
     /// See [`Store::check_dir`]. A failure trips the fail-stop latch.
-    pub(super) fn check_dir(&self) -> Result<(), StorageFailed> {
+    pub(crate) fn check_dir(&self) -> Result<(), StorageFailed> {
         let checked = self.store.check_dir();
         checked.map_err(|error| self.fail_stop.trip(error))
     }
 
     /// See [`Store::compact`]. A failure trips the fail-stop latch.
-    pub(super) fn compact(&self) -> Result<(), StorageFailed> {
+    pub(crate) fn compact(&self) -> Result<(), StorageFailed> {
         let compacted = self.store.compact();
         compacted.map_err(|error| self.fail_stop.trip(error))
     }
 
     /// Lets compactions drop the rows that have expired by `now`.
-    pub(super) fn publish_clock(&self, now: MonoTime) {
+    pub(crate) fn publish_clock(&self, now: MonoTime) {
         self.slot_clocks.publish(self.clock.read(now));
     }
 
     /// Stores the slot time at `clocks`, so that the clock can resume from it after a restart.
-    pub(super) fn save_clock_stamp(&self, clocks: &StartupClocks) -> Result<(), StorageFailed> {
+    pub(crate) fn save_clock_stamp(&self, clocks: &StartupClocks) -> Result<(), StorageFailed> {
         let stamp = clock_stamp::encode(self.clock.read(clocks.mono), clocks);
         self.put_meta(clock_stamp::META_KEY, &stamp)
     }
 
     /// Commits, checkpoints and syncs everything, and marks the store as cleanly closed.
-    pub(super) async fn close(&self) -> Result<(), StorageFailed> {
+    pub(crate) async fn close(&self) -> Result<(), StorageFailed> {
         if self.persistent {
             self.save_clock_stamp(&clock::start_clocks())?;
             self.committer.flush().await?;
@@ -358,14 +357,14 @@ impl std::fmt::Debug for StateStore {
 
 /// Wakes the maintenance thread before its next tick.
 #[derive(Debug, Default)]
-pub(super) struct MaintenanceSignal {
+pub(crate) struct MaintenanceSignal {
     request: Mutex<Wakeup>,
     changed: Notify,
 }
 
 /// Why the maintenance thread woke up, in order of precedence.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wakeup {
+pub(crate) enum Wakeup {
     #[default]
     Tick,
     Evict,
@@ -374,11 +373,11 @@ pub(super) enum Wakeup {
 
 impl MaintenanceSignal {
     /// Requests an immediate sweep and checkpoint, so that states can be evicted.
-    pub(super) fn request_eviction(&self) {
+    pub(crate) fn request_eviction(&self) {
         self.raise(Wakeup::Evict);
     }
 
-    pub(super) fn request_stop(&self) {
+    pub(crate) fn request_stop(&self) {
         self.raise(Wakeup::Stop);
     }
 
@@ -389,7 +388,7 @@ impl MaintenanceSignal {
     }
 
     /// Waits until there is a request, or for at most `tick`.
-    pub(super) async fn wait(&self, tick: Duration) -> Wakeup {
+    pub(crate) async fn wait(&self, tick: Duration) -> Wakeup {
         tokio::time::timeout(tick, self.changed.notified())
             .await
             .ok();

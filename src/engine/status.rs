@@ -1,5 +1,11 @@
 //! Converts the engine's state into the messages of the admin protocol.
 
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::admin::{
+    ClockHealth, KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
+};
+use ratelimit_core::telemetry::error_chain;
+
 use super::clock;
 use super::disk_space::DiskSpaceMonitor;
 use super::metrics::EngineCounters;
@@ -8,14 +14,10 @@ use super::quarantine::QuarantineManager;
 use super::startup::NodeInfo;
 use super::state_store::StateStore;
 use crate::algorithm::{slot_to_real_ms, to_real_ms};
-use crate::policy::Durability;
-use crate::protocol::admin::{
-    ClockHealth, KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
-};
-use crate::table::{self, KeyQuery};
-use crate::transport::error_chain;
+use crate::table;
+use crate::table::KeyQuery;
 
-pub(super) fn key_inspection(
+pub(crate) fn key_inspection(
     key: &str,
     query: &KeyQuery<'_>,
     state: table::KeyDetails,
@@ -52,7 +54,7 @@ pub(super) fn key_inspection(
     }
 }
 
-pub(super) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
+pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
     let policy = &active.policy;
     let overrides = policy.overrides().count();
     PolicySummary {
@@ -71,7 +73,7 @@ pub(super) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
     }
 }
 
-pub(super) fn node_status(
+pub(crate) fn node_status(
     info: &NodeInfo,
     states: &StateStore,
     policies: &PolicySnapshot,

@@ -1,19 +1,22 @@
 //! Engine fixtures, shared with the cluster's tests.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
+use ratelimit_core::protocol::client::{CheckRequest, WireSource};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotTime};
+
 use super::slots::{ApplyRejection, Installation, SlotSource};
-use super::{CheckMode, Engine, EngineError, EngineOptions, NodeRole, OnEvicted};
-use crate::cluster::replication::Replicator;
+use super::{
+    CheckMode, ClusterHooks, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
+    StoredSlotState,
+};
 use crate::config::AfterPowerLoss;
-use crate::policy::{Durability, Limit, Policy, PolicySet};
-use crate::protocol::client::{CheckRequest, WireSource};
-use crate::protocol::error::WireError;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::memory::MemoryStore;
 use crate::storage::watermark::{BootId, Watermark, WatermarkFile};
@@ -21,18 +24,39 @@ use crate::table::FuzzySnapshot;
 use crate::table::codec::Row;
 use crate::table::commit_record::{parse, split_groups};
 use crate::table::staging::StagedSnapshot;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotTime};
 
-/// Opens an engine that has a [`Replicator`].
-pub(crate) fn open_engine(
+/// Encodes a stand-in for the cluster's acceptor state, which is opaque to the engine.
+pub fn encode_slot_state(state: StoredSlotState) -> Vec<u8> {
+    let flags = [state.is_replicated, state.has_data, state.is_complete];
+    flags.map(u8::from).to_vec()
+}
+
+/// The inverse of [`encode_slot_state`].
+pub fn decode_slot_state(bytes: &[u8], _: NodeId, _: Epoch) -> Option<StoredSlotState> {
+    let [is_replicated, has_data, is_complete] = bytes.try_into().ok()?;
+    Some(StoredSlotState {
+        is_replicated: is_replicated == 1,
+        has_data: has_data == 1,
+        is_complete: is_complete == 1,
+    })
+}
+
+/// Opens an engine whose commits wait for no other node.
+pub fn open_engine(
     options: &EngineOptions,
     policies: &PolicySet,
 ) -> Result<Arc<Engine>, EngineError> {
-    Ok(crate::cluster::open_engine(super::open_store(options)?, options, policies)?.0)
+    let hooks = ClusterHooks {
+        decode_slot_state,
+        ..super::NO_CLUSTER
+    };
+    let store = super::open_store(options)?;
+    let (engine, _) = Engine::open_in_cluster(store, options, policies, &hooks)?;
+    Ok(engine)
 }
 
 /// Opens a standalone engine that treats `store` as its disk, so that a test can inject faults.
-pub(crate) fn open_on(store: &Arc<MemoryStore>, policies: &PolicySet) -> Arc<Engine> {
+pub fn open_on(store: &Arc<MemoryStore>, policies: &PolicySet) -> Arc<Engine> {
     let options = options(None, NodeRole::Standalone);
     let mut opened = super::startup::open_store(&options).unwrap();
     opened.store = Arc::<MemoryStore>::clone(store);
@@ -42,17 +66,11 @@ pub(crate) fn open_on(store: &Arc<MemoryStore>, policies: &PolicySet) -> Arc<Eng
         .0
 }
 
-/// The replicator of an engine that these fixtures opened.
-pub(crate) fn replicator(engine: &Engine) -> Arc<Replicator> {
-    let quorum: Arc<dyn Any + Send + Sync> = engine.quorum();
-    quorum.downcast().unwrap()
-}
-
 /// The number of keys that [`check_all`] checks.
-pub(crate) const KEYS: usize = 40;
+pub const KEYS: usize = 40;
 
 /// One policy, `api`, that allows 3 per hour.
-pub(crate) fn policies(durability: Durability) -> PolicySet {
+pub fn policies(durability: Durability) -> PolicySet {
     let limit: Limit = "3/hour".parse().unwrap();
     let mut policy = Policy::new(limit);
     policy.durability = durability;
@@ -62,7 +80,7 @@ pub(crate) fn policies(durability: Durability) -> PolicySet {
 }
 
 /// Options for an engine that holds at most 1,000 keys in memory.
-pub(crate) fn options(data_dir: Option<&Path>, role: NodeRole) -> EngineOptions {
+pub fn options(data_dir: Option<&Path>, role: NodeRole) -> EngineOptions {
     EngineOptions {
         data_dir: data_dir.map(Path::to_owned),
         create: true,
@@ -78,12 +96,12 @@ pub(crate) fn options(data_dir: Option<&Path>, role: NodeRole) -> EngineOptions 
 }
 
 /// Opens a standalone engine, or a cluster node's if `dir` belongs to one.
-pub(crate) fn open_with(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
+pub fn open_with(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
     open_after(AfterPowerLoss::Accept, dir, policies)
 }
 
 /// Like [`open_with`], with the given reaction to a power loss.
-pub(crate) fn open_after(
+pub fn open_after(
     after_power_loss: AfterPowerLoss,
     dir: &Path,
     policies: &PolicySet,
@@ -101,7 +119,7 @@ pub(crate) fn open_after(
 }
 
 /// Makes `dir` look as if it was written before a power loss and reboot.
-pub(crate) fn lose_power(dir: &Path) {
+pub fn lose_power(dir: &Path) {
     let (mut file, watermark) = WatermarkFile::open(&dir.join("watermark")).unwrap();
     let watermark = watermark.unwrap();
     let boot = BootId(!watermark.boot.0);
@@ -109,12 +127,12 @@ pub(crate) fn lose_power(dir: &Path) {
 }
 
 /// Checks each of [`KEYS`] keys once and returns whether its counts allowed it.
-pub(crate) fn check_all(engine: &Engine) -> Vec<Result<bool, WireError>> {
+pub fn check_all(engine: &Engine) -> Vec<Result<bool, WireError>> {
     check(engine, 0..KEYS)
 }
 
 /// Like [`check_all`], for a range of keys.
-pub(crate) fn check(engine: &Engine, keys: Range<usize>) -> Vec<Result<bool, WireError>> {
+pub fn check(engine: &Engine, keys: Range<usize>) -> Vec<Result<bool, WireError>> {
     let keys: Vec<String> = keys.map(|n| format!("key-{n}")).collect();
     let requests: Vec<_> = keys
         .iter()
@@ -135,7 +153,7 @@ pub(crate) fn check(engine: &Engine, keys: Range<usize>) -> Vec<Result<bool, Wir
     allowed.collect()
 }
 
-pub(crate) fn open(dir: &Path, role: NodeRole) -> Arc<Engine> {
+pub fn open(dir: &Path, role: NodeRole) -> Arc<Engine> {
     open_engine(&options(Some(dir), role), &policies(Durability::Process)).unwrap()
 }
 
@@ -145,7 +163,7 @@ pub(crate) fn open(dir: &Path, role: NodeRole) -> Arc<Engine> {
     clippy::type_complexity,
     reason = "mirrors `SlotManager::apply_replicated`"
 )]
-pub(crate) fn apply_frames<'e>(
+pub fn apply_frames<'e>(
     replica: &'e Engine,
     owner: NodeId,
     frames: &[&[u8]],
@@ -164,28 +182,28 @@ pub(crate) fn apply_frames<'e>(
 
 /// An owner of all slots and a replica that follows them. Tests pass commits between the two by
 /// hand.
-pub(crate) struct ReplicaPair {
-    pub(crate) dirs: [tempfile::TempDir; 2],
-    pub(crate) owner: Arc<Engine>,
-    pub(crate) replica: Arc<Engine>,
-    pub(crate) epoch: Epoch,
+pub struct ReplicaPair {
+    pub dirs: [tempfile::TempDir; 2],
+    pub owner: Arc<Engine>,
+    pub replica: Arc<Engine>,
+    pub epoch: Epoch,
 }
 
-pub(crate) fn all() -> impl Iterator<Item = Slot> {
+pub fn all() -> impl Iterator<Item = Slot> {
     Slot::all()
 }
 
 /// The role of a second node in the cluster of `owner`.
-pub(crate) fn joins(owner: &Engine) -> NodeRole {
+pub fn joins(owner: &Engine) -> NodeRole {
     NodeRole::Join {
         node: NodeId(77),
         cluster: owner.info().cluster,
         key_secret: owner.info().key_secret,
-        slot_count: crate::types::SLOT_COUNT,
+        slot_count: ratelimit_core::types::SLOT_COUNT,
     }
 }
 
-pub(crate) fn install(engine: &Engine, epoch: Epoch, index: u64, state: impl Fn() -> SlotSource) {
+pub fn install(engine: &Engine, epoch: Epoch, index: u64, state: impl Fn() -> SlotSource) {
     let installations = all().map(|slot| Installation {
         slot,
         index,
@@ -200,7 +218,12 @@ pub(crate) fn install(engine: &Engine, epoch: Epoch, index: u64, state: impl Fn(
 }
 
 impl ReplicaPair {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
+        Self::opened_by(open)
+    }
+
+    /// Like [`ReplicaPair::new`], with another way to open each engine.
+    pub fn opened_by(open: fn(&Path, NodeRole) -> Arc<Engine>) -> Self {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let owner = open(dirs[0].path(), NodeRole::Bootstrap);
         let replica = open(dirs[1].path(), joins(&owner));
@@ -222,7 +245,7 @@ impl ReplicaPair {
     }
 
     /// Grants one permit per key on the owner, and returns the slot groups of the resulting commit.
-    pub(crate) fn grant(&self, keys: Range<usize>) -> Vec<u8> {
+    pub fn grant(&self, keys: Range<usize>) -> Vec<u8> {
         let keys: Vec<String> = keys.map(|n| format!("key-{n}")).collect();
         let requests: Vec<_> = keys
             .iter()
@@ -250,7 +273,7 @@ impl ReplicaPair {
     }
 
     /// Restarts the replica, after a clean close or a crash.
-    pub(crate) async fn restart(&mut self, clean: bool) {
+    pub async fn restart(&mut self, clean: bool) {
         if clean {
             self.replica.close().await.unwrap();
         }
@@ -261,7 +284,7 @@ impl ReplicaPair {
         self.replica = open(self.dirs[1].path(), role);
     }
 
-    pub(crate) fn positions(&self) -> Vec<(Position, SlotTime)> {
+    pub fn positions(&self) -> Vec<(Position, SlotTime)> {
         let now = SlotTime::from_ms(u64::MAX / 4);
         let table = &self.replica.table();
         all()
@@ -269,7 +292,7 @@ impl ReplicaPair {
             .collect()
     }
 
-    pub(crate) fn owner_positions(&self) -> Vec<Position> {
+    pub fn owner_positions(&self) -> Vec<Position> {
         all()
             .map(|slot| self.owner.table().position(slot))
             .collect()
@@ -277,7 +300,7 @@ impl ReplicaPair {
 }
 
 /// All rows that an engine holds, by slot.
-pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
+pub fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
     let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
     let mut rows = Vec::new();
     let stored = engine.slots().stored_rows();

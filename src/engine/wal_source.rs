@@ -12,14 +12,14 @@ use crate::table::{CheckpointCursor, Table, TakenCommit, positions};
 
 /// Supplies commit records and checkpoint rows, and passes each commit on to replication.
 #[derive(Debug)]
-pub(crate) struct WalSource {
+pub struct WalSource {
     table: Arc<Table>,
     clock: SlotClock,
     quorum: Arc<dyn CommitQuorum>,
 }
 
 impl WalSource {
-    pub(super) fn new(table: Arc<Table>, clock: SlotClock, quorum: Arc<dyn CommitQuorum>) -> Self {
+    pub(crate) fn new(table: Arc<Table>, clock: SlotClock, quorum: Arc<dyn CommitQuorum>) -> Self {
         Self {
             table,
             clock,
@@ -27,11 +27,11 @@ impl WalSource {
         }
     }
 
-    pub(super) const fn table(&self) -> &Arc<Table> {
+    pub(crate) const fn table(&self) -> &Arc<Table> {
         &self.table
     }
 
-    pub(super) const fn clock(&self) -> SlotClock {
+    pub(crate) const fn clock(&self) -> SlotClock {
         self.clock
     }
 }

@@ -11,16 +11,15 @@ use std::{iter, mem};
 
 use crossbeam::utils::CachePadded;
 use parking_lot::{Mutex, MutexGuard};
-use smallvec::SmallVec;
-
-use crate::engine::{CheckResult, INLINE_POLICIES_LABEL};
-use crate::policy::MAX_POLICY_NAME_BYTES;
-use crate::protocol::admin::{ActivitySample, CheckCounts, PolicyActivity};
-use crate::protocol::client::{
+use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
+use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, PolicyActivity};
+use ratelimit_core::protocol::client::{
     CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
 };
-use crate::protocol::error::WireError;
-use crate::telemetry::{BUCKET_BOUNDS_US, Histogram, STRIPES, thread_stripe};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, Histogram, STRIPES, thread_stripe};
+use ratelimit_engine::{CheckResult, INLINE_POLICIES_LABEL};
+use smallvec::SmallVec;
 
 /// The checks of any further policies count only in the total. Busy policies are rarely among
 /// those, because they appear early in each sample.
@@ -30,7 +29,7 @@ type PolicyName = SmallVec<[u8; 32]>;
 
 /// How a check ended. See [`CheckCounts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CheckOutcome {
+pub(crate) enum CheckOutcome {
     Allowed,
     Denied,
     Unavailable,
@@ -40,14 +39,14 @@ pub(super) enum CheckOutcome {
 
 impl CheckOutcome {
     #[inline]
-    pub(super) const fn of(result: &CheckResult) -> Self {
+    pub(crate) const fn of(result: &CheckResult) -> Self {
         match result {
             Ok(decision) => Self::of_decision(decision),
             Err(error) => Self::of_error(error),
         }
     }
 
-    pub(super) const fn of_reservation(response: &ResponseBody) -> Self {
+    pub(crate) const fn of_reservation(response: &ResponseBody) -> Self {
         match response {
             ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
                 Self::of_decision(decision)
@@ -65,7 +64,7 @@ impl CheckOutcome {
         }
     }
 
-    pub(super) const fn of_error(error: &WireError) -> Self {
+    pub(crate) const fn of_error(error: &WireError) -> Self {
         match error {
             WireError::CostAboveLimit { .. } => Self::Denied,
             WireError::Overloaded { .. } | WireError::DeadlineExceeded | WireError::Unavailable => {
@@ -80,11 +79,11 @@ impl CheckOutcome {
 /// The policies of a request's checks, as runs of `(name, checks)`. They outlive the buffer that
 /// the request borrows from. Empty if the request is not counted.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CheckPolicies(SmallVec<[(PolicyName, usize); 1]>);
+pub(crate) struct CheckPolicies(SmallVec<[(PolicyName, usize); 1]>);
 
 impl CheckPolicies {
     #[inline]
-    pub(super) fn of(checks: &[CheckRequest<'_>]) -> Self {
+    pub(crate) fn of(checks: &[CheckRequest<'_>]) -> Self {
         let mut policies = Self::default();
         for check in checks {
             let name = match check.target.policy {
@@ -101,11 +100,11 @@ impl CheckPolicies {
     }
 
     /// Reservations and leases are the only commands that count as a check.
-    pub(super) fn of_command(command: &RequestBody<'_>) -> Self {
+    pub(crate) fn of_command(command: &RequestBody<'_>) -> Self {
         Self::of(command.claimed_check().map_or(&[], std::slice::from_ref))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
@@ -116,12 +115,12 @@ pub(crate) struct ActivityRecorder([CachePadded<Mutex<ActivityStripe>>; STRIPES]
 
 impl ActivityRecorder {
     /// Locks the calling thread's stripe.
-    pub(super) fn stripe(&self) -> MutexGuard<'_, ActivityStripe> {
+    pub(crate) fn stripe(&self) -> MutexGuard<'_, ActivityStripe> {
         self.0[thread_stripe()].lock()
     }
 
     /// Starts a call whose checks count as unavailable unless it is finished.
-    pub(super) const fn start_call(&self, policies: CheckPolicies) -> InFlightCall<'_> {
+    pub(crate) const fn start_call(&self, policies: CheckPolicies) -> InFlightCall<'_> {
         InFlightCall {
             recorder: self,
             policies,
@@ -164,7 +163,7 @@ impl ActivityRecorder {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ActivityStripe {
+pub(crate) struct ActivityStripe {
     total: CheckCounts,
     by_policy: BTreeMap<PolicyName, CheckCounts>,
     latencies: Histogram,
@@ -173,7 +172,7 @@ pub(super) struct ActivityStripe {
 impl ActivityStripe {
     /// Counts the checks of one request. `outcomes` has one item for each, in order.
     #[inline]
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         policies: &CheckPolicies,
         outcomes: impl IntoIterator<Item = CheckOutcome>,
@@ -199,7 +198,7 @@ impl ActivityStripe {
     }
 
     /// Records that `requests` with checks were answered after `latency`.
-    pub(super) fn record_latency(&self, requests: usize, latency: Duration) {
+    pub(crate) fn record_latency(&self, requests: usize, latency: Duration) {
         self.latencies.record_many(requests as u64, latency);
     }
 }
@@ -207,13 +206,13 @@ impl ActivityStripe {
 /// Checks whose caller is waiting. Dropping it counts them as unavailable: they were shed, or the
 /// caller has given up, as Envoy does after its timeout.
 #[derive(Debug)]
-pub(super) struct InFlightCall<'a> {
+pub(crate) struct InFlightCall<'a> {
     recorder: &'a ActivityRecorder,
     policies: CheckPolicies,
 }
 
 impl InFlightCall<'_> {
-    pub(super) fn finish(
+    pub(crate) fn finish(
         mut self,
         outcomes: impl IntoIterator<Item = CheckOutcome>,
         latency: Duration,

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::has_room;
+
 use super::per_host::{ConnectionLimiter, ConnectionPermit, PerHostQuota, QuotaPermit};
-use crate::protocol::client::MAX_BATCH_SIZE;
-use crate::protocol::error::WireError;
-use crate::types::has_room;
 
 /// The error for a request that exceeds a limit. The retry delay spans a few commits or fsyncs.
-pub(super) const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
+pub(crate) const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
 
 const DEFAULT_MAX_IN_FLIGHT: usize = 8192;
 const _: () = assert!(MAX_BATCH_SIZE <= DEFAULT_MAX_IN_FLIGHT);
@@ -75,7 +76,7 @@ impl Default for ServerLimits {
 impl ServerLimits {
     /// Checks and commands that wait for another node or a disk read. Half of the total, so that a
     /// stalled peer or disk leaves capacity for requests that do not depend on it.
-    pub(super) const fn max_deferred(&self) -> usize {
+    pub(crate) const fn max_deferred(&self) -> usize {
         self.max_total_in_flight.div_ceil(2)
     }
 
@@ -87,14 +88,14 @@ impl ServerLimits {
 
     /// Decisions buffered because another check of the same request is deferred. This allows 128
     /// per deferred check, or about 340 MB by default.
-    pub(super) const fn max_buffered_decisions(&self) -> usize {
+    pub(crate) const fn max_buffered_decisions(&self) -> usize {
         self.max_total_in_flight.saturating_mul(64)
     }
 }
 
 /// Tracks resource usage across all worker runtimes of a node.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     limits: ServerLimits,
     handshakes: ConnectionLimiter,
     client_connections: ConnectionLimiter,
@@ -114,7 +115,7 @@ pub(super) struct Admission {
 
 /// What to do with an incoming QUIC connection attempt.
 #[derive(Debug)]
-pub(super) enum Admit {
+pub(crate) enum Admit {
     Accept(ConnectionPermit),
     /// Send a Retry packet to validate the client's address.
     Retry,
@@ -122,7 +123,7 @@ pub(super) enum Admit {
 }
 
 impl Admission {
-    pub(super) fn new(limits: ServerLimits) -> Self {
+    pub(crate) fn new(limits: ServerLimits) -> Self {
         Self {
             limits,
             handshakes: ConnectionLimiter::default(),
@@ -138,11 +139,11 @@ impl Admission {
         }
     }
 
-    pub(super) const fn limits(&self) -> &ServerLimits {
+    pub(crate) const fn limits(&self) -> &ServerLimits {
         &self.limits
     }
 
-    pub(super) fn admit_handshake(&self, from: IpAddr, address_validated: bool) -> Admit {
+    pub(crate) fn admit_handshake(&self, from: IpAddr, address_validated: bool) -> Admit {
         if !address_validated && self.open_handshakes() >= self.limits.handshakes_before_retry {
             return Admit::Retry;
         }
@@ -151,61 +152,61 @@ impl Admission {
             .map_or(Admit::Refuse, Admit::Accept)
     }
 
-    pub(super) fn admit_client(&self, from: IpAddr) -> Option<ConnectionPermit> {
+    pub(crate) fn admit_client(&self, from: IpAddr) -> Option<ConnectionPermit> {
         self.client_connections
             .try_acquire(from, self.limits.max_connections)
     }
 
     /// Peers and admins have their own limit, so that clients cannot partition a node from its
     /// cluster.
-    pub(super) fn admit_peer_or_admin(&self) -> Option<Permit> {
+    pub(crate) fn admit_peer_or_admin(&self) -> Option<Permit> {
         self.cluster_connections
             .try_add(1, self.limits.max_cluster_connections)
     }
 
     /// TCP connections have their own limit, so that unauthenticated ones cannot lock out QUIC
     /// clients.
-    pub(super) fn admit_tcp(&self, from: IpAddr) -> Option<ConnectionPermit> {
+    pub(crate) fn admit_tcp(&self, from: IpAddr) -> Option<ConnectionPermit> {
         self.tcp_connections
             .try_acquire(from, self.limits.max_tcp_connections)
     }
 
-    pub(super) fn open_handshakes(&self) -> usize {
+    pub(crate) fn open_handshakes(&self) -> usize {
         self.handshakes.count()
     }
 
-    pub(super) fn open_connections(&self) -> usize {
+    pub(crate) fn open_connections(&self) -> usize {
         self.client_connections.count()
             + self.cluster_connections.get()
             + self.tcp_connections.count()
     }
 
     /// Whether the node can accept a request of a caller that has `load` checks outstanding.
-    pub(super) fn has_capacity(&self, load: usize) -> bool {
+    pub(crate) fn has_capacity(&self, load: usize) -> bool {
         let used = self.in_flight.get() + self.deferred.get();
         has_room(used, self.limits.max_total_in_flight, load)
     }
 
     /// Whether a request of such a caller may wait for a peer or a disk read.
-    pub(super) fn can_defer(&self, load: usize) -> bool {
+    pub(crate) fn can_defer(&self, load: usize) -> bool {
         has_room(self.deferred.get(), self.limits.max_deferred(), load)
             && self.buffered_decisions.get() < self.limits.max_buffered_decisions()
     }
 
     /// Lets `checks` wait to be admitted. Returns `None` if too many are waiting already.
-    pub(super) fn admit_waiting(&self, checks: usize) -> Option<Permit> {
+    pub(crate) fn admit_waiting(&self, checks: usize) -> Option<Permit> {
         has_room(self.waiting.get(), self.limits.max_deferred(), checks)
             .then(|| self.waiting.add(checks))
     }
 
     /// Counts checks that wait for a commit. This may exceed the limit, since they are already
     /// decided.
-    pub(super) fn track_in_flight(&self, checks: usize) -> Permit {
+    pub(crate) fn track_in_flight(&self, checks: usize) -> Permit {
         self.in_flight.add(checks)
     }
 
     /// Counts checks or commands that wait for a peer or a disk read.
-    pub(super) fn track_deferred(&self, checks: usize) -> Permit {
+    pub(crate) fn track_deferred(&self, checks: usize) -> Permit {
         self.deferred.add(checks)
     }
 
@@ -213,19 +214,19 @@ impl Admission {
     ///
     /// A request with one check buffers nothing, which saves the common case a write to a shared
     /// cache line.
-    pub(super) fn track_buffered(&self, decisions: usize) -> Option<Permit> {
+    pub(crate) fn track_buffered(&self, decisions: usize) -> Option<Permit> {
         (decisions > 1).then(|| self.buffered_decisions.add(decisions))
     }
 
     /// Accounts for response bytes that a QUIC client has not read. Returns `None` at the limit.
-    pub(super) fn reserve_unread_quic(&self, bytes: usize) -> Option<Permit> {
+    pub(crate) fn reserve_unread_quic(&self, bytes: usize) -> Option<Permit> {
         self.unread_quic_bytes
             .try_add(bytes, self.limits.max_unread_bytes)
     }
 
     /// Accounts for response bytes that a TCP client has not read. Returns `None` if its host has
     /// used up its share, which is enforced here because TCP clients need no certificate.
-    pub(super) fn reserve_unread_tcp(&self, reader: IpAddr, bytes: usize) -> Option<QuotaPermit> {
+    pub(crate) fn reserve_unread_tcp(&self, reader: IpAddr, bytes: usize) -> Option<QuotaPermit> {
         let mut permit = self.unread_tcp_bytes.permit(reader);
         permit.try_grow(bytes).then_some(permit)
     }
@@ -262,14 +263,14 @@ impl Gauge {
 
 /// An amount of a node-wide resource, released on drop.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(crate) struct Permit {
     total: Arc<AtomicUsize>,
     amount: usize,
 }
 
 impl Permit {
     /// Releases up to `amount` early.
-    pub(super) fn release(&mut self, amount: usize) {
+    pub(crate) fn release(&mut self, amount: usize) {
         let amount = amount.min(self.amount);
         self.amount -= amount;
         self.total.fetch_sub(amount, Ordering::Relaxed);

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use http::Extensions;
 use parking_lot::{Mutex, RwLock};
+use ratelimit_core::policy::descriptors::Wildcard;
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::types::{BearerToken, TokenRole};
+use ratelimit_engine::clock::mono_now;
 use tonic::Status;
 
 use super::secret::SecretHash;
-use crate::engine::clock::mono_now;
-use crate::policy::descriptors::Wildcard;
-use crate::telemetry::LogThrottle;
-use crate::types::{BearerToken, TokenRole};
 
 /// Policy names in errors come from the caller, and are cut to this many characters.
 const MAX_QUOTED_CHARS: usize = 128;
@@ -44,7 +44,7 @@ impl AccessToken {
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum AccessError {
+pub(crate) enum AccessError {
     #[error("missing token; send Authorization: Bearer TOKEN")]
     MissingToken,
     #[error("invalid token; send Authorization: Bearer TOKEN with one of this node's tokens")]
@@ -67,7 +67,7 @@ pub(super) enum AccessError {
 
 impl AccessError {
     /// Whether the caller is unknown (401), as opposed to known and not permitted (403).
-    pub(super) const fn is_unauthenticated(&self) -> bool {
+    pub(crate) const fn is_unauthenticated(&self) -> bool {
         matches!(
             self,
             Self::MissingToken | Self::InvalidToken | Self::MonitoringNeedsToken
@@ -87,7 +87,7 @@ impl From<AccessError> for Status {
 
 /// Identifies callers by their tokens. Clones share the tokens.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Authenticator {
+pub(crate) struct Authenticator {
     tokens: Arc<RwLock<Vec<Arc<KnownToken>>>>,
     /// Whether checks need a token.
     has_client_token: bool,
@@ -96,7 +96,7 @@ pub(super) struct Authenticator {
 }
 
 impl Authenticator {
-    pub(super) fn new(tokens: &[AccessToken]) -> Self {
+    pub(crate) fn new(tokens: &[AccessToken]) -> Self {
         let has_role = |role| tokens.iter().any(|token| token.role == role);
         let authenticator = Self {
             has_client_token: has_role(TokenRole::Client),
@@ -108,7 +108,7 @@ impl Authenticator {
     }
 
     /// Replaces all tokens. Whether checks need a token does not change.
-    pub(super) fn set_tokens(&self, tokens: &[AccessToken]) {
+    pub(crate) fn set_tokens(&self, tokens: &[AccessToken]) {
         *self.tokens.write() = tokens.iter().map(KnownToken::new).map(Arc::new).collect();
     }
 
@@ -117,7 +117,7 @@ impl Authenticator {
     /// # Errors
     /// Fails only if client tokens are configured. Otherwise an unknown value gives an anonymous
     /// caller, because proxies forward the `Authorization` headers of their own clients.
-    pub(super) fn authenticate(&self, authorization: Option<&[u8]>) -> Result<Caller, AccessError> {
+    pub(crate) fn authenticate(&self, authorization: Option<&[u8]>) -> Result<Caller, AccessError> {
         if let Some(token) = authorization.and_then(|value| self.find(value)) {
             return Ok(Caller(Identity::Token(token)));
         }
@@ -150,7 +150,7 @@ impl Authenticator {
 
 /// The sender of a request.
 #[derive(Debug, Clone)]
-pub(super) struct Caller(Identity);
+pub(crate) struct Caller(Identity);
 
 #[derive(Debug, Clone)]
 enum Identity {
@@ -161,14 +161,14 @@ enum Identity {
 
 impl Caller {
     /// Returns the caller that the gRPC router has stored in a request.
-    pub(super) fn of(extensions: &Extensions) -> Self {
+    pub(crate) fn of(extensions: &Extensions) -> Self {
         let caller = extensions.get::<Self>();
         caller.expect("the router authenticates every call").clone()
     }
 
     /// Permits checks, reservations and reading usage. For an inline limit, `policy` is the name
     /// that the caller gave it.
-    pub(super) fn may_check(&self, policy: &str) -> Result<(), AccessError> {
+    pub(crate) fn may_check(&self, policy: &str) -> Result<(), AccessError> {
         match &self.0 {
             Identity::Token(token) if !token.covers(policy) => {
                 let policy = policy.chars().take(MAX_QUOTED_CHARS).collect();
@@ -179,13 +179,13 @@ impl Caller {
     }
 
     /// Permits changing the keys of `policy`, such as resetting one.
-    pub(super) fn may_administer(&self, policy: &str) -> Result<(), AccessError> {
+    pub(crate) fn may_administer(&self, policy: &str) -> Result<(), AccessError> {
         self.admin_token()?;
         self.may_check(policy)
     }
 
     /// Permits requests that concern all policies, such as reading or replacing the policy file.
-    pub(super) fn may_administer_all(&self) -> Result<(), AccessError> {
+    pub(crate) fn may_administer_all(&self) -> Result<(), AccessError> {
         let token = self.admin_token()?;
         match token.policies {
             Some(_) => token.refuse(AccessError::Limited),
@@ -195,12 +195,12 @@ impl Caller {
 
     /// Permits requests whose response is then reduced to the policies that the caller
     /// [covers](Self::covers).
-    pub(super) fn require_any_admin_token(&self) -> Result<(), AccessError> {
+    pub(crate) fn require_any_admin_token(&self) -> Result<(), AccessError> {
         self.admin_token().map(|_| ())
     }
 
     /// Permits reading the state of the cluster where that needs a token. Any token will do.
-    pub(super) const fn may_monitor(&self) -> Result<(), AccessError> {
+    pub(crate) const fn may_monitor(&self) -> Result<(), AccessError> {
         match self.0 {
             Identity::Anonymous(_) => Err(AccessError::MonitoringNeedsToken),
             Identity::Token(_) => Ok(()),
@@ -208,7 +208,7 @@ impl Caller {
     }
 
     /// Returns whether the caller has a token for `policy`.
-    pub(super) fn covers(&self, policy: &str) -> bool {
+    pub(crate) fn covers(&self, policy: &str) -> bool {
         matches!(&self.0, Identity::Token(token) if token.covers(policy))
     }
 

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-
-use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
-use crate::engine::{CheckMode, GrantTracker, PendingDecision};
-use crate::policy::Limits;
-use crate::policy::address::Ipv6Prefix;
-use crate::policy::descriptors::DescriptorRules;
-use crate::protocol::admin::{AdminRequest, AdminResponse};
-use crate::protocol::client::{CheckRequest, RequestBody};
-use crate::protocol::error::WireError;
-use crate::protocol::hello::Welcome;
+use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use ratelimit_core::policy::Limits;
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::policy::descriptors::DescriptorRules;
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::hello::Welcome;
+use ratelimit_engine::{CheckMode, GrantTracker, PendingDecision};
 
 /// The limiter as the frontends see it: the local engine plus forwarding to other nodes.
 ///

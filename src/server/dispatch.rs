@@ -9,6 +9,22 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use ratelimit_core::api;
+use ratelimit_core::api::{
+    BoxFuture, DenialHints, GroupOutcome, KeyBackend, ReservationHandle, TokenKey,
+};
+use ratelimit_core::protocol::batch::CheckKind;
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::hello::VERSIONS;
+use ratelimit_core::telemetry::{HistogramSnapshot, StripedHistogram};
+use ratelimit_core::types::{MonoTime, max_queue_wait};
+use ratelimit_engine::{
+    CheckMode, CheckResult, CommitBarrier, PendingDecision, release_command_response,
+};
 use smallvec::SmallVec;
 use tokio::task::yield_now;
 
@@ -16,19 +32,6 @@ use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::backend::Backend;
 use super::per_host::ConnectionPermit;
-use crate::api::{
-    self, BoxFuture, DenialHints, GroupOutcome, KeyBackend, ReservationHandle, TokenKey,
-};
-use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
-use crate::engine::{
-    CheckMode, CheckResult, CommitBarrier, PendingDecision, release_command_response,
-};
-use crate::protocol::batch::CheckKind;
-use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage};
-use crate::protocol::error::WireError;
-use crate::protocol::hello::VERSIONS;
-use crate::telemetry::{HistogramSnapshot, StripedHistogram};
-use crate::types::{MonoTime, max_queue_wait};
 
 /// Selects a latency histogram.
 ///
@@ -36,7 +39,7 @@ use crate::types::{MonoTime, max_queue_wait};
 /// long polls are excluded. The others record one sample per call of [`Dispatcher::decide`].
 /// Rejected requests are never recorded, because their low latency would hide an overload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Frontend {
+pub(crate) enum Frontend {
     Quic,
     Http,
     Envoy,
@@ -75,7 +78,7 @@ struct DispatcherInner {
 }
 
 impl Dispatcher {
-    pub(super) fn new(
+    pub(crate) fn new(
         backend: Arc<dyn Backend>,
         limits: ServerLimits,
         clock: fn() -> MonoTime,
@@ -97,18 +100,18 @@ impl Dispatcher {
     }
 
     /// Returns a clone that records latencies for `frontend`.
-    pub(super) fn for_frontend(&self, frontend: Frontend) -> Self {
+    pub(crate) fn for_frontend(&self, frontend: Frontend) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
             frontend,
         }
     }
 
-    pub(super) fn backend(&self) -> &dyn Backend {
+    pub(crate) fn backend(&self) -> &dyn Backend {
         &*self.inner.backend
     }
 
-    pub(super) fn admission(&self) -> &Admission {
+    pub(crate) fn admission(&self) -> &Admission {
         &self.inner.admission
     }
 
@@ -116,16 +119,16 @@ impl Dispatcher {
         &self.inner.activity
     }
 
-    pub(super) fn limits(&self) -> &ServerLimits {
+    pub(crate) fn limits(&self) -> &ServerLimits {
         self.admission().limits()
     }
 
-    pub(super) fn now(&self) -> MonoTime {
+    pub(crate) fn now(&self) -> MonoTime {
         (self.inner.clock)()
     }
 
     /// Returns the time until `deadline`, or zero if it has passed.
-    pub(super) fn time_until(&self, deadline: MonoTime) -> Duration {
+    pub(crate) fn time_until(&self, deadline: MonoTime) -> Duration {
         deadline.since(self.now())
     }
 
@@ -183,7 +186,7 @@ impl Dispatcher {
     }
 
     /// Decides a single check, as [`decide`](Self::decide) does.
-    pub(super) async fn decide_one(
+    pub(crate) async fn decide_one(
         &self,
         check: CheckRequest<'_>,
         mode: CheckMode,
@@ -271,7 +274,7 @@ impl Dispatcher {
 
     /// Like [`decide_or_defer`](Self::decide_or_defer), but if the node cannot defer any more, the
     /// checks fail with `Overloaded` at once. QUIC clients and peers wait and retry by themselves.
-    pub(super) fn decide_local(
+    pub(crate) fn decide_local(
         &self,
         checks: &[CheckRequest<'_>],
         mode: CheckMode,
@@ -294,7 +297,7 @@ impl Dispatcher {
     }
 
     /// Executes a request other than a check or a peek, and resolves once its effect is durable.
-    pub(super) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
+    pub(crate) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
         let call = self.activity().start_call(CheckPolicies::of_command(body));
         let Some(timeout) = self
             .wait_for_room(Admission::has_capacity, 1, timeout)
@@ -326,7 +329,7 @@ impl Dispatcher {
 
     /// Counts all of `checks` or none. If the future is dropped, the call finishes in the
     /// background.
-    pub(super) async fn check_all(
+    pub(crate) async fn check_all(
         &self,
         checks: &[CheckRequest<'_>],
         timeout: Duration,
@@ -336,7 +339,7 @@ impl Dispatcher {
     }
 
     /// Decides independent groups in one batch, each as [`check_all`](Self::check_all) does.
-    pub(super) async fn check_groups(
+    pub(crate) async fn check_groups(
         &self,
         groups: &[Vec<CheckRequest<'_>>],
         timeout: Duration,
@@ -346,7 +349,7 @@ impl Dispatcher {
     }
 
     /// Reserves all of `checks` or none. See [`api::reserve_group`].
-    pub(super) async fn reserve_all(
+    pub(crate) async fn reserve_all(
         &self,
         checks: &[CheckRequest<'_>],
         ttl: Duration,
@@ -357,7 +360,7 @@ impl Dispatcher {
     }
 
     /// Replaces a reservation's estimates with `costs`, one per check. Safe to retry.
-    pub(super) async fn settle(
+    pub(crate) async fn settle(
         &self,
         reservation: &ReservationHandle,
         costs: &[u64],
@@ -367,7 +370,7 @@ impl Dispatcher {
     }
 
     /// Restarts a reservation's time to live. Safe to retry.
-    pub(super) async fn renew(
+    pub(crate) async fn renew(
         &self,
         reservation: &ReservationHandle,
         timeout: Duration,
@@ -376,7 +379,7 @@ impl Dispatcher {
     }
 
     /// Refunds a reservation's estimates. Safe to retry.
-    pub(super) async fn cancel(
+    pub(crate) async fn cancel(
         &self,
         reservation: &ReservationHandle,
         timeout: Duration,
@@ -385,7 +388,7 @@ impl Dispatcher {
     }
 
     /// Returns a key's usage of each limit, in the policy's order.
-    pub(super) async fn usage(
+    pub(crate) async fn usage(
         &self,
         target: PolicyKey<'_>,
         timeout: Duration,
@@ -394,13 +397,13 @@ impl Dispatcher {
     }
 
     /// Returns the key of the cluster's reservation tokens.
-    pub(super) fn token_key(&self) -> &TokenKey {
+    pub(crate) fn token_key(&self) -> &TokenKey {
         let derive = || TokenKey::new(&self.backend().welcome(VERSIONS.1).key_secret);
         self.inner.token_key.get_or_init(derive)
     }
 
     /// Waits until an executed command is durable, and returns the response to send.
-    pub(super) async fn release_command(
+    pub(crate) async fn release_command(
         &self,
         body: ResponseBody,
         barrier: Option<CommitBarrier>,
@@ -428,26 +431,26 @@ impl Dispatcher {
     }
 
     /// Counts a rejection and returns the error to send.
-    pub(super) fn reject_overloaded(&self) -> WireError {
+    pub(crate) fn reject_overloaded(&self) -> WireError {
         self.backend().record_overload();
         OVERLOADED
     }
 
     /// Records that `requests` which arrived together at `started` are complete, and returns how
     /// long they took.
-    pub(super) fn record_latency(&self, requests: usize, started: MonoTime) -> Duration {
+    pub(crate) fn record_latency(&self, requests: usize, started: MonoTime) -> Duration {
         let latency = self.now().since(started);
         self.inner.latencies[self.frontend as usize].record_many(requests as u64, latency);
         latency
     }
 
-    pub(super) fn latencies(&self, frontend: Frontend) -> HistogramSnapshot {
+    pub(crate) fn latencies(&self, frontend: Frontend) -> HistogramSnapshot {
         self.inner.latencies[frontend as usize].snapshot()
     }
 
     /// Registers a connection that obtained `permit` from [`Admission`], or counts its rejection if
     /// it has none.
-    pub(super) fn register_connection<P>(&self, permit: Option<P>) -> Option<OpenConnection<P>> {
+    pub(crate) fn register_connection<P>(&self, permit: Option<P>) -> Option<OpenConnection<P>> {
         if permit.is_none() {
             self.backend().record_overload();
             return None;
@@ -509,7 +512,7 @@ impl KeyBackend<WireError> for Dispatcher {
 
 /// Holds a connection's permit and keeps the node's connection count up to date.
 #[derive(Debug)]
-pub(super) struct OpenConnection<P> {
+pub(crate) struct OpenConnection<P> {
     dispatcher: Dispatcher,
     /// `None` only during drop.
     permit: Option<P>,
@@ -517,7 +520,7 @@ pub(super) struct OpenConnection<P> {
 
 impl OpenConnection<ConnectionPermit> {
     /// Resolves when the connection is evicted in favour of another host. Cancel safe.
-    pub(super) async fn evicted(&mut self) {
+    pub(crate) async fn evicted(&mut self) {
         if let Some(permit) = &mut self.permit {
             permit.evicted().await;
         }
@@ -533,7 +536,7 @@ impl<P> Drop for OpenConnection<P> {
 }
 
 /// Polls `future` once. Unlike `FutureExt::now_or_never`, this registers the current task's waker.
-pub(super) async fn poll_once<F: Future>(future: F) -> Option<F::Output> {
+pub(crate) async fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Some(output)),

@@ -4,12 +4,11 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
+use ratelimit_core::types::MAX_KEY_BYTES;
 use ring::digest::{SHA256, digest};
 
-use crate::types::MAX_KEY_BYTES;
-
 /// Returns `key`, or its hash if it is too long.
-pub(super) fn shorten(key: Cow<'_, str>) -> Cow<'_, str> {
+pub(crate) fn shorten(key: Cow<'_, str>) -> Cow<'_, str> {
     if key.len() > MAX_KEY_BYTES {
         prefixed_sha256("sha256:", &key).into()
     } else {
@@ -20,7 +19,7 @@ pub(super) fn shorten(key: Cow<'_, str>) -> Cow<'_, str> {
 /// Returns `bytes` as text, with each byte that is not valid UTF-8 written as in `%FF`.
 ///
 /// The rest is kept, so that `/login?` followed by such a byte still matches a rule for `/login*`.
-pub(super) fn escape_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
+pub(crate) fn escape_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return text.into();
     }
@@ -35,7 +34,7 @@ pub(super) fn escape_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Returns `prefix` followed by the SHA-256 of `text` in hexadecimal.
-pub(super) fn prefixed_sha256(prefix: &str, text: &str) -> String {
+pub(crate) fn prefixed_sha256(prefix: &str, text: &str) -> String {
     let mut hashed = prefix.to_owned();
     for byte in digest(&SHA256, text.as_bytes()).as_ref() {
         write!(hashed, "{byte:02x}").expect("writing to a String cannot fail");

@@ -26,7 +26,7 @@ fn host_of(address: IpAddr) -> IpAddr {
 /// connection is rejected. Always evicting the oldest would livelock when many clients reconnect at
 /// once.
 #[derive(Debug, Default)]
-pub(super) struct ConnectionLimiter(Arc<Mutex<Connections>>);
+pub(crate) struct ConnectionLimiter(Arc<Mutex<Connections>>);
 
 /// A host and a sequence number, so that a host's connections sort oldest first.
 type ConnectionId = (IpAddr, u64);
@@ -43,19 +43,19 @@ struct Connections {
 
 /// Counts towards a [`ConnectionLimiter`] until it is dropped or evicted.
 #[derive(Debug)]
-pub(super) struct ConnectionPermit {
+pub(crate) struct ConnectionPermit {
     connections: Arc<Mutex<Connections>>,
     id: ConnectionId,
     eviction: oneshot::Receiver<()>,
 }
 
 impl ConnectionLimiter {
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.lock().open.len()
     }
 
     /// Returns `None` if `max` permits are held and none can be evicted.
-    pub(super) fn try_acquire(&self, from: IpAddr, max: usize) -> Option<ConnectionPermit> {
+    pub(crate) fn try_acquire(&self, from: IpAddr, max: usize) -> Option<ConnectionPermit> {
         let host = host_of(from);
         let mut connections = self.0.lock();
         if connections.open.len() >= max {
@@ -113,7 +113,7 @@ impl Connections {
 
 impl ConnectionPermit {
     /// Resolves when the permit is evicted in favour of another host. Cancel safe.
-    pub(super) async fn evicted(&mut self) {
+    pub(crate) async fn evicted(&mut self) {
         // Nothing is ever sent: eviction drops the sender.
         drop((&mut self.eviction).await);
     }
@@ -130,7 +130,7 @@ impl Drop for ConnectionPermit {
 /// A single host therefore gets at most half, and however many hosts take their share, some is left
 /// for the next.
 #[derive(Debug)]
-pub(super) struct PerHostQuota(Arc<Mutex<Usage>>);
+pub(crate) struct PerHostQuota(Arc<Mutex<Usage>>);
 
 #[derive(Debug)]
 struct Usage {
@@ -140,14 +140,14 @@ struct Usage {
 
 /// Part of a [`PerHostQuota`], released on drop.
 #[derive(Debug)]
-pub(super) struct QuotaPermit {
+pub(crate) struct QuotaPermit {
     usage: Arc<Mutex<Usage>>,
     host: IpAddr,
     amount: usize,
 }
 
 impl PerHostQuota {
-    pub(super) fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(Usage {
             free: capacity,
             by_host: BTreeMap::new(),
@@ -155,7 +155,7 @@ impl PerHostQuota {
     }
 
     /// Returns an empty permit for the host of `address`.
-    pub(super) fn permit(&self, address: IpAddr) -> QuotaPermit {
+    pub(crate) fn permit(&self, address: IpAddr) -> QuotaPermit {
         QuotaPermit {
             usage: Arc::clone(&self.0),
             host: host_of(address),
@@ -167,7 +167,7 @@ impl PerHostQuota {
 impl QuotaPermit {
     /// Adds `amount` to the permit. Returns `false`, and adds nothing, if the host would exceed its
     /// share.
-    pub(super) fn try_grow(&mut self, amount: usize) -> bool {
+    pub(crate) fn try_grow(&mut self, amount: usize) -> bool {
         let mut usage = self.usage.lock();
         let Some(free) = usage.free.checked_sub(amount) else {
             return false;

@@ -10,10 +10,10 @@ use subtle::ConstantTimeEq as _;
 /// The hash of a secret. Comparing hashes in constant time reveals neither the secret's length nor
 /// a matching prefix.
 #[derive(Clone, Copy)]
-pub(super) struct SecretHash(Digest);
+pub(crate) struct SecretHash(Digest);
 
 impl SecretHash {
-    pub(super) fn of(secret: &[u8]) -> Self {
+    pub(crate) fn of(secret: &[u8]) -> Self {
         Self(digest(&SHA256, secret))
     }
 }
@@ -32,18 +32,18 @@ impl fmt::Debug for SecretHash {
 
 /// A replaceable secret. Clones share the same value.
 #[derive(Debug, Clone)]
-pub(super) struct Secret(Arc<RwLock<SecretHash>>);
+pub(crate) struct Secret(Arc<RwLock<SecretHash>>);
 
 impl Secret {
-    pub(super) fn new(secret: &[u8]) -> Self {
+    pub(crate) fn new(secret: &[u8]) -> Self {
         Self(Arc::new(RwLock::new(SecretHash::of(secret))))
     }
 
-    pub(super) fn replace(&self, secret: &[u8]) {
+    pub(crate) fn replace(&self, secret: &[u8]) {
         *self.0.write() = SecretHash::of(secret);
     }
 
-    pub(super) fn matches(&self, candidate: &[u8]) -> bool {
+    pub(crate) fn matches(&self, candidate: &[u8]) -> bool {
         SecretHash::of(candidate) == *self.0.read()
     }
 }

@@ -17,7 +17,7 @@ impl ShutdownSignal {
         (sender, Self(receiver))
     }
 
-    pub(super) const fn new(receiver: watch::Receiver<Option<Duration>>) -> Self {
+    pub(crate) const fn new(receiver: watch::Receiver<Option<Duration>>) -> Self {
         Self(receiver)
     }
 
@@ -33,7 +33,7 @@ impl ShutdownSignal {
 
     /// Waits for `connections` to finish, at most for the drain timeout. The caller aborts any that
     /// remain.
-    pub(super) async fn drain(&self, connections: &mut JoinSet<()>, protocol: &str) {
+    pub(crate) async fn drain(&self, connections: &mut JoinSet<()>, protocol: &str) {
         let join_all = async {
             while let Some(result) = connections.join_next().await {
                 log_panic(result);
@@ -60,7 +60,7 @@ impl ShutdownSignal {
 }
 
 /// Logs the panic of a connection or request task. `ratelimitd` aborts before it gets here.
-pub(super) fn log_panic(result: Result<(), JoinError>) {
+pub(crate) fn log_panic(result: Result<(), JoinError>) {
     if let Err(error) = result
         && error.is_panic()
     {

@@ -6,6 +6,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::transport::endpoint::configure_tcp;
+use ratelimit_core::telemetry::LogThrottle;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -14,8 +16,6 @@ use tokio::time::{sleep, timeout};
 use super::admission::Admission;
 use super::dispatch::{Dispatcher, poll_once};
 use super::shutdown::{ShutdownSignal, log_panic};
-use crate::telemetry::LogThrottle;
-use crate::transport::endpoint::configure_tcp;
 
 /// Pause after a failed `accept`, which usually means that the process is out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -41,10 +41,10 @@ pub(crate) trait TcpFrontend: Send + Sync + 'static {
 /// An HTTP request extension with the address of the TCP peer, which is either the client or a
 /// proxy.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RemoteAddress(pub(crate) IpAddr);
+pub(crate) struct RemoteAddress(pub(crate) IpAddr);
 
 /// Accepts connections until `shutdown` is triggered, then drains and closes them.
-pub(super) async fn serve<F: TcpFrontend>(
+pub(crate) async fn serve<F: TcpFrontend>(
     listener: TcpListener,
     frontend: Arc<F>,
     dispatcher: &Dispatcher,
@@ -113,7 +113,7 @@ pub(super) async fn serve<F: TcpFrontend>(
 /// # Errors
 /// Besides I/O errors, fails if the client does not read them in time or its host has too many
 /// unread bytes.
-pub(super) async fn write_responses(
+pub(crate) async fn write_responses(
     stream: &mut (impl AsyncWrite + Unpin),
     reader: IpAddr,
     responses: &[u8],

@@ -5,13 +5,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use ratelimit_client::Routing;
+use ratelimit_core::types::SlotConfig;
+
 use super::machine::Crash;
 use super::network::{LinkQuality, MachineId};
 use super::recorder::{measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::{CLIENT_MACHINE, World};
-use crate::client::Routing;
-use crate::types::SlotConfig;
 
 const POLICIES: &str = "[policy.probe]\nlimit = \"1000000/min\"\n";
 
@@ -28,7 +29,7 @@ const VICTIM: MachineId = 2;
 
 /// How a node fails.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum NodeFailure {
+pub(crate) enum NodeFailure {
     Killed,
     Paused,
     /// It can send but not receive.
@@ -36,7 +37,7 @@ pub(super) enum NodeFailure {
 }
 
 /// One of three nodes fails. Its keys pause briefly, no other key does, and no check fails.
-pub(super) fn node_failure(failure: NodeFailure) {
+pub(crate) fn node_failure(failure: NodeFailure) {
     let mut world = start(3, LinkQuality::default());
     let probes = Probes::start(&mut world, 20, &[VICTIM]);
     let victim = world.node_id(VICTIM);
@@ -56,7 +57,7 @@ pub(super) fn node_failure(failure: NodeFailure) {
 }
 
 /// Two of five nodes are killed. Slots that still have a quorum do not notice those that do not.
-pub(super) fn two_of_five() {
+pub(crate) fn two_of_five() {
     let mut world = start(5, LinkQuality::default());
     let victims = [VICTIM, VICTIM + 1];
     let probes = Probes::start(&mut world, 20, &victims);
@@ -76,7 +77,7 @@ pub(super) fn two_of_five() {
 
 /// One of three nodes is killed, and returns after its slots have failed over. While it catches up
 /// and takes them back, no check fails or waits as long as for a failover.
-pub(super) fn node_return() {
+pub(crate) fn node_return() {
     // The news of a failover takes several round trips, during which the node must hold back.
     let quality = LinkQuality {
         latency: 20,
@@ -96,7 +97,7 @@ pub(super) fn node_return() {
 }
 
 /// With 40 ms each way, a node restarts gracefully, or a new one joins. No check fails.
-pub(super) fn distant_change(is_join: bool) {
+pub(crate) fn distant_change(is_join: bool) {
     let mut world = start(3, distant());
     let probes = Probes::start(&mut world, 100, if is_join { &[] } else { &[VICTIM] });
     if is_join {
@@ -112,7 +113,7 @@ pub(super) fn distant_change(is_join: bool) {
 }
 
 /// Ten minutes on a poor network pass without a failover.
-pub(super) fn stability(quality: LinkQuality) {
+pub(crate) fn stability(quality: LinkQuality) {
     let mut world = start(3, quality);
     let probes = Probes::start(&mut world, 5 * SECOND, &[]);
     let reconfigurations =
@@ -127,7 +128,7 @@ pub(super) fn stability(quality: LinkQuality) {
     probes.summarize("all keys", |_| true);
 }
 
-pub(super) fn distant() -> LinkQuality {
+pub(crate) fn distant() -> LinkQuality {
     LinkQuality {
         latency: 40,
         ..LinkQuality::default()

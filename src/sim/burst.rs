@@ -1,24 +1,27 @@
 //! A burst on a policy that fails open, which fills the queue from one node to the key's owner.
 
 use futures_util::future::{join, join_all};
+use ratelimit_client::Routing;
+use ratelimit_core::api::Check;
+use ratelimit_core::types::Decision;
 
 use super::recorder;
 use super::world::World;
-use crate::client::Routing;
-use crate::{Check, Decision};
 
 /// The `max_in_flight` of runs with bursts. It allows 128 checks per owner.
-pub(super) const MAX_IN_FLIGHT: usize = 1024;
+pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 
 const BATCHES: usize = 6;
 const BATCH_SIZE: usize = 64;
 
 /// Sends the burst, and a check of another caller. If the cluster `is_healthy`, no check may be
 /// allowed uncounted, and the other caller must get a decision.
-pub(super) fn start(world: &World, is_healthy: bool) {
+pub(crate) fn start(world: &World, is_healthy: bool) {
     let builders = [(); 2].map(|()| world.client().routing(Routing::NonOwners));
     world.spawn(async move {
-        let [Ok(flooder), Ok(bystander)] = builders.map(crate::ClientBuilder::connect_lazy) else {
+        let [Ok(flooder), Ok(bystander)] =
+            builders.map(ratelimit_client::ClientBuilder::connect_lazy)
+        else {
             unreachable!("the options are valid");
         };
         let batch = || vec![Check::new("lenient", "burst"); BATCH_SIZE];

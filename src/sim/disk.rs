@@ -3,18 +3,19 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use ratelimit_cluster::consensus::AcceptorState;
+use ratelimit_cluster::controller::GENERATIONS_KEY;
+use ratelimit_cluster::gossip::generations::Generations;
+use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_engine::storage::NodeIdentity;
+use ratelimit_engine::storage::memory::{DiskAccess, MemoryStore};
+use ratelimit_engine::storage::store::{Store as _, StoreOp};
+use ratelimit_engine::{EngineOptions, OpenedStore};
+
 use super::time::{Millis, now};
-use crate::cluster::consensus::AcceptorState;
-use crate::cluster::controller::GENERATIONS_KEY;
-use crate::cluster::gossip::generations::Generations;
-use crate::engine::{EngineOptions, OpenedStore};
-use crate::storage::NodeIdentity;
-use crate::storage::memory::{DiskAccess, MemoryStore};
-use crate::storage::store::{Store as _, StoreOp};
-use crate::types::{NodeId, Slot};
 
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     store: Arc<MemoryStore>,
     /// `None` until a node has initialized the disk.
     identity: Option<NodeIdentity>,
@@ -26,7 +27,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             store: Arc::new(MemoryStore::new()),
             identity: None,
@@ -37,22 +38,22 @@ impl Disk {
         }
     }
 
-    pub(super) fn open(&mut self, options: &EngineOptions) -> OpenedStore {
+    pub(crate) fn open(&mut self, options: &EngineOptions) -> OpenedStore {
         self.boot_counter += 1;
         let store = Arc::clone(&self.store);
         OpenedStore::simulated(store, &mut self.identity, self.boot_counter, options)
     }
 
-    pub(super) fn node(&self) -> Option<NodeId> {
+    pub(crate) fn node(&self) -> Option<NodeId> {
         self.identity.map(|identity| identity.node)
     }
 
-    pub(super) fn store(&self) -> &MemoryStore {
+    pub(crate) fn store(&self) -> &MemoryStore {
         &self.store
     }
 
     /// The acceptor state of `slot` that would survive a power loss.
-    pub(super) fn synced_acceptor_state(&self, slot: Slot) -> AcceptorState {
+    pub(crate) fn synced_acceptor_state(&self, slot: Slot) -> AcceptorState {
         let bytes = self.store.synced_acceptor_state(slot);
         let state = bytes.map(|bytes| {
             AcceptorState::decode(&bytes).expect("the simulated disk corrupts no data")
@@ -61,35 +62,35 @@ impl Disk {
     }
 
     /// Whether the machine lost power between the previous process's start and its clean exit.
-    pub(super) fn was_opened_after_power_loss(&self) -> bool {
+    pub(crate) fn was_opened_after_power_loss(&self) -> bool {
         let opened = self.store.open_state();
         (opened.watermark).is_some_and(|last| !last.clean && last.boot != opened.boot)
     }
 
     /// Takes a snapshot of the disk, which a process may be using.
-    pub(super) fn backup(&self) -> Self {
+    pub(crate) fn backup(&self) -> Self {
         let store = Arc::new(self.store.snapshot());
         Self { store, ..*self }
     }
 
     /// The generation of `node` that this disk has recorded, or 0.
-    pub(super) fn generation_of(&self, node: NodeId) -> u64 {
+    pub(crate) fn generation_of(&self, node: NodeId) -> u64 {
         let bytes = self.store.synced_meta(GENERATIONS_KEY);
         let known = bytes.and_then(|bytes| Generations::from_bytes(&bytes)?.get(node));
         known.map_or(0, |generation| generation.counter)
     }
 
     /// Makes every install of a slot fail until the next power loss.
-    pub(super) const fn fail_installs(&mut self) {
+    pub(crate) const fn fail_installs(&mut self) {
         self.fails_install = true;
     }
 
     /// Makes power losses lose every unsynced write, rather than a random number of them.
-    pub(super) const fn lose_all_unsynced(&mut self) {
+    pub(crate) const fn lose_all_unsynced(&mut self) {
         self.loses_all_unsynced = true;
     }
 
-    pub(super) fn on_access(&mut self, access: DiskAccess) {
+    pub(crate) fn on_access(&mut self, access: DiskAccess) {
         match access {
             DiskAccess::Write(StoreOp::ReplaceSlots) if self.fails_install => {
                 self.store.fail_write(1);
@@ -101,13 +102,13 @@ impl Disk {
     }
 
     /// Detaches the disk from a process that has died. All of its writes survive.
-    pub(super) fn detach(&mut self) {
+    pub(crate) fn detach(&mut self) {
         self.store = Arc::new(self.store.kill());
         self.unsynced_since = None;
     }
 
     /// Loses some of the unsynced writes. Returns the period in which those were made.
-    pub(super) fn lose_power(&mut self) -> RangeInclusive<Millis> {
+    pub(crate) fn lose_power(&mut self) -> RangeInclusive<Millis> {
         self.store = Arc::new(if self.loses_all_unsynced {
             self.store.power_loss_keeping(|_| 0)
         } else {

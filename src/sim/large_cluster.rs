@@ -11,28 +11,33 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
-use tokio::task::spawn_local;
-
-use super::machine::{self, Machine, Process};
-use super::network::{MachineId, ip};
-use super::recorder::{has_violation, measurement, violation};
-use super::time::{self, Millis, SECOND, now, sleep};
-use super::world::{CLIENT_MACHINE, issue};
-use crate::client::{Client, DEFAULT_CONNECTIONS};
-use crate::policy::address::Ipv6Prefix;
-use crate::protocol::client::{
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::tls::{ClientAuth, Credentials};
+use ratelimit_client::transport::with_ping_replies;
+use ratelimit_client::{Client, DEFAULT_CONNECTIONS};
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
 };
-use crate::protocol::frame::{self, FrameBuffer};
-use crate::protocol::hello::{HelloResponse, VERSIONS, Welcome};
-use crate::protocol::routes::{ReplicaRoutes, RouteNode};
-use crate::routing::KeyHasher;
-use crate::routing::placement::{PlacementNode, targets};
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{ServerEndpointConfig, bind};
-use crate::transport::tls::{ClientAuth, Credentials};
-use crate::transport::{Role, with_ping_replies};
-use crate::types::{NodeId, SLOT_COUNT, Slot};
+use ratelimit_core::protocol::frame;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
+use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode};
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::routing::placement::{PlacementNode, targets};
+use ratelimit_core::types::{NodeId, Role, SLOT_COUNT, Slot};
+use tokio::task::spawn_local;
+
+use super::machine::{
+    Machine, Process, {self},
+};
+use super::network::{MachineId, ip};
+use super::recorder::{has_violation, measurement, violation};
+use super::time::{
+    Millis, SECOND, now, sleep, {self},
+};
+use super::world::{CLIENT_MACHINE, issue};
 
 const NODES: u16 = 256;
 
@@ -61,7 +66,7 @@ const GRANTED: WireDecision = WireDecision {
 
 /// Once it is connected, the client sends every check once, to its owner. It needs a fixed number
 /// of connections per node, and of packets per check.
-pub(super) fn run() {
+pub(crate) fn run() {
     let environment = Rc::default();
     let machines = [CLIENT_MACHINE, NODE_MACHINE].map(|id| Machine::new(id, &environment));
     let issuer = &machines[0];

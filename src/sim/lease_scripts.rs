@@ -5,16 +5,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use ratelimit_engine::config::AfterPowerLoss;
 
 use super::invariants::{Guarantee, LimitSpec};
 use super::lease_workload::{RESIZED, SLOWEST_CLOCK};
 use super::limit_scripts::{KEY, restart_owner, with_client};
-use super::limit_workload::{self, LimitCaller};
+use super::limit_workload::{
+    LimitCaller, {self},
+};
 use super::machine::{Crash, Freeze, Machine};
-use super::recorder::{self, violation};
+use super::recorder::{
+    violation, {self},
+};
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::World;
-use crate::config::AfterPowerLoss;
 
 const SHARED_LIMIT: u64 = 8000;
 
@@ -39,7 +43,7 @@ const TWO_WINDOWS: LimitSpec = LimitSpec {
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum LeaseScript {
+pub(crate) enum LeaseScript {
     /// Three clients share a key, and take it beyond its limit
     SharedKey,
     /// A holder with a slow clock spends its lease to the end, while the window is shortened
@@ -55,7 +59,7 @@ pub(super) enum LeaseScript {
 }
 
 impl LeaseScript {
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         let world = &mut World::start(3, &policy_file(), |options| {
             options.cluster.replicas = 1;
             options.after_power_loss = AfterPowerLoss::Quarantine;

@@ -6,18 +6,20 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use rand::{random_bool, random_range};
+use ratelimit_client::Routing;
+use ratelimit_core::policy::KeyOverride;
 
 use super::invariants::{Guarantee, LimitSpec};
-use super::limit_workload::{self, LimitCaller, choose, override_with};
+use super::limit_workload::{
+    LimitCaller, choose, override_with, {self},
+};
 use super::machine::{Freeze, Machine};
 use super::recorder;
 use super::time::{SECOND, now, sleep};
 use super::world::World;
-use crate::client::Routing;
-use crate::policy::KeyOverride;
 
 /// The slowest clock that leases tolerate, in percent of true time.
-pub(super) const SLOWEST_CLOCK: u64 = 90;
+pub(crate) const SLOWEST_CLOCK: u64 = 90;
 
 /// Its leases end with the shorter of two buckets.
 const LEASED: LimitSpec = LimitSpec {
@@ -30,7 +32,7 @@ const LEASED: LimitSpec = LimitSpec {
 };
 
 /// The policy file changes its window. See [`WINDOWS`].
-pub(super) const RESIZED: LimitSpec = LimitSpec {
+pub(crate) const RESIZED: LimitSpec = LimitSpec {
     name: "resized",
     fields: r#"limit = "2000/2min""#,
     guarantees: &[Guarantee::Window {
@@ -59,13 +61,13 @@ const OVERRIDDEN: LimitSpec = LimitSpec {
 const WINDOWS: [&str; 4] = ["2s", "12s", "30s", "2min"];
 
 /// A random version of the policy file.
-pub(super) fn policy_file() -> String {
+pub(crate) fn policy_file() -> String {
     let resized = limit_workload::policy_file(&[RESIZED]).replace("2min", choose(&WINDOWS));
     resized + &limit_workload::policy_file(&[LEASED, OVERRIDDEN])
 }
 
 /// Starts three clients, which run until `is_running` is cleared.
-pub(super) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
+pub(crate) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
     for clock_speed in [SLOWEST_CLOCK, random_range(SLOWEST_CLOCK..=110), 100] {
         let routing = choose(&[Routing::Owners, Routing::Owners, Routing::NonOwners]);
         let builder = world.client().routing(routing).leases(true);

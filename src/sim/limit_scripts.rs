@@ -7,23 +7,23 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use futures_util::future::join_all;
+use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_engine::config::AfterPowerLoss;
 
 use super::invariants::{Guarantee, LimitSpec};
 use super::limit_workload::{
-    self, BUCKET, CONCURRENT, LOGIN, LimitCaller, MIXED, MORPHING, MORPHS, PLAN, QUOTA,
-    override_with, per_calendar_minute,
+    BUCKET, CONCURRENT, LOGIN, LimitCaller, MIXED, MORPHING, MORPHS, PLAN, QUOTA, override_with,
+    per_calendar_minute, {self},
 };
 use super::machine::{Crash, MAX_CLOCK_ERROR};
 use super::network::MachineId;
 use super::recorder::violation;
 use super::time::{MIDNIGHT, Millis, SECOND, now, sleep};
 use super::world::{CLIENT_MACHINE, World};
-use crate::config::AfterPowerLoss;
-use crate::policy::KeyOverride;
-use crate::protocol::admin::NodeCommand;
 
 /// A key has the same owner under every policy.
-pub(super) const KEY: &str = "key-0";
+pub(crate) const KEY: &str = "key-0";
 
 const MINUTE: Millis = 60 * SECOND;
 
@@ -61,7 +61,7 @@ const EXCLUSIVE: LimitSpec = LimitSpec {
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum LimitScript {
+pub(crate) enum LimitScript {
     /// Token buckets are refunded, mixed with other limits, and changed
     Buckets,
     /// A period ends while clocks are slightly ahead, after a hand-off and a change of zone
@@ -85,7 +85,7 @@ pub(super) enum LimitScript {
 }
 
 impl LimitScript {
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         let quarantines = self == Self::LostCounts;
         let world = &mut World::start(3, &policy_file(), move |options| {
             options.cluster.replicas = 1;
@@ -327,7 +327,7 @@ fn policy_file() -> String {
 }
 
 /// Runs `work` with a new client, which has no denial cache and waits for a restarting owner.
-pub(super) fn with_client(world: &mut World, work: impl AsyncFnOnce(&LimitCaller) + 'static) {
+pub(crate) fn with_client(world: &mut World, work: impl AsyncFnOnce(&LimitCaller) + 'static) {
     let builder = world.client().timeout(Duration::from_secs(5));
     let environment = Rc::clone(world.environment());
     world.run_task(async move {
@@ -373,7 +373,7 @@ fn owner(world: &World) -> MachineId {
 }
 
 /// A power loss takes everything that was not synced.
-pub(super) fn restart_owner(world: &mut World, crash: Crash) {
+pub(crate) fn restart_owner(world: &mut World, crash: Crash) {
     let id = owner(world);
     world.machine(id).disk().borrow_mut().lose_all_unsynced();
     world.crash(id, crash);

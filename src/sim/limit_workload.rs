@@ -9,6 +9,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
+use ratelimit_client::{Client, ClientBuilder, Routing};
+use ratelimit_core::api::{Error, Reservation};
+use ratelimit_core::policy::{KeyOverride, OverrideLimits};
+use ratelimit_core::types::{Decision, Source};
 
 use super::invariants::{Guarantee, KeyHistory, LimitSpec};
 use super::machine::Environment;
@@ -16,12 +20,8 @@ use super::recorder;
 use super::time::{Millis, SECOND, now, sleep};
 use super::workload::{count_result, key};
 use super::world::World;
-use crate::api::Reservation;
-use crate::client::{ClientBuilder, Routing};
-use crate::policy::{KeyOverride, OverrideLimits};
-use crate::{Client, Decision, Error, Source};
 
-pub(super) const BUCKET: LimitSpec = LimitSpec {
+pub(crate) const BUCKET: LimitSpec = LimitSpec {
     name: "bucket",
     fields: r#"limit = "2/s burst 4""#,
     guarantees: &[Guarantee::Bucket {
@@ -31,7 +31,7 @@ pub(super) const BUCKET: LimitSpec = LimitSpec {
 };
 
 /// Overrides change its type and its rate. See [`MORPHS`].
-pub(super) const MORPHING: LimitSpec = LimitSpec {
+pub(crate) const MORPHING: LimitSpec = LimitSpec {
     name: "morphing",
     fields: r#"limit = "4/4s""#,
     guarantees: &[Guarantee::Bucket {
@@ -41,21 +41,21 @@ pub(super) const MORPHING: LimitSpec = LimitSpec {
 };
 
 /// Limits that grant no more than [`MORPHING`] guarantees.
-pub(super) const MORPHS: [&str; 3] = ["1/s burst 4", "1/2s burst 4", "4/4s"];
+pub(crate) const MORPHS: [&str; 3] = ["1/s burst 4", "1/2s burst 4", "4/4s"];
 
-pub(super) const QUOTA: LimitSpec = LimitSpec {
+pub(crate) const QUOTA: LimitSpec = LimitSpec {
     name: "quota",
     fields: r#"limit = "12/calendar-minute""#,
     guarantees: &[per_calendar_minute(12)],
 };
 
-pub(super) const CONCURRENT: LimitSpec = LimitSpec {
+pub(crate) const CONCURRENT: LimitSpec = LimitSpec {
     name: "concurrent",
     fields: "limit = \"2 concurrent\"\nmax_ttl = \"3s\"",
     guarantees: &[Guarantee::Concurrency { limit: 2 }],
 };
 
-pub(super) const MIXED: LimitSpec = LimitSpec {
+pub(crate) const MIXED: LimitSpec = LimitSpec {
     name: "mixed",
     fields: r#"limits = ["3 concurrent", "2/s burst 4", "6/2s", "15/calendar-minute"]
 max_ttl = "3s""#,
@@ -71,7 +71,7 @@ max_ttl = "3s""#,
 };
 
 /// Its overrides differ in their limits, so a decision reveals which one it has applied.
-pub(super) const PLAN: LimitSpec = LimitSpec {
+pub(crate) const PLAN: LimitSpec = LimitSpec {
     name: "plan",
     fields: r#"limit = "3/4s"
 tier = { pro = "5/4s" }
@@ -84,7 +84,7 @@ override = { "key-*" = "4/4s" }"#,
 
 const PRO_LIMIT: u64 = 5;
 
-pub(super) const LOGIN: LimitSpec = LimitSpec {
+pub(crate) const LOGIN: LimitSpec = LimitSpec {
     name: "login",
     fields: "limit = \"2/s\"\nblock_for = \"3s\"",
     guarantees: &[
@@ -98,16 +98,16 @@ pub(super) const LOGIN: LimitSpec = LimitSpec {
     ],
 };
 
-pub(super) const POLICIES: [LimitSpec; 7] =
+pub(crate) const POLICIES: [LimitSpec; 7] =
     [BUCKET, MORPHING, QUOTA, CONCURRENT, MIXED, PLAN, LOGIN];
 
 /// The longest that a key takes to recover: the time to refill the slowest of [`MORPHS`].
 const MAX_RECOVERY: Millis = 8 * SECOND;
 
 /// The number of keys per policy. They are few, so that each reaches its limits.
-pub(super) const KEYS: u32 = 3;
+pub(crate) const KEYS: u32 = 3;
 
-pub(super) const fn per_calendar_minute(limit: u64) -> Guarantee {
+pub(crate) const fn per_calendar_minute(limit: u64) -> Guarantee {
     Guarantee::Quota {
         limit,
         period: 60 * SECOND,
@@ -115,7 +115,7 @@ pub(super) const fn per_calendar_minute(limit: u64) -> Guarantee {
     }
 }
 
-pub(super) fn policy_file(policies: &[LimitSpec]) -> String {
+pub(crate) fn policy_file(policies: &[LimitSpec]) -> String {
     let mut text = String::new();
     for LimitSpec { name, fields, .. } in policies {
         writeln!(text, "[policy.{name}]\n{fields}").expect("writing to a string cannot fail");
@@ -124,7 +124,7 @@ pub(super) fn policy_file(policies: &[LimitSpec]) -> String {
 }
 
 /// Starts a client that runs until the returned flag is cleared.
-pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
+pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
     let routing = choose(&[Routing::Owners, Routing::NonOwners]);
     let builder = world.client().routing(routing);
@@ -145,7 +145,7 @@ pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
 
 /// Checks that a healthy, idle cluster grants every key again. It does not wait for the end of a
 /// calendar period, but sets the usage as an admin would.
-pub(super) fn check_liveness(world: &mut World) {
+pub(crate) fn check_liveness(world: &mut World) {
     let (builder, environment) = (world.client(), Rc::clone(world.environment()));
     world.run_task(async move {
         let caller = LimitCaller::new(builder.timeout(Duration::from_secs(5)), environment);
@@ -159,31 +159,31 @@ pub(super) fn check_liveness(world: &mut World) {
     });
 }
 
-pub(super) fn choose<T: Copy>(items: &[T]) -> T {
+pub(crate) fn choose<T: Copy>(items: &[T]) -> T {
     *items.choose(&mut rand::rng()).expect("not empty")
 }
 
 /// An override with its own `limits`.
-pub(super) fn override_with(limits: &str) -> KeyOverride {
+pub(crate) fn override_with(limits: &str) -> KeyOverride {
     KeyOverride::limits(limits.parse().expect("the limits are valid"))
 }
 
 /// A client that checks each decision against the history of its key.
 #[derive(Clone)]
-pub(super) struct LimitCaller {
-    pub(super) client: Client,
+pub(crate) struct LimitCaller {
+    pub(crate) client: Client,
     environment: Rc<Environment>,
 }
 
 /// A reservation that its holder relies on, and the index of its grant.
-pub(super) struct Permit {
-    pub(super) reservation: Reservation,
-    pub(super) grant: usize,
+pub(crate) struct Permit {
+    pub(crate) reservation: Reservation,
+    pub(crate) grant: usize,
 }
 
 impl LimitCaller {
     /// Must be called on the clients' machine.
-    pub(super) fn new(builder: ClientBuilder, environment: Rc<Environment>) -> Self {
+    pub(crate) fn new(builder: ClientBuilder, environment: Rc<Environment>) -> Self {
         Self {
             client: builder.connect_lazy().expect("the options are valid"),
             environment,
@@ -268,12 +268,12 @@ impl LimitCaller {
     }
 
     /// Returns the grant, and its index in the key's history.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &self,
         policy: LimitSpec,
         key: &str,
         cost: u64,
-    ) -> Option<(crate::Grant, usize)> {
+    ) -> Option<(ratelimit_core::types::Grant, usize)> {
         let requested = now();
         let result = self.client.check(policy.name, key).cost(cost).await;
         let index = self.record(policy, key, cost, requested, result.as_ref())?;
@@ -281,7 +281,7 @@ impl LimitCaller {
     }
 
     /// A check that may be decided from a lease.
-    pub(super) async fn decide(&self, policy: LimitSpec, key: &str, cost: u64) -> Option<Decision> {
+    pub(crate) async fn decide(&self, policy: LimitSpec, key: &str, cost: u64) -> Option<Decision> {
         // The key needs a history before its owner grants a lease.
         drop(self.history(policy, key));
         let requested = now();
@@ -295,18 +295,18 @@ impl LimitCaller {
         result.ok()
     }
 
-    pub(super) async fn refund(
+    pub(crate) async fn refund(
         &self,
         policy: LimitSpec,
         key: &str,
-        (grant, index): (crate::Grant, usize),
+        (grant, index): (ratelimit_core::types::Grant, usize),
     ) {
         self.history(policy, key).record_refund(index, grant.cost);
         count_result("refund", &self.client.refund(policy.name, key, grant).await);
     }
 
     /// The permit counts as held until [`Self::hold`] returns.
-    pub(super) async fn reserve(
+    pub(crate) async fn reserve(
         &self,
         policy: LimitSpec,
         key: &str,
@@ -329,7 +329,7 @@ impl LimitCaller {
     }
 
     /// Relies on `permit` for `duration`, or until the client reports its loss.
-    pub(super) async fn hold(
+    pub(crate) async fn hold(
         &self,
         policy: LimitSpec,
         key: &str,
@@ -343,12 +343,12 @@ impl LimitCaller {
     }
 
     /// Stops renewing a reservation but leaves it open, as a crash would. Returns its token.
-    pub(super) fn abandon(&self, permit: Permit) -> Option<String> {
+    pub(crate) fn abandon(&self, permit: Permit) -> Option<String> {
         self.client.reservation_token(permit.reservation)
     }
 
     /// Renews an abandoned reservation. If that succeeds, its holder relies on it again.
-    pub(super) async fn resume(&self, policy: LimitSpec, key: &str, token: &str, grant: usize) {
+    pub(crate) async fn resume(&self, policy: LimitSpec, key: &str, token: &str, grant: usize) {
         let reservation = self.client.reservation_from_token(token);
         if reservation
             .expect("the token is valid")
@@ -362,7 +362,7 @@ impl LimitCaller {
     }
 
     /// Sets an override, or with `None` deletes it.
-    pub(super) async fn set_override(
+    pub(crate) async fn set_override(
         &self,
         policy: LimitSpec,
         key: &str,
@@ -392,7 +392,7 @@ impl LimitCaller {
         }
     }
 
-    pub(super) async fn reset(&self, policy: LimitSpec, key: &str) {
+    pub(crate) async fn reset(&self, policy: LimitSpec, key: &str) {
         self.history(policy, key).record_reset();
         count_result("reset", &self.client.reset(policy.name, key).await);
     }

@@ -3,7 +3,9 @@
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::fmt::{self, Write as _};
+use std::fmt::{
+    Write as _, {self},
+};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -12,6 +14,13 @@ use std::time::Duration;
 
 use quinn::AsyncUdpSocket;
 use rand::{random_bool, random_range};
+use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
+use ratelimit_core::runtime::simulation;
+use ratelimit_core::runtime::simulation::{Host, LeaseEvent, SettlementEvent, VerdictEvent};
+use ratelimit_core::types::MonoTime;
+use ratelimit_engine::Engine;
+use ratelimit_engine::slots::SlotSource;
+use ratelimit_engine::storage::memory::DiskAccess;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
@@ -22,15 +31,9 @@ use super::invariants::{
 use super::network::{MachineId, Network};
 use super::recorder;
 use super::time::{MIDNIGHT, Millis, now};
-use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
-use crate::engine::Engine;
-use crate::engine::slots::SlotSource;
-use crate::runtime::simulation::{self, Host, LeaseEvent, SettlementEvent, VerdictEvent};
-use crate::storage::memory::DiskAccess;
-use crate::types::MonoTime;
 
 /// The bound on the error of every wall clock.
-pub(super) const MAX_CLOCK_ERROR: Millis = 100;
+pub(crate) const MAX_CLOCK_ERROR: Millis = 100;
 
 /// Unix time at the start of the run.
 const START_OF_RUN: Millis = 1_893_456_000_000 - MIDNIGHT;
@@ -41,36 +44,36 @@ const MAX_DRIFT_PPM: u64 = 400;
 
 /// What all machines of a run share.
 #[derive(Debug, Default)]
-pub(super) struct Environment {
-    pub(super) network: Network,
-    pub(super) consensus: RefCell<ConsensusChecker>,
-    pub(super) replication: RefCell<ReplicationChecker>,
-    pub(super) history: RefCell<History>,
-    pub(super) denials: RefCell<DenialChecker>,
-    pub(super) limit_history: RefCell<LimitHistory>,
-    pub(super) breakpoint: RefCell<Breakpoint>,
+pub(crate) struct Environment {
+    pub(crate) network: Network,
+    pub(crate) consensus: RefCell<ConsensusChecker>,
+    pub(crate) replication: RefCell<ReplicationChecker>,
+    pub(crate) history: RefCell<History>,
+    pub(crate) denials: RefCell<DenialChecker>,
+    pub(crate) limit_history: RefCell<LimitHistory>,
+    pub(crate) breakpoint: RefCell<Breakpoint>,
     /// The points that any node has reached so far.
-    pub(super) points: RefCell<BTreeSet<String>>,
+    pub(crate) points: RefCell<BTreeSet<String>>,
     /// The maximum duration of a sync or a blocking read.
-    pub(super) max_disk_latency: Cell<Millis>,
+    pub(crate) max_disk_latency: Cell<Millis>,
     burst_ends_at: Cell<Millis>,
 }
 
 impl Environment {
     /// Makes the clients send at a high rate for a moment. Requests are costly to simulate, and are
     /// most revealing while a fault strikes or a slot moves.
-    pub(super) fn start_burst(&self) {
+    pub(crate) fn start_burst(&self) {
         self.burst_ends_at.set(now() + 20);
     }
 
-    pub(super) fn is_in_burst(&self) -> bool {
+    pub(crate) fn is_in_burst(&self) -> bool {
         now() < self.burst_ends_at.get()
     }
 }
 
 /// Waits for any node to reach a point in its code, such as "effect Install" or "disk Sync(Sync)".
 #[derive(Debug, Default)]
-pub(super) enum Breakpoint {
+pub(crate) enum Breakpoint {
     #[default]
     Disabled,
     Armed {
@@ -82,14 +85,14 @@ pub(super) enum Breakpoint {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Crash {
+pub(crate) enum Crash {
     Kill,
     PowerLoss,
 }
 
 /// Why a process does not run for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Freeze {
+pub(crate) enum Freeze {
     /// As by `SIGSTOP`. All clocks run on.
     Pause,
     /// The machine sleeps. The clock of its timers stops, but the lease clock runs on.
@@ -97,7 +100,7 @@ pub(super) enum Freeze {
 }
 
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(crate) struct Machine {
     id: MachineId,
     environment: Rc<Environment>,
     disk: Rc<RefCell<Disk>>,
@@ -122,7 +125,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(id: MachineId, environment: &Rc<Environment>) -> Rc<Self> {
+    pub(crate) fn new(id: MachineId, environment: &Rc<Environment>) -> Rc<Self> {
         Rc::new(Self {
             id,
             environment: Rc::clone(environment),
@@ -140,16 +143,16 @@ impl Machine {
         })
     }
 
-    pub(super) const fn disk(&self) -> &Rc<RefCell<Disk>> {
+    pub(crate) const fn disk(&self) -> &Rc<RefCell<Disk>> {
         &self.disk
     }
 
-    pub(super) fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.is_up.get()
     }
 
     /// Kills the running process, if there is one, and possibly cuts the power too.
-    pub(super) fn crash(&self, crash: Crash) {
+    pub(crate) fn crash(&self, crash: Crash) {
         self.is_up.set(false);
         self.close_sockets();
         let mut history = self.environment.history.borrow_mut();
@@ -164,17 +167,17 @@ impl Machine {
         }
     }
 
-    pub(super) fn close_sockets(&self) {
+    pub(crate) fn close_sockets(&self) {
         self.environment.network.close_sockets(self.id);
     }
 
     /// Call this before a process starts.
-    pub(super) fn set_clock_speed(&self, percent: u64) {
+    pub(crate) fn set_clock_speed(&self, percent: u64) {
         self.clock_speed.set(percent);
     }
 
     /// The process misses its turns for `span`.
-    pub(super) fn freeze(&self, freeze: Freeze, span: Millis) {
+    pub(crate) fn freeze(&self, freeze: Freeze, span: Millis) {
         tracing::info!("{freeze:?} of machine {} for {span} ms", self.id);
         recorder::count(&format!("lease holder: {freeze:?}"));
         self.frozen.set((freeze, now() + span));
@@ -186,7 +189,7 @@ impl Machine {
     }
 
     /// Steps the wall clock within its error bound, and sometimes far backwards.
-    pub(super) fn step_wall_clock(&self) {
+    pub(crate) fn step_wall_clock(&self) {
         self.wall_error.set(random_range(0..=2 * MAX_CLOCK_ERROR));
         if random_bool(0.3) {
             self.wall_base
@@ -196,13 +199,13 @@ impl Machine {
     }
 
     /// Steps the wall clock forwards. Unlike a random step, this excuses no excess of a quota.
-    pub(super) fn advance_wall_clock(&self, span: Millis) {
+    pub(crate) fn advance_wall_clock(&self, span: Millis) {
         self.wall_base.set(self.wall_base.get() + span);
     }
 
     /// Puts the wall clock ahead, or with a negative `offset_ms` behind, until this is called again.
     /// That excuses no excess of a quota.
-    pub(super) fn set_wall_clock_offset(&self, offset_ms: i64) {
+    pub(crate) fn set_wall_clock_offset(&self, offset_ms: i64) {
         self.wall_offset_ms.set(offset_ms);
     }
 
@@ -322,7 +325,7 @@ impl Host for Machine {
 }
 
 /// The name of an enum's variant. The fields can be large, and are not formatted.
-pub(super) fn variant_name(value: &impl fmt::Debug) -> String {
+pub(crate) fn variant_name(value: &impl fmt::Debug) -> String {
     struct FirstWord(String);
 
     impl fmt::Write for FirstWord {
@@ -338,7 +341,7 @@ pub(super) fn variant_name(value: &impl fmt::Debug) -> String {
 }
 
 /// A process: a runtime whose clock advances only when it takes a turn. Dropping it kills it.
-pub(super) struct Process {
+pub(crate) struct Process {
     machine: Rc<Machine>,
     /// `None` only while the process is being dropped.
     executor: Option<(LocalSet, Runtime)>,
@@ -347,7 +350,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn start(machine: &Rc<Machine>) -> Self {
+    pub(crate) fn start(machine: &Rc<Machine>) -> Self {
         machine.is_up.set(true);
         let runtime = Builder::new_current_thread()
             .enable_time()
@@ -362,14 +365,14 @@ impl Process {
     }
 
     /// The task starts in the process's next turn.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let (tasks, _) = self.executor.as_ref().expect("the process is alive");
         tasks.spawn_local(task);
     }
 
     /// Runs all tasks until they wait for the next millisecond. Timers that expired during turns
     /// which the process has missed fire at once, as they do after `SIGCONT`.
-    pub(super) fn take_turn(&mut self) {
+    pub(crate) fn take_turn(&mut self) {
         let (tasks, runtime) = self.executor.as_ref().expect("the process is alive");
         let Machine {
             frozen,
@@ -413,7 +416,7 @@ thread_local! {
 }
 
 /// Runs `work` on `machine`.
-pub(super) fn enter<T>(machine: &Rc<Machine>, work: impl FnOnce() -> T) -> T {
+pub(crate) fn enter<T>(machine: &Rc<Machine>, work: impl FnOnce() -> T) -> T {
     RUNNING.set(Some(machine.id));
     let output = simulation::enter(Rc::<Machine>::clone(machine), work);
     RUNNING.set(None);
@@ -421,6 +424,6 @@ pub(super) fn enter<T>(machine: &Rc<Machine>, work: impl FnOnce() -> T) -> T {
 }
 
 /// The machine whose turn it is.
-pub(super) fn running() -> Option<MachineId> {
+pub(crate) fn running() -> Option<MachineId> {
     RUNNING.get()
 }

@@ -6,19 +6,21 @@ use std::time::Duration;
 use clap::ValueEnum;
 use rand::seq::IteratorRandom;
 use rand::{random_bool, random_range};
+use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::types::{NodeId, Slot, StateId};
+use ratelimit_engine::config::AfterPowerLoss;
 
 use super::disk::Disk;
 use super::limit_workload::choose;
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
-use super::recorder::{self, Coverage};
+use super::recorder::{
+    Coverage, {self},
+};
 use super::time::{Millis, SECOND, now};
 use super::world::{CLIENT_MACHINE, World};
 use super::{burst, lease_workload, limit_workload, workload};
-use crate::config::AfterPowerLoss;
-use crate::protocol::admin::NodeCommand;
-use crate::routing::KeyHasher;
-use crate::types::{NodeId, Slot, StateId};
 
 /// How long faults are injected.
 const FAULT_PERIOD: Millis = 15 * SECOND;
@@ -63,7 +65,7 @@ const REQUIRED_COVERAGE: [&str; 31] = [
 
 /// Something that happens to a node or to the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     Kill,
     PowerLoss,
     /// Several nodes lose power at once.
@@ -107,9 +109,9 @@ pub(super) enum Fault {
 
 /// The optional clients of a run.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Workloads {
-    pub(super) limit_types: bool,
-    pub(super) leases: bool,
+pub(crate) struct Workloads {
+    pub(crate) limit_types: bool,
+    pub(crate) leases: bool,
 }
 
 /// Ends a fault.
@@ -127,7 +129,7 @@ enum Repair {
 }
 
 /// The entries of [`REQUIRED_COVERAGE`] and the faults that `coverage` lacks.
-pub(super) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
+pub(crate) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
     let faults = Fault::value_variants().iter();
     let faults = faults.map(|fault| format!("fault: {fault:?}"));
     let required = faults.chain(REQUIRED_COVERAGE.map(str::to_owned));
@@ -135,7 +137,7 @@ pub(super) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
 }
 
 /// Runs a cluster under `faults`. If there are none, the seed selects some.
-pub(super) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workloads) {
+pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workloads) {
     let quarantines = random_bool(0.3);
     let max_keys = if random_bool(0.3) { 16 } else { 100_000 };
     let checkpoint_interval = Duration::from_secs(random_range(1..=8));

@@ -1,7 +1,9 @@
 //! A UDP network that delays, loses, duplicates and reorders packets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::{self, IoSliceMut};
+use std::io::{
+    IoSliceMut, {self},
+};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,9 +23,9 @@ const MAX_QUEUED_PACKETS: usize = 2048;
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 /// Identifies a machine. The clients run on machine 0.
-pub(super) type MachineId = u8;
+pub(crate) type MachineId = u8;
 
-pub(super) const fn ip(machine: MachineId) -> IpAddr {
+pub(crate) const fn ip(machine: MachineId) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, 0, 0, machine))
 }
 
@@ -36,18 +38,18 @@ const fn machine_at(address: SocketAddr) -> MachineId {
 
 /// The behaviour of every link. The default is a perfect network.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct LinkQuality {
+pub(crate) struct LinkQuality {
     /// The one-way delay. A round trip takes 1 ms more than twice this, because machines take
     /// turns.
-    pub(super) latency: Millis,
+    pub(crate) latency: Millis,
     /// The maximum of a further random delay, which reorders packets.
-    pub(super) jitter: Millis,
-    pub(super) loss: f64,
-    pub(super) duplication: f64,
+    pub(crate) jitter: Millis,
+    pub(crate) loss: f64,
+    pub(crate) duplication: f64,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Network(Arc<Mutex<NetworkState>>);
+pub(crate) struct Network(Arc<Mutex<NetworkState>>);
 
 #[derive(Debug, Default)]
 struct NetworkState {
@@ -75,12 +77,12 @@ struct Inbox {
 }
 
 impl Network {
-    pub(super) fn set_quality(&self, quality: LinkQuality) {
+    pub(crate) fn set_quality(&self, quality: LinkQuality) {
         self.0.lock().quality = quality;
     }
 
     /// Drops all further packets from one machine to another, or with `false` stops doing so.
-    pub(super) fn set_cut(&self, from: MachineId, to: MachineId, is_cut: bool) {
+    pub(crate) fn set_cut(&self, from: MachineId, to: MachineId, is_cut: bool) {
         let cut = &mut self.0.lock().cut;
         if is_cut {
             cut.insert((from, to));
@@ -90,7 +92,7 @@ impl Network {
     }
 
     /// Binds a socket. Port 0 picks a free port.
-    pub(super) fn bind(
+    pub(crate) fn bind(
         &self,
         machine: MachineId,
         port: u16,
@@ -110,13 +112,13 @@ impl Network {
     }
 
     /// Closes the sockets of a process that has died. They send nothing from now on.
-    pub(super) fn close_sockets(&self, machine: MachineId) {
+    pub(crate) fn close_sockets(&self, machine: MachineId) {
         let inboxes = &mut self.0.lock().inboxes;
         inboxes.retain(|address, _| machine_at(*address) != machine);
     }
 
     /// Moves the packets that have arrived at `machine` into its sockets.
-    pub(super) fn deliver(&self, machine: MachineId) {
+    pub(crate) fn deliver(&self, machine: MachineId) {
         let mut readers = Vec::new();
         let mut guard = self.0.lock();
         let state = &mut *guard;

@@ -56,7 +56,7 @@ impl Coverage {
         }
     }
 
-    pub(super) fn contains(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 }
@@ -69,18 +69,18 @@ impl fmt::Display for Coverage {
 }
 
 /// Counts one occurrence of `name` for the coverage report.
-pub(super) fn count(name: &str) {
+pub(crate) fn count(name: &str) {
     OUTCOME.with_borrow_mut(|outcome| match outcome.coverage.0.get_mut(name) {
         Some(count) => *count += 1,
         None => drop(outcome.coverage.0.insert(name.to_owned(), 1)),
     });
 }
 
-pub(super) fn count_of(name: &str) -> u64 {
+pub(crate) fn count_of(name: &str) -> u64 {
     OUTCOME.with_borrow(|outcome| outcome.coverage.0.get(name).copied().unwrap_or(0))
 }
 
-pub(super) fn violation(invariant: &str, details: impl fmt::Display) {
+pub(crate) fn violation(invariant: &str, details: impl fmt::Display) {
     tracing::error!("violation of {invariant}: {details}");
     OUTCOME.with_borrow_mut(|outcome| {
         outcome.violation.get_or_insert_with(|| Violation {
@@ -90,15 +90,15 @@ pub(super) fn violation(invariant: &str, details: impl fmt::Display) {
     });
 }
 
-pub(super) fn has_violation() -> bool {
+pub(crate) fn has_violation() -> bool {
     OUTCOME.with_borrow(|outcome| outcome.violation.is_some())
 }
 
-pub(super) fn measurement(line: String) {
+pub(crate) fn measurement(line: String) {
     OUTCOME.with_borrow_mut(|outcome| outcome.measurements.push(line));
 }
 
-pub(super) fn add_to_fingerprint(value: impl Hash) {
+pub(crate) fn add_to_fingerprint(value: impl Hash) {
     OUTCOME.with_borrow_mut(|outcome| {
         let mut hasher = DefaultHasher::new();
         (outcome.fingerprint, now(), value).hash(&mut hasher);
@@ -106,7 +106,7 @@ pub(super) fn add_to_fingerprint(value: impl Hash) {
     });
 }
 
-pub(super) fn finish() -> Outcome {
+pub(crate) fn finish() -> Outcome {
     Outcome {
         duration_ms: now(),
         ..OUTCOME.take()

@@ -3,21 +3,27 @@
 use std::fmt;
 
 use clap::{Args, ValueEnum};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{SLOT_COUNT, Slot};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
-use super::availability::{self, NodeFailure};
+use super::availability::{
+    NodeFailure, {self},
+};
 use super::lease_scripts::LeaseScript;
 use super::limit_scripts::LimitScript;
-use super::nemesis::{self, Fault, Workloads};
+use super::nemesis::{
+    Fault, Workloads, {self},
+};
 use super::network::LinkQuality;
-use super::recorder::{self, Coverage, Outcome};
+use super::recorder::{
+    Coverage, Outcome, {self},
+};
 use super::scripts::Script;
 use super::time::now;
 use super::{large_cluster, machine, world};
-use crate::runtime::Mutation;
-use crate::types::{SLOT_COUNT, Slot};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -2,6 +2,8 @@
 //! invariants.
 
 use clap::ValueEnum;
+use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_engine::config::AfterPowerLoss;
 
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
@@ -9,11 +11,9 @@ use super::recorder::violation;
 use super::time::{SECOND, sleep};
 use super::workload;
 use super::world::World;
-use crate::config::AfterPowerLoss;
-use crate::protocol::admin::NodeCommand;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Script {
+pub(crate) enum Script {
     /// A failover's proposer crashes when only it has accepted its configuration
     InterruptedFailover,
     /// A failover needs a former owner that has missed an epoch
@@ -39,7 +39,7 @@ pub(super) enum Script {
 }
 
 impl Script {
-    pub(super) fn run(self, nodes: u8, replicas: u8) {
+    pub(crate) fn run(self, nodes: u8, replicas: u8) {
         let quarantines = self == Self::MovedQuarantine;
         let mut world = World::start(nodes, &workload::policy_file(), move |options| {
             options.cluster.replicas = replicas;

@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
+use ratelimit_client::{Client, Routing};
+use ratelimit_core::api::{Check, Error};
+use ratelimit_core::policy::{Durability, Limit};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Decision, Source};
 
 use super::invariants::{GrantId, GrantRecord, PolicySpec};
 use super::machine::{Environment, variant_name};
 use super::recorder;
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::World;
-use crate::client::Routing;
-use crate::policy::Durability;
-use crate::{Check, Client, Decision, Error, Limit, Source, WireError};
 
 /// Rarely denies, so every grant reveals whether an earlier one was lost.
 const COUNTER: PolicySpec = policy("counter", 5000, 12 * SECOND, Durability::Process);
@@ -69,7 +71,7 @@ const fn policy(
 }
 
 /// A random version of the policy file.
-pub(super) fn policy_file() -> String {
+pub(crate) fn policy_file() -> String {
     let changing = PolicySpec {
         limit: random_range(3..=CHANGING.limit),
         window: CHANGING.window * random_range(1..=2),
@@ -92,7 +94,7 @@ pub(super) fn policy_file() -> String {
 
 /// Starts a client that routes to owners and one whose requests are proxied. They run until the
 /// returned flag is cleared.
-pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
+pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
     for routing in [Routing::Owners, Routing::NonOwners] {
         let builder = world.client().routing(routing);
@@ -126,7 +128,7 @@ pub(super) fn start(world: &World) -> Rc<Cell<bool>> {
 
 /// Checks that a healthy, idle cluster grants every key within one window, after which all earlier
 /// grants and quarantines have expired.
-pub(super) fn check_liveness(world: &mut World) {
+pub(crate) fn check_liveness(world: &mut World) {
     let (builder, environment) = (world.client(), Rc::clone(world.environment()));
     world.run_task(async move {
         let client = builder.timeout(Duration::from_secs(5)).connect_lazy();
@@ -157,7 +159,7 @@ pub(super) fn check_liveness(world: &mut World) {
     });
 }
 
-pub(super) fn key(number: u32) -> String {
+pub(crate) fn key(number: u32) -> String {
     format!("key-{number}")
 }
 
@@ -333,7 +335,7 @@ impl Caller {
     }
 }
 
-pub(super) fn count_result<T, E>(request: &str, result: &Result<T, E>) {
+pub(crate) fn count_result<T, E>(request: &str, result: &Result<T, E>) {
     let outcome = if result.is_ok() { "done" } else { "failed" };
     recorder::count(&format!("{request}: {outcome}"));
 }

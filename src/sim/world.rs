@@ -7,39 +7,43 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::{Admin, Client, ClientBuilder};
+use ratelimit_cluster::controller::ClusterHandle;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::{NodeId, Role, Slot, SlotConfig, StateId};
+use ratelimit_engine::Engine;
+use ratelimit_engine::config::PolicyFile;
+use ratelimit_server::node::rejoin::launch_or_rejoin;
+use ratelimit_server::node::{Node, NodeOptions};
 use tokio::sync::oneshot;
 
 use super::disk::Disk;
-use super::machine::{self, Crash, Environment, MAX_CLOCK_ERROR, Machine, Process};
+use super::machine::{
+    Crash, Environment, MAX_CLOCK_ERROR, Machine, Process, {self},
+};
 use super::network::{MachineId, Network, ip};
 use super::recorder;
-use super::time::{self, Millis, SECOND, now};
-use crate::client::{Admin, Client, ClientBuilder};
-use crate::cluster::controller::ClusterHandle;
-use crate::config::PolicyFile;
-use crate::engine::Engine;
-use crate::node::rejoin::launch_or_rejoin;
-use crate::node::{Node, NodeOptions};
-use crate::policy::PolicySet;
-use crate::protocol::admin::NodeCommand;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::tls::Credentials;
-use crate::transport::{Role, error_chain};
-use crate::types::{NodeId, Slot, SlotConfig, StateId};
+use super::time::{
+    Millis, SECOND, now, {self},
+};
 
 const PORT: u16 = 7400;
 
-pub(super) const CLIENT_MACHINE: MachineId = 0;
+pub(crate) const CLIENT_MACHINE: MachineId = 0;
 
 /// Clients that have a machine of their own run on this one and the following.
-pub(super) const FIRST_EXTRA_CLIENT: MachineId = 200;
+pub(crate) const FIRST_EXTRA_CLIENT: MachineId = 200;
 
 /// How long a cluster without faults may take to move all slots to their targets.
 const SETTLE_TIMEOUT: Millis = 120 * SECOND;
 
 const TASK_TIMEOUT: Millis = 60 * SECOND;
 
-pub(super) struct World {
+pub(crate) struct World {
     environment: Rc<Environment>,
     authority: CertificateAuthority,
     policies: Rc<PolicySet>,
@@ -77,7 +81,7 @@ enum NodeState {
 
 impl World {
     /// Starts a cluster of `nodes` nodes on machines 1 and up, and waits until it has settled.
-    pub(super) fn start(
+    pub(crate) fn start(
         nodes: u8,
         policies: &str,
         configure: impl Fn(&mut NodeOptions) + 'static,
@@ -109,12 +113,12 @@ impl World {
 
     // Time.
 
-    pub(super) fn run_for(&mut self, span: Millis) {
+    pub(crate) fn run_for(&mut self, span: Millis) {
         self.run_until(span, |_| false);
     }
 
     /// Runs until `is_done`, and returns false if `timeout` passes or an invariant breaks first.
-    pub(super) fn run_until(&mut self, timeout: Millis, is_done: impl Fn(&Self) -> bool) -> bool {
+    pub(crate) fn run_until(&mut self, timeout: Millis, is_done: impl Fn(&Self) -> bool) -> bool {
         let deadline = now() + timeout;
         while !is_done(self) {
             if now() >= deadline || recorder::has_violation() {
@@ -126,7 +130,7 @@ impl World {
     }
 
     /// Runs until every slot is served by its target owner and has its target replicas.
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         let deadline = now() + SETTLE_TIMEOUT;
         let mut settled_since = now();
         // Targets change as news spreads, so one look is not enough.
@@ -204,14 +208,14 @@ impl World {
     // Nodes.
 
     /// Starts a node on a new machine.
-    pub(super) fn add_node(&mut self) -> MachineId {
+    pub(crate) fn add_node(&mut self) -> MachineId {
         let id = self.servers.last_key_value().map_or(1, |(id, _)| id + 1);
         self.add_node_at(id);
         id
     }
 
     /// Starts a node on a new machine, which may have the address of one that was destroyed.
-    pub(super) fn add_node_at(&mut self, id: MachineId) {
+    pub(crate) fn add_node_at(&mut self, id: MachineId) {
         let server = Server {
             machine: Machine::new(id, &self.environment),
             credentials: issue(&self.client_machine, &self.authority, Role::Node, id),
@@ -222,7 +226,7 @@ impl World {
     }
 
     /// Starts the machine's node, unless it is running.
-    pub(super) fn start_node(&mut self, id: MachineId) {
+    pub(crate) fn start_node(&mut self, id: MachineId) {
         let others = self.machines().into_iter().filter(|&other| other != id);
         let join = others.map(|other| address(other).to_string()).collect();
         let server = self.servers.get_mut(&id).expect("the machine exists");
@@ -267,14 +271,14 @@ impl World {
         });
     }
 
-    pub(super) fn crash(&mut self, id: MachineId, crash: Crash) {
+    pub(crate) fn crash(&mut self, id: MachineId, crash: Crash) {
         let server = self.servers.get_mut(&id).expect("the machine exists");
         server.machine.crash(crash);
         server.process = None;
     }
 
     /// Destroys a machine together with its disk.
-    pub(super) fn destroy(&mut self, id: MachineId) {
+    pub(crate) fn destroy(&mut self, id: MachineId) {
         self.crash(id, Crash::PowerLoss);
         if let Some(node) = self.node_id(id) {
             self.environment.consensus.borrow_mut().on_disk_lost(node);
@@ -285,7 +289,7 @@ impl World {
     }
 
     /// Kills a machine's node, and starts it again on a backup of its disk.
-    pub(super) fn restore(&mut self, id: MachineId, backup: Disk) {
+    pub(crate) fn restore(&mut self, id: MachineId, backup: Disk) {
         self.crash(id, Crash::Kill);
         let node = backup.node().expect("the node has started");
         let original = self.machine(id).disk().replace(backup);
@@ -299,7 +303,7 @@ impl World {
     }
 
     /// Corrupts a row on a machine's disk.
-    pub(super) fn corrupt_row(&self, id: MachineId, state: StateId) {
+    pub(crate) fn corrupt_row(&self, id: MachineId, state: StateId) {
         self.machine(id).disk().borrow().store().corrupt_row(state);
         // The node gives up its copy whenever it finds the row, which may be much later.
         let mut history = self.environment.history.borrow_mut();
@@ -307,19 +311,19 @@ impl World {
     }
 
     /// Begins a graceful shutdown.
-    pub(super) fn terminate(&mut self, id: MachineId) {
+    pub(crate) fn terminate(&mut self, id: MachineId) {
         if let Some(terminate) = self.process(id).and_then(|node| node.terminate.take()) {
             terminate.send(()).ok();
         }
     }
 
-    pub(super) fn is_stopping(&self, id: MachineId) -> bool {
+    pub(crate) fn is_stopping(&self, id: MachineId) -> bool {
         let process = self.servers[&id].process.as_ref();
         process.is_some_and(|node| node.terminate.is_none())
     }
 
     /// Like `SIGSTOP` and `SIGCONT`.
-    pub(super) fn set_paused(&mut self, id: MachineId, is_paused: bool) {
+    pub(crate) fn set_paused(&mut self, id: MachineId, is_paused: bool) {
         if let Some(node) = self.process(id) {
             node.is_paused = is_paused;
         }
@@ -332,12 +336,12 @@ impl World {
     // Clients.
 
     /// Runs a task on the clients' machine.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.client_process.spawn(task);
     }
 
     /// Runs a task on the clients' machine, and waits until it has finished.
-    pub(super) fn run_task(&mut self, task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn run_task(&mut self, task: impl Future<Output = ()> + 'static) {
         let is_done = Rc::new(Cell::new(false));
         let set_done = Rc::clone(&is_done);
         self.spawn(async move {
@@ -350,7 +354,7 @@ impl World {
     }
 
     /// Runs a task on a new machine, whose clocks run at `clock_speed` percent of true time.
-    pub(super) fn spawn_on_new_machine(
+    pub(crate) fn spawn_on_new_machine(
         &mut self,
         clock_speed: u64,
         task: impl AsyncFnOnce(&Machine) + 'static,
@@ -365,18 +369,18 @@ impl World {
     }
 
     /// Runs only the nodes.
-    pub(super) fn pause_clients_for(&mut self, span: Millis) {
+    pub(crate) fn pause_clients_for(&mut self, span: Millis) {
         self.are_clients_paused = true;
         self.run_for(span);
         self.are_clients_paused = false;
     }
 
     /// A client that has all current nodes as seeds.
-    pub(super) fn client(&self) -> ClientBuilder {
+    pub(crate) fn client(&self) -> ClientBuilder {
         self.client_of(&self.machines())
     }
 
-    pub(super) fn client_of(&self, seeds: &[MachineId]) -> ClientBuilder {
+    pub(crate) fn client_of(&self, seeds: &[MachineId]) -> ClientBuilder {
         let seeds = seeds.iter().map(|&id| address(id).to_string());
         let credentials = self.admin_credentials.clone();
         Client::builder()
@@ -387,10 +391,10 @@ impl World {
 
     /// Connects to one node as `ratelimitctl` does, and runs `work` in the background. Failures are
     /// only logged.
-    pub(super) fn admin(
+    pub(crate) fn admin(
         &self,
         id: MachineId,
-        work: impl AsyncFnOnce(&Admin) -> Result<(), crate::Error> + 'static,
+        work: impl AsyncFnOnce(&Admin) -> Result<(), ratelimit_core::api::Error> + 'static,
     ) {
         let builder = self.client_of(&[id]);
         self.spawn(async move {
@@ -405,35 +409,35 @@ impl World {
         });
     }
 
-    pub(super) fn command(&self, id: MachineId, command: NodeCommand) {
+    pub(crate) fn command(&self, id: MachineId, command: NodeCommand) {
         self.admin(id, async move |admin| admin.node_command(command).await);
     }
 
     // Inspection.
 
-    pub(super) const fn environment(&self) -> &Rc<Environment> {
+    pub(crate) const fn environment(&self) -> &Rc<Environment> {
         &self.environment
     }
 
-    pub(super) fn network(&self) -> &Network {
+    pub(crate) fn network(&self) -> &Network {
         &self.environment.network
     }
 
     /// The machines that run nodes.
-    pub(super) fn machines(&self) -> Vec<MachineId> {
+    pub(crate) fn machines(&self) -> Vec<MachineId> {
         self.servers.keys().copied().collect()
     }
 
-    pub(super) fn machine(&self, id: MachineId) -> &Machine {
+    pub(crate) fn machine(&self, id: MachineId) -> &Machine {
         &self.servers[&id].machine
     }
 
-    pub(super) fn node_id(&self, id: MachineId) -> Option<NodeId> {
+    pub(crate) fn node_id(&self, id: MachineId) -> Option<NodeId> {
         self.machine(id).disk().borrow().node()
     }
 
     /// The machine's node, if it has finished starting.
-    pub(super) fn node(&self, id: MachineId) -> Option<(Arc<Engine>, Arc<ClusterHandle>)> {
+    pub(crate) fn node(&self, id: MachineId) -> Option<(Arc<Engine>, Arc<ClusterHandle>)> {
         match &*self.servers.get(&id)?.process.as_ref()?.state.borrow() {
             NodeState::Running(engine, cluster) => Some((Arc::clone(engine), Arc::clone(cluster))),
             NodeState::Starting | NodeState::Exited | NodeState::Restarting => None,
@@ -441,12 +445,12 @@ impl World {
     }
 
     /// The newest configuration of `slot` that any node knows to be chosen.
-    pub(super) fn chosen(&self, slot: Slot) -> Option<SlotConfig> {
+    pub(crate) fn chosen(&self, slot: Slot) -> Option<SlotConfig> {
         self.environment.consensus.borrow().chosen(slot)
     }
 
     /// The slot of `key`. Some node must be running.
-    pub(super) fn slot_of(&self, key: &str) -> Slot {
+    pub(crate) fn slot_of(&self, key: &str) -> Slot {
         let node = self.machines().into_iter().find_map(|id| self.node(id));
         node.expect("a node is running").0.slot_of(key)
     }
@@ -480,7 +484,7 @@ const fn address(id: MachineId) -> SocketAddr {
     SocketAddr::new(ip(id), PORT)
 }
 
-pub(super) fn issue(
+pub(crate) fn issue(
     issuer: &Rc<Machine>,
     authority: &CertificateAuthority,
     role: Role,

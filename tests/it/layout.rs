@@ -3,40 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The library's modules from top to bottom. A module may import only those listed after it.
-const LAYERS: [&str; 19] = [
-    "testing",
-    "sim",
-    "node",
-    "server",
-    "cluster",
-    "client",
-    "engine",
-    "storage",
-    "table",
-    "config",
-    "api",
-    "transport",
-    "protocol",
-    "algorithm",
-    "policy",
-    "routing",
-    "telemetry",
-    "runtime",
-    "types",
-];
-
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
 const SANS_IO: [&str; 9] = [
-    "src/algorithm",
+    "src/engine/algorithm",
     "src/cluster/consensus",
     "src/cluster/gossip",
     "src/cluster/replication/tracker",
-    "src/policy",
-    "src/protocol",
-    "src/routing",
-    "src/table",
-    "src/types",
+    "src/core/policy",
+    "src/core/protocol",
+    "src/core/routing",
+    "src/engine/table",
+    "src/core/types",
 ];
 
 /// Sources of I/O, time, randomness and unspecified iteration order.
@@ -88,17 +65,6 @@ fn find_uses(path: &str, forbidden: &[impl AsRef<str>]) -> Vec<String> {
         }
     }
     uses
-}
-
-#[test]
-fn imports_only_point_down() {
-    let mut violations = Vec::new();
-    let mut higher = Vec::new();
-    for module in LAYERS {
-        violations.extend(find_uses(&format!("src/{module}"), &higher));
-        higher.push(format!("crate::{module}"));
-    }
-    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]

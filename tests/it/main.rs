@@ -7,6 +7,7 @@
 
 mod certificates;
 mod cli;
+mod client;
 mod cluster;
 mod concurrency;
 mod corruption;
@@ -24,8 +25,6 @@ mod packaging;
 mod reload;
 mod resp;
 mod shutdown;
-#[cfg(feature = "simulator")]
-mod simulation;
 mod support;
 mod third_party;
 #[cfg(feature = "otlp")]

@@ -12,17 +12,18 @@ use quinn::{
     TransportErrorCode,
 };
 use rand::seq::SliceRandom;
+use ratelimit_core::api::ConnectError;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::protocol::hello::{Hello, HelloResponse, VERSIONS, Welcome};
+use ratelimit_core::types::{NodeId, parse_host_port};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::stream::{StreamError, read_frame};
-use crate::api::ConnectError;
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{self, FrameBuffer};
-use crate::protocol::hello::{Hello, HelloResponse, VERSIONS, Welcome};
 use crate::transport::endpoint::client_endpoint_from;
 use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, TransportError, tls_alert};
-use crate::types::{NodeId, parse_host_port};
 
 /// The timeout for one address. It tolerates three consecutive lost packets on a slow path.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -104,20 +105,20 @@ struct ResolvedAddress {
 
 /// The application-level handshake, which differs between clients and peer nodes.
 #[derive(Debug, Clone)]
-pub(crate) struct Handshake {
+pub struct Handshake {
     /// The first frame to send.
-    pub(crate) hello: Bytes,
+    pub hello: Bytes,
     /// Decodes the body of the first frame received.
-    pub(crate) decode_reply: fn(&[u8]) -> Option<HelloResponse>,
+    pub decode_reply: fn(&[u8]) -> Option<HelloResponse>,
 }
 
 impl Handshake {
     /// Returns the handshake of clients and admins.
-    pub(crate) fn client() -> Self {
+    pub fn client() -> Self {
         let message = Hello {
             oldest: VERSIONS.0,
             newest: VERSIONS.1,
-            agent: concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION")).to_owned(),
+            agent: concat!("distributed-rate-limiter/", env!("CARGO_PKG_VERSION")).to_owned(),
         };
         let mut hello = Vec::new();
         frame::encode(&message, &mut hello).expect("the hello fits a frame");
@@ -205,7 +206,6 @@ impl Dialer {
     }
 
     /// Sets the handshake and the source address with which a node connects to its peers.
-    #[cfg(feature = "server")]
     pub(crate) fn for_peer(self, handshake: Handshake, bind_ip: Option<IpAddr>) -> Self {
         Self {
             handshake,
@@ -432,9 +432,9 @@ const fn error_rank(error: &ConnectError) -> u8 {
 #[cfg(test)]
 mod tests {
     use quinn::ConnectionClose;
+    use ratelimit_core::api::CERT_EXPIRED_HINT;
 
     use super::*;
-    use crate::transport::CERT_EXPIRED_HINT;
 
     #[test]
     fn a_seed_needs_a_host_and_a_port() {
@@ -465,10 +465,9 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "server")]
     #[test]
     fn shuffled_dialers_spread_over_the_addresses_of_the_preferred_family() {
-        let dialer = crate::client::tests::fake_node::unconnected_dialer();
+        let dialer = crate::tests::fake_node::unconnected_dialer();
         let resolved = ["[::2]:1", "[::1]:1", "127.0.0.2:1", "127.0.0.1:1"].map(|address| {
             let (address, host) = (address.parse().unwrap(), "nodes".into());
             ResolvedAddress { address, host }

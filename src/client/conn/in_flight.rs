@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 use std::time::Duration;
 
+use ratelimit_core::api::Error;
+use ratelimit_core::protocol::client::{EarlyDecision, ResponseBody};
+
 use super::waiters::{CallFailure, Reply, WaiterId, WaiterSlab};
-use crate::api::Error;
-use crate::protocol::client::{EarlyDecision, ResponseBody};
 
 /// The minimum time for which an unanswered request is remembered, even if its callers time out
 /// sooner. The liveness probe only runs while a request is outstanding, and needs one second.

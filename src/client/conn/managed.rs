@@ -4,6 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::api::{ConnectError, Stopwatch};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -14,11 +18,8 @@ use super::multiplexer::{
 };
 use super::send_queue::Envelope;
 use super::stream::{FanOut, StreamError, read_responses, write_requests};
-use crate::api::{ConnectError, Stopwatch};
-use crate::client::tasks::Latch;
-use crate::protocol::error::WireError;
-use crate::transport::{Backoff, ConnectionLog, PING_INTERVAL, Pinger, error_chain};
-use crate::types::NodeId;
+use crate::tasks::Latch;
+use crate::transport::{Backoff, ConnectionLog, PING_INTERVAL, Pinger};
 
 /// The longest delay between connection attempts, and so the time to notice a restarted node.
 pub(crate) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
@@ -115,7 +116,6 @@ impl ManagedConnection {
     }
 
     /// Skips the backoff if the connection is not up, and makes requests wait for the next attempt.
-    #[cfg(feature = "server")]
     pub(crate) fn reconnect_now(&self) {
         if self.health() != Health::Up {
             self.multiplexer.clear_down();
@@ -124,7 +124,6 @@ impl ManagedConnection {
     }
 
     /// Resolves at the next call of [`ManagedConnection::reconnect_now`].
-    #[cfg(feature = "server")]
     pub(crate) async fn reconnect_requested(&self) {
         self.reconnect_hint.notified().await;
     }
@@ -275,13 +274,13 @@ impl ManagedConnection {
     }
 
     /// Marks the connection as up without connecting it.
-    #[cfg(all(test, feature = "server"))]
+    #[cfg(test)]
     pub(crate) fn simulate_connected(&self, node: NodeId) {
         self.multiplexer.set_connected(node, 1);
     }
 
     /// Undoes [`ManagedConnection::simulate_connected`].
-    #[cfg(all(test, feature = "server"))]
+    #[cfg(test)]
     pub(crate) fn simulate_disconnected(&self) {
         self.multiplexer.set_disconnected();
     }
@@ -336,7 +335,6 @@ impl ManagedConnection {
     }
 
     /// Resolves when the node is unresponsive or disconnected.
-    #[cfg(feature = "server")]
     pub(crate) async fn wait_until_not_up(&self) {
         while self.health() == Health::Up {
             sleep(POLL_INTERVAL).await;

@@ -17,16 +17,13 @@ mod send_queue;
 mod stream;
 mod waiters;
 
-#[cfg(feature = "server")]
-pub(crate) use dial::Handshake;
-pub use dial::Seed;
-pub(super) use dial::{Dialer, EstablishedSession, NodeConnection};
-pub(super) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};
-pub(super) use multiplexer::{EnqueueError, Health, Payload, PendingResponse, StaleFilter};
-pub(crate) use request::{EncodedChecks, EncodedRequest};
-pub(super) use request::{MAX_CHECK_BYTES, encode_check};
-#[cfg(feature = "server")]
-pub(crate) use send_queue::deadline_slack;
-pub(super) use send_queue::{Destination, Envelope};
-pub(super) use stream::{FanOut, StreamError, read_frame};
-pub(super) use waiters::{CallFailure, Outcome, Reply};
+pub(crate) use dial::{Dialer, EstablishedSession, NodeConnection};
+pub use dial::{Handshake, Seed};
+pub(crate) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};
+pub(crate) use multiplexer::{EnqueueError, Health, Payload, PendingResponse, StaleFilter};
+pub use request::{EncodedChecks, EncodedRequest};
+pub(crate) use request::{MAX_CHECK_BYTES, encode_check};
+pub use send_queue::deadline_slack;
+pub(crate) use send_queue::{Destination, Envelope};
+pub(crate) use stream::{FanOut, StreamError, read_frame};
+pub(crate) use waiters::{CallFailure, Outcome, Reply};

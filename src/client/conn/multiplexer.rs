@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use crossbeam::atomic::AtomicCell;
 use parking_lot::Mutex;
+use ratelimit_core::api::{ConnectError, Error, Stopwatch};
+use ratelimit_core::protocol::client::{Response, ResponseBody};
+use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -19,9 +22,6 @@ use super::in_flight::{FlushPolicy, InFlight};
 use super::request::EncodedRequest;
 use super::send_queue::{Envelope, SendQueue};
 use super::waiters::{CallFailure, Outcome, WaiterId, WaiterSlab};
-use crate::api::{ConnectError, Error, Stopwatch};
-use crate::protocol::client::{Response, ResponseBody};
-use crate::types::NodeId;
 
 /// The size at which the writer stops adding frames to a write.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
@@ -313,7 +313,6 @@ impl Multiplexer {
     }
 
     /// Makes requests wait for the next connection attempt instead of being rejected.
-    #[cfg(feature = "server")]
     pub(super) fn clear_down(&self) {
         self.update(|state, _| {
             if let LinkState::Down(_) = state.link {
@@ -470,7 +469,6 @@ pub(crate) struct PendingResponse {
 
 impl PendingResponse {
     /// Cancels the request if it is still queued. Otherwise it has been sent, and is returned.
-    #[cfg(feature = "server")]
     pub(crate) fn withdraw(self) -> Option<Self> {
         let waiter = self.waiter?;
         let mut state = self.multiplexer.state.lock();
@@ -483,7 +481,7 @@ impl PendingResponse {
     }
 
     /// Returns the node of the connection on which the request is queued.
-    #[cfg(all(test, feature = "server"))]
+    #[cfg(test)]
     pub(crate) fn node(&self) -> NodeId {
         self.multiplexer.state.lock().node
     }
@@ -519,10 +517,10 @@ impl Drop for PendingResponse {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use ratelimit_core::protocol::error::WireError;
 
     use super::super::send_queue::{Destination, MAX_COALESCED_CHECKS};
     use super::*;
-    use crate::protocol::error::WireError;
 
     const NOW: Duration = Duration::from_millis(100);
     const DEADLINE: Duration = Duration::from_millis(600);

@@ -1,12 +1,11 @@
 //! Requests in wire form. A request is encoded once, however often it is sent.
 
 use bytes::Bytes;
-
-use crate::api::Error;
-use crate::protocol::batch::{CheckKind, encode_checks};
-use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE, RequestBody};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::MAX_FRAME_BYTES;
+use ratelimit_core::api::Error;
+use ratelimit_core::protocol::batch::{CheckKind, encode_checks};
+use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, RequestBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::MAX_FRAME_BYTES;
 
 /// An upper bound on an encoded check: policy name (64), key (256), four inline limits and a cost.
 pub(crate) const MAX_CHECK_BYTES: usize = 512;
@@ -35,14 +34,14 @@ fn malformed(error: &postcard::Error) -> Error {
 
 /// An encoded [`RequestBody`]. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct EncodedRequest {
+pub struct EncodedRequest {
     body: Bytes,
     checks: usize,
 }
 
 impl EncodedRequest {
     /// Encodes any request other than checks and peeks, for which there is [`EncodedChecks`].
-    pub(crate) fn command(body: &RequestBody<'_>) -> Result<Self, Error> {
+    pub fn command(body: &RequestBody<'_>) -> Result<Self, Error> {
         let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
         // The node would close the stream, and with it the requests of other callers.
         if body.len() > MAX_BATCH_BYTES {
@@ -60,26 +59,26 @@ impl EncodedRequest {
         Self { body, checks }
     }
 
-    pub(crate) fn body(&self) -> &[u8] {
+    pub fn body(&self) -> &[u8] {
         &self.body
     }
 
     /// Returns how much the request counts against the node's in-flight limit; at least 1.
-    pub(crate) const fn checks(&self) -> usize {
+    pub const fn checks(&self) -> usize {
         self.checks
     }
 }
 
 /// Accumulates as many encoded checks as fit into one request.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct EncodedChecks {
+pub struct EncodedChecks {
     bytes: Vec<u8>,
     count: usize,
 }
 
 impl EncodedChecks {
     /// Appends a check, or returns `false` if it does not fit.
-    pub(crate) fn push(&mut self, check: &CheckRequest<'_>) -> bool {
+    pub fn push(&mut self, check: &CheckRequest<'_>) -> bool {
         let mut buffer = [0; MAX_CHECK_BYTES];
         let Ok(check) = encode_check(check, &mut buffer) else {
             return false;
@@ -93,8 +92,7 @@ impl EncodedChecks {
     }
 
     /// Decodes the checks, in the order in which they were pushed.
-    #[cfg(feature = "server")]
-    pub(crate) fn decode(&self) -> Vec<CheckRequest<'_>> {
+    pub fn decode(&self) -> Vec<CheckRequest<'_>> {
         let mut remaining = self.bytes.as_slice();
         let mut checks = Vec::with_capacity(self.count);
         while let Ok((check, tail)) = postcard::take_from_bytes(remaining) {
@@ -105,7 +103,7 @@ impl EncodedChecks {
     }
 
     /// Builds a check request, or a peek request if `peek` is set.
-    pub(crate) fn to_request(&self, peek: bool) -> EncodedRequest {
+    pub fn to_request(&self, peek: bool) -> EncodedRequest {
         let kind = if peek {
             CheckKind::Peek
         } else {
@@ -122,8 +120,9 @@ impl EncodedChecks {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::protocol::client::{Namespace, PolicyKey, PolicyRef};
+
     use super::*;
-    use crate::protocol::client::{Namespace, PolicyKey, PolicyRef};
 
     #[test]
     fn the_largest_valid_check_fits_the_buffer() {
@@ -133,7 +132,7 @@ mod tests {
                 policy: PolicyRef::Inline {
                     namespace: Namespace::Native,
                     name: &name,
-                    limits: vec![crate::policy::RawLimit::window(u64::MAX, u64::MAX); 4],
+                    limits: vec![ratelimit_core::policy::RawLimit::window(u64::MAX, u64::MAX); 4],
                 },
                 key: &key,
             },

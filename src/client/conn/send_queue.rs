@@ -8,10 +8,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use ratelimit_core::protocol::batch::{CheckKind, encode_checks};
+
 use super::in_flight::{Recipients, SentRequest};
 use super::request::{EncodedRequest, MAX_BATCH_BYTES};
 use super::waiters::WaiterId;
-use crate::protocol::batch::{CheckKind, encode_checks};
 
 /// The maximum number of checks coalesced into one frame.
 ///
@@ -30,7 +31,7 @@ const MAX_SPARE_BATCHES: usize = 4;
 
 /// Returns how far a check's deadline may differ from that of a frame's first check, given the
 /// time that the first check had `remaining`.
-pub(crate) fn deadline_slack(remaining: Duration) -> Duration {
+pub fn deadline_slack(remaining: Duration) -> Duration {
     (remaining / 4).max(MIN_DEADLINE_SLACK)
 }
 
@@ -237,7 +238,7 @@ impl CoalescedBatch {
     }
 }
 
-/// Appends a length-prefixed [`Request`](crate::protocol::client::Request) to `out`.
+/// Appends a length-prefixed [`Request`](ratelimit_core::protocol::client::Request) to `out`.
 fn write_frame(
     out: &mut Vec<u8>,
     id: u64,
@@ -262,12 +263,13 @@ fn remaining_ms(deadline: Duration, now: Duration) -> u32 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, Request, RequestBody};
+    use ratelimit_core::protocol::frame;
+    use ratelimit_core::protocol::frame::FrameBuffer;
 
     use super::super::request::{MAX_CHECK_BYTES, encode_check};
     use super::super::waiters::WaiterSlab;
     use super::*;
-    use crate::protocol::client::{CheckRequest, PolicyKey, Request, RequestBody};
-    use crate::protocol::frame::{self, FrameBuffer};
 
     const NOW: Duration = Duration::from_millis(100);
     const DEADLINE: Duration = Duration::from_millis(600);

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
+use ratelimit_core::protocol::client::Response;
+use ratelimit_core::protocol::frame;
+use ratelimit_core::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES};
 use tokio::time::timeout;
 
 use super::in_flight::FlushPolicy;
 use super::multiplexer::Multiplexer;
-use crate::protocol::client::Response;
-use crate::protocol::frame::{self, FrameBuffer, MAX_FRAME_BYTES};
 
 /// The maximum number of chunks taken from the stream in one read.
 const MAX_READ_CHUNKS: usize = 32;

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use ratelimit_core::api::{ConnectError, Error};
+use ratelimit_core::protocol::client::{ResponseBody, WireDecision};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::NodeId;
 use slotmap::SlotMap;
-
-use crate::api::{ConnectError, Error};
-use crate::protocol::client::{ResponseBody, WireDecision};
-use crate::protocol::error::WireError;
-use crate::types::NodeId;
 
 slotmap::new_key_type! {
     pub(super) struct WaiterId;

@@ -1,8 +1,33 @@
 //! Tower middleware that checks each HTTP request before it is served.
 
 #[cfg(test)]
-#[cfg(feature = "server")]
-mod tests;
+mod tests {
+    use ratelimit_core::types::Source;
+
+    use super::*;
+
+    #[test]
+    fn a_real_denial_takes_precedence_over_an_outage() {
+        let denied = |seconds| Decision::deny(1, Duration::from_secs(seconds));
+        let mut outage = denied(60);
+        outage.source = Source::Degraded;
+        let decisions = [denied(1), denied(9), outage, Decision::allow(1, 0)];
+        assert_eq!(strictest(&decisions), Some(denied(9)));
+        assert_eq!(strictest(&decisions[2..]), Some(outage));
+    }
+
+    #[test]
+    fn both_headers_of_a_denial_give_the_same_retry_time_rounded_up() {
+        for (retry_after_ms, expected) in [(0, "1"), (1000, "1"), (1001, "2"), (13_500, "14")] {
+            let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
+            decision.reset_after = Duration::from_secs(60);
+            let mut headers = HeaderMap::new();
+            add_decision_headers(&mut headers, ["api"], &[decision]);
+            assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));
+            assert_eq!(headers["retry-after"], expected);
+        }
+    }
+}
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,14 +40,13 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
 use parking_lot::Mutex;
-use tower_layer::Layer;
-use tower_service::Service;
-
-use crate::api::{BoxFuture, Check, Error, RateLimiter, Stopwatch};
-use crate::telemetry::LogThrottle;
-use crate::types::{
+use ratelimit_core::api::{BoxFuture, Check, Error, RateLimiter, Stopwatch};
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::types::{
     Decision, HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, render_quotas,
 };
+use tower_layer::Layer;
+use tower_service::Service;
 
 /// The shortest `Retry-After`, which is also used when no retry time is known.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);

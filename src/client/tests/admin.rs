@@ -1,13 +1,13 @@
 //! Requests and responses of the admin client.
 
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame;
+use ratelimit_core::protocol::frame::MAX_ADMIN_RESPONSE_BYTES;
+use ratelimit_core::types::Role;
+
 use super::fake_node::{FakeNode, credentials};
-use crate::client::{
-    ActivePolicies, Error, KeyOwner, NodeCommand, NodeStatus, PolicySummary, RingStatus,
-};
-use crate::protocol::admin::{AdminRequest, AdminResponse};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{self, MAX_ADMIN_RESPONSE_BYTES};
-use crate::transport::Role;
+use crate::{ActivePolicies, Error, KeyOwner, NodeCommand, NodeStatus, PolicySummary, RingStatus};
 
 /// Responds to the requests about the cluster and its policies.
 fn cluster_response(request: &AdminRequest<'_>) -> AdminResponse {

@@ -5,12 +5,13 @@ use std::pin::Pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Grant, SlotTime};
+
 use super::clusters::{TwoNodes, not_owner};
 use super::fake_node::{FakeNode, NodeStream, granted};
-use crate::client::{Check, Error};
-use crate::protocol::client::{MAX_BATCH_SIZE, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::types::{Grant, SlotTime};
+use crate::{Check, Error};
 
 const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 1 };
 

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody, WireDecision};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::routes::ReplicaRoutes;
+use ratelimit_core::types::{Grant, SlotTime, Source};
+
 use super::fake_node::{
     FakeNode, NodeStream, RouteWatch, decided, denied, describe, expect_request, granted, reserved,
     routes,
 };
-use crate::client::{Client, ClientBuilder, Routing};
-use crate::policy::KeyOverride;
-use crate::protocol::client::{RequestBody, ResponseBody, WireDecision};
-use crate::protocol::error::WireError;
-use crate::protocol::routes::ReplicaRoutes;
-use crate::types::{Grant, SlotTime, Source};
+use crate::{Client, ClientBuilder, Routing};
 
 struct DeniedClient {
     node: FakeNode,

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use ratelimit_core::protocol::client::{
+    MAX_BATCH_SIZE, Namespace, PolicyRef, RequestBody, ResponseBody,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Grant, KeyError, SlotTime, Source};
 use tokio::task::JoinSet;
 
 use super::fake_node::{FakeNode, granted, welcome};
-use crate::client::{Check, Client, Error, Limits, OnUnavailable};
-use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, PolicyRef, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::types::{Grant, KeyError, SlotTime, Source};
+use crate::{Check, Client, Error, Limits, OnUnavailable};
 
 /// Starts a check of `key` in the background. The task returns the remaining permits.
 fn spawn_check(client: &Client, key: &'static str) -> tokio::task::JoinHandle<Result<u64, Error>> {
@@ -20,7 +22,7 @@ fn spawn_check(client: &Client, key: &'static str) -> tokio::task::JoinHandle<Re
 async fn a_check_is_encoded_and_its_decision_decoded() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
-    let limits: Limits = "20/min".parse::<crate::client::Limit>().unwrap().into();
+    let limits: Limits = "20/min".parse::<crate::Limit>().unwrap().into();
     let calls = async {
         let named = client.check("api", "user").cost(3).await.unwrap();
         let inline = client.check("login", "user").limits(limits).await.unwrap();
@@ -34,7 +36,7 @@ async fn a_check_is_encoded_and_its_decision_decoded() {
         stream.decide(&frame, |_| Ok(granted(97))).await;
         let frame = stream.frame().await;
         let name = "login";
-        let limits = vec![crate::Limit::per_minute(20).into()];
+        let limits = vec![ratelimit_core::policy::Limit::per_minute(20).into()];
         let inline = PolicyRef::Inline {
             namespace: Namespace::Native,
             name,
@@ -218,7 +220,7 @@ async fn finding_no_usable_connection_is_not_reported_as_a_closed_client() {
 #[tokio::test]
 async fn the_in_flight_limit_of_the_node_is_respected() {
     let node = FakeNode::start();
-    let limited = crate::protocol::hello::Welcome {
+    let limited = ratelimit_core::protocol::hello::Welcome {
         max_in_flight: 1,
         ..welcome()
     };
@@ -338,7 +340,7 @@ async fn a_reservation_is_settled_or_cancelled_by_its_id() {
         assert!(!denied.decision.allowed && denied.reservation.is_none());
     };
     let reserved = |reservation, allowed| ResponseBody::Reserved {
-        decision: crate::protocol::client::WireDecision {
+        decision: ratelimit_core::protocol::client::WireDecision {
             allowed,
             ..granted(1)
         },

@@ -3,7 +3,7 @@
 
 use super::clusters::TwoNodes;
 use super::fake_node::{NodeStream, granted};
-use crate::client::{Error, RetryPolicy};
+use crate::{Error, RetryPolicy};
 
 /// Closes each old connection as soon as a request arrives on it, and returns the new ones.
 async fn restart(cluster: &mut TwoNodes, other: &mut NodeStream) -> [NodeStream; 2] {

@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
+use ratelimit_core::types::{Role, Source};
+
 use super::clusters::TwoNodes;
 use super::fake_node::{FakeNode, NodeStream, credentials, granted, routes, welcome};
-use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
-use crate::client::{Client, ClientBuilder, ConnectError, EncodedChecks, Handshake, OnUnavailable};
-use crate::protocol::error::WireError;
-use crate::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
+use crate::peer::{PeerBacklog, PeerClient, PeerClientConfig};
+use crate::transport::CloseCode;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::client_config;
 use crate::transport::tls::{ClientAuth, Credentials};
-use crate::transport::{CloseCode, Role};
-use crate::types::Source;
+use crate::{Client, ClientBuilder, ConnectError, EncodedChecks, Handshake, OnUnavailable};
 
 /// Returns the error of a connection attempt that the node does not refuse by itself.
 async fn connect(node: &FakeNode, builder: ClientBuilder) -> ConnectError {

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::types::{Grant, SlotTime};
+
 use super::fake_node::{FakeNode, granted};
-use crate::client::{Client, Error, OnUnavailable, RetryPolicy};
-use crate::policy::KeyOverride;
-use crate::protocol::client::ResponseBody;
-use crate::types::{Grant, SlotTime};
+use crate::{Client, Error, OnUnavailable, RetryPolicy};
 
 const GRANT: Grant = Grant {
     at: SlotTime::from_ms(1),

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
+use ratelimit_core::protocol::client::RequestBody;
+use ratelimit_core::types::{Grant, SlotTime};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
 use super::clusters::{KEY, ThreeNodes, TwoNodes, grant, replicated_routes, start_three_nodes};
 use super::fake_node::{FakeNode, granted, wait_for_healthy_pools};
-use crate::client::{Error, RetryPolicy};
-use crate::protocol::client::RequestBody;
 use crate::transport::tls::ClientAuth;
-use crate::types::{Grant, SlotTime};
+use crate::{Error, RetryPolicy};
 
 #[tokio::test]
 async fn requests_go_to_the_next_replica_while_the_owner_is_down() {
@@ -38,7 +38,7 @@ async fn requests_go_to_the_next_replica_while_the_owner_is_down() {
         assert_eq!(grant(&mut cluster.next).await.keys(), ["a", "b"]);
         let frame = cluster.next.frame().await;
         assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
-        let refunded = crate::protocol::client::ResponseBody::Refunded { permits: 3 };
+        let refunded = ratelimit_core::protocol::client::ResponseBody::Refunded { permits: 3 };
         cluster.next.respond(frame.request().id, refunded).await;
     };
     tokio::select! {

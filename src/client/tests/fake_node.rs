@@ -3,29 +3,30 @@
 use std::sync::Arc;
 
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
+use ratelimit_core::api::Stopwatch;
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::protocol::client::{
+    CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
+use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::types::{Role, SLOT_COUNT, Slot};
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use crate::api::Stopwatch;
-use crate::client::conn::{Dialer, Health};
-use crate::client::pool::PoolContext;
-use crate::client::tasks::ClientTasks;
-use crate::client::{Client, ClientBuilder};
-use crate::policy::address::Ipv6Prefix;
-use crate::protocol::client::{
-    CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
-};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{self, FrameBuffer};
-use crate::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
-use crate::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
-use crate::routing::KeyHasher;
+use crate::conn::{Dialer, Health};
+use crate::pool::PoolContext;
+use crate::tasks::ClientTasks;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
-use crate::transport::{Role, with_ping_replies};
-use crate::types::{SLOT_COUNT, Slot};
+use crate::transport::with_ping_replies;
+use crate::{Client, ClientBuilder};
 
 #[derive(Clone)]
 pub(super) struct FakeNode {
@@ -399,13 +400,13 @@ pub(super) fn reserved(decision: WireDecision, reservation: u64) -> ResponseBody
 }
 
 /// Returns a dialer whose only seed does not respond.
-pub(in crate::client) fn unconnected_dialer() -> Dialer {
+pub(crate) fn unconnected_dialer() -> Dialer {
     let tls = credentials(&CertificateAuthority::create("test").unwrap(), Role::Client);
     let builder = Client::builder().seeds(["127.0.0.1:1"]).tls(tls);
     builder.dialer(ALPN_CLIENT).unwrap()
 }
 
-pub(in crate::client) fn pool_context(connections: usize, max_pending: usize) -> Arc<PoolContext> {
+pub(crate) fn pool_context(connections: usize, max_pending: usize) -> Arc<PoolContext> {
     Arc::new(PoolContext {
         connections,
         max_pending,

@@ -1,12 +1,13 @@
 //! Requests go to the key's owner, or through another node while the owner is not connected.
 
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::hello::Welcome;
+use ratelimit_core::types::{Grant, KeyError, SlotTime};
+
 use super::clusters::{TwoNodes, not_owner};
 use super::fake_node::{FakeNode, granted, key_in, routes, slot_of};
-use crate::client::{Check, Error, OnUnavailable, RetryPolicy};
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
-use crate::protocol::error::WireError;
-use crate::protocol::hello::Welcome;
-use crate::types::{Grant, KeyError, SlotTime};
+use crate::{Check, Error, OnUnavailable, RetryPolicy};
 
 #[tokio::test]
 async fn a_batch_is_split_by_owner_and_reassembled_in_order() {

@@ -4,13 +4,14 @@
 //! the slots are frozen, so that no lower ballot can change the data that it describes. The local
 //! proposer goes through the same acceptor and waits for the same writes.
 
+use ratelimit_core::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet};
+
 use super::context::Context;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use super::slot_table::SlotTable;
 use super::state::is_well_formed;
-use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet};
 
 /// Maximum replies waiting for the disk. Further requests are dropped, and their senders retry.
 pub(super) const MAX_PENDING_REPLIES: usize = 1024;

@@ -10,10 +10,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ratelimit_core::types::{MonoTime, NodeId, Slot};
+
 use super::context::Context;
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, DIGEST_GROUP_SLOTS, DIGEST_GROUPS};
-use crate::types::{MonoTime, NodeId, Slot};
 
 /// The time to transmit one record: about 100 bytes at 20 kB/s.
 const RECORD_TRANSMISSION_TIME: Duration = Duration::from_millis(5);

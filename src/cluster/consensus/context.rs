@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig, SplitMix64};
+
 use super::config::ConsensusConfig;
 use super::event::{ConsensusEffect, TaskId};
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::outbox::Outbox;
 use super::slot_table::SlotTable;
 use super::state::is_well_formed;
-use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig, SplitMix64};
 
 /// Counters up to this value are always plausible, even to a node that has just joined and seen
 /// none. The largest legitimate increase is forced recovery, at most 2^28 per removed node.

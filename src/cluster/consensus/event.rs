@@ -5,17 +5,18 @@
 
 use std::collections::BTreeSet;
 
-use super::message::ConsensusMessage;
-use super::state::AcceptorState;
-use crate::engine::slots::SlotSource;
-use crate::types::{
+use ratelimit_core::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotRecord,
     SlotSet, SlotTime,
 };
+use ratelimit_engine::slots::SlotSource;
+
+use super::message::ConsensusMessage;
+use super::state::AcceptorState;
 
 /// Matches an effect with the event that reports its completion. Unique within an incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct TaskId(pub(crate) u64);
+pub struct TaskId(pub(crate) u64);
 
 /// An input to [`super::Consensus::step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +97,7 @@ pub(crate) enum ConsensusEvent {
 /// An output of [`super::Consensus::step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "effects are few and short-lived")]
-pub(crate) enum ConsensusEffect {
+pub enum ConsensusEffect {
     /// Send a message to another node, or drop it if there is no connection.
     Send {
         to: NodeId,
@@ -167,7 +168,7 @@ pub(crate) enum ConsensusEffect {
 
 /// One slot of a [`ConsensusEffect::Install`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SlotInstall {
+pub struct SlotInstall {
     pub(crate) slot: Slot,
     pub(crate) source: SlotSource,
     /// The data's commit index within the epoch. It is 0 when a proposer installs.

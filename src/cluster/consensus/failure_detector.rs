@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ratelimit_core::types::{MonoTime, NodeId, Slot, SlotConfig};
+
 use super::context::Context;
 use super::ignored::IgnoreReason;
 use super::message::ConsensusMessage;
-use crate::types::{MonoTime, NodeId, Slot, SlotConfig};
 
 /// Tracks which nodes are silent, and runs pre-votes about silent owners.
 #[derive(Debug, Default)]

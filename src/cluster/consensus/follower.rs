@@ -14,14 +14,15 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotSet};
+
 use super::acceptor::MAX_PENDING_REPLIES;
 use super::context::Context;
 use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, SlotRejection};
 use super::state::AcceptorState;
-use crate::runtime::Mutation;
-use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotSet};
 
 /// The state of each slot, and the catch-ups and adoptions in progress.
 #[derive(Debug, Default)]

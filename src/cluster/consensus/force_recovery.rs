@@ -17,13 +17,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig};
+
 use super::context::Context;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::owner::OwnerRole;
 use super::proposer::Proposer;
 use super::state::Completeness;
-use crate::types::{NodeId, Replicas, Slot, SlotConfig};
 
 /// The minimum increase of version and ballot counter: far more than a lone node uses by
 /// restarting.

@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ratelimit_core::runtime::{Mutation, simulation};
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Replicas, Slot, SlotConfig, SlotSet};
+
 use super::acceptor::Acceptor;
 use super::anti_entropy::{AntiEntropy, send_digest};
 use super::config::ConsensusConfig;
@@ -19,8 +22,6 @@ use super::rebalancer::Rebalancer;
 use super::replica_set::ReplicaSetPlanner;
 use super::slot_table::SlotTable;
 use super::state::{AcceptorState, Completeness};
-use crate::runtime::{Mutation, simulation};
-use crate::types::{Epoch, MonoTime, NodeId, Replicas, Slot, SlotConfig, SlotSet};
 
 /// No re-election starts while this many rounds are running on this node's own slots.
 const MAX_OWN_ROUNDS: usize = 4;

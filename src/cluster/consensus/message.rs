@@ -4,13 +4,12 @@
 //! a rejected slot does not affect the others, and a message can be
 //! [split](ConsensusMessage::split) freely. Deserialization enforces the list limits below.
 
-use serde::{Deserialize, Serialize};
-
-use crate::protocol::bounded;
-use crate::types::{
+use ratelimit_core::protocol::bounded;
+use ratelimit_core::types::{
     Epoch, NodeId, Position, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
     SlotTime,
 };
+use serde::{Deserialize, Serialize};
 
 // List limits per message. With maximum-size items, every message still fits in one frame.
 const MAX_PROMISES: usize = 100;
@@ -33,7 +32,7 @@ pub(super) const DIGEST_GROUPS: usize = SLOT_COUNT as usize / DIGEST_GROUP_SLOTS
     clippy::large_enum_variant,
     reason = "messages are few and short-lived"
 )]
-pub(crate) enum ConsensusMessage {
+pub enum ConsensusMessage {
     /// Paxos phase 1a (T1): requests a promise for the sender's ballot.
     Prepare { ballot: Epoch, slots: SlotSet },
     /// Paxos phase 1b (R3): the reply to `Prepare`.
@@ -166,7 +165,7 @@ fn zip_padded<A: Default, B: Default>(
 ///
 /// No lower ballot can change the slot's data any more, so the proposer can fetch it later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SlotPromise {
+pub struct SlotPromise {
     pub(crate) slot: Slot,
     /// The newest configuration that the acceptor knows to be chosen.
     pub(crate) chosen: Option<SlotConfig>,
@@ -189,7 +188,7 @@ impl SlotPromise {
 
 /// An acceptor's rejection of one slot, with what the proposer needs to catch up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SlotRejection {
+pub struct SlotRejection {
     pub(crate) slot: Slot,
     /// The acceptor's current promise.
     pub(crate) promised: Epoch,
@@ -199,7 +198,7 @@ pub(crate) struct SlotRejection {
 
 /// One slot of a [`ConsensusMessage::Accept`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Proposal {
+pub struct Proposal {
     pub(crate) slot: Slot,
     /// The newest configuration that the proposer knows to be chosen.
     pub(crate) base: SlotConfig,

@@ -5,7 +5,7 @@
 //! (prepare, install, accept) implements hand-off, failover, re-election after a restart and
 //! changes of the replica set. With one replica the owner alone is the quorum, and reconfiguration
 //! is a plain hand-off. Counts do not pass through Paxos: the owner ships them to the other
-//! replicas by primary-backup replication ([`crate::cluster::replication`]).
+//! replicas by primary-backup replication ([`crate::replication`]).
 //!
 //! ```text
 //! proposer                                       acceptors (the old replicas)
@@ -75,7 +75,7 @@
 //!   truncated by a power loss counts as a last resort (T5).
 //! - **R6** A message belongs to one connection between two incarnations and never outlives it.
 //! - **R7** A node whose disk was wiped, damaged or restored gets a new id. A restarted node takes no
-//!   part until its peers have checked its [generation](crate::cluster::gossip::generations).
+//!   part until its peers have checked its [generation](crate::gossip::generations).
 //! - **R8** A node that is no longer a replica may delete the slot's data, but never its acceptor
 //!   state.
 //!
@@ -129,18 +129,19 @@ mod state;
 mod tests;
 
 pub(crate) use config::ConsensusConfig;
-pub(crate) use event::{
-    ConsensusEffect, ConsensusEvent, FetchedSlot, MoveStage, SlotInstall, TaskId,
-};
+pub use event::{ConsensusEffect, SlotInstall};
+pub(crate) use event::{ConsensusEvent, FetchedSlot, MoveStage, TaskId};
 #[cfg(test)]
 pub(crate) use ignored::IgnoreReason;
 pub(crate) use ignored::IgnoredCounts;
 pub(crate) use machine::Consensus;
-pub(crate) use message::ConsensusMessage;
-#[cfg(any(test, feature = "simulator"))]
-pub(crate) use message::SlotPromise;
+pub use message::ConsensusMessage;
 #[cfg(test)]
-pub(crate) use message::{Proposal, SlotRejection};
-pub(crate) use state::AcceptorState;
+pub(crate) use message::Proposal;
+#[cfg(any(test, feature = "test-util"))]
+pub use message::SlotPromise;
+#[cfg(test)]
+pub(crate) use message::SlotRejection;
+pub use state::AcceptorState;
 #[cfg(test)]
 pub(crate) use state::Completeness;

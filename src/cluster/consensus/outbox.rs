@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ratelimit_core::types::{
+    Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
+    SlotTime,
+};
+use ratelimit_engine::slots::SlotSource;
+
 use super::event::{ConsensusEffect, FetchedSlot, SlotInstall, TaskId};
 use super::message::{ConsensusMessage, Proposal};
 use super::slot_table::SlotTable;
 use super::state::Completeness;
-use crate::engine::slots::SlotSource;
-use crate::types::{
-    Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
-    SlotTime,
-};
 
 /// The effects requested during the current step.
 ///

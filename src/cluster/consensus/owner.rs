@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotArray};
+
 use super::context::Context;
-use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotArray};
 
 /// The serving epoch, proposal backoff and re-election timer of every slot.
 #[derive(Debug, Default)]

@@ -14,16 +14,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{
+    Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotTime,
+};
+use ratelimit_engine::slots::SlotSource;
+
 use super::context::Context;
 use super::event::{FetchedSlot, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{Proposal, SlotPromise};
 use super::state::{Completeness, is_well_formed, same_nodes};
-use crate::engine::slots::SlotSource;
-use crate::runtime::Mutation;
-use crate::types::{
-    Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotTime,
-};
 
 /// Why this node proposes itself as the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -833,7 +834,7 @@ fn is_quorum(replicas: &Replicas, predicate: impl Fn(NodeId) -> bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::consensus::tests::{epoch, node, slot};
+    use crate::consensus::tests::{epoch, node, slot};
 
     fn config(version: u64, epoch: Epoch) -> SlotConfig {
         SlotConfig {

@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotSet};
+
 use super::acceptor::Acceptor;
 use super::context::Context;
 use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{SlotPromise, SlotRejection};
 use super::proposal::{NewReplicas, ProposalOutcome, ProposalReason, SlotProposal};
-use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotSet};
 
 /// A request to start a round.
 #[derive(Debug)]

@@ -4,13 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ratelimit_core::types::{MonoTime, NodeId, Replicas, Slot};
+
 use super::context::Context;
 use super::failure_detector::FailureDetector;
 use super::follower::FollowerRole;
 use super::owner::OwnerRole;
 use super::proposal::{NewReplicas, ProposalReason};
 use super::proposer::{Proposer, RoundPlan};
-use crate::types::{MonoTime, NodeId, Replicas, Slot};
 
 /// Decides which slots to take from which owner, and when.
 #[derive(Debug, Default)]

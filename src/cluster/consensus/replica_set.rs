@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_core::types::{MonoTime, NodeId, Replicas, Slot, SlotArray, SlotSet};
+
 use super::context::Context;
 use super::owner::OwnerRole;
 use super::proposal::NewReplicas;
 use super::state::same_nodes;
-use crate::types::{MonoTime, NodeId, Replicas, Slot, SlotArray, SlotSet};
 
 /// Tracks which peers are in sync, and decides when a replica set can change.
 #[derive(Debug, Default)]

@@ -1,10 +1,10 @@
 //! The in-memory acceptor state and placement target of every slot.
 
+use ratelimit_core::types::{Epoch, NodeId, Replicas, Slot, SlotArray, SlotConfig, SlotSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::message::{DIGEST_GROUP_SLOTS, DIGEST_GROUPS, SlotRejection};
 use super::state::{AcceptorState, Completeness};
-use crate::types::{Epoch, NodeId, Replicas, Slot, SlotArray, SlotConfig, SlotSet};
 
 /// Acceptor states and targets, with indexes derived from them.
 ///

@@ -14,8 +14,8 @@
 
 use std::cmp::Ordering;
 
-use crate::runtime::Mutation;
-use crate::types::{ByteReader, Epoch, MalformedBytes, NodeId, Replicas, SlotConfig};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{ByteReader, Epoch, MalformedBytes, NodeId, Replicas, SlotConfig};
 
 const FORMAT: u8 = 1;
 
@@ -32,7 +32,7 @@ const TRUNCATED: u8 = 8;
 /// Invariants: `promised` and the version of `chosen` never decrease, and `accepted`, if present,
 /// has the version after `chosen`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct AcceptorState {
+pub struct AcceptorState {
     /// Messages with a lower ballot are rejected.
     pub(crate) promised: Epoch,
     /// The newest configuration known to be chosen.

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster::consensus::{ConsensusEvent, TaskId};
-use crate::engine::Engine;
-use crate::storage::fail_stop::StorageFailed;
-use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotPosition, SlotSet};
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotPosition, SlotSet};
+use ratelimit_engine::Engine;
+use ratelimit_engine::storage::fail_stop::StorageFailed;
+
+use crate::consensus::{ConsensusEvent, TaskId};
 
 /// How long a node waits for commits that are still in flight before it falls back to a snapshot.
 pub(super) const COMMIT_WAIT: Duration = Duration::from_millis(300);
@@ -102,9 +103,10 @@ impl Adopters {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::types::SlotTime;
+    use ratelimit_engine::test_util::{ReplicaPair, apply_frames};
+
     use super::*;
-    use crate::engine::test_util::{ReplicaPair, apply_frames};
-    use crate::types::SlotTime;
 
     #[tokio::test]
     async fn a_slot_adopts_the_epoch_once_its_last_commit_is_in_the_wal() {

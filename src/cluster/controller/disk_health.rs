@@ -4,9 +4,10 @@
 //! slots always stays up: nobody could take them over, and it can still report the problem and
 //! apply `on_failure`.
 
-use crate::cluster::consensus::Consensus;
-use crate::engine::Engine;
-use crate::types::Slot;
+use ratelimit_core::types::Slot;
+use ratelimit_engine::Engine;
+
+use crate::consensus::Consensus;
 
 /// Whether the controller must exit because storage has failed. The node cannot grant any more, but
 /// as long as its peers hear from it they do not fail over.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{MonoTime, Slot, SlotSet};
+use ratelimit_core::types::{MonoTime, Slot, SlotSet};
 
 /// After this long without being served, a slot counts as ownerless and its checks stop waiting for
 /// it. Longer than an owner needs to take a slot back after a failed hand-off.

@@ -8,24 +8,27 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::protocol::snapshot::SlotRequest;
+use ratelimit_core::runtime::{Mutation, simulation};
+use ratelimit_core::types::{
+    Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet, SlotTime,
+};
+use ratelimit_engine::slots::{Installation, SlotSource};
+use ratelimit_engine::{Engine, clock};
+
 use super::adoption::{Adopters, COMMIT_WAIT, PendingAdoption};
 use super::downtime::Downtime;
 use super::unsynced::UnsyncedWrites;
-use crate::cluster::consensus::{
+use crate::consensus::{
     AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
     IgnoredCounts, SlotInstall, TaskId,
 };
-use crate::cluster::peer::PeerNetwork;
-use crate::cluster::peer::frame::consensus_frames;
-use crate::cluster::proxy::Forwarder;
-use crate::cluster::replication::Replicator;
-use crate::cluster::replication::streams::ReplicationStreams;
-use crate::cluster::transfer::{FinishedTransfer, IncomingTransfers, TransferRequest};
-use crate::engine::slots::{Installation, SlotSource};
-use crate::engine::{Engine, clock};
-use crate::protocol::snapshot::SlotRequest;
-use crate::runtime::{Mutation, simulation};
-use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet, SlotTime};
+use crate::peer::PeerNetwork;
+use crate::peer::frame::consensus_frames;
+use crate::proxy::Forwarder;
+use crate::replication::Replicator;
+use crate::replication::streams::ReplicationStreams;
+use crate::transfer::{FinishedTransfer, IncomingTransfers, TransferRequest};
 
 /// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one
 /// round trip if a quorum is reachable.

@@ -1,19 +1,19 @@
-//! Advances this node's [generation](crate::cluster::gossip::generations), and stores those of its
+//! Advances this node's [generation](crate::gossip::generations), and stores those of its
 //! peers. The synced write runs on another thread, so that a slow disk does not hold up consensus.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use ratelimit_core::protocol::peer::Generation;
+use ratelimit_core::runtime::spawn_blocking;
+use ratelimit_core::types::MonoTime;
+use ratelimit_engine::Engine;
+use ratelimit_engine::storage::fail_stop::StorageFailed;
 use tokio::task::JoinHandle;
 
 use super::startup::GENERATIONS_KEY;
-use crate::cluster::gossip::generations::Generations;
-use crate::engine::Engine;
-use crate::protocol::peer::Generation;
-use crate::runtime::spawn_blocking;
-use crate::storage::fail_stop::StorageFailed;
-use crate::types::MonoTime;
+use crate::gossip::generations::Generations;
 
 /// The shortest time between two writes. A snapshot that lacks less than this can go unnoticed.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,25 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use ratelimit_core::protocol::admin::{ActivePolicies, HandOff, NodeCommand, RingNode};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::replicas::{RingReplicas, SlotView};
+use ratelimit_core::types::{MAX_WEIGHT, NodeId, Replicas, Slot};
+use ratelimit_engine::storage::fail_stop::StorageFailed;
+use ratelimit_engine::{Engine, clock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::cluster::gossip::cluster_settings::InvalidReplicaCount;
-use crate::cluster::gossip::policies::change::PolicyChange;
-use crate::cluster::gossip::policies::history::HISTORY_META_NAME;
-use crate::cluster::gossip::policies::selector::{
+use crate::gossip::cluster_settings::InvalidReplicaCount;
+use crate::gossip::policies::change::PolicyChange;
+use crate::gossip::policies::history::HISTORY_META_NAME;
+use crate::gossip::policies::selector::{
     PolicyApplyError, PolicyEffect, PolicyFileState, PolicySelector,
 };
-use crate::cluster::gossip::policies::versioned::{
-    MAX_POLICY_TEXT_BYTES, META_NAME, VersionedPolicies,
-};
-use crate::cluster::proxy::Forwarder;
-use crate::engine::{Engine, clock};
-use crate::protocol::admin::{ActivePolicies, HandOff, NodeCommand, RingNode};
-use crate::protocol::error::WireError;
-use crate::protocol::replicas::{RingReplicas, SlotView};
-use crate::storage::fail_stop::StorageFailed;
-use crate::types::{MAX_WEIGHT, NodeId, Replicas, Slot};
+use crate::gossip::policies::versioned::{MAX_POLICY_TEXT_BYTES, META_NAME, VersionedPolicies};
+use crate::proxy::Forwarder;
 
 /// Capacity of the command queue. The controller normally drains it within milliseconds.
 const MAX_QUEUED_COMMANDS: usize = 64;
@@ -91,7 +89,7 @@ pub(super) enum CommandError {
 
 /// A snapshot of the controller's knowledge, for admin requests.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ClusterView {
+pub struct ClusterView {
     /// Every node in the roster, ordered by id.
     pub(crate) nodes: Vec<RingNode>,
     /// Hand-offs to this node that are in progress.
@@ -106,15 +104,15 @@ pub(crate) struct ClusterView {
     pub(crate) replacement_obstacle: Option<String>,
     /// Whether this node can tell who owns each slot. After a restart it must ask a peer, unless it
     /// has none or serves slots without them.
-    pub(crate) knows_owners: bool,
+    pub knows_owners: bool,
     /// The target replicas by slot, with the target owner first. Empty until first computed.
     pub(crate) targets: Arc<Vec<Replicas>>,
 }
 
 /// Shared between the controller and the rest of the node.
 #[derive(Debug)]
-pub(crate) struct ClusterHandle {
-    pub(crate) forwarder: Arc<Forwarder>,
+pub struct ClusterHandle {
+    pub forwarder: Arc<Forwarder>,
     /// For writers only. Held while a change is written to disk.
     policies: Mutex<PolicySelector>,
     /// A copy as of the last completed change, so that readers never wait for the disk.
@@ -153,7 +151,7 @@ impl ClusterHandle {
     }
 
     /// The view that the controller published last.
-    pub(crate) fn view(&self) -> Arc<ClusterView> {
+    pub fn view(&self) -> Arc<ClusterView> {
         Arc::clone(&self.view.read())
     }
 
@@ -163,13 +161,13 @@ impl ClusterHandle {
 
     /// Resolves if the controller exits after a storage failure, to let other nodes take over.
     /// Stays pending if it exits for any other reason. Cancel safe.
-    pub(crate) fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
         wait_until_set(self.stepped_down.subscribe())
     }
 
     /// Resolves if peers have found this node's data directory stale, and a restart would replace
     /// it. Cancel safe.
-    pub(crate) fn must_rejoin(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn must_rejoin(&self) -> impl Future<Output = ()> + Send + use<> {
         wait_until_set(self.must_rejoin.subscribe())
     }
 
@@ -235,12 +233,12 @@ impl ClusterHandle {
 
     // Policies.
 
-    pub(crate) fn active_policies(&self) -> VersionedPolicies {
+    pub fn active_policies(&self) -> VersionedPolicies {
         self.published_policies.read().active().clone()
     }
 
     /// How this node's policy file compares to the active set.
-    pub(crate) fn policy_file_state(&self) -> PolicyFileState {
+    pub fn policy_file_state(&self) -> PolicyFileState {
         self.published_policies.read().file_state()
     }
 
@@ -251,7 +249,7 @@ impl ClusterHandle {
 
     /// Runs `update` on the policy selector and executes its effects. Blocks for a synced write if
     /// the active set changes.
-    pub(crate) fn update_policies(
+    pub fn update_policies(
         &self,
         engine: &Engine,
         update: impl FnOnce(&mut PolicySelector) -> Vec<PolicyEffect>,

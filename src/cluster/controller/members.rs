@@ -7,15 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster::consensus::Consensus;
-use crate::cluster::gossip::identity::Address;
-use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry, RosterError};
-use crate::cluster::gossip::swim::{Liveness, Swim, SwimEffect, SwimEvent};
-use crate::cluster::peer::PeerNetwork;
-use crate::cluster::peer::frame::{PeerFrame, roster_frames};
-use crate::engine::clock;
-use crate::protocol::admin::{NodeState, RingNode};
-use crate::types::{MonoTime, NodeId, Slot};
+use ratelimit_core::protocol::admin::{NodeState, RingNode};
+use ratelimit_core::types::{MonoTime, NodeId, Slot};
+use ratelimit_engine::clock;
+
+use crate::consensus::Consensus;
+use crate::gossip::identity::Address;
+use crate::gossip::roster::{MemberStatus, Roster, RosterEntry, RosterError};
+use crate::gossip::swim::{Liveness, Swim, SwimEffect, SwimEvent};
+use crate::peer::PeerNetwork;
+use crate::peer::frame::{PeerFrame, roster_frames};
 
 /// Membership state. Persisting the roster is left to the caller.
 pub(super) struct Members {

@@ -32,12 +32,12 @@ mod tests;
 mod thread;
 mod unsynced;
 
-pub(crate) use handle::ClusterHandle;
-#[cfg(feature = "simulator")]
-pub(crate) use startup::GENERATIONS_KEY;
-pub(crate) use startup::{
+pub use handle::ClusterHandle;
+#[cfg(feature = "test-util")]
+pub use startup::GENERATIONS_KEY;
+pub use startup::{
     ClusterOptions, ClusterStartError, LoadedPolicyFile, is_cluster_replicated, join_cluster,
     to_versioned_set,
 };
 pub(crate) use status::{key_owner, ring_status};
-pub(crate) use thread::ControllerThread;
+pub use thread::ControllerThread;

@@ -5,15 +5,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::members::Members;
-use crate::cluster::consensus::{Consensus, ConsensusEvent};
-use crate::cluster::gossip::cluster_settings::ClusterSettings;
-use crate::cluster::gossip::roster::MemberStatus;
-use crate::engine::clock;
-use crate::routing::placement::{
-    self, MIN_NODES_FOR_REPLICATION, PlacementNode, effective_replicas,
+use ratelimit_core::routing::placement;
+use ratelimit_core::routing::placement::{
+    MIN_NODES_FOR_REPLICATION, PlacementNode, effective_replicas,
 };
-use crate::types::{NodeId, Replicas, Slot};
+use ratelimit_core::types::{NodeId, Replicas, Slot};
+use ratelimit_engine::clock;
+
+use super::members::Members;
+use crate::consensus::{Consensus, ConsensusEvent};
+use crate::gossip::cluster_settings::ClusterSettings;
+use crate::gossip::roster::MemberStatus;
 
 /// Everything that the targets, and the events for consensus, depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -8,9 +8,10 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::{MonoTime, NodeId, Slot};
+
 use super::members::Members;
-use crate::cluster::consensus::Consensus;
-use crate::types::{MonoTime, NodeId, Slot};
+use crate::consensus::Consensus;
 
 /// How long no slot may move before the replacement is reported as blocked.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,25 +5,27 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::cluster::consensus::{AcceptorState, Consensus};
-use crate::cluster::gossip::cluster_settings::ClusterSettings;
-use crate::cluster::gossip::generations::Generations;
-use crate::cluster::gossip::identity::Address;
-use crate::cluster::gossip::policies::history::{FileHistory, HISTORY_META_NAME};
-use crate::cluster::gossip::policies::selector::{ClusterSize, PolicyEffect, PolicySelector};
-use crate::cluster::gossip::policies::versioned::{META_NAME, VersionedPolicies};
-use crate::cluster::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster, RosterEntry};
-use crate::cluster::peer::{JoinError, Joined, JoiningNode, join};
-use crate::config::{ClusterConfig, render_policies};
-use crate::engine::{Engine, NodeInfo, NodeRole, clock};
-use crate::policy::PolicySet;
-use crate::protocol::peer::PeerRejection;
-use crate::runtime::Mutation;
-use crate::storage::store::StoreError;
-use crate::telemetry::LogThrottle;
-use crate::transport::tls::Credentials;
-use crate::transport::{CertError, certs, error_chain};
-use crate::types::{BootCounter, NodeId, Slot};
+use ratelimit_client::transport::certs;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::api::CertError;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::telemetry::{LogThrottle, error_chain};
+use ratelimit_core::types::{BootCounter, NodeId, Slot};
+use ratelimit_engine::config::{ClusterConfig, render_policies};
+use ratelimit_engine::storage::store::StoreError;
+use ratelimit_engine::{Engine, NodeInfo, NodeRole, clock};
+
+use crate::consensus::{AcceptorState, Consensus};
+use crate::gossip::cluster_settings::ClusterSettings;
+use crate::gossip::generations::Generations;
+use crate::gossip::identity::Address;
+use crate::gossip::policies::history::{FileHistory, HISTORY_META_NAME};
+use crate::gossip::policies::selector::{ClusterSize, PolicyEffect, PolicySelector};
+use crate::gossip::policies::versioned::{META_NAME, VersionedPolicies};
+use crate::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster, RosterEntry};
+use crate::peer::{JoinError, Joined, JoiningNode, join};
 
 // Every certificate name must fit into a roster entry.
 const _: () = assert!(certs::MAX_NAME_BYTES <= MAX_NAME_BYTES);
@@ -35,7 +37,7 @@ const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const SEED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Metadata key of the generations of this node and its peers.
-pub(crate) const GENERATIONS_KEY: &str = "generations";
+pub const GENERATIONS_KEY: &str = "generations";
 
 /// Metadata key of the roster.
 pub(super) const ROSTER_KEY: &str = "roster";
@@ -50,12 +52,12 @@ pub(super) const EVICTED_KEY: &str = "evicted";
 const POLICY_SOURCE_NAME: &str = "the policies";
 
 /// The node's policy file, or the reason why it is invalid.
-pub(crate) type LoadedPolicyFile<'a> = Result<&'a PolicySet, &'a str>;
+pub type LoadedPolicyFile<'a> = Result<&'a PolicySet, &'a str>;
 
 /// Why a node cannot take part in its cluster. Each variant converts to the `StartError` variant of
 /// the same name, which has the message for the user.
 #[derive(Debug)]
-pub(crate) enum ClusterStartError {
+pub enum ClusterStartError {
     Advertise { advertise: String },
     BadSeed { seed: String },
     BadReplicas { replicas: u8 },
@@ -85,11 +87,11 @@ impl From<CertError> for ClusterStartError {
 
 /// The node's cluster-related configuration.
 #[derive(Debug, Clone)]
-pub(crate) struct ClusterOptions<'a> {
-    pub(crate) credentials: &'a Credentials,
-    pub(crate) config: ClusterConfig,
+pub struct ClusterOptions<'a> {
+    pub credentials: &'a Credentials,
+    pub config: ClusterConfig,
     /// The address at which peers reach this node: the configured one, or else the listen address.
-    pub(crate) advertise: String,
+    pub advertise: String,
     /// The source address of outbound connections. `None` if the node listens on all interfaces.
     pub(crate) source_ip: Option<IpAddr>,
     /// Limit on the checks that are in flight to any one peer.
@@ -106,7 +108,7 @@ impl ClusterOptions<'_> {
     }
 
     /// Whether this node could join its cluster again without its data directory.
-    pub(crate) fn has_other_seeds(&self) -> bool {
+    pub fn has_other_seeds(&self) -> bool {
         self.config.join.iter().any(|seed| *seed != self.advertise)
     }
 
@@ -122,9 +124,7 @@ impl ClusterOptions<'_> {
 ///
 /// # Errors
 /// If an address is invalid, or a seed rejects the node. Nothing has changed on any node.
-pub(crate) async fn join_cluster(
-    options: &ClusterOptions<'_>,
-) -> Result<NodeRole, ClusterStartError> {
+pub async fn join_cluster(options: &ClusterOptions<'_>) -> Result<NodeRole, ClusterStartError> {
     let mut node = NodeId(rand::random());
     if Mutation::WipedDiskUnderOldId.is_active() {
         node = NodeId(xxhash_rust::xxh3::xxh3_128(options.advertise.as_bytes()));
@@ -144,7 +144,7 @@ pub(crate) async fn join_cluster(
 ///
 /// # Errors
 /// As for [`join_cluster`].
-pub(crate) async fn is_cluster_replicated(
+pub async fn is_cluster_replicated(
     options: &ClusterOptions<'_>,
 ) -> Result<bool, ClusterStartError> {
     let mut log = LogThrottle::default();
@@ -345,7 +345,7 @@ pub(super) fn cluster_size(roster: &Roster, local: &NodeInfo) -> ClusterSize {
 ///
 /// # Errors
 /// [`ClusterStartError::Policies`] if the rendered text is not a valid policy set.
-pub(crate) fn to_versioned_set(file: &PolicySet) -> Result<VersionedPolicies, ClusterStartError> {
+pub fn to_versioned_set(file: &PolicySet) -> Result<VersionedPolicies, ClusterStartError> {
     VersionedPolicies::parse(
         clock::wall_now_ms() / 1000,
         POLICY_SOURCE_NAME,
@@ -356,10 +356,12 @@ pub(crate) fn to_versioned_set(file: &PolicySet) -> Result<VersionedPolicies, Cl
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::types::Replicas;
+    use ratelimit_engine::test_util::lose_power;
+
     use super::*;
-    use crate::cluster::controller::tests::roster_entry;
-    use crate::engine::test_util::{lose_power, open};
-    use crate::types::Replicas;
+    use crate::controller::tests::roster_entry;
+    use crate::test_util::open;
 
     /// The cluster size as seen by node 1, whose roster lists other nodes with these statuses.
     fn size_with(is_bootstrap_node: bool, others: &[MemberStatus]) -> ClusterSize {

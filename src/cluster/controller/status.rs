@@ -3,17 +3,18 @@
 //! [`ring_status`] and [`key_owner`] run on the thread that serves the admin request. They query
 //! the controller, which replies with [`ring_replicas`] and [`slot_view`].
 
-use super::handle::{ClusterHandle, ClusterView};
-use super::placement::Placement;
-use crate::cluster::consensus::{Consensus, MoveStage};
-use crate::cluster::replication::Replicator;
-use crate::engine::{CommitQuorum, Engine, clock};
-use crate::protocol::admin::{HandOff, KeyOwner, NodeLoad, RingStatus};
-use crate::protocol::replicas::{
+use ratelimit_core::protocol::admin::{HandOff, KeyOwner, NodeLoad, RingStatus};
+use ratelimit_core::protocol::replicas::{
     ReplicaGroup, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
 };
-use crate::protocol::routes::NO_INDEX;
-use crate::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet, SlotTime};
+use ratelimit_core::protocol::routes::NO_INDEX;
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet, SlotTime};
+use ratelimit_engine::{CommitQuorum, Engine, clock};
+
+use super::handle::{ClusterHandle, ClusterView};
+use super::placement::Placement;
+use crate::consensus::{Consensus, MoveStage};
+use crate::replication::Replicator;
 
 /// The cluster as this node sees it.
 pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> RingStatus {
@@ -252,8 +253,9 @@ fn wire_config(config: &SlotConfig) -> SlotConfiguration {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::types::Replicas;
+
     use super::*;
-    use crate::types::Replicas;
 
     #[test]
     fn the_owner_counts_as_in_sync_and_equal_groups_are_listed_once() {

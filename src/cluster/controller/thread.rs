@@ -4,18 +4,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::runtime::Thread;
+use ratelimit_core::types::SlotSet;
+use ratelimit_engine::storage::store::StoreOp;
+use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::event_loop::Controller;
 use super::handle::{ClusterHandle, ControllerCommand};
 use super::startup::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
-use crate::cluster::peer::PeerListener;
-use crate::cluster::replication::Replicator;
-use crate::engine::{Engine, clock};
-use crate::runtime::Thread;
-use crate::storage::store::StoreOp;
-use crate::types::SlotSet;
+use crate::peer::PeerListener;
+use crate::replication::Replicator;
 
 /// How long a node may take to start serving its own slots: several synced writes on a slow disk.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,10 +32,10 @@ const SHUTDOWN_YIELDS: usize = 16;
 
 /// Owns the controller's thread. Dropping it stops the controller.
 #[derive(Debug)]
-pub(crate) struct ControllerThread {
-    pub(crate) cluster: Arc<ClusterHandle>,
+pub struct ControllerThread {
+    pub cluster: Arc<ClusterHandle>,
     /// Accepts connections from peers; to be registered with the QUIC server.
-    pub(crate) listener: Arc<PeerListener>,
+    pub listener: Arc<PeerListener>,
     /// The controller exits when this is dropped, which precedes the join.
     stop: Option<oneshot::Sender<Infallible>>,
     thread: Thread,
@@ -47,7 +47,7 @@ impl ControllerThread {
     ///
     /// # Errors
     /// [`ClusterStartError`]; the node then serves nothing.
-    pub(crate) async fn start(
+    pub async fn start(
         engine: &Arc<Engine>,
         replicator: &Arc<Replicator>,
         options: &ClusterOptions<'_>,
@@ -106,7 +106,7 @@ impl ControllerThread {
 
     /// Hands all slots to other nodes, waiting for at most `timeout`. Returns whether this node
     /// now owns none. It keeps those that have not moved.
-    pub(crate) async fn drain(&self, timeout: Duration) -> bool {
+    pub async fn drain(&self, timeout: Duration) -> bool {
         let (reply, drained) = oneshot::channel();
         if self
             .cluster
@@ -124,7 +124,7 @@ impl ControllerThread {
 
     /// Announces that this node is stopping. Call this before its connections close, or it and its
     /// peers will declare each other down.
-    pub(crate) async fn announce_leave(&self) {
+    pub async fn announce_leave(&self) {
         // If the queue is full, the controller makes the announcement when it exits.
         self.cluster
             .send_command(ControllerCommand::AnnounceLeave)
@@ -133,7 +133,7 @@ impl ControllerThread {
     }
 
     /// Stops the controller, which closes the connections to peers, and waits until it has exited.
-    pub(crate) async fn stop(&mut self) {
+    pub async fn stop(&mut self) {
         self.stop = None;
         self.thread.join().await;
     }

@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
-use crate::cluster::consensus::{ConsensusEvent, TaskId};
-use crate::types::MonoTime;
+use ratelimit_core::types::MonoTime;
+
+use crate::consensus::{ConsensusEvent, TaskId};
 
 /// How long a busy controller may postpone a sync: about the duration of one.
 const MAX_SYNC_DELAY: Duration = Duration::from_millis(5);

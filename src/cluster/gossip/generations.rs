@@ -11,12 +11,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::peer::Generation;
-use crate::types::NodeId;
+use ratelimit_core::protocol::peer::Generation;
+use ratelimit_core::types::NodeId;
 
 /// The highest known generation of each node, including this one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Generations(BTreeMap<NodeId, Generation>);
+pub struct Generations(BTreeMap<NodeId, Generation>);
 
 impl Generations {
     pub(crate) fn get(&self, node: NodeId) -> Option<Generation> {

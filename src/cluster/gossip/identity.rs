@@ -7,10 +7,9 @@
 
 use std::fmt;
 
+use ratelimit_core::types::{BootCounter, NodeId, parse_host_port};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
-
-use crate::types::{BootCounter, NodeId, parse_host_port};
 
 /// A DNS name of 253 bytes, a colon and a port.
 pub(crate) const MAX_ADDRESS_BYTES: usize = 259;
@@ -18,11 +17,11 @@ pub(crate) const MAX_ADDRESS_BYTES: usize = 259;
 /// A node's advertised address: `host:port`, where the host is a DNS name, an IPv4 address or a
 /// bracketed IPv6 address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-pub(crate) struct Address(Box<str>);
+pub struct Address(Box<str>);
 
 impl Address {
     /// Returns `None` unless `text` is of the form `host:port`.
-    pub(crate) fn new(text: &str) -> Option<Self> {
+    pub fn new(text: &str) -> Option<Self> {
         let is_valid = text.len() <= MAX_ADDRESS_BYTES
             && text.bytes().all(|byte| byte.is_ascii_graphic())
             && parse_host_port(text).is_some();
@@ -34,7 +33,7 @@ impl Address {
     }
 
     /// The host, without brackets, and the port.
-    pub(crate) fn host_and_port(&self) -> (&str, u16) {
+    pub fn host_and_port(&self) -> (&str, u16) {
         parse_host_port(&self.0).expect("validated by `Address::new`")
     }
 }

@@ -9,10 +9,10 @@
 #![warn(clippy::wildcard_enum_match_arm)]
 
 pub(crate) mod cluster_settings;
-pub(crate) mod generations;
-pub(crate) mod identity;
+pub mod generations;
+pub mod identity;
 mod packet;
-pub(crate) mod policies;
+pub mod policies;
 pub(crate) mod roster;
 pub(crate) mod swim;
 #[cfg(test)]

@@ -8,9 +8,9 @@
 //! `Announce` and `TurnUndead` carry no updates. Trailing bytes are an error.
 
 use foca::{Header, Member, Message};
+use ratelimit_core::types::NodeId;
 
 use super::identity::MemberId;
-use crate::types::NodeId;
 
 /// The nodes that appear in a packet.
 #[derive(Debug, PartialEq, Eq)]

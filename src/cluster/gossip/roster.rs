@@ -22,12 +22,12 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use ratelimit_core::protocol::bounded;
+use ratelimit_core::types::{BootCounter, ByteReader, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::identity::Address;
-use crate::protocol::bounded;
-use crate::types::{BootCounter, ByteReader, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 
 /// Maximum current members.
 pub(crate) const MAX_NODES: usize = 256;

@@ -16,18 +16,16 @@
 //! SWIM does not move slots: a member that is down keeps what it owns.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::fmt;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use foca::{Config, Foca, Member, Notification, PeriodicParams, PostcardCodec, State, Timer};
-use rand_core::TryRng;
+use ratelimit_core::types::{MAX_KNOWN_NODES, MonoTime, NodeId, SplitMix64};
 
 use super::identity::MemberId;
 use super::packet;
 use super::timers::{SwimTimer, SwimTimers};
-use crate::types::{MAX_KNOWN_NODES, MonoTime, NodeId, SplitMix64};
 
 /// Fits in a QUIC datagram at the minimum path MTU of 1200 bytes.
 pub(crate) const MAX_PACKET_BYTES: usize = 1100;
@@ -508,26 +506,5 @@ const fn liveness(state: State) -> Liveness {
         State::Alive => Liveness::Up,
         State::Suspect => Liveness::Suspect,
         State::Down => Liveness::Down,
-    }
-}
-
-/// Lets `foca` use our deterministic generator.
-impl TryRng for SplitMix64 {
-    type Error = Infallible;
-
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok((self.next() >> 32) as u32)
-    }
-
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.next())
-    }
-
-    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
-        for chunk in out.chunks_mut(8) {
-            let bytes = self.next().to_le_bytes();
-            chunk.copy_from_slice(&bytes[..chunk.len()]);
-        }
-        Ok(())
     }
 }

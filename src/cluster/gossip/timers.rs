@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foca::{Incarnation, Timer};
+use ratelimit_core::types::MonoTime;
 
 use super::identity::MemberId;
-use crate::types::MonoTime;
 
 /// A timer that is later than this indicates a pause. Half a probe period.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);

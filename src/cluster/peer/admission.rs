@@ -1,7 +1,7 @@
 //! Verifies the identity of peers, on both inbound and outbound connections.
 //!
 //! A process on a restored or copied data directory has forgotten promises and grants. Its
-//! [generation](crate::cluster::gossip::generations) gives it away, and the rejection evicts it.
+//! [generation](crate::gossip::generations) gives it away, and the rejection evicts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,21 +9,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::tls::certificate_name;
+use ratelimit_core::protocol::hello::{VERSIONS, negotiate_version};
+use ratelimit_core::protocol::peer::{
+    ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome,
+};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{BootCounter, NodeId};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::link::{Link, ReadFrameError, read_frame};
 use super::local::LocalPeer;
 use super::rejections::{RejectionCounters, RejectionKind};
-use crate::cluster::gossip::generations::Generations;
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
-use crate::protocol::hello::{VERSIONS, negotiate_version};
-use crate::protocol::peer::{ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome};
-use crate::runtime::Mutation;
-use crate::transport::CloseCode;
-use crate::transport::tls::certificate_name;
-use crate::types::{BootCounter, NodeId};
+use crate::gossip::generations::Generations;
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
 
 /// Once one peer has checked this node, how long it waits for the others, which may be down.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);

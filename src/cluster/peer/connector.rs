@@ -17,6 +17,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, SendStream};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::peer::ConnectionKind;
+use ratelimit_core::types::NodeId;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -24,10 +27,7 @@ use tokio::time::timeout;
 use super::dial::{PeerDialer, keep_connected};
 use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, PeerEvent};
 use super::link::{Link, ReadFrameError, read_frame};
-use crate::cluster::gossip::identity::Address;
-use crate::protocol::peer::ConnectionKind;
-use crate::transport::CloseCode;
-use crate::types::NodeId;
+use crate::gossip::identity::Address;
 
 /// Maximum queued frames per peer. A message about all slots takes about 40. A peer that is
 /// hundreds behind has stopped reading, and is better served by a new connection.

@@ -6,22 +6,23 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
+use ratelimit_client::transport::endpoint::{client_endpoint_from, peer_config};
+use ratelimit_client::transport::tls::{Credentials, certificate_name};
+use ratelimit_client::transport::{Backoff, CloseCode, TransportError, tls_alert};
+use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::protocol::hello::VERSIONS;
+use ratelimit_core::protocol::peer::{
+    ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
+};
+use ratelimit_core::types::NodeId;
+use ratelimit_engine::clock;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::admission::PeerAdmission;
 use super::link::{Link, close, read_frame, write_frame};
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::engine::clock;
-use crate::protocol::frame::FrameBuffer;
-use crate::protocol::hello::VERSIONS;
-use crate::protocol::peer::{
-    ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
-};
-use crate::transport::endpoint::{client_endpoint_from, peer_config};
-use crate::transport::tls::{Credentials, certificate_name};
-use crate::transport::{Backoff, CertError, CloseCode, TransportError, tls_alert};
-use crate::types::NodeId;
+use crate::gossip::identity::{Address, MemberId};
 
 /// Timeout per socket address. Allows for three consecutive lost packets on a slow path.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,9 +1,10 @@
 //! Decides when to warn about an unreachable peer, and what to advise.
 
 use quinn::ConnectionError;
+use ratelimit_client::transport::{ALERT_CERT_EXPIRED, tls_alert};
+use ratelimit_core::api::CERT_EXPIRED_HINT;
 
 use super::dial::PeerDialError;
-use crate::transport::{ALERT_CERT_EXPIRED, CERT_EXPIRED_HINT, tls_alert};
 
 /// Warn after a few seconds of failures, and then every few minutes.
 pub(super) const FAILURES_BEFORE_WARNING: u32 = 4;
@@ -92,10 +93,10 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use quinn::{ConnectionClose, TransportErrorCode};
+    use ratelimit_core::protocol::peer::PeerRejection;
 
     use super::*;
-    use crate::cluster::gossip::identity::Address;
-    use crate::protocol::peer::PeerRejection;
+    use crate::gossip::identity::Address;
 
     fn address() -> Address {
         Address::new("node-b:7400").unwrap()

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::transport::Backoff;
+use ratelimit_core::protocol::peer::{ConnectionKind, PeerRejection};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::dial::{MAX_REDIAL_BACKOFF, PeerDialError, PeerDialer, resolve};
 use super::event::{ConnectionEvent, PeerEvent};
-use crate::cluster::gossip::identity::Address;
-use crate::protocol::peer::{ConnectionKind, PeerRejection};
-use crate::transport::Backoff;
+use crate::gossip::identity::Address;
 
 /// Maximum distinct rejections remembered, so that each is reported once. Nodes of one cluster give
 /// the same reason.

@@ -1,17 +1,17 @@
 //! The events that flow from the connections to the peer network, and on to the controller.
 
 use quinn::Connection;
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::protocol::snapshot::SnapshotRequest;
+use ratelimit_core::types::NodeId;
 use tokio::sync::mpsc;
 
 use super::dial::PeerDialError;
 use super::frame::PeerFrame;
 use super::link::{Link, close};
 use super::snapshot::ChunkWriter;
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::protocol::peer::PeerRejection;
-use crate::protocol::snapshot::SnapshotRequest;
-use crate::transport::CloseCode;
-use crate::types::NodeId;
+use crate::gossip::identity::{Address, MemberId};
 
 /// An output of [`super::PeerNetwork::next`].
 #[derive(Debug)]

@@ -2,16 +2,21 @@
 
 use std::time::Duration;
 
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::transport::{ALERT_CERT_EXPIRED, Backoff};
+use ratelimit_core::api::{CERT_EXPIRED_HINT, CertError};
+use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::{BootCounter, NodeId, SLOT_COUNT};
+use ratelimit_engine::clock;
+
 use super::dial::{
     Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, more_informative, try_each_address,
 };
-use super::local::{self, ClusterIdentity};
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::engine::clock;
-use crate::protocol::peer::PeerRejection;
-use crate::transport::tls::Credentials;
-use crate::transport::{ALERT_CERT_EXPIRED, Backoff, CERT_EXPIRED_HINT, CertError, error_chain};
-use crate::types::{BootCounter, NodeId, SLOT_COUNT};
+use super::local::{
+    ClusterIdentity, {self},
+};
+use crate::gossip::identity::{Address, MemberId};
 
 /// The identity that a new node will have.
 #[derive(Debug, Clone)]

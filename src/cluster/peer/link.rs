@@ -4,12 +4,12 @@ use std::fmt;
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
+use ratelimit_core::protocol::peer::PeerConfirm;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::gossip::identity::MemberId;
-use crate::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
-use crate::protocol::peer::PeerConfirm;
-use crate::transport::CloseCode;
+use crate::gossip::identity::MemberId;
 
 /// Either end of a peer connection of any kind, with the stream that carried the handshake.
 /// Dropping the dialler's end closes the connection.

@@ -5,6 +5,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::Connection;
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::endpoint::use_peer_send_window;
+use ratelimit_client::transport::tls::certificate_name;
+use ratelimit_core::api::CERT_EXPIRED_HINT;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::protocol::peer::{ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection};
+use ratelimit_core::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotRequest};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -16,12 +23,6 @@ use super::peer_acceptor::{
 };
 use super::rejections::RejectionKind;
 use super::snapshot::ChunkWriter;
-use crate::protocol::frame::FrameBuffer;
-use crate::protocol::peer::{ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection};
-use crate::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotRequest};
-use crate::transport::endpoint::use_peer_send_window;
-use crate::transport::tls::certificate_name;
-use crate::transport::{CERT_EXPIRED_HINT, CloseCode};
 
 /// Timeout for a connection's hello, and for a snapshot stream's request.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +34,7 @@ const REJECTION_LINGER: Duration = Duration::from_secs(2);
 ///
 /// Each connection is one future on the runtime of the worker that accepted it.
 #[derive(Debug)]
-pub(crate) struct PeerListener {
+pub struct PeerListener {
     admission: Arc<PeerAdmission>,
     events: mpsc::Sender<ConnectionEvent>,
     /// Links are closed until [`PeerListener::set_replication_handler`] is called.

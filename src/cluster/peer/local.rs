@@ -3,13 +3,14 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::cluster::gossip::identity::MemberId;
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{decode, encode};
-use crate::protocol::hello::{HelloResponse, VERSIONS, Welcome};
-use crate::protocol::peer::{
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::{decode, encode};
+use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
+use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
+
+use crate::gossip::identity::MemberId;
 
 /// The values that are fixed when a cluster is created.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,7 +96,7 @@ pub(super) fn join_hello(identity: &MemberId) -> PeerHello {
         node: identity.node.0,
         boot: identity.boot.0,
         address: identity.address.as_str().to_owned(),
-        agent: concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION")).to_owned(),
+        agent: concat!("distributed-rate-limiter/", env!("CARGO_PKG_VERSION")).to_owned(),
         generation: Generation::default(),
         kind: ConnectionKind::Join,
     }

@@ -48,7 +48,9 @@ pub(crate) use listener::PeerListener;
 pub(crate) use local::{ClusterIdentity, LocalPeer, decode_requests_welcome};
 pub(crate) use network::PeerNetwork;
 #[cfg(test)]
-pub(crate) use peer_acceptor::{ForwardingPeer, PeerSession};
-pub(crate) use peer_acceptor::{PeerAcceptor, PeerSessionOutcome, RejectReason};
+pub use peer_acceptor::ForwardingPeer;
+#[cfg(test)]
+pub use peer_acceptor::PeerSession;
+pub use peer_acceptor::{PeerAcceptor, PeerSessionOutcome, RejectReason};
 pub(crate) use rejections::RejectionCounters;
 pub(crate) use snapshot::{ChunkReader, ChunkWriter, SnapshotClient, SnapshotStreamError};

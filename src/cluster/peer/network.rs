@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::frame::encode;
+use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::types::NodeId;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -22,14 +28,9 @@ use super::listener::PeerListener;
 use super::local::LocalPeer;
 use super::rejections::{RejectionCounters, RejectionKind};
 use super::snapshot::SnapshotClient;
-use crate::cluster::gossip::generations::Generations;
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::roster::{MAX_NODES, Roster};
-use crate::protocol::frame::encode;
-use crate::protocol::peer::PeerRejection;
-use crate::transport::tls::Credentials;
-use crate::transport::{CertError, CloseCode};
-use crate::types::NodeId;
+use crate::gossip::generations::Generations;
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::roster::{MAX_NODES, Roster};
 
 /// Capacity of the event queue that all peers share: at most 16 MiB of 64 KiB frames. While it is
 /// full, nothing is read from any peer.
@@ -439,11 +440,12 @@ impl PeerNetwork {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use ratelimit_client::transport::certs::CertificateAuthority;
+    use ratelimit_core::types::BootCounter;
+
     use super::*;
-    use crate::cluster::peer::dial_failures::FAILURES_BEFORE_WARNING;
-    use crate::cluster::peer::tests::{TestNode, connected_pair, free_address};
-    use crate::transport::certs::CertificateAuthority;
-    use crate::types::BootCounter;
+    use crate::peer::dial_failures::FAILURES_BEFORE_WARNING;
+    use crate::peer::tests::{TestNode, connected_pair, free_address};
 
     fn discovered(node: NodeId, address: &Address) -> ConnectionEvent {
         let peer = MemberId::new(node, address.clone(), BootCounter(1));

@@ -6,13 +6,12 @@ use std::net::SocketAddr;
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
-
-use crate::protocol::frame::FrameBuffer;
-use crate::transport::CloseCode;
-use crate::types::NodeId;
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::types::NodeId;
 
 /// Authenticates and serves connections from other nodes.
-pub(crate) trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
+pub trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
     /// Serves a `drl-peer/1` connection that presented a node certificate, until it ends or turns
     /// out to carry forwarded requests.
     fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a>;
@@ -22,11 +21,11 @@ pub(crate) trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
 }
 
 /// A peer connection being served. The server drops it on shutdown.
-pub(crate) type PeerSession<'a> = BoxFuture<'a, PeerSessionOutcome>;
+pub type PeerSession<'a> = BoxFuture<'a, PeerSessionOutcome>;
 
 /// How a [`PeerSession`] ended.
 #[derive(Debug)]
-pub(crate) enum PeerSessionOutcome {
+pub enum PeerSessionOutcome {
     /// The connection carries forwarded requests, which the server must now serve.
     Requests(ForwardingPeer),
     /// The session is over. Holds the close code to send, or `None` if the connection is already
@@ -36,16 +35,16 @@ pub(crate) enum PeerSessionOutcome {
 
 /// An authenticated node that forwards requests to this one.
 #[derive(Debug)]
-pub(crate) struct ForwardingPeer {
-    pub(crate) node: NodeId,
+pub struct ForwardingPeer {
+    pub node: NodeId,
     /// The stream that carried the hello, with any bytes read past it. It becomes the first request
     /// stream.
-    pub(crate) stream: (SendStream, RecvStream, FrameBuffer),
+    pub stream: (SendStream, RecvStream, FrameBuffer),
 }
 
 /// Why an incoming connection was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RejectReason {
+pub enum RejectReason {
     /// The TLS handshake failed: the certificate was missing or issued by another CA.
     Handshake,
     /// A certificate has expired or is not yet valid, according to the clock of either side.

@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_engine::clock;
 
-use crate::cluster::gossip::identity::MemberId;
-use crate::engine::clock;
-use crate::telemetry::LogThrottle;
-use crate::transport::CloseCode;
+use crate::gossip::identity::MemberId;
 
 /// Why a peer or its input was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

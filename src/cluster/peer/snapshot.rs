@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quinn::{Connection, RecvStream, SendStream};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, decode, encode_within};
+use ratelimit_core::protocol::peer::ConnectionKind;
+use ratelimit_core::protocol::snapshot::{
+    MAX_SNAPSHOT_FRAME_BYTES, SnapshotChunk, SnapshotRequest,
+};
+use ratelimit_core::types::NodeId;
 use tokio::time::timeout;
 
 use super::dial::{PeerDialError, PeerDialer};
-use crate::cluster::gossip::identity::Address;
-use crate::protocol::frame::{FrameBuffer, FrameError, decode, encode_within};
-use crate::protocol::peer::ConnectionKind;
-use crate::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotChunk, SnapshotRequest};
-use crate::transport::CloseCode;
-use crate::types::NodeId;
+use crate::gossip::identity::Address;
 
 /// A transfer fails if no byte is read or written for this long. The sender may be waiting for its
 /// disk or its bandwidth limit.

@@ -4,16 +4,16 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
-use crate::engine::{CheckMode, CommitBarrier};
-use crate::protocol::client::{CheckRequest, ResponseBody, WireDecision};
-use crate::protocol::error::WireError;
+use ratelimit_core::protocol::client::{CheckRequest, ResponseBody, WireDecision};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::{CheckMode, CommitBarrier};
 
 /// A future that the requesting stream polls, and cancels by dropping it.
-pub(crate) type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// How a request reached this node, which limits where it may be forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Hop {
+pub enum Hop {
     /// Directly from a client. It may be forwarded or relayed.
     Client,
     /// From a node that cannot reach the owner. It may be forwarded to the owner only.
@@ -24,21 +24,21 @@ pub(crate) enum Hop {
 
 /// A check that could not be decided immediately.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DeferredCheck<'a> {
+pub struct DeferredCheck<'a> {
     pub(crate) request: &'a CheckRequest<'a>,
     pub(crate) mode: CheckMode,
     /// Time left until the caller's deadline.
     pub(crate) timeout: Duration,
-    /// The checks that the caller has outstanding. See [`has_room`](crate::types::has_room).
+    /// The checks that the caller has outstanding. See [`has_room`](ratelimit_core::types::has_room).
     pub(crate) load: usize,
 }
 
 /// The output of a task that decides deferred checks.
-pub(crate) struct DeferredResults<T = WireDecision> {
+pub struct DeferredResults<T = WireDecision> {
     /// Results by index into the list of deferred checks. Grants are already durable.
-    pub(crate) results: Vec<(usize, Result<T, WireError>)>,
+    pub results: Vec<(usize, Result<T, WireError>)>,
     /// Follow-up tasks for the checks that this task did not decide.
-    pub(crate) remaining: Vec<BoxedTask<Self>>,
+    pub remaining: Vec<BoxedTask<Self>>,
 }
 
 impl<T> From<Vec<(usize, Result<T, WireError>)>> for DeferredResults<T> {
@@ -60,7 +60,7 @@ impl fmt::Debug for DeferredResults {
 }
 
 /// The response to a command.
-pub(crate) enum CommandResponse {
+pub enum CommandResponse {
     /// Executed locally. The response may be sent once the barrier is reached.
     Ready(ResponseBody, Option<CommitBarrier>),
     /// Executed later or on another node. The response may be sent as soon as the task yields it.

@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_client::EncodedRequest;
+use ratelimit_client::peer::{BacklogPermit, ForwardError, PeerBacklog, PeerClientConfig};
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
+use ratelimit_core::routing::slot_map::{SlotMap, SlotRoute};
+use ratelimit_core::telemetry::NodeLogThrottle;
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotRecord, SlotSet};
+use ratelimit_engine::clock;
 use tokio::sync::watch;
 
 use super::deferred::with_margin;
 use super::peers::PeerPool;
-use crate::client::EncodedRequest;
-use crate::client::peer::{BacklogPermit, ForwardError, PeerBacklog, PeerClientConfig};
-use crate::engine::clock;
-use crate::policy::address::Ipv6Prefix;
-use crate::protocol::client::ResponseBody;
-use crate::protocol::error::WireError;
-use crate::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
-use crate::routing::slot_map::{SlotMap, SlotRoute};
-use crate::telemetry::NodeLogThrottle;
-use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotRecord, SlotSet};
 
 /// A slot that has not failed over this long after its owner became unreachable is not about to. A
 /// failover normally takes about half a second.
@@ -38,7 +38,7 @@ const MAX_ROUTES_DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// Timeouts and limits of the proxy.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ProxyOptions {
+pub struct ProxyOptions {
     /// Minimum delay before clients are sent changed routes, since a rebalance makes many changes.
     pub(crate) routes_debounce: Duration,
     /// Maximum number of checks in flight to one owner, over all workers, and of those that wait
@@ -67,7 +67,7 @@ pub(crate) struct ProxyCounts {
 }
 
 /// A batch of checks or a command, ready to be sent to another node.
-pub(super) struct ForwardRequest {
+pub struct ForwardRequest {
     pub(super) encoded: EncodedRequest,
     /// The slot whose replicas can relay the request.
     pub(super) slot: Slot,
@@ -85,7 +85,7 @@ impl ForwardRequest {
 /// Knows who owns each slot and sends requests there. The controller keeps it up to date, and all
 /// workers share it.
 #[derive(Debug)]
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     local_node: NodeId,
     map: SlotMap,
     /// Wakes waiting requests when the routes or the set of locally served slots change.

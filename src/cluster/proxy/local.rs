@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
-
-use crate::engine::{
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::spawn_blocking;
+use ratelimit_core::types::{Slot, max_queue_wait};
+use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, Engine, GrantTracker, OnEvicted, PendingDecision,
 };
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::runtime::spawn_blocking;
-use crate::types::{Slot, max_queue_wait};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 
 /// Blocking threads that read evicted keys at once: about what a disk serves well in parallel. The
 /// queue behind them is bounded by the server's in-flight limit.
@@ -25,7 +24,7 @@ const READ_QUEUE_RETRY_MS: u32 = 50;
 
 /// The methods of [`Engine`] that the proxy uses; see there for their contracts. Tests substitute a
 /// fake.
-pub(crate) trait LocalLimiter: GrantTracker + Debug + 'static {
+pub trait LocalLimiter: GrantTracker + Debug + 'static {
     fn slot_of(&self, key: &str) -> Slot;
 
     fn serves(&self, slot: Slot) -> bool;

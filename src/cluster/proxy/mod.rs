@@ -14,40 +14,39 @@
 //! then applies the policy's `on_failure`. Each owner gets its own tasks and its own bounded
 //! queues, so a slow or dead owner delays only its own keys.
 
-mod deferred;
-mod forwarder;
+pub mod deferred;
+pub mod forwarder;
 mod local;
 mod peers;
 mod request;
 mod retry;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use self::deferred::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
-pub(crate) use self::forwarder::{Forwarder, ProxyOptions};
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::StateId;
+use ratelimit_engine::{CheckMode, OnEvicted, PendingDecision};
+
+pub use self::deferred::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+pub use self::forwarder::{Forwarder, ProxyOptions};
 use self::local::LocalExecutor;
-pub(crate) use self::local::LocalLimiter;
+pub use self::local::LocalLimiter;
 pub(crate) use self::peers::{peer_setup, relay_setup};
 use self::retry::RetryLoop;
-use crate::engine::{CheckMode, OnEvicted, PendingDecision};
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::types::StateId;
 
 /// Answers requests from the local limiter where it can, and from other nodes otherwise. No method
 /// blocks.
 #[derive(Debug)]
-pub(crate) struct RequestRouter {
+pub struct RequestRouter {
     limiter: Arc<dyn LocalLimiter>,
     forwarder: Arc<Forwarder>,
     retry: Arc<RetryLoop>,
 }
 
 impl RequestRouter {
-    pub(crate) fn new(limiter: Arc<dyn LocalLimiter>, forwarder: Arc<Forwarder>) -> Self {
+    pub fn new(limiter: Arc<dyn LocalLimiter>, forwarder: Arc<Forwarder>) -> Self {
         let local = LocalExecutor::new(Arc::clone(&limiter));
         Self {
             retry: Arc::new(RetryLoop::new(local, Arc::clone(&forwarder))),
@@ -58,7 +57,7 @@ impl RequestRouter {
 
     /// Appends one decision per request. Returns the indices of the requests that cannot be decided
     /// immediately; pass those to [`RequestRouter::defer`].
-    pub(crate) fn decide(
+    pub fn decide(
         &self,
         requests: &[CheckRequest<'_>],
         mode: CheckMode,
@@ -69,21 +68,12 @@ impl RequestRouter {
     }
 
     /// Returns independent tasks that together decide each of `checks` exactly once.
-    pub(crate) fn defer(
-        &self,
-        checks: &[DeferredCheck<'_>],
-        hop: Hop,
-    ) -> Vec<BoxedTask<DeferredResults>> {
+    pub fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>> {
         self.retry.start_checks(checks, hop)
     }
 
     /// Executes any request other than a check or peek.
-    pub(crate) fn command(
-        &self,
-        body: &RequestBody<'_>,
-        timeout: Duration,
-        hop: Hop,
-    ) -> CommandResponse {
+    pub fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse {
         if let RequestBody::ReplicaRoutes { known } = body {
             let routes = self.forwarder.watch_routes(*known, timeout);
             return CommandResponse::LongPoll(Box::pin(async move {
@@ -109,7 +99,7 @@ impl RequestRouter {
     }
 
     /// Closes the calling thread's connections to other nodes. A worker calls this when it stops.
-    pub(crate) fn close_thread_connections(&self) {
+    pub fn close_thread_connections(&self) {
         self.forwarder.close_thread_connections();
     }
 }

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::thread::ThreadId;
 
 use parking_lot::Mutex;
+use ratelimit_client::Handshake;
+use ratelimit_client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
+use ratelimit_client::transport::endpoint::client_config;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::hello::{ALPN_CLIENT, ALPN_PEER};
+use ratelimit_core::types::NodeId;
 
-use crate::client::Handshake;
-use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
-use crate::cluster::peer::{LocalPeer, decode_requests_welcome};
-use crate::protocol::hello::{ALPN_CLIENT, ALPN_PEER};
-use crate::transport::CertError;
-use crate::transport::endpoint::client_config;
-use crate::transport::tls::Credentials;
-use crate::types::NodeId;
+use crate::peer::{LocalPeer, decode_requests_welcome};
 
 /// Configures connections to owners. Requests on them arrive as [`Hop::Forwarded`](super::Hop).
 pub(crate) fn peer_setup(

@@ -1,14 +1,17 @@
 //! The two kinds of request that the retry loop handles: batches of checks, and single commands.
 
-use super::local::LocalLimiter;
-use crate::client::{EncodedChecks, EncodedRequest};
-use crate::engine::{
+use ratelimit_client::{EncodedChecks, EncodedRequest};
+use ratelimit_core::protocol::client::{
+    CheckRequest, RequestBody, ResponseBody, WireDecision, WireSource,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame;
+use ratelimit_engine::{
     CheckMode, CommitBarrier, GrantTracker, OWNER_UNREACHABLE, OnEvicted, PendingDecision,
     release_command_response,
 };
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision, WireSource};
-use crate::protocol::error::WireError;
-use crate::protocol::frame;
+
+use super::local::LocalLimiter;
 
 /// What executing a request does, which determines what may follow an attempt without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

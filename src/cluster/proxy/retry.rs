@@ -19,18 +19,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::deadline_slack;
+use ratelimit_client::peer::{BacklogPermit, ForwardError};
+use ratelimit_client::transport::Backoff;
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::routing::slot_map::SlotRoute;
+use ratelimit_core::types::{MonoTime, NodeId, Slot, max_queue_wait};
+use ratelimit_engine::{OnEvicted, clock};
+
 use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop, with_margin};
 use super::forwarder::{ForwardRequest, Forwarder};
 use super::local::{LocalExecutor, LocalLimiter};
 use super::request::{Checks, Command, Request, SideEffect};
-use crate::client::deadline_slack;
-use crate::client::peer::{BacklogPermit, ForwardError};
-use crate::engine::{OnEvicted, clock};
-use crate::protocol::client::{RequestBody, ResponseBody};
-use crate::protocol::error::{Outage, WireError};
-use crate::routing::slot_map::SlotRoute;
-use crate::transport::Backoff;
-use crate::types::{MonoTime, NodeId, Slot, max_queue_wait};
 
 /// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over
 /// to the thread, and small enough to keep several reads in flight on a slow disk.

@@ -14,8 +14,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::runtime::Mutation;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotArray, SlotSet, SlotTime};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotArray, SlotSet, SlotTime};
 
 /// Limit on the groups buffered for one stream: a few seconds of an owner's commits.
 const MAX_BUFFERED_BYTES: usize = 16 * 1024 * 1024;

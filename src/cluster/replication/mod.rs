@@ -14,19 +14,19 @@
 //!
 //! - A replica is *in sync* for a slot if it has every commit of the current epoch and applies new
 //!   ones as they arrive. Only then do its acknowledgements count. Otherwise it is *behind*, and
-//!   catches up from a snapshot (see [`crate::cluster::transfer`]).
+//!   catches up from a snapshot (see [`crate::transfer`]).
 //! - A *learner* receives a slot's commits but is not part of its quorum.
 //! - A commit is *in doubt* if its slot was frozen, or has lost its quorum, before a quorum had
 //!   acknowledged it. Its grants stay counted, but their callers get an error.
 //!
 //! The tracker and the follower are sans-IO. Rule codes such as O2 refer to the list in
-//! [`crate::cluster::consensus`].
+//! [`crate::consensus`].
 #![cfg_attr(not(test), warn(clippy::wildcard_enum_match_arm))]
 
 mod follower;
 mod outbox;
 mod replicator;
-pub(super) mod streams;
+pub(crate) mod streams;
 #[cfg(test)]
 mod tests;
 mod tracker;
@@ -37,8 +37,16 @@ pub(crate) use tracker::{AckRejection, AckRejectionCounts, ReplicaLag};
 
 // The model tests drive the state machines directly.
 #[cfg(test)]
-pub(crate) use self::{
-    follower::{ApplyOutcome, Follower, GroupAction},
-    tracker::{CommitFanout, QuorumTracker, ReplicaReport},
-    watermarks::Watermarks,
-};
+pub(crate) use self::follower::ApplyOutcome;
+#[cfg(test)]
+pub(crate) use self::follower::Follower;
+#[cfg(test)]
+pub(crate) use self::follower::GroupAction;
+#[cfg(test)]
+pub(crate) use self::tracker::CommitFanout;
+#[cfg(test)]
+pub(crate) use self::tracker::QuorumTracker;
+#[cfg(test)]
+pub(crate) use self::tracker::ReplicaReport;
+#[cfg(test)]
+pub(crate) use self::watermarks::Watermarks;

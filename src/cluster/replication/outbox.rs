@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use ratelimit_core::protocol::frame::encode_within;
+use ratelimit_core::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
+use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
-
-use crate::protocol::frame::encode_within;
-use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
-use crate::types::NodeId;
 
 /// Limit on the bytes queued for one peer, including those being written: seconds of commits at
 /// full load. A replica that lags further is better served by a snapshot.

@@ -1,6 +1,6 @@
 //! A pair of commit sequence numbers, one per durability level.
 
-use crate::types::DurabilityLevel;
+use ratelimit_core::types::DurabilityLevel;
 
 /// The highest sequence numbers up to which every commit is appended, and synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRejection, SnapshotRequest};
+use ratelimit_core::telemetry::{NodeLogThrottle, error_chain};
+use ratelimit_core::types::{Epoch, NodeId};
+use ratelimit_engine::{Engine, clock};
 use tokio::task::JoinSet;
 
 use super::receiver::{TransferError, receive_slots};
-use crate::cluster::consensus::{ConsensusEvent, FetchedSlot, TaskId};
-use crate::cluster::peer::PeerNetwork;
-use crate::engine::{Engine, clock};
-use crate::protocol::snapshot::{SlotRequest, SnapshotRejection, SnapshotRequest};
-use crate::telemetry::NodeLogThrottle;
-use crate::transport::error_chain;
-use crate::types::{Epoch, NodeId};
+use crate::consensus::{ConsensusEvent, FetchedSlot, TaskId};
+use crate::peer::PeerNetwork;
 
 /// Minimum interval between warnings about failed transfers from one peer. Many batches of slots
 /// may be retrying against an unreachable peer at once.

@@ -21,6 +21,6 @@ mod sender;
 #[cfg(test)]
 mod tests;
 
-pub(super) use incoming::{FinishedTransfer, IncomingTransfers, TransferRequest};
-pub(super) use outgoing::OutgoingTransfers;
-pub(super) use receiver::fetch_policies;
+pub(crate) use incoming::{FinishedTransfer, IncomingTransfers, TransferRequest};
+pub(crate) use outgoing::OutgoingTransfers;
+pub(crate) use receiver::fetch_policies;

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRejection};
+use ratelimit_core::types::{Epoch, NodeId, SlotSet};
+use ratelimit_engine::Engine;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::sender::{SnapshotPlan, SnapshotSender};
-use crate::cluster::consensus::Consensus;
-use crate::cluster::peer::{ChunkWriter, PeerNetwork};
-use crate::engine::Engine;
-use crate::protocol::snapshot::{SlotRequest, SnapshotRejection};
-use crate::types::{Epoch, NodeId, SlotSet};
+use crate::consensus::Consensus;
+use crate::peer::{ChunkWriter, PeerNetwork};
 
 /// Limit on concurrent catch-ups.
 const MAX_CATCH_UPS: usize = 16;

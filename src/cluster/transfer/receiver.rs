@@ -4,13 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::cluster::consensus::FetchedSlot;
-use crate::cluster::gossip::policies::versioned::{PolicyDecodeError, VersionedPolicies};
-use crate::cluster::peer::{ChunkReader, SnapshotClient, SnapshotStreamError};
-use crate::engine::slots::SlotSource;
-use crate::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest};
-use crate::table::staging::{SlotDigest, StagedSnapshot, StagingError};
-use crate::types::{NodeId, SlotTime, StateId};
+use ratelimit_core::protocol::snapshot::{
+    SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest,
+};
+use ratelimit_core::types::{NodeId, SlotTime, StateId};
+use ratelimit_engine::slots::SlotSource;
+use ratelimit_engine::table::staging::{SlotDigest, StagedSnapshot, StagingError};
+
+use crate::consensus::FetchedSlot;
+use crate::gossip::policies::versioned::{PolicyDecodeError, VersionedPolicies};
+use crate::peer::{ChunkReader, SnapshotClient, SnapshotStreamError};
 
 /// Why a transfer failed. Consensus retries it.
 #[derive(Debug, thiserror::Error)]

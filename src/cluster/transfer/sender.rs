@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::peer::{ChunkWriter, SnapshotStreamError};
-use crate::engine::{Engine, clock};
-use crate::protocol::snapshot::{
+use ratelimit_core::protocol::snapshot::{
     MAX_CHUNK_ROWS, MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SlotRequest, SnapshotChunk,
     SnapshotRejection, WireRow,
 };
-use crate::runtime::simulation;
-use crate::table::FuzzySnapshot;
-use crate::table::codec::{MAX_ROW_BYTES, Row};
-use crate::types::{Epoch, MonoTime, Position, Slot, SlotSet};
+use ratelimit_core::runtime::simulation;
+use ratelimit_core::types::{Epoch, MonoTime, Position, Slot, SlotSet};
+use ratelimit_engine::table::FuzzySnapshot;
+use ratelimit_engine::table::codec::{MAX_ROW_BYTES, Row};
+use ratelimit_engine::{Engine, clock};
+
+use crate::peer::{ChunkWriter, SnapshotStreamError};
 
 /// Target size of a chunk of rows. Leaves enough margin that a chunk never exceeds the frame limit.
 const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;

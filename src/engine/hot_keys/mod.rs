@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::protocol::admin::{HotKey, HotKeys};
+use ratelimit_core::types::SlotTime;
 
 use self::sampler::{CHECK_INTERVAL, Sampler};
-use crate::protocol::admin::{HotKey, HotKeys};
 use crate::table::top_keys::{KeySample, TopKey, TopKeys};
-use crate::types::SlotTime;
 
 const PERIOD_MS: u64 = 30_000;
 
@@ -46,14 +46,14 @@ thread_local! {
 
 /// Records checks and reports the hottest keys.
 #[derive(Debug)]
-pub(super) struct HotKeyTracker {
+pub(crate) struct HotKeyTracker {
     started: SlotTime,
     requested: Mutex<Window>,
     denied: Mutex<Window>,
 }
 
 impl HotKeyTracker {
-    pub(super) fn new(now: SlotTime) -> Self {
+    pub(crate) fn new(now: SlotTime) -> Self {
         Self {
             started: now,
             requested: Mutex::default(),
@@ -64,7 +64,7 @@ impl HotKeyTracker {
     /// Records a batch of `len` checks, of which those at the indices `denials` were denied.
     /// `describe` takes an index, and returns `None` if that check was not decided here.
     #[inline]
-    pub(super) fn record<'a>(
+    pub(crate) fn record<'a>(
         &self,
         len: usize,
         denials: impl Iterator<Item = usize>,
@@ -91,7 +91,7 @@ impl HotKeyTracker {
         });
     }
 
-    pub(super) fn report(&self, now: SlotTime) -> HotKeys {
+    pub(crate) fn report(&self, now: SlotTime) -> HotKeys {
         let elapsed_ms = now.ms_since(self.started);
         let first_period = (elapsed_ms / PERIOD_MS).saturating_sub(PERIODS - 1);
         let all = HotKeys {

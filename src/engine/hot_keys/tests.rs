@@ -1,7 +1,7 @@
+use ratelimit_core::types::StateId;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::*;
-use crate::types::StateId;
 
 const fn at(ms: u64) -> SlotTime {
     SlotTime::from_ms(ms)

@@ -9,25 +9,26 @@
 //! After a power loss a copy is merely *truncated*: it lacks only commits that were not synced. It
 //! can still be used if no quorum has a better one, unless `after_power_loss` demands a quarantine.
 
+use ratelimit_core::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotSet, StateId};
+
 use crate::config::AfterPowerLoss;
 use crate::storage::recovery::RecoveryReport;
 use crate::storage::store::{Store, StoreError};
 use crate::table::Table;
-use crate::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotSet, StateId};
 
 /// Metadata key of the [`IncompleteSlots`]: two bitmaps, `slots` and then `truncated`.
-pub(super) const META_KEY: &str = "incomplete";
+pub(crate) const META_KEY: &str = "incomplete";
 
 const BITMAP_BYTES: usize = SLOT_COUNT as usize / 8;
 
 /// What recovery needs to know from a slot's acceptor state, whose format belongs to consensus.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StoredSlotState {
+pub struct StoredSlotState {
     /// Other nodes hold the slot too.
-    pub(crate) is_replicated: bool,
+    pub is_replicated: bool,
     /// The local copy is complete or truncated.
-    pub(crate) has_data: bool,
-    pub(crate) is_complete: bool,
+    pub has_data: bool,
+    pub is_complete: bool,
 }
 
 /// Decodes an acceptor state, given the node's ID and the epoch of its copy of the slot. Returns
@@ -36,10 +37,10 @@ pub(crate) type DecodeSlotState = fn(&[u8], NodeId, Epoch) -> Option<StoredSlotS
 
 /// Replicated slots whose local copy may have lost commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct IncompleteSlots {
-    pub(crate) slots: SlotSet,
+pub struct IncompleteSlots {
+    pub slots: SlotSet,
     /// The subset that lost only unsynced commits, in a power loss.
-    pub(crate) truncated: SlotSet,
+    pub truncated: SlotSet,
 }
 
 impl IncompleteSlots {
@@ -89,13 +90,13 @@ fn decode_bitmap(bytes: &[u8]) -> SlotSet {
 
 /// The slots of which this node has a usable copy, split by whether other nodes have one too.
 #[derive(Debug)]
-pub(super) struct HeldSlots {
+pub(crate) struct HeldSlots {
     unreplicated: SlotSet,
     replicated: SlotSet,
 }
 
 impl HeldSlots {
-    pub(super) fn classify(
+    pub(crate) fn classify(
         node: NodeId,
         acceptor_states: &[(Slot, Vec<u8>)],
         table: &Table,
@@ -124,18 +125,18 @@ impl HeldSlots {
     }
 
     /// The slots of which this node has the only copy.
-    pub(super) const fn unreplicated(&self) -> &SlotSet {
+    pub(crate) const fn unreplicated(&self) -> &SlotSet {
         &self.unreplicated
     }
 
     /// Whether this node holds slots, and has the only copy of none.
-    pub(super) fn are_all_replicated(&self) -> bool {
+    pub(crate) fn are_all_replicated(&self) -> bool {
         self.unreplicated.is_empty() && !self.replicated.is_empty()
     }
 
     /// Combines the findings of this recovery with those left by earlier starts, and persists the
     /// result.
-    pub(super) fn find_incomplete(
+    pub(crate) fn find_incomplete(
         &self,
         store: &dyn Store,
         report: &RecoveryReport,
@@ -174,10 +175,10 @@ fn is_damaged(report: &RecoveryReport, slot: Slot) -> bool {
 }
 
 /// The readable IDs on either side of a range of unreadable rows. `None` is an open end.
-pub(super) type RowGap = (Option<StateId>, Option<StateId>);
+pub(crate) type RowGap = (Option<StateId>, Option<StateId>);
 
 /// Whether the gap may have contained rows of `slot`.
-pub(super) fn gap_touches((after, before): RowGap, slot: Slot) -> bool {
+pub(crate) fn gap_touches((after, before): RowGap, slot: Slot) -> bool {
     after.is_none_or(|after| after.slot() <= slot)
         && before.is_none_or(|before| slot <= before.slot())
 }

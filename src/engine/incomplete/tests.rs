@@ -1,30 +1,15 @@
 use super::*;
-use crate::cluster::consensus::{AcceptorState, Completeness};
-use crate::cluster::decode_slot_state;
-use crate::engine::repair::Repair;
-use crate::engine::test_util::{ReplicaPair, open};
-use crate::engine::{Engine, NodeRole};
+use crate::repair::Repair;
 use crate::storage::recovery::CommitLoss;
-use crate::types::{Replicas, SlotConfig};
+use crate::test_util::{ReplicaPair, decode_slot_state, encode_slot_state, open};
+use crate::{Engine, NodeRole};
 
-fn acceptor_state(nodes: &[NodeId]) -> Vec<u8> {
-    let epoch = Epoch {
-        counter: 1,
-        node: nodes[0],
-    };
-    let chosen = SlotConfig {
-        version: 1,
-        epoch,
-        owner: nodes[0],
-        replicas: Replicas::from_nodes(nodes),
-    };
-    let state = AcceptorState {
-        promised: epoch,
-        chosen: Some(chosen),
-        accepted: None,
-        completeness: Completeness::Complete,
-    };
-    state.encode()
+fn acceptor_state(replicas: &[NodeId]) -> Vec<u8> {
+    encode_slot_state(StoredSlotState {
+        is_replicated: replicas.len() > 1,
+        has_data: true,
+        is_complete: true,
+    })
 }
 
 fn classify(engine: &Engine, node: NodeId, states: &[(Slot, Vec<u8>)]) -> HeldSlots {
@@ -74,9 +59,11 @@ async fn incomplete_slots_are_reported_until_they_are_cleared() {
     let [one, two] = [1, 2].map(NodeId);
     let mut states = [5, 6, 7, 8].map(|n| (slot(n), acceptor_state(&[one, two])));
     // The last slot was invalidated by an earlier start, so it has nothing left to lose.
-    let mut damaged = AcceptorState::decode(&states[3].1).unwrap();
-    damaged.mark_data_loss(true);
-    states[3].1 = damaged.encode();
+    states[3].1 = encode_slot_state(StoredSlotState {
+        is_replicated: true,
+        has_data: false,
+        is_complete: false,
+    });
     let held = classify(&engine, one, &states);
     let id = |n| StateId::first_in_slot(slot(n));
     let lost_power = RecoveryReport {

@@ -11,27 +11,27 @@
 use std::sync::Arc;
 
 use quick_cache::sync::Cache;
+use ratelimit_core::policy::{Limit, LimitError, Limits, RawLimit, is_policy_name};
+use ratelimit_core::protocol::client::Namespace;
+use ratelimit_core::protocol::error::WireError;
 
 use super::policies::{ActivePolicy, PolicyRegistry, truncate_name};
 use super::quarantine::QuarantineManager;
 use crate::algorithm::layout::LayoutRegistry;
-use crate::policy::{Limit, LimitError, Limits, RawLimit, is_policy_name};
-use crate::protocol::client::Namespace;
-use crate::protocol::error::WireError;
 
 /// About 4 MB. A miss costs only a few allocations.
 const CACHE_CAPACITY: usize = 4096;
 
 /// Resolves inline policies, and caches those in use.
 #[derive(Debug)]
-pub(super) struct InlinePolicies {
+pub(crate) struct InlinePolicies {
     /// By namespace, hash of the name, and requested limits.
     cache: Cache<(Namespace, u64, Limits), Arc<ActivePolicy>>,
     quarantine: Arc<QuarantineManager>,
 }
 
 impl InlinePolicies {
-    pub(super) fn new(quarantine: Arc<QuarantineManager>) -> Self {
+    pub(crate) fn new(quarantine: Arc<QuarantineManager>) -> Self {
         Self {
             cache: Cache::new(CACHE_CAPACITY),
             quarantine,
@@ -40,7 +40,7 @@ impl InlinePolicies {
 
     /// Returns the policy with these limits. Blocks for a synced write if its window is far longer
     /// than any before.
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         &self,
         namespace: Namespace,
         name: &str,
@@ -82,7 +82,7 @@ impl InlinePolicies {
     }
 
     /// Forgets all policies, which unpins their layouts.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.cache.clear();
     }
 }

@@ -1,11 +1,12 @@
+use ratelimit_core::policy::{Durability, Policy, PolicySet};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef, WireDecision};
+
 use super::*;
-use crate::engine::metrics::CounterBatch;
-use crate::engine::policies::INLINE_POLICIES_LABEL;
-use crate::engine::test_util::{open_engine, options, policies};
-use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
-use crate::policy::{Durability, Policy, PolicySet};
-use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, WireDecision};
+use crate::metrics::CounterBatch;
+use crate::policies::INLINE_POLICIES_LABEL;
 use crate::table::KeyUpdate;
+use crate::test_util::{open_engine, options, policies};
+use crate::{CheckMode, Engine, NodeRole, OnEvicted};
 
 const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;

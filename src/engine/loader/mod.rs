@@ -6,11 +6,12 @@ use std::panic::resume_unwind;
 use std::sync::{Arc, OnceLock};
 use std::{iter, thread};
 
+use ratelimit_core::types::{Slot, SlotTime, StateId};
+
 use crate::storage::recovery::{BadRecord, RecoverySink, RowScan};
 use crate::storage::store::{Store, StoreError};
 use crate::table::codec::CodecError;
 use crate::table::{Table, TableLoadError, commit_record};
-use crate::types::{Slot, SlotTime, StateId};
 
 /// Commit records are buffered up to this size, which amortizes the cost of spawning threads.
 const REPLAY_BATCH_BYTES: usize = 4 << 20;
@@ -25,7 +26,7 @@ const MAX_READ_ATTEMPTS: usize = 3;
 type ReplayResult = Result<(), (u64, TableLoadError)>;
 
 /// The [`RecoverySink`] that fills the table.
-pub(super) struct TableLoader<'a> {
+pub(crate) struct TableLoader<'a> {
     table: &'a Table,
     store: &'a dyn Store,
     /// A lower bound on the slot time. Rows that expired before it are skipped.
@@ -44,8 +45,8 @@ pub(super) struct TableLoader<'a> {
 }
 
 impl<'a> TableLoader<'a> {
-    pub(super) fn new(table: &'a Table, store: &'a dyn Store, now: SlotTime) -> Self {
-        let cores = crate::runtime::parallelism();
+    pub(crate) fn new(table: &'a Table, store: &'a dyn Store, now: SlotTime) -> Self {
+        let cores = ratelimit_core::runtime::parallelism();
         Self {
             table,
             store,
@@ -61,13 +62,13 @@ impl<'a> TableLoader<'a> {
     }
 
     /// The latest slot time in any commit record.
-    pub(super) const fn newest_stamp(&self) -> SlotTime {
+    pub(crate) const fn newest_stamp(&self) -> SlotTime {
         self.newest_stamp
     }
 
     /// Fails if anything had a valid checksum but could not be decoded. That is not damage, and a
     /// repair would destroy it.
-    pub(super) fn check_format(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_format(&self) -> Result<(), StoreError> {
         match self.undecodable.get() {
             None => Ok(()),
             Some((what, error)) => Err(StoreError::UnknownFormat {

@@ -1,19 +1,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ratelimit_core::policy::{Durability, Limit, Limits};
+use ratelimit_core::types::NodeId;
+
 use super::*;
+use crate::Engine;
 use crate::algorithm::layout::WindowLayout;
 use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{KeyState, Quarantine};
-use crate::engine::Engine;
-use crate::engine::test_util::{check_all, open_on, open_with, policies};
-use crate::policy::{Durability, Limit, Limits};
 use crate::storage::memory::MemoryStore;
 use crate::storage::recovery::{RecoveryReport, recover};
 use crate::storage::store::{ALL_IDS, StateRow};
 use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{FuzzySnapshot, TableCapacity};
-use crate::types::NodeId;
+use crate::test_util::{check_all, open_on, open_with, policies};
 
 /// Recovers the engine's store with `threads` threads, and returns the report and the resulting
 /// rows.

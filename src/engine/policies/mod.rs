@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
+use ratelimit_core::policy::address::{AddressRange, longest_range};
+use ratelimit_core::policy::descriptors::DescriptorRules;
+use ratelimit_core::policy::longest_prefix::longest_prefix;
+use ratelimit_core::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::Slot;
 
 use super::metrics::{PolicyCounters, PolicyMetrics};
 use super::response::CommitBarrier;
 use crate::algorithm::layout::{LayoutId, LayoutPins, LayoutRegistry, WindowLayout};
-use crate::policy::address::{AddressRange, longest_range};
-use crate::policy::descriptors::DescriptorRules;
-use crate::policy::longest_prefix::longest_prefix;
-use crate::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
-use crate::protocol::error::WireError;
-use crate::routing::KeyHasher;
-use crate::runtime::Mutation;
-use crate::types::Slot;
 
 /// The metric label that all inline policies share. It is not a valid policy name.
-pub(crate) const INLINE_POLICIES_LABEL: &str = "(from requests)";
+pub const INLINE_POLICIES_LABEL: &str = "(from requests)";
 
 /// Limits together with their interned window layout.
 #[derive(Debug, Clone)]
@@ -29,7 +29,7 @@ pub(crate) struct ResolvedLimits {
 
 /// A policy that is ready for checks.
 #[derive(Debug)]
-pub(crate) struct ActivePolicy {
+pub struct ActivePolicy {
     pub(crate) name: String,
     /// Hash of the name, which is mixed into state IDs.
     pub(crate) hash: u64,
@@ -117,7 +117,7 @@ impl ActivePolicy {
     ///
     /// A policy with durability `none` gets a commit only if its slot is replicated, and then waits
     /// like `process`.
-    pub(super) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
+    pub(crate) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
         let durability = self.policy.durability.max(Durability::Process);
         CommitBarrier {
             commit: Mutation::GrantBeforeWrite.replace(commit_seq, commit_seq.saturating_sub(1)),
@@ -130,7 +130,7 @@ impl ActivePolicy {
 
 /// An immutable snapshot of the configured policies.
 #[derive(Debug, Default)]
-pub(crate) struct PolicySnapshot {
+pub struct PolicySnapshot {
     by_name: BTreeMap<String, Arc<ActivePolicy>>,
     max_policies: usize,
     allow_request_limits: bool,
@@ -138,7 +138,7 @@ pub(crate) struct PolicySnapshot {
 }
 
 impl PolicySnapshot {
-    pub(crate) fn named(&self, name: &str) -> Result<&Arc<ActivePolicy>, WireError> {
+    pub fn named(&self, name: &str) -> Result<&Arc<ActivePolicy>, WireError> {
         self.by_name
             .get(name)
             .ok_or_else(|| WireError::UnknownPolicy {
@@ -146,17 +146,17 @@ impl PolicySnapshot {
             })
     }
 
-    pub(super) const fn allows_inline(&self) -> bool {
+    pub(crate) const fn allows_inline(&self) -> bool {
         self.allow_request_limits
     }
 
     /// All policies, sorted by name.
-    pub(crate) fn all(&self) -> impl ExactSizeIterator<Item = &Arc<ActivePolicy>> {
+    pub fn all(&self) -> impl ExactSizeIterator<Item = &Arc<ActivePolicy>> {
         self.by_name.values()
     }
 
     /// The rules that map Envoy descriptors to policies.
-    pub(crate) const fn descriptors(&self) -> &Arc<DescriptorRules> {
+    pub const fn descriptors(&self) -> &Arc<DescriptorRules> {
         &self.descriptors
     }
 
@@ -166,13 +166,13 @@ impl PolicySnapshot {
 }
 
 /// Remembers the last policy looked up in a snapshot, since most batches use only one.
-pub(super) struct PolicyCache<'a, 'name> {
+pub(crate) struct PolicyCache<'a, 'name> {
     snapshot: &'a PolicySnapshot,
     last: Option<(&'name str, &'a ActivePolicy)>,
 }
 
 impl<'a, 'name> PolicyCache<'a, 'name> {
-    pub(super) const fn new(snapshot: &'a PolicySnapshot) -> Self {
+    pub(crate) const fn new(snapshot: &'a PolicySnapshot) -> Self {
         Self {
             snapshot,
             last: None,
@@ -180,7 +180,7 @@ impl<'a, 'name> PolicyCache<'a, 'name> {
     }
 
     #[inline]
-    pub(super) fn get(&mut self, name: &'name str) -> Result<&'a ActivePolicy, WireError> {
+    pub(crate) fn get(&mut self, name: &'name str) -> Result<&'a ActivePolicy, WireError> {
         match self.last {
             // Callers of the embedded limiter usually pass the very same string.
             Some((last, policy)) if std::ptr::eq(last, name) || last == name => Ok(policy),
@@ -191,7 +191,7 @@ impl<'a, 'name> PolicyCache<'a, 'name> {
 
 /// Holds the current [`PolicySnapshot`] and replaces it atomically.
 #[derive(Debug)]
-pub(crate) struct PolicyRegistry {
+pub struct PolicyRegistry {
     hasher: KeyHasher,
     current: ArcSwap<PolicySnapshot>,
     /// Shared by all inline policies, because there is no bound on their names.
@@ -199,7 +199,7 @@ pub(crate) struct PolicyRegistry {
 }
 
 impl PolicyRegistry {
-    pub(super) fn new(hasher: KeyHasher) -> Self {
+    pub(crate) fn new(hasher: KeyHasher) -> Self {
         Self {
             hasher,
             current: ArcSwap::default(),
@@ -209,16 +209,16 @@ impl PolicyRegistry {
 
     /// Every batch on every thread calls this, so it takes no lock and touches no shared reference
     /// count.
-    pub(crate) fn current(&self) -> Guard<Arc<PolicySnapshot>> {
+    pub fn current(&self) -> Guard<Arc<PolicySnapshot>> {
         self.current.load()
     }
 
-    pub(super) const fn hasher(&self) -> &KeyHasher {
+    pub(crate) const fn hasher(&self) -> &KeyHasher {
         &self.hasher
     }
 
     /// Replaces the configured policies.
-    pub(super) fn replace(&self, set: &PolicySet, layouts: &LayoutRegistry) {
+    pub(crate) fn replace(&self, set: &PolicySet, layouts: &LayoutRegistry) {
         let previous = self.current();
         let mut by_name = BTreeMap::new();
         for (name, policy) in &set.policies {
@@ -237,7 +237,7 @@ impl PolicyRegistry {
     }
 
     /// Creates an inline policy. It is not registered, so no request can find it by name.
-    pub(super) fn new_inline(
+    pub(crate) fn new_inline(
         &self,
         name: &str,
         limits: Limits,
@@ -249,12 +249,12 @@ impl PolicyRegistry {
     }
 
     /// The counters that all inline policies share.
-    pub(super) const fn inline_counters(&self) -> &Arc<PolicyCounters> {
+    pub(crate) const fn inline_counters(&self) -> &Arc<PolicyCounters> {
         &self.inline_counters
     }
 
     /// The metrics of all policies, sorted by name.
-    pub(crate) fn metrics(&self) -> Vec<PolicyMetrics> {
+    pub fn metrics(&self) -> Vec<PolicyMetrics> {
         let snapshot = self.current();
         let inline = snapshot
             .allow_request_limits
@@ -267,13 +267,13 @@ impl PolicyRegistry {
 }
 
 /// The longest window of any policy, override or tier in `set`.
-pub(super) fn longest_window_ms(set: &PolicySet) -> u64 {
+pub(crate) fn longest_window_ms(set: &PolicySet) -> u64 {
     let limits = set.policies.values().flat_map(Policy::all_limits);
     limits.map(Limits::longest_window_ms).max().unwrap_or(0)
 }
 
 /// Bounds a client-supplied name that is echoed in an error.
-pub(super) fn truncate_name(name: &str) -> String {
+pub(crate) fn truncate_name(name: &str) -> String {
     name.chars().take(MAX_POLICY_NAME_BYTES).collect()
 }
 

@@ -1,8 +1,8 @@
 use proptest::collection::btree_map;
 use proptest::prelude::*;
+use ratelimit_core::policy::Limit;
 
 use super::*;
-use crate::policy::Limit;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -34,7 +34,7 @@ fn a_policy_keeps_its_layout_for_as_long_as_it_is_in_use() {
     policies.replace(&PolicySet::default(), &layouts);
     let inline = policies.new_inline("own", limits(7), &layouts);
     fill(1000);
-    layouts.release(crate::types::SlotTime::ZERO, std::iter::empty());
+    layouts.release(ratelimit_core::types::SlotTime::ZERO, std::iter::empty());
     fill(3000);
     for policy in replaced.all().chain([&inline]) {
         let resolved = policy.limits_for("key");

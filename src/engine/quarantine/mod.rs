@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use ratelimit_core::types::{Slot, SlotTime};
 
 use super::quorum::CommitQuorum;
 use super::state_store::StateStore;
@@ -25,10 +26,9 @@ use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
 use crate::table::codec::Row;
-use crate::types::{Slot, SlotTime};
 
 /// Completes a log message that ends with "quarantined".
-pub(super) const DURATION: &str = "for one window (a token bucket until it would have refilled, a \
+pub(crate) const DURATION: &str = "for one window (a token bucket until it would have refilled, a \
     concurrency limit for max_ttl, and a calendar quota until its period ends), unless an admin \
     sets the key's usage with `ratelimitctl usage`";
 
@@ -36,7 +36,7 @@ pub(super) const DURATION: &str = "for one window (a token bucket until it would
 const LONGEST_WINDOW_KEY: &str = "longest_window_ms";
 
 /// The longest window that [`QuarantineManager::record_window`] has persisted, or 0.
-pub(super) fn stored_window_ms(store: &dyn Store) -> Result<u64, StoreError> {
+pub(crate) fn stored_window_ms(store: &dyn Store) -> Result<u64, StoreError> {
     let value = store.meta(LONGEST_WINDOW_KEY)?;
     let bytes = value.and_then(|value| value.first_chunk().copied());
     Ok(bytes.map_or(0, u64::from_le_bytes))
@@ -44,7 +44,7 @@ pub(super) fn stored_window_ms(store: &dyn Store) -> Result<u64, StoreError> {
 
 /// Changes the quarantines of this node's slots, in the store and in the table.
 #[derive(Debug)]
-pub(crate) struct QuarantineManager {
+pub struct QuarantineManager {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     longest_window_ms: AtomicU64,
@@ -53,7 +53,7 @@ pub(crate) struct QuarantineManager {
 }
 
 impl QuarantineManager {
-    pub(super) fn load(
+    pub(crate) fn load(
         states: Arc<StateStore>,
         quorum: Arc<dyn CommitQuorum>,
     ) -> Result<Self, StoreError> {
@@ -66,7 +66,7 @@ impl QuarantineManager {
     }
 
     /// The longest window that was ever active on this node.
-    pub(super) fn longest_window_ms(&self) -> u64 {
+    pub(crate) fn longest_window_ms(&self) -> u64 {
         self.longest_window_ms.load(Ordering::Acquire)
     }
 
@@ -78,7 +78,7 @@ impl QuarantineManager {
     }
 
     /// If all slots of this node are quarantined, the slot time until the last one ends; else 0.
-    pub(super) fn all_slots_left_ms(&self, now: SlotTime) -> u64 {
+    pub(crate) fn all_slots_left_ms(&self, now: SlotTime) -> u64 {
         let table = self.states.table();
         let (slots, left_ms) = table.quarantined_slots(now, self.longest_window_ms());
         if slots > 0 && slots == table.local_slots().len() as u64 {
@@ -94,7 +94,7 @@ impl QuarantineManager {
     ///
     /// Quarantines that have not ended are extended to the new window: it may have been in use
     /// before, and the record of that lost together with the counts.
-    pub(super) fn record_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
+    pub(crate) fn record_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
         if window_ms <= self.longest_window_ms() {
             return Ok(());
         }
@@ -117,7 +117,7 @@ impl QuarantineManager {
     }
 
     /// Takes over the quarantines of slots that this node has just begun to serve.
-    pub(super) fn take_over(&self, slots: impl Iterator<Item = Slot>) {
+    pub(crate) fn take_over(&self, slots: impl Iterator<Item = Slot>) {
         // A concurrent `record_window` may have skipped these slots, so wait for its window.
         let _guard = self.write_lock.lock();
         for slot in slots {
@@ -148,11 +148,7 @@ impl QuarantineManager {
     ///
     /// The operator asserts that no longer window was active when the counts were lost. No node can
     /// know that: a lost node may have had inline policies that no other node has seen.
-    pub(crate) async fn end_older_than(
-        &self,
-        window_ms: u64,
-        now: SlotTime,
-    ) -> Result<(), StorageFailed> {
+    pub async fn end_older_than(&self, window_ms: u64, now: SlotTime) -> Result<(), StorageFailed> {
         self.update(now, |mut quarantine, slot_now| {
             if quarantine.left_ms(window_ms, slot_now) == 0 {
                 // Not `slot_now`, because the clock may resume earlier after a reboot.
@@ -165,13 +161,13 @@ impl QuarantineManager {
 
     /// Clears the alert about lost overrides of served slots, and syncs the commit. Ends no
     /// quarantine.
-    pub(crate) async fn acknowledge_loss(&self) -> Result<(), StorageFailed> {
+    pub async fn acknowledge_loss(&self) -> Result<(), StorageFailed> {
         self.clear_alert();
         self.states.committer().flush().await
     }
 
     /// Like [`Self::acknowledge_loss`], but leaves the change to the next commit.
-    pub(super) fn clear_alert(&self) {
+    pub(crate) fn clear_alert(&self) {
         self.update(self.states.now(), |quarantine, _| {
             quarantine.with_overrides_lost(false)
         });
@@ -179,7 +175,7 @@ impl QuarantineManager {
 
     /// Ends the quarantine of every served slot now, clears the alert, and syncs the commit. The
     /// slots are served from whatever has survived, so lost grants count towards no limit.
-    pub(crate) async fn resume_after_loss(&self) -> Result<(), StorageFailed> {
+    pub async fn resume_after_loss(&self) -> Result<(), StorageFailed> {
         self.update(self.states.now(), |quarantine, _| Quarantine {
             since: quarantine.since,
             until: SlotTime::ZERO,

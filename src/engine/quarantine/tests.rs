@@ -2,25 +2,24 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use super::*;
-use crate::config::AfterPowerLoss;
-use crate::engine::policies::INLINE_POLICIES_LABEL;
-use crate::engine::slots::{ApplyRejection, SlotSource};
-use crate::engine::test_util::{
-    ReplicaPair, apply_frames, install, lose_power, open, open_after, open_with, policies,
-    replicator,
+use ratelimit_core::policy::{
+    Durability, MAX_LEASE_MS, MAX_WINDOW_MS, OnFailure, PolicySet, RawLimit,
 };
-use crate::engine::{
-    CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted,
-};
-use crate::policy::RawLimit;
-use crate::policy::{Durability, MAX_LEASE_MS, MAX_WINDOW_MS, OnFailure, PolicySet};
-use crate::protocol::client::{
+use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
-use crate::protocol::error::WireError;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Epoch, SLOT_COUNT, StateId};
+
+use super::*;
+use crate::config::AfterPowerLoss;
+use crate::policies::INLINE_POLICIES_LABEL;
+use crate::slots::{ApplyRejection, SlotSource};
 use crate::table::codec::quarantine_row;
-use crate::types::{Epoch, SLOT_COUNT, StateId};
+use crate::test_util::{
+    ReplicaPair, apply_frames, install, lose_power, open, open_after, open_with, policies,
+};
+use crate::{CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted};
 
 /// Restarts an engine that was not closed as if the machine had lost power.
 fn open_quarantined(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
@@ -31,7 +30,9 @@ fn open_quarantined(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
 /// Policies whose longest configured window is one second.
 fn short_windows() -> PolicySet {
     let mut set = PolicySet::default();
-    let policy = crate::policy::Policy::new("1/s".parse::<crate::policy::Limit>().unwrap());
+    let policy = ratelimit_core::policy::Policy::new(
+        "1/s".parse::<ratelimit_core::policy::Limit>().unwrap(),
+    );
     set.policies.insert("short".to_owned(), policy);
     set.allow_request_limits = true;
     set
@@ -102,7 +103,7 @@ async fn a_longer_window_durably_extends_a_quarantine_that_has_not_ended() {
 async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_policy() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = short_windows();
-    let short = crate::policy::Limit::from_millis(1, 1).unwrap();
+    let short = ratelimit_core::policy::Limit::from_millis(1, 1).unwrap();
     set.policies.get_mut("short").unwrap().limits = short.into();
     let engine = open_with(dir.path(), &set);
     check_hourly(&engine, "one").unwrap();
@@ -149,12 +150,12 @@ fn a_request_that_persists_a_longer_window_counts_as_a_sync_waiter() {
         scope.spawn(|| check_hourly(&engine, "one"));
         let has_waiter = (0..1000).any(|_| {
             thread::sleep(Duration::from_millis(5));
-            replicator(&engine).sync_waiters().any()
+            engine.quorum().sync_waiters().any()
         });
         drop(write_guard);
         has_waiter
     });
-    assert!(has_waiter && !replicator(&engine).sync_waiters().any());
+    assert!(has_waiter && !engine.quorum().sync_waiters().any());
 }
 
 #[tokio::test]

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ratelimit_core::api::check_groups;
+use ratelimit_core::protocol::client::CheckRequest;
 
-use crate::api::check_groups;
 use crate::config::PolicyFile;
-use crate::protocol::client::CheckRequest;
 use crate::{Limiter, LimiterOptions};
 
 const POLICIES: &str = r#"

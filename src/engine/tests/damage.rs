@@ -3,15 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::engine::slots::SlotSource;
-use crate::engine::test_util::{install, open, open_engine, options, policies};
-use crate::engine::{Engine, NodeRole, OnEvicted};
-use crate::policy::{Durability, KeyOverride, Limits};
-use crate::protocol::client::{PolicyKey, RequestBody, WireSource};
-use crate::protocol::error::WireError;
+use ratelimit_core::policy::{Durability, KeyOverride, Limits};
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody, WireSource};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::{Epoch, Slot, SlotSet, StateId};
+
+use crate::slots::SlotSource;
 use crate::table::FuzzySnapshot;
-use crate::transport::error_chain;
-use crate::types::{Epoch, Slot, SlotSet, StateId};
+use crate::test_util::{install, open, open_engine, options, policies};
+use crate::{Engine, NodeRole, OnEvicted};
 
 fn serve(engine: &Engine, counter: u64, source: &SlotSource) {
     let node = engine.info().node;

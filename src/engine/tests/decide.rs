@@ -1,11 +1,12 @@
 //! Degraded decisions, shadow mode, and what the counters record.
 
-use crate::engine::test_util::{open_with, policies};
-use crate::engine::{CheckMode, DegradedReason, OnEvicted};
-use crate::policy::{Durability, Limit, OnFailure, Policy, PolicySet};
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireSource};
-use crate::protocol::error::WireError;
+use ratelimit_core::policy::{Durability, Limit, OnFailure, Policy, PolicySet};
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireSource};
+use ratelimit_core::protocol::error::WireError;
+
 use crate::storage::store::{StoreError, StoreOp};
+use crate::test_util::{open_with, policies};
+use crate::{CheckMode, DegradedReason, OnEvicted};
 
 #[tokio::test]
 async fn after_a_storage_failure_shadow_policies_allow_and_others_fail() {

@@ -3,15 +3,18 @@
 use std::iter;
 use std::sync::Arc;
 
-use crate::engine::test_util::{check_all, open_on, open_with, policies};
-use crate::engine::{CheckMode, Engine, OnEvicted};
-use crate::policy::{Durability, OnFailure};
-use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource};
-use crate::protocol::error::WireError;
+use ratelimit_core::policy::{Durability, OnFailure};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::SlotSet;
+
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::Store as _;
 use crate::table::FuzzySnapshot;
-use crate::types::SlotSet;
+use crate::test_util::{check_all, open_on, open_with, policies};
+use crate::{CheckMode, Engine, OnEvicted};
 
 fn request(key: &str) -> CheckRequest<'_> {
     CheckRequest::named("api", key, 1)

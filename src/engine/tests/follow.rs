@@ -1,11 +1,12 @@
 //! A replica applies its owner's commits and adopts new epochs.
-use crate::engine::slots::{ApplyRejection, Installation, SlotSource};
-use crate::engine::test_util::{ReplicaPair, all, apply_frames, open};
-use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
-use crate::policy::Durability;
-use crate::protocol::client::CheckRequest;
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::client::CheckRequest;
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotTime};
+
+use crate::slots::{ApplyRejection, Installation, SlotSource};
 use crate::table::FuzzySnapshot;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotTime};
+use crate::test_util::{ReplicaPair, all, apply_frames, open};
+use crate::{CheckMode, Engine, NodeRole, OnEvicted};
 
 #[tokio::test]
 async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts() {

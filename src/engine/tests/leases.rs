@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::engine::test_util::open_with;
-use crate::engine::{Engine, OnEvicted};
-use crate::policy::{KeyOverride, Limits, Policy, PolicySet};
-use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::policy::{KeyOverride, Limits, Policy, PolicySet};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
+
+use crate::test_util::open_with;
+use crate::{Engine, OnEvicted};
 
 fn policies(limits: &str) -> PolicySet {
     let limits: Limits = limits.parse().unwrap();

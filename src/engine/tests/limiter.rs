@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use ratelimit_core::api::{Check, Error, RateLimiter};
+use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::Decision;
 
-use crate::policy::Durability;
-use crate::{
-    Check, Decision, Error, Limit, Limiter, LimiterOptions, Policy, PolicySet, RateLimiter,
-    WireError,
-};
+use crate::{Limiter, LimiterOptions};
 
 fn policies(limit: &str, durability: Durability) -> PolicySet {
     let mut set = PolicySet::default();
@@ -214,7 +214,7 @@ async fn an_inline_policy_can_be_reserved_read_and_reset() {
     };
     let limiter = Limiter::open(LimiterOptions::in_memory(set)).unwrap();
     let limits = ["5/hour", "8/day"].map(|limit| limit.parse().unwrap());
-    let limits = crate::Limits::new(limits.to_vec()).unwrap();
+    let limits = ratelimit_core::policy::Limits::new(limits.to_vec()).unwrap();
     let reserved = limiter.reserve("jobs", "user", 2).limits(limits.clone());
     reserved
         .await
@@ -226,7 +226,8 @@ async fn an_inline_policy_can_be_reserved_read_and_reset() {
         .unwrap();
     let usage = async || {
         let usage = limiter.usage("jobs", "user").limits(limits.clone()).await;
-        let summary = |one: &crate::Usage| (one.window.as_secs(), one.used, one.remaining);
+        let summary =
+            |one: &ratelimit_core::api::Usage| (one.window.as_secs(), one.used, one.remaining);
         usage.unwrap().iter().map(summary).collect::<Vec<_>>()
     };
     assert_eq!(usage().await, [(3600, 6, 0), (86_400, 6, 2)]);
@@ -353,7 +354,7 @@ async fn in_memory_keys_keep_working_after_a_clone_is_closed() {
 async fn a_policy_that_fails_open_allows_a_check_whose_commit_fails() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = policies("3/hour", Durability::Process);
-    set.policies.get_mut("api").unwrap().on_failure = crate::policy::OnFailure::Allow;
+    set.policies.get_mut("api").unwrap().on_failure = ratelimit_core::policy::OnFailure::Allow;
     let limiter = Limiter::open(LimiterOptions::at(dir.path(), set)).unwrap();
     assert!(allowed(&limiter, "user").await);
     limiter.clone().close().await.unwrap();

@@ -1,5 +1,4 @@
 mod blocks;
-mod confirmation;
 mod damage;
 mod decide;
 mod eviction;

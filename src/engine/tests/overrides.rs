@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::PolicyFile;
-use crate::engine::test_util::{joins, open_engine, options};
-use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
-use crate::protocol::client::{
+use ratelimit_core::policy::{Limits, PolicySet};
+use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision, WireSource,
 };
-use crate::{Limiter, LimiterOptions, Limits, PolicySet, Source};
+use ratelimit_core::types::Source;
+
+use crate::config::PolicyFile;
+use crate::test_util::{joins, open_engine, options};
+use crate::{CheckMode, Engine, Limiter, LimiterOptions, NodeRole, OnEvicted};
 
 const POLICIES: &str = r#"
     [policy.api]

@@ -1,10 +1,13 @@
 //! The reservation and usage commands.
 
-use crate::engine::test_util::{open_with, policies};
-use crate::engine::{CommitBarrier, Engine, OnEvicted};
-use crate::policy::{Durability, Limits, OnFailure, Policy};
-use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage};
-use crate::protocol::error::{Outage, WireError};
+use ratelimit_core::policy::{Durability, Limits, OnFailure, Policy};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage,
+};
+use ratelimit_core::protocol::error::{Outage, WireError};
+
+use crate::test_util::{open_with, policies};
+use crate::{CommitBarrier, Engine, OnEvicted};
 
 const TARGET: PolicyKey<'static> = PolicyKey::named("api", "key");
 const UNKNOWN: ResponseBody = ResponseBody::Failed(WireError::UnknownReservation);

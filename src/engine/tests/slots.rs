@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::cluster::consensus::AcceptorState;
+use ratelimit_core::policy::{Durability, MAX_LEASE_MS};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
+
 use crate::config::AfterPowerLoss;
-use crate::engine::Engine;
-use crate::engine::slots::{Installation, SlotSource};
-use crate::engine::test_util::{check_all, lose_power, open_after, open_with, policies, rows_of};
-use crate::policy::Durability;
-use crate::policy::MAX_LEASE_MS;
-use crate::protocol::error::WireError;
+use crate::slots::{Installation, SlotSource};
 use crate::table::codec::Row;
-use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
+use crate::test_util::{
+    check_all, encode_slot_state, lose_power, open_after, open_with, policies, rows_of,
+};
+use crate::{Engine, StoredSlotState};
 
 fn open(dir: &Path, durability: Durability) -> Arc<Engine> {
     open_with(dir, &policies(durability))
@@ -228,12 +229,12 @@ async fn complete_slots_are_served_by_a_node_that_lost_its_own_counts() {
     let new = open(new_dir.path(), Durability::Process);
     let is_moved = |slot: Slot| slot.number().is_multiple_of(2);
     let states = Slot::all().map(|slot| {
-        let mut state = AcceptorState::bootstrap(new.info().node);
-        if is_moved(slot) {
-            state = AcceptorState::bootstrap(NodeId(2));
-            state.mark_data_loss(true);
-        }
-        (slot, state.encode())
+        let state = StoredSlotState {
+            is_replicated: false,
+            has_data: !is_moved(slot),
+            is_complete: !is_moved(slot),
+        };
+        (slot, encode_slot_state(state))
     });
     let states: Vec<_> = states.collect();
     new.store().put_acceptor_states(&states).unwrap();

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::test_util::{open_on, open_with, policies};
-use crate::engine::{CommitBarrier, Engine, OnEvicted};
-use crate::policy::{
+use ratelimit_core::policy::{
     Durability, KeyOverride, Limits, OnFailure, OverrideEntry, Policy, PolicySet, RawLimit,
 };
-use crate::protocol::client::{
+use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
-use crate::protocol::error::{Outage, WireError};
+use ratelimit_core::protocol::error::{Outage, WireError};
+
 use crate::storage::memory::MemoryStore;
+use crate::test_util::{open_on, open_with, policies};
+use crate::{CommitBarrier, Engine, OnEvicted};
 
 const TARGET: PolicyKey<'static> = PolicyKey::named("api", "key");
 
@@ -164,7 +165,7 @@ async fn the_overrides_of_a_removed_policy_can_be_listed_and_deleted() {
 async fn pages_list_each_override_once_whether_or_not_it_is_in_memory() {
     let engine = open(|_| {});
     // Long keys in few slots, so that pages also end in the middle of a slot.
-    let padding = "x".repeat(crate::types::MAX_KEY_BYTES - 10);
+    let padding = "x".repeat(ratelimit_core::types::MAX_KEY_BYTES - 10);
     let keys = (0..).map(|n| format!("{n:08}{padding}"));
     let keys = keys.filter(|key| engine.slot_of(key).number() < 64);
     let mut keys: Vec<_> = keys.take((100 << 10) / padding.len()).collect();

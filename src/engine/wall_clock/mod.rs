@@ -9,20 +9,22 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::protocol::admin::ClockHealth;
+use ratelimit_core::types::NodeId;
 
-pub(crate) use self::trust::ClockReport;
+pub use self::trust::ClockReport;
 use self::trust::{ClockTrust, has_stepped};
-use super::clock::{self, ClockReading};
+use super::clock::{
+    ClockReading, {self},
+};
 use crate::algorithm::{WallClock, WallTime};
-use crate::protocol::admin::ClockHealth;
-use crate::types::NodeId;
 
 /// The published baseline while the clock is [`ClockHealth::Skewed`].
 const SKEWED: i64 = i64::MIN;
 
 /// Watches this node's wall clock.
 #[derive(Debug)]
-pub(crate) struct WallClockMonitor {
+pub struct WallClockMonitor {
     /// `None` if the operator does not trust the wall clock at all.
     max_error_ms: Option<u64>,
     trust: Mutex<ClockTrust>,
@@ -37,7 +39,7 @@ pub(crate) struct WallClockMonitor {
 }
 
 impl WallClockMonitor {
-    pub(super) fn new(max_error: Option<Duration>) -> Self {
+    pub(crate) fn new(max_error: Option<Duration>) -> Self {
         let max_error_ms = max_error.and_then(|error| error.as_millis().try_into().ok());
         let trust = ClockTrust::new(max_error_ms.unwrap_or(0), clock::wall_and_boot_now());
         Self {
@@ -51,11 +53,11 @@ impl WallClockMonitor {
     }
 
     /// Records whether a configured policy has a calendar quota.
-    pub(super) fn set_needed(&self, is_needed: bool) {
+    pub(crate) fn set_needed(&self, is_needed: bool) {
         self.is_needed.store(is_needed, Ordering::Relaxed);
     }
 
-    pub(super) fn health(&self) -> ClockHealth {
+    pub(crate) fn health(&self) -> ClockHealth {
         match self.max_error_ms {
             Some(_) => self.update(|_, _| ()),
             None if self.is_needed.load(Ordering::Relaxed) => ClockHealth::Off,
@@ -64,7 +66,7 @@ impl WallClockMonitor {
     }
 
     /// Logs any change of the clock's health. Call it about once a second.
-    pub(super) fn tick(&self) {
+    pub(crate) fn tick(&self) {
         let (health, is_needed) = (self.health(), self.is_needed.load(Ordering::Relaxed));
         match self.log.lock().next_entry(health, is_needed) {
             Some(LogEntry::Error(problem)) => tracing::error!("{problem}"),
@@ -80,7 +82,7 @@ impl WallClockMonitor {
 
     /// The report to send to `peer`. `None` if `clock.max_error` is `"off"`, so that this node
     /// does not vote on other clocks.
-    pub(crate) fn report_for(&self, peer: NodeId) -> Option<ClockReport> {
+    pub fn report_for(&self, peer: NodeId) -> Option<ClockReport> {
         let report = || {
             self.trust
                 .lock()
@@ -89,11 +91,11 @@ impl WallClockMonitor {
         self.max_error_ms.is_some().then(report)
     }
 
-    pub(crate) fn on_report(&self, peer: NodeId, report: ClockReport) {
+    pub fn on_report(&self, peer: NodeId, report: ClockReport) {
         self.update(|trust, now| trust.on_report(peer, report, now));
     }
 
-    pub(crate) fn on_disconnected(&self, peer: NodeId) {
+    pub fn on_disconnected(&self, peer: NodeId) {
         self.update(|trust, _| trust.on_disconnected(peer));
     }
 
@@ -103,12 +105,12 @@ impl WallClockMonitor {
     }
 
     /// Takes the operator's word that the clock is right.
-    pub(crate) fn confirm(&self) {
+    pub fn confirm(&self) {
         self.update(ClockTrust::confirm);
     }
 
     /// Distrusts the clock of a machine that has rebooted, until its peers confirm it.
-    pub(super) fn await_peers(&self) {
+    pub(crate) fn await_peers(&self) {
         self.update(|trust, _| trust.await_peers());
     }
 

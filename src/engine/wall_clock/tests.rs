@@ -1,5 +1,6 @@
+use ratelimit_core::protocol::admin::ClockHealth::{Off, Skewed, Stepped};
+
 use super::*;
-use crate::protocol::admin::ClockHealth::{Off, Skewed, Stepped};
 
 const OK: ClockHealth = ClockHealth::Ok;
 const MAX_ERROR_MS: u64 = 5000;

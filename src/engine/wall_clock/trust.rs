@@ -17,12 +17,12 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_core::protocol::admin::ClockHealth;
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::clock::ClockReading;
-use crate::protocol::admin::ClockHealth;
-use crate::runtime::Mutation;
-use crate::types::NodeId;
+use crate::clock::ClockReading;
 
 /// Covers the rounding of the readings that go into one comparison.
 const ROUNDING_MS: u64 = 10;
@@ -37,13 +37,13 @@ const MAX_ROUND_TRIP_MS: i64 = 500;
 /// A node's clock readings, sent to a peer. The order of fields is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
-pub(crate) struct ClockReport {
+pub struct ClockReport {
     pub(crate) boot_ms: u64,
     /// The sender's wall clock minus its boot clock.
     pub(crate) offset_ms: i64,
     /// The sender's boot clock when it received the peer's last report, minus that report's
     /// `boot_ms`. `None` if there has been none on this connection.
-    pub(crate) lag_ms: Option<i64>,
+    pub lag_ms: Option<i64>,
 }
 
 /// A peer's last report.

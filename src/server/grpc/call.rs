@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
+use ratelimit_core::api::OwnedTarget;
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{MonoTime, SlotTime};
+use ratelimit_engine::{CheckMode, CheckResult};
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::server::Grpc;
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::api::OwnedTarget;
-use crate::engine::{CheckMode, CheckResult};
-use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::server::dispatch::Dispatcher;
-use crate::server::long_key::shorten;
-use crate::types::{MonoTime, SlotTime};
+use crate::dispatch::Dispatcher;
+use crate::long_key::shorten;
 
 /// Enough for a thousand checks with the longest keys and policy names.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;

@@ -6,10 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_engine::clock::mono_now;
 use tonic::Status;
-
-use crate::engine::clock::mono_now;
-use crate::telemetry::LogThrottle;
 
 /// The failures of both gRPC services, including their JSON forms.
 #[derive(Debug, Default)]

@@ -23,7 +23,9 @@ use axum::extract::Request;
 use axum::middleware::map_request;
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
+use futures_util::stream::{
+    BoxStream, Stream, StreamExt as _, {self},
+};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
@@ -35,7 +37,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use self::call::{MAX_MESSAGE_BYTES, is_ready};
-pub(super) use self::envoy::EnvoyCounters;
+pub(crate) use self::envoy::EnvoyCounters;
 use self::envoy::EnvoyService;
 use self::gateway::gateway_error;
 use self::gubernator::GubernatorService;
@@ -69,19 +71,19 @@ const HEALTH_PATHS: [&str; 5] = [
 
 /// What the gRPC services share with the HTTP frontend.
 #[derive(Debug, Clone)]
-pub(super) struct GrpcSetup {
+pub(crate) struct GrpcSetup {
     /// Whether the node is ready, as `/readyz` reports it. `None` until that is known.
-    pub(super) ready: watch::Receiver<Option<bool>>,
-    pub(super) auth: Authenticator,
+    pub(crate) ready: watch::Receiver<Option<bool>>,
+    pub(crate) auth: Authenticator,
     /// Returns milliseconds since the Unix epoch, for Gubernator's `reset_time`.
-    pub(super) wall_ms: fn() -> u64,
-    pub(super) envoy: Arc<EnvoyCounters>,
+    pub(crate) wall_ms: fn() -> u64,
+    pub(crate) envoy: Arc<EnvoyCounters>,
     /// Time allowed for receiving a request message.
-    pub(super) message_timeout: Duration,
+    pub(crate) message_timeout: Duration,
 }
 
 /// Builds the router. It has no fallback, so that it can be merged into one that does.
-pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
+pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
     let failures = Arc::clone(&setup.envoy.failures);
     let envoy = EnvoyService::new(dispatcher.for_frontend(Frontend::Envoy), setup.envoy);
     let envoy = Arc::new(envoy);

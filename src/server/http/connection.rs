@@ -33,11 +33,11 @@ use tokio::time::sleep;
 
 use super::problem::HttpCounters;
 use super::request::{HttpLimits, MAX_HEAD_BYTES, MAX_HEADERS};
-use crate::server::admission::Admission;
-use crate::server::dispatch::Dispatcher;
-use crate::server::per_host::{PerHostQuota, QuotaPermit};
-use crate::server::shutdown::{ShutdownSignal, log_panic};
-use crate::server::tcp::RemoteAddress;
+use crate::admission::Admission;
+use crate::dispatch::Dispatcher;
+use crate::per_host::{PerHostQuota, QuotaPermit};
+use crate::shutdown::{ShutdownSignal, log_panic};
+use crate::tcp::RemoteAddress;
 
 /// Concurrent streams per HTTP/2 connection. Each waits for one commit, which allows about 100,000
 /// grants per second.

@@ -26,9 +26,9 @@ use super::api::RestApi;
 use super::api::checks::SingleCheck;
 use super::problem::{ApiError, BufferedResponse, HttpCounters};
 use super::request::{MAX_HEAD_BYTES, MAX_HEADERS, QueryParams};
-use crate::server::dispatch::poll_once;
-use crate::server::shutdown::ShutdownSignal;
-use crate::server::tcp::write_responses;
+use crate::dispatch::poll_once;
+use crate::shutdown::ShutdownSignal;
+use crate::tcp::write_responses;
 
 /// Initial size of the read buffer, which grows for a longer request head.
 const READ_BUFFER_BYTES: usize = 4096;

@@ -11,18 +11,18 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::Uri;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use ratelimit_client::transport::tls::CertExpiry;
+use ratelimit_core::protocol::admin::{
+    AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
+};
+use ratelimit_engine::{CommitLatencies, PolicyMetrics};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
 use super::problem::{ApiError, Problem};
 use super::request::{Param, QueryParams};
-use crate::engine::{CommitLatencies, PolicyMetrics};
-use crate::protocol::admin::{
-    AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
-};
-use crate::server::dispatch::Dispatcher;
-use crate::server::shutdown::ShutdownSignal;
-use crate::transport::tls::CertExpiry;
+use crate::dispatch::Dispatcher;
+use crate::shutdown::ShutdownSignal;
 
 /// Twice the time that a status query can take while the controller writes to disk.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use ratelimit_core::policy::address::parse_address;
+use ratelimit_core::types::KeyFrom;
 
 use super::problem::{ApiError, Problem};
 use super::request::bad_request;
-use crate::policy::address::parse_address;
-use crate::server::long_key::{escape_invalid_utf8, shorten};
-use crate::types::KeyFrom;
+use crate::long_key::{escape_invalid_utf8, shorten};
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 

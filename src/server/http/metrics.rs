@@ -10,16 +10,16 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingStatus};
+use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
+use ratelimit_engine::{DegradedReason, PolicyMetrics};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::health::{NodeMetrics, StatusProbe, StatusSnapshot};
 use super::problem::{ApiError, HttpCounters, Problem};
-use crate::engine::{DegradedReason, PolicyMetrics};
-use crate::protocol::admin::{NodeState, NodeStatus, RingStatus};
-use crate::server::dispatch::{Dispatcher, Frontend};
-use crate::server::grpc::EnvoyCounters;
-use crate::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
+use crate::dispatch::{Dispatcher, Frontend};
+use crate::grpc::EnvoyCounters;
 
 /// The state of the `/metrics` handler.
 #[derive(Debug)]

@@ -6,6 +6,7 @@
 //! and the gRPC services.
 
 mod api;
+mod bodies;
 mod cluster;
 mod connection;
 mod console;
@@ -20,7 +21,9 @@ mod response;
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, Cursor};
+use std::io::{
+    Cursor, {self},
+};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -33,6 +36,10 @@ use axum::routing::{MethodRouter, delete, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::transport::tls::web::WebTls;
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::types::{HeaderStyle, KeyFrom};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -53,13 +60,11 @@ use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
 use super::auth::{AccessToken, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
-use super::grpc::{self, EnvoyCounters, GrpcSetup};
+use super::grpc::{
+    EnvoyCounters, GrpcSetup, {self},
+};
 use super::shutdown::ShutdownSignal;
 use super::tcp::TcpFrontend;
-use crate::telemetry::LogThrottle;
-use crate::transport::tls::Credentials;
-use crate::transport::tls::web::WebTls;
-use crate::types::{HeaderStyle, KeyFrom};
 
 /// Served on both listeners, because load balancers probe the port that they send requests to.
 const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];

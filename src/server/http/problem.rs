@@ -9,13 +9,13 @@ use http::StatusCode;
 use http::header::{
     CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
 };
+use ratelimit_core::api::GroupError;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::ceil_seconds;
 use serde::Serialize;
 
-use crate::api::GroupError;
-use crate::protocol::error::WireError;
-use crate::protocol::http::ProblemBody;
-use crate::server::auth::AccessError;
-use crate::types::ceil_seconds;
+use crate::auth::AccessError;
+use crate::http::bodies::ProblemBody;
 
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 

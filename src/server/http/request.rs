@@ -8,12 +8,12 @@ use axum::body::{Body, HttpBody as _};
 use futures_util::StreamExt as _;
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
+use ratelimit_core::policy::{LimitError, Limits, RawLimit};
+use ratelimit_core::protocol::object::Object;
 use tokio::time::timeout;
 
 use super::problem::{ApiError, Problem};
-use crate::policy::{LimitError, Limits, RawLimit};
-use crate::protocol::object::Object;
-use crate::server::per_host::{PerHostQuota, QuotaPermit};
+use crate::per_host::{PerHostQuota, QuotaPermit};
 
 /// The longest request head. Proxies forward their clients' cookies, and nginx accepts 32 KiB of
 /// headers, Envoy 60 KiB.
@@ -395,7 +395,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protocol::http::ChecksBody;
+    use crate::http::bodies::ChecksBody;
 
     const ALL_PARAMS: &[Param] = &[Param::Key, Param::Cost, Param::TimeoutMs, Param::InSync];
 

@@ -1,19 +1,21 @@
 //! Renders decisions as HTTP responses. A denial is a problem that also has the decision's members.
 
-use std::fmt::{self, Write as _};
+use std::fmt::{
+    Write as _, {self},
+};
 
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{HeaderName, HeaderValue};
+use ratelimit_core::api::GroupDecision;
+use ratelimit_core::policy::{Limit, LimitKind, Limits};
+use ratelimit_core::protocol::client::{CheckRequest, WireDecision, WireSource};
+use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
 use serde::Serialize;
 use smallvec::SmallVec;
 
 use super::problem::{ApiError, BufferedResponse, Problem, json_response};
-use crate::api::GroupDecision;
-use crate::policy::{Limit, LimitKind, Limits};
-use crate::protocol::client::{CheckRequest, WireDecision, WireSource};
-use crate::protocol::http::{DecisionBody, DecisionsBody, DenialBody, NamedLimit};
-use crate::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
+use crate::http::bodies::{DecisionBody, DecisionsBody, DenialBody, NamedLimit};
 
 /// Builds an `application/json` response.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> BufferedResponse {

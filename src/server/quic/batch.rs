@@ -4,20 +4,22 @@ use std::ops::Range;
 use std::time::Duration;
 use std::{iter, mem};
 
+use ratelimit_client::transport::tls::RemoteIdentity;
+use ratelimit_cluster::proxy::{CommandResponse, DeferredCheck, Hop};
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::batch::{BatchedBody, BatchedRequest, read_request};
+use ratelimit_core::protocol::client::{
+    CheckRequest, Namespace, PolicyRef, RequestBody, ResponseBody,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::types::{MonoTime, Role};
+use ratelimit_engine::{CheckMode, CommitBarrier, PendingDecision};
+
 use super::framing::{encode_decisions, encode_error, encode_response};
 use super::pending::{DecisionIndex, MAX_COUPLING, PendingResponses};
-use crate::cluster::proxy::{CommandResponse, DeferredCheck, Hop};
-use crate::engine::{CheckMode, CommitBarrier, PendingDecision};
-use crate::policy::Durability;
-use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
-use crate::protocol::client::{CheckRequest, Namespace, PolicyRef, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::FrameBuffer;
-use crate::server::activity::{CheckOutcome, CheckPolicies};
-use crate::server::dispatch::Dispatcher;
-use crate::transport::Role;
-use crate::transport::tls::RemoteIdentity;
-use crate::types::MonoTime;
+use crate::activity::{CheckOutcome, CheckPolicies};
+use crate::dispatch::Dispatcher;
 
 /// Capacity of each vector that an idle stream retains.
 const IDLE_CAPACITY: usize = 256;

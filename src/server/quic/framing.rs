@@ -1,13 +1,12 @@
 //! Reads single frames, and encodes response frames without building intermediate messages.
 
 use quinn::RecvStream;
+use ratelimit_core::protocol::batch::Decisions;
+use ratelimit_core::protocol::client::{Response, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
+use ratelimit_engine::PendingDecision;
 use serde::ser::{Serialize, Serializer};
-
-use crate::engine::PendingDecision;
-use crate::protocol::batch::Decisions;
-use crate::protocol::client::{Response, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{FrameBuffer, FrameError, encode};
 
 /// Request bytes after which a stream stops reading and decides a batch.
 ///

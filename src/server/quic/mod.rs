@@ -27,6 +27,14 @@ use std::time::Duration;
 use quinn::{
     Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream, TransportErrorCode,
 };
+use ratelimit_client::transport::tls::{Alpn, RemoteIdentity};
+use ratelimit_client::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
+use ratelimit_cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
+use ratelimit_cluster::proxy::Hop;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
+use ratelimit_core::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
+use ratelimit_core::types::Role;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
@@ -37,13 +45,6 @@ use super::admission::Admit;
 use super::dispatch::Dispatcher;
 use super::per_host::ConnectionPermit;
 use super::shutdown::{ShutdownSignal, log_panic};
-use crate::cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
-use crate::cluster::proxy::Hop;
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
-use crate::transport::tls::{Alpn, RemoteIdentity};
-use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert, with_ping_replies};
 
 /// Time allowed after the drain for close frames to reach the clients. Most need a tenth of it, but
 /// quinn keeps a connection that was abandoned after its first packet for a whole idle timeout.
@@ -53,7 +54,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_AGENT_BYTES: usize = 64;
 
 /// The stream that carried the hello, with any bytes read past it.
-pub(super) type HelloStream = (SendStream, RecvStream, FrameBuffer);
+pub(crate) type HelloStream = (SendStream, RecvStream, FrameBuffer);
 
 /// The code to close a connection with, or `None` if the connection is already gone.
 type Close = Option<CloseCode>;
@@ -67,7 +68,7 @@ enum StreamKind {
 
 /// Serves client, admin and peer connections.
 #[derive(Debug)]
-pub(super) struct QuicFrontend {
+pub(crate) struct QuicFrontend {
     dispatcher: Dispatcher,
     shutdown: ShutdownSignal,
     /// Peer connections are refused until this is set.
@@ -75,7 +76,7 @@ pub(super) struct QuicFrontend {
 }
 
 impl QuicFrontend {
-    pub(super) const fn new(dispatcher: Dispatcher, shutdown: ShutdownSignal) -> Self {
+    pub(crate) const fn new(dispatcher: Dispatcher, shutdown: ShutdownSignal) -> Self {
         Self {
             dispatcher,
             shutdown,
@@ -83,12 +84,12 @@ impl QuicFrontend {
         }
     }
 
-    pub(super) fn set_peer_acceptor(&self, acceptor: Arc<dyn PeerAcceptor>) {
+    pub(crate) fn set_peer_acceptor(&self, acceptor: Arc<dyn PeerAcceptor>) {
         self.peer_acceptor.get_or_init(|| acceptor);
     }
 
     /// Accepts connections until shutdown, then drains and closes them.
-    pub(super) async fn serve(self: &Arc<Self>, endpoint: &Endpoint) {
+    pub(crate) async fn serve(self: &Arc<Self>, endpoint: &Endpoint) {
         let mut connections = JoinSet::new();
         let mut shutting_down = pin!(self.shutdown.triggered());
         loop {
@@ -269,7 +270,7 @@ impl QuicFrontend {
         }
     }
 
-    pub(super) async fn serve_forwarded(
+    pub(crate) async fn serve_forwarded(
         &self,
         connection: &Connection,
         first: HelloStream,

@@ -13,18 +13,18 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use ratelimit_cluster::proxy::{BoxedTask, DeferredResults};
+use ratelimit_core::protocol::client::{EarlyDecision, Response, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::encode;
+use ratelimit_core::types::MonoTime;
+use ratelimit_engine::{CommitBarrier, PendingDecision};
 use tokio::time::{sleep, timeout};
 
 use super::framing::{encode_decisions, encode_error, encode_response};
-use crate::cluster::proxy::{BoxedTask, DeferredResults};
-use crate::engine::{CommitBarrier, PendingDecision};
-use crate::protocol::client::{EarlyDecision, Response, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::encode;
-use crate::server::activity::{CheckOutcome, CheckPolicies};
-use crate::server::admission::Permit;
-use crate::server::dispatch::{Dispatcher, poll_once};
-use crate::types::MonoTime;
+use crate::activity::{CheckOutcome, CheckPolicies};
+use crate::admission::Permit;
+use crate::dispatch::{Dispatcher, poll_once};
 
 /// How long a check that is ready waits for others of its batch or request. They may come from
 /// different callers, and a slot without a quorum must not delay other slots. Nearly all batches

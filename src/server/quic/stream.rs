@@ -5,25 +5,25 @@ use std::pin::{Pin, pin};
 
 use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::endpoint::wait_for_silence;
+use ratelimit_client::transport::tls::RemoteIdentity;
+use ratelimit_cluster::proxy::Hop;
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::{
+    FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
+    encode_within,
+};
+use ratelimit_core::types::MonoTime;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::batch::RequestBatch;
 use super::framing::{FrameReadError, MAX_READ_BYTES, read_frame};
 use super::pending::{Completion, PendingResponses};
-use crate::cluster::proxy::Hop;
-use crate::protocol::admin::{AdminRequest, AdminResponse};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{
-    FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
-    encode_within,
-};
-use crate::server::admission::ServerLimits;
-use crate::server::dispatch::{Dispatcher, poll_once};
-use crate::server::shutdown::ShutdownSignal;
-use crate::transport::CloseCode;
-use crate::transport::endpoint::wait_for_silence;
-use crate::transport::tls::RemoteIdentity;
-use crate::types::MonoTime;
+use crate::admission::ServerLimits;
+use crate::dispatch::{Dispatcher, poll_once};
+use crate::shutdown::ShutdownSignal;
 
 /// Chunks taken from quinn in one call. A chunk is usually one packet of about 1,200 bytes.
 const MAX_CHUNKS: usize = 32;

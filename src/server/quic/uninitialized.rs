@@ -7,21 +7,21 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quinn::{Connection, Endpoint, Incoming};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::tls::Alpn;
+use ratelimit_cluster::init::ClusterInit;
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_REQUEST_BYTES, decode};
+use ratelimit_core::protocol::hello::Welcome;
+use ratelimit_core::protocol::peer::PeerHello;
+use ratelimit_core::types::SLOT_COUNT;
 use tokio::time::timeout;
 
 use super::framing::read_frame;
 use super::stream::{read_admin_request, write_admin_response};
 use super::{CLOSE_TIMEOUT, authorized_protocol, reply_to_hello};
-use crate::cluster::init::ClusterInit;
-use crate::protocol::admin::{AdminRequest, AdminResponse};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{FrameBuffer, MAX_ADMIN_REQUEST_BYTES, decode};
-use crate::protocol::hello::Welcome;
-use crate::protocol::peer::PeerHello;
-use crate::server::admission::ServerLimits;
-use crate::transport::CloseCode;
-use crate::transport::tls::Alpn;
-use crate::types::SLOT_COUNT;
+use crate::admission::ServerLimits;
 
 /// Per endpoint, including handshakes.
 const MAX_CONNECTIONS: usize = 256;

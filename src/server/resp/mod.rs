@@ -21,6 +21,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::CheckMode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -32,9 +35,6 @@ use super::dispatch::{Dispatcher, Frontend, poll_once};
 use super::secret::Secret;
 use super::shutdown::ShutdownSignal;
 use super::tcp::{TcpFrontend, write_responses};
-use crate::engine::CheckMode;
-use crate::protocol::client::{MAX_BATCH_SIZE, PolicyKey, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
 
 /// The protocol has no deadlines, and clients typically give up after a few seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);

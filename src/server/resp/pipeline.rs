@@ -1,13 +1,16 @@
 //! Collects pipelined commands into one batch of checks, and writes their replies in command order.
 
+use ratelimit_core::policy::RawLimit;
+use ratelimit_core::protocol::client::{
+    CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{ceil_seconds, validate_key};
+use ratelimit_engine::CheckResult;
+use ratelimit_engine::algorithm::real_to_slot_ms;
+
 use super::codec::{Arguments, ParseError, Parser, write_array, write_error, write_integer};
 use super::session::{RespCommand, RespError, RespSession};
-use crate::algorithm::real_to_slot_ms;
-use crate::engine::CheckResult;
-use crate::policy::RawLimit;
-use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision};
-use crate::protocol::error::WireError;
-use crate::types::{ceil_seconds, validate_key};
 
 /// A pipeline ends once its immediate replies exceed this size, because a short command can have a
 /// long reply.
@@ -321,11 +324,12 @@ impl Throttle {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::policy::{Limit, Limits};
+    use ratelimit_core::protocol::client::WireSource;
+    use ratelimit_core::types::SlotTime;
+    use ratelimit_engine::algorithm::{KeyState, slot_to_real_ms};
+
     use super::*;
-    use crate::algorithm::{KeyState, slot_to_real_ms};
-    use crate::policy::{Limit, Limits};
-    use crate::protocol::client::WireSource;
-    use crate::types::SlotTime;
 
     /// Runs `CL.THROTTLE key ARGUMENTS` at a slot time, and returns the integers of the reply.
     fn throttle(state: &mut KeyState, at_ms: u64, arguments: &str) -> String {

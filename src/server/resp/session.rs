@@ -5,7 +5,7 @@ use super::codec::{
     Arguments, RespVersion, write_array, write_bulk, write_empty_set, write_integer, write_map,
     write_null, write_simple,
 };
-use crate::server::secret::Secret;
+use crate::secret::Secret;
 
 /// Failed authentication attempts after which the connection is closed.
 const MAX_AUTH_FAILURES: u32 = 8;

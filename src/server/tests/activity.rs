@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use ratelimit_core::protocol::admin::CheckCounts;
+use ratelimit_engine::CheckMode;
+
 use super::*;
-use crate::engine::CheckMode;
-use crate::protocol::admin::CheckCounts;
-use crate::server::Dispatcher;
-use crate::server::dispatch::poll_once;
+use crate::Dispatcher;
+use crate::dispatch::poll_once;
 
 const LONG: Duration = Duration::from_secs(3600);
 

@@ -1,12 +1,14 @@
 //! Admin connections: a hello, then one request per stream.
 
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, PolicySummary};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_RESPONSE_BYTES};
+use ratelimit_core::protocol::hello::ALPN_ADMIN;
+use ratelimit_core::types::Role;
+
 use super::{TestClient, TestNode};
-use crate::protocol::admin::{AdminRequest, AdminResponse, PolicySummary};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{FrameBuffer, MAX_ADMIN_RESPONSE_BYTES};
-use crate::protocol::hello::ALPN_ADMIN;
-use crate::server::ServerLimits;
-use crate::transport::{CloseCode, Role};
+use crate::ServerLimits;
 
 async fn send_admin_request(first: &TestClient, request: &AdminRequest<'static>) -> AdminResponse {
     let mut client = TestClient::open(first.connection.clone()).await;

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::client::{Response, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
+use ratelimit_core::types::Role;
 
 use super::{TestClient, TestNode, check, hello};
-use crate::protocol::client::{Response, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
-use crate::server::ServerLimits;
-use crate::transport::{CloseCode, Role};
+use crate::ServerLimits;
 
 async fn is_served(client: &mut TestClient) -> bool {
     client.send_frames(&[check(77, &["free"])]).await;

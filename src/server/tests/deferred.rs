@@ -1,14 +1,15 @@
 //! Requests that wait for another node or a disk read while their stream continues.
 use std::collections::BTreeSet;
 
-use super::*;
-use crate::cluster::peer::{
+use ratelimit_cluster::peer::{
     ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
 };
-use crate::protocol::client::ResponseBody;
-use crate::protocol::error::WireError;
-use crate::protocol::hello::ALPN_PEER;
-use crate::types::NodeId;
+use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::hello::ALPN_PEER;
+use ratelimit_core::types::NodeId;
+
+use super::*;
 
 fn check_keys(id: u64, checks: &[(&'static str, &'static str)]) -> Request<'static> {
     let checks = checks
@@ -24,7 +25,7 @@ fn limits(response: &Response) -> Vec<u64> {
         panic!("{response:?}");
     };
     let limit = |results: &Result<_, _>| -> u64 {
-        let decision: &crate::protocol::client::WireDecision = results.as_ref().unwrap();
+        let decision: &ratelimit_core::protocol::client::WireDecision = results.as_ref().unwrap();
         decision.limit
     };
     results.iter().map(limit).collect()

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::CheckMode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::*;
-use crate::engine::CheckMode;
-use crate::protocol::client::ResponseBody;
-use crate::protocol::error::WireError;
-use crate::server::dispatch::Frontend;
-use crate::server::tcp::write_responses;
-use crate::server::{Dispatcher, ShutdownSignal};
+use crate::dispatch::Frontend;
+use crate::tcp::write_responses;
+use crate::{Dispatcher, ShutdownSignal};
 
 const LONG: Duration = Duration::from_secs(3600);
 

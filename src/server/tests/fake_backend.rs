@@ -6,27 +6,27 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
-
-use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
-use crate::engine::{
+use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::policy::descriptors::DescriptorRules;
+use ratelimit_core::policy::{Durability, Limit, Limits};
+use ratelimit_core::protocol::admin::{
+    AdminRequest, AdminResponse, NodeStatus, PolicySummary, StorageHealth,
+};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::hello::Welcome;
+use ratelimit_core::types::Slot;
+use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     PendingDecision,
 };
-use crate::policy::address::Ipv6Prefix;
-use crate::policy::descriptors::DescriptorRules;
-use crate::policy::{Durability, Limit, Limits};
-use crate::protocol::admin::{
-    AdminRequest, AdminResponse, NodeStatus, PolicySummary, StorageHealth,
-};
-use crate::protocol::client::{
-    CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
-};
-use crate::protocol::error::WireError;
-use crate::protocol::hello::Welcome;
-use crate::server::Backend;
-use crate::types::Slot;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+use crate::Backend;
 
 /// The last written and the last synced commit, and whether storage has failed.
 #[derive(Debug, Clone, Copy)]
@@ -63,12 +63,12 @@ pub(crate) struct FakeBackend {
     pub(crate) overloads: Mutex<usize>,
     pub(super) late_errors: Mutex<usize>,
     pub(super) connections: watch::Sender<usize>,
-    pub(in crate::server) policies: Mutex<Vec<PolicySummary>>,
+    pub(crate) policies: Mutex<Vec<PolicySummary>>,
     /// Each status query takes one permit, and blocks if there is none.
-    pub(in crate::server) status_permits: Semaphore,
+    pub(crate) status_permits: Semaphore,
     /// The keys and commands whose deferred tasks may complete.
     pub(super) open_gates: watch::Sender<BTreeSet<String>>,
-    pub(in crate::server) rules: Mutex<Arc<DescriptorRules>>,
+    pub(crate) rules: Mutex<Arc<DescriptorRules>>,
 }
 
 impl Default for FakeBackend {
@@ -121,11 +121,11 @@ impl FakeBackend {
         }
     }
 
-    pub(in crate::server) fn commands(&self) -> Vec<String> {
+    pub(crate) fn commands(&self) -> Vec<String> {
         self.commands.lock().clone()
     }
 
-    pub(in crate::server) fn batches(&self) -> Vec<usize> {
+    pub(crate) fn batches(&self) -> Vec<usize> {
         self.batches.lock().clone()
     }
 

@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Connecting, Connection, TransportConfig, VarInt};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::endpoint::{client_endpoint, client_endpoint_from};
+use ratelimit_cluster::peer::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, Request, RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::encode;
+use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
+use ratelimit_core::types::Role;
 use tokio::net::UdpSocket;
 
 use super::{TestClient, TestNode, advance_ms, check, code_of};
-use crate::cluster::peer::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
-use crate::protocol::client::{MAX_BATCH_SIZE, Request, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::encode;
-use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
-use crate::server::ServerLimits;
-use crate::transport::endpoint::{client_endpoint, client_endpoint_from};
-use crate::transport::{CloseCode, Role};
+use crate::ServerLimits;
 
 #[tokio::test]
 async fn checks_above_the_in_flight_limit_get_a_retry_delay() {

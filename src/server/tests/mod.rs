@@ -6,7 +6,8 @@ mod admin;
 mod bad_input;
 mod deferred;
 mod dispatcher;
-pub(super) mod fake_backend;
+pub(crate) mod fake_backend;
+mod forwarding;
 mod limits;
 mod requests;
 mod shutdown;
@@ -16,19 +17,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarInt};
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::{
+    ServerEndpointConfig, bind, client_config, client_endpoint,
+};
+use ratelimit_client::transport::tls::{ClientAuth, Credentials};
+use ratelimit_core::protocol::client::{
+    CheckRequest, Request, RequestBody, Response, ResponseBody,
+};
+use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
+use ratelimit_core::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
+use ratelimit_core::types::{MonoTime, Role};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use self::fake_backend::FakeBackend;
 use super::{Server, ServerLimits, TcpFrontend};
-use crate::protocol::client::{CheckRequest, Request, RequestBody, Response, ResponseBody};
-use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config, client_endpoint};
-use crate::transport::tls::{ClientAuth, Credentials};
-use crate::transport::{CloseCode, Role};
-use crate::types::MonoTime;
 
 thread_local! {
     /// The server's clock, which only the test advances.
@@ -40,7 +45,7 @@ fn advance_ms(ms: u64) {
 }
 
 /// Serves `frontend` on a free port until the server shuts down.
-pub(super) async fn serve_on_loopback(
+pub(crate) async fn serve_on_loopback(
     server: &Arc<Server>,
     frontend: impl TcpFrontend,
 ) -> (SocketAddr, JoinHandle<()>) {

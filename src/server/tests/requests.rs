@@ -1,20 +1,21 @@
 //! How QUIC requests are batched, held until they are durable, and rejected.
 
-use super::fake_backend::decision;
-use super::{TestClient, TestNode, advance_ms, check, request, single_check};
-use crate::protocol::client::{
+use ratelimit_client::transport::endpoint::client_config;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::protocol::client::{
     CheckRequest, EarlyDecision, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request,
     RequestBody, Response, ResponseBody,
 };
-use crate::protocol::error::WireError;
-use crate::protocol::frame::decode;
-use crate::protocol::hello::ALPN_CLIENT;
-use crate::server::ServerLimits;
-use crate::server::dispatch::Frontend;
-use crate::telemetry::HistogramSnapshot;
-use crate::transport::Role;
-use crate::transport::endpoint::client_config;
-use crate::transport::tls::Credentials;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::decode;
+use ratelimit_core::protocol::hello::ALPN_CLIENT;
+use ratelimit_core::telemetry::HistogramSnapshot;
+use ratelimit_core::types::Role;
+
+use super::fake_backend::decision;
+use super::{TestClient, TestNode, advance_ms, check, request, single_check};
+use crate::ServerLimits;
+use crate::dispatch::Frontend;
 
 fn decisions(id: u64, allowed: &[bool]) -> Response {
     let results = allowed.iter().map(|allowed| Ok(decision(*allowed, 1)));

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::client::Response;
+use ratelimit_core::protocol::frame::encode;
+use ratelimit_core::protocol::hello::ALPN_CLIENT;
+use ratelimit_core::types::Role;
+
 use super::{TestNode, check, code_of};
-use crate::protocol::client::Response;
-use crate::protocol::frame::encode;
-use crate::protocol::hello::ALPN_CLIENT;
-use crate::server::ServerLimits;
-use crate::transport::{CloseCode, Role};
+use crate::ServerLimits;
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -1,22 +1,23 @@
 //! Checks the effects of consensus against the nodes' disks and tables. Rule codes refer to the
-//! list in [`crate::cluster::consensus`].
+//! list in [`ratelimit_cluster::consensus`].
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
-use crate::cluster::consensus::{
+use ratelimit_cluster::consensus::{
     AcceptorState, ConsensusEffect, ConsensusMessage, SlotInstall, SlotPromise,
 };
-use crate::engine::Engine;
-use crate::engine::slots::SlotSource;
-use crate::sim::disk::Disk;
-use crate::sim::recorder::violation;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotConfig, SlotTime};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotConfig, SlotTime};
+use ratelimit_engine::Engine;
+use ratelimit_engine::slots::SlotSource;
+
+use crate::disk::Disk;
+use crate::recorder::violation;
 
 #[derive(Debug, Default)]
-pub(in crate::sim) struct ConsensusChecker {
+pub(crate) struct ConsensusChecker {
     disks: BTreeMap<NodeId, Rc<RefCell<Disk>>>,
     engines: BTreeMap<NodeId, Weak<Engine>>,
     /// The nodes whose disks were destroyed or rolled back.
@@ -33,18 +34,18 @@ pub(in crate::sim) struct ConsensusChecker {
 }
 
 impl ConsensusChecker {
-    pub(in crate::sim) fn chosen(&self, slot: Slot) -> Option<SlotConfig> {
+    pub(crate) fn chosen(&self, slot: Slot) -> Option<SlotConfig> {
         let mut versions = self.chosen.range((slot, 0)..=(slot, u64::MAX));
         versions.next_back().map(|(_, config)| *config)
     }
 
     /// The number of configurations chosen so far, over all slots.
-    pub(in crate::sim) fn reconfigurations(&self) -> usize {
+    pub(crate) fn reconfigurations(&self) -> usize {
         self.chosen.len()
     }
 
     /// Checks that a node starts with every promise that it has made.
-    pub(in crate::sim) fn on_start(&mut self, disk: &Rc<RefCell<Disk>>) {
+    pub(crate) fn on_start(&mut self, disk: &Rc<RefCell<Disk>>) {
         let node = disk.borrow().node().expect("the disk is initialized");
         if self.lost.contains(&node) {
             return;
@@ -57,7 +58,7 @@ impl ConsensusChecker {
     }
 
     /// Checks that a node which has lost power distrusts its copies of shared slots.
-    pub(in crate::sim) fn on_recovered(&mut self, engine: &Arc<Engine>) {
+    pub(crate) fn on_recovered(&mut self, engine: &Arc<Engine>) {
         let node = engine.info().node;
         self.engines.insert(node, Arc::downgrade(engine));
         if self.lost.contains(&node) || !self.disks[&node].borrow().was_opened_after_power_loss() {
@@ -79,18 +80,18 @@ impl ConsensusChecker {
         }
     }
 
-    pub(in crate::sim) fn on_disk_lost(&mut self, node: NodeId) {
+    pub(crate) fn on_disk_lost(&mut self, node: NodeId) {
         self.lost.insert(node);
     }
 
     /// `original` was the node's disk until a backup replaced it.
-    pub(in crate::sim) fn on_disk_restored(&mut self, node: NodeId, original: Disk) {
+    pub(crate) fn on_disk_restored(&mut self, node: NodeId, original: Disk) {
         self.on_disk_lost(node);
         self.disks.insert(node, Rc::new(RefCell::new(original)));
     }
 
     /// Checks an effect that `node` is about to execute.
-    pub(in crate::sim) fn check(&mut self, node: NodeId, effect: &ConsensusEffect) {
+    pub(crate) fn check(&mut self, node: NodeId, effect: &ConsensusEffect) {
         match effect {
             ConsensusEffect::Send { to, .. } if self.lost.contains(&node) => {
                 let details = format!("{node} has forgotten its promises, but talks to {to}");
@@ -127,7 +128,7 @@ impl ConsensusChecker {
     }
 
     /// Checks a message to another node, or a reply to the node's own proposer.
-    pub(in crate::sim) fn check_message(&mut self, node: NodeId, message: &ConsensusMessage) {
+    pub(crate) fn check_message(&mut self, node: NodeId, message: &ConsensusMessage) {
         match message {
             ConsensusMessage::Promise { ballot, slots, .. } => {
                 for promise in slots {

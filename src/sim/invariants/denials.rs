@@ -5,20 +5,20 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::runtime::simulation::VerdictEvent;
+use ratelimit_core::types::{Decision, SlotTime, Source, StateId};
+
 use super::PolicySpec;
-use crate::routing::KeyHasher;
-use crate::runtime::simulation::VerdictEvent;
-use crate::sim::recorder::violation;
-use crate::sim::time::{Millis, SECOND, now};
-use crate::types::{SlotTime, StateId};
-use crate::{Decision, Source};
+use crate::recorder::violation;
+use crate::time::{Millis, SECOND, now};
 
 /// How old a cached denial can be: a second in the cache, after up to five on its way.
 const MAX_CACHED_AGE: Millis = 6 * SECOND;
 
 /// What all owners have decided, by key.
 #[derive(Debug, Default)]
-pub(in crate::sim) struct DenialChecker {
+pub(crate) struct DenialChecker {
     hasher: Option<KeyHasher>,
     keys: BTreeMap<StateId, Verdicts>,
 }
@@ -40,11 +40,11 @@ struct Denial {
 }
 
 impl DenialChecker {
-    pub(in crate::sim) fn set_key_secret(&mut self, secret: &[u8; 16]) {
+    pub(crate) fn set_key_secret(&mut self, secret: &[u8; 16]) {
         self.hasher = Some(KeyHasher::new(secret));
     }
 
-    pub(in crate::sim) fn observe(&mut self, event: &VerdictEvent) {
+    pub(crate) fn observe(&mut self, event: &VerdictEvent) {
         let verdicts = self.keys.entry(event.state).or_default();
         if event.is_counted {
             verdicts.counted.push((event.at, event.cost));
@@ -57,12 +57,12 @@ impl DenialChecker {
         }
     }
 
-    pub(in crate::sim) fn record_settlement(&mut self, state: StateId) {
+    pub(crate) fn record_settlement(&mut self, state: StateId) {
         self.keys.entry(state).or_default().last_settlement = Some(now());
     }
 
     /// Whether an owner has closed any reservation of the key since `time`.
-    pub(in crate::sim) fn was_settled_since(&self, policy: &str, key: &str, time: Millis) -> bool {
+    pub(crate) fn was_settled_since(&self, policy: &str, key: &str, time: Millis) -> bool {
         let verdicts = self.keys.get(&self.state_id(policy, key));
         verdicts.is_some_and(|verdicts| verdicts.last_settlement >= Some(time))
     }
@@ -73,7 +73,7 @@ impl DenialChecker {
     }
 
     /// Checks a denial that a client has just received, of a policy whose limit never changes.
-    pub(in crate::sim) fn check(
+    pub(crate) fn check(
         &mut self,
         policy: PolicySpec,
         key: &str,

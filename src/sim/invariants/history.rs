@@ -6,47 +6,48 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use crate::policy::Durability;
-use crate::sim::network::MachineId;
-use crate::sim::recorder::violation;
-use crate::sim::time::{Millis, now};
-use crate::types::SlotTime;
+use ratelimit_core::policy::Durability;
+use ratelimit_core::types::SlotTime;
+
+use crate::network::MachineId;
+use crate::recorder::violation;
+use crate::time::{Millis, now};
 
 /// What a policy guarantees throughout a run, whichever of its versions is active.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::sim) struct PolicySpec {
-    pub(in crate::sim) name: &'static str,
+pub(crate) struct PolicySpec {
+    pub(crate) name: &'static str,
     /// The highest limit of any version.
-    pub(in crate::sim) limit: u64,
+    pub(crate) limit: u64,
     /// The shortest window of any version.
-    pub(in crate::sim) window: Millis,
-    pub(in crate::sim) durability: Durability,
+    pub(crate) window: Millis,
+    pub(crate) durability: Durability,
 }
 
 /// An acknowledged grant.
 #[derive(Debug, Clone)]
-pub(in crate::sim) struct GrantRecord {
-    pub(in crate::sim) policy: PolicySpec,
-    pub(in crate::sim) key: String,
-    pub(in crate::sim) requested: Millis,
-    pub(in crate::sim) acknowledged: Millis,
-    pub(in crate::sim) cost: u64,
+pub(crate) struct GrantRecord {
+    pub(crate) policy: PolicySpec,
+    pub(crate) key: String,
+    pub(crate) requested: Millis,
+    pub(crate) acknowledged: Millis,
+    pub(crate) cost: u64,
     /// The key's usage according to the response, including this grant.
-    pub(in crate::sim) used: u64,
-    pub(in crate::sim) slot_time: Option<SlotTime>,
+    pub(crate) used: u64,
+    pub(crate) slot_time: Option<SlotTime>,
     /// When the client requested a refund, and of how many permits.
-    pub(in crate::sim) refund: Option<(Millis, u64)>,
+    pub(crate) refund: Option<(Millis, u64)>,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(in crate::sim) struct GrantId(usize);
+pub(crate) struct GrantId(usize);
 
 #[derive(Debug, Default)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "independent facts about the run"
 )]
-pub(in crate::sim) struct History {
+pub(crate) struct History {
     /// In order of acknowledgement.
     grants: Vec<GrantRecord>,
     /// The grants of each policy and key.
@@ -71,7 +72,7 @@ pub(in crate::sim) struct History {
 
 impl History {
     /// Checks a grant against all earlier ones, and adds it.
-    pub(in crate::sim) fn record_grant(&mut self, grant: GrantRecord) -> GrantId {
+    pub(crate) fn record_grant(&mut self, grant: GrantRecord) -> GrantId {
         tracing::debug!("{}", describe(&grant));
         let (id, key) = (
             GrantId(self.grants.len()),
@@ -93,12 +94,12 @@ impl History {
     }
 
     /// Call this before the refund is sent: it may take effect even if it fails.
-    pub(in crate::sim) fn record_refund(&mut self, grant: GrantId, permits: u64) {
+    pub(crate) fn record_refund(&mut self, grant: GrantId, permits: u64) {
         self.grants[grant.0].refund = Some((now(), permits));
     }
 
     /// H2. Call this when the first settlement of a reservation finds it unknown.
-    pub(in crate::sim) fn check_reservation_is_gone(&self, grant: GrantId, ttl: Millis) {
+    pub(crate) fn check_reservation_is_gone(&self, grant: GrantId, ttl: Millis) {
         let grant = &self.grants[grant.0];
         let may_have_expired = now() + 1 >= grant.requested + ttl;
         let was_slot_lost = self.last_slot_lost >= Some(grant.requested);
@@ -107,7 +108,7 @@ impl History {
         }
     }
 
-    pub(in crate::sim) fn record_lost_writes(
+    pub(crate) fn record_lost_writes(
         &mut self,
         machine: MachineId,
         period: RangeInclusive<Millis>,
@@ -116,12 +117,12 @@ impl History {
     }
 
     /// Records that a machine may lose any write made up to `until`, even if it was synced.
-    pub(in crate::sim) fn record_bad_disk(&mut self, machine: MachineId, until: Millis) {
+    pub(crate) fn record_bad_disk(&mut self, machine: MachineId, until: Millis) {
         self.bad_disks.insert(machine);
         self.record_lost_writes(machine, 0..=until);
     }
 
-    pub(in crate::sim) fn record_slot_lost(&mut self) {
+    pub(crate) fn record_slot_lost(&mut self) {
         self.last_slot_lost = Some(now());
     }
 
@@ -140,16 +141,16 @@ impl History {
         !has_good_quorum && self.last_slot_lost >= Some(requested)
     }
 
-    pub(in crate::sim) const fn record_wrong_clock(&mut self) {
+    pub(crate) const fn record_wrong_clock(&mut self) {
         self.has_wrong_clock = true;
     }
 
-    pub(in crate::sim) const fn has_wrong_clock(&self) -> bool {
+    pub(crate) const fn has_wrong_clock(&self) -> bool {
         self.has_wrong_clock
     }
 
     /// Call this before random faults start, and once the cluster has recovered from them.
-    pub(in crate::sim) fn record_stability(&mut self, is_stable: bool) {
+    pub(crate) fn record_stability(&mut self, is_stable: bool) {
         self.unstable_until = if is_stable { now() } else { Millis::MAX };
     }
 
@@ -157,12 +158,12 @@ impl History {
         self.unstable_until <= time
     }
 
-    pub(in crate::sim) fn record_exit(&mut self) {
+    pub(crate) fn record_exit(&mut self) {
         self.last_exit = Some(now());
     }
 
     /// Call this before the cluster's replica count becomes `replicas`.
-    pub(in crate::sim) const fn record_replicas(&mut self, replicas: u8, quarantines: bool) {
+    pub(crate) const fn record_replicas(&mut self, replicas: u8, quarantines: bool) {
         self.was_replicated |= replicas > 1;
         self.was_unreplicated |= replicas == 1;
         self.quarantines = quarantines;

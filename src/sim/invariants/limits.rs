@@ -6,12 +6,14 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use ratelimit_core::policy::{Durability, MAX_LEASE_MS};
+use ratelimit_core::runtime::simulation::{LeaseChange, LeaseEvent};
+use ratelimit_core::types::{Decision, Source};
+
 use super::History;
-use crate::policy::{Durability, MAX_LEASE_MS};
-use crate::runtime::simulation::{LeaseChange, LeaseEvent};
-use crate::sim::recorder::{self, violation};
-use crate::sim::time::{MIDNIGHT, Millis, SECOND, now};
-use crate::{Decision, Source};
+use crate::recorder;
+use crate::recorder::violation;
+use crate::time::{MIDNIGHT, Millis, SECOND, now};
 
 /// How long a client may serve a denial from its cache.
 const DENIAL_CACHE_TTL: Millis = SECOND;
@@ -21,15 +23,15 @@ const RETRY_ROUNDING: Millis = 5;
 
 /// A policy with durability `process`, and what it guarantees for each key.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::sim) struct LimitSpec {
-    pub(in crate::sim) name: &'static str,
+pub(crate) struct LimitSpec {
+    pub(crate) name: &'static str,
     /// The contents of its table in the policy file.
-    pub(in crate::sim) fields: &'static str,
-    pub(in crate::sim) guarantees: &'static [Guarantee],
+    pub(crate) fields: &'static str,
+    pub(crate) guarantees: &'static [Guarantee],
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(in crate::sim) enum Guarantee {
+pub(crate) enum Guarantee {
     /// I1.
     Window { limit: u64, window: Millis },
     /// L1.
@@ -50,12 +52,12 @@ pub(in crate::sim) enum Guarantee {
 
 /// The history of each key of the [`LimitSpec`]s.
 #[derive(Debug, Default)]
-pub(in crate::sim) struct LimitHistory {
+pub(crate) struct LimitHistory {
     keys: BTreeMap<(String, String), KeyHistory>,
 }
 
 impl LimitHistory {
-    pub(in crate::sim) fn key(&mut self, policy: LimitSpec, key: &str) -> &mut KeyHistory {
+    pub(crate) fn key(&mut self, policy: LimitSpec, key: &str) -> &mut KeyHistory {
         let entry = self.keys.entry((policy.name.to_owned(), key.to_owned()));
         entry.or_insert_with(|| KeyHistory {
             name: format!("{}/{key}", policy.name),
@@ -65,7 +67,7 @@ impl LimitHistory {
     }
 
     /// Clients send and refund leases unseen, so their owners report them.
-    pub(in crate::sim) fn observe(&mut self, event: &LeaseEvent) {
+    pub(crate) fn observe(&mut self, event: &LeaseEvent) {
         let key = (event.policy.clone(), event.key.clone());
         if let Some(history) = self.keys.get_mut(&key) {
             history.record_lease_change(event.change);
@@ -74,7 +76,7 @@ impl LimitHistory {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::sim) struct KeyHistory {
+pub(crate) struct KeyHistory {
     name: String,
     guarantees: &'static [Guarantee],
     grants: Vec<Grant>,
@@ -120,7 +122,7 @@ struct OverrideChange {
 impl KeyHistory {
     /// Checks a decision that has just arrived. Returns the index of the grant, if it is one. Its
     /// permit counts as held until [`Self::record_release`].
-    pub(in crate::sim) fn record_decision(
+    pub(crate) fn record_decision(
         &mut self,
         requested: Millis,
         cost: u64,
@@ -207,21 +209,21 @@ impl KeyHistory {
     }
 
     /// When the newest lease ends, according to the owner.
-    pub(in crate::sim) const fn lease_valid_until(&self) -> Millis {
+    pub(crate) const fn lease_valid_until(&self) -> Millis {
         self.lease_valid_until
     }
 
     /// Call this before the refund is sent: it may take effect even if it fails.
-    pub(in crate::sim) fn record_refund(&mut self, grant: usize, permits: u64) {
+    pub(crate) fn record_refund(&mut self, grant: usize, permits: u64) {
         self.grants[grant].refunded = permits;
     }
 
-    pub(in crate::sim) fn record_release(&mut self, grant: usize) {
+    pub(crate) fn record_release(&mut self, grant: usize) {
         self.grants[grant].is_held = false;
     }
 
     /// The holder of `grant` relies on it again, because a renewal has succeeded.
-    pub(in crate::sim) fn record_renewal(&mut self, grant: usize, faults: &History) {
+    pub(crate) fn record_renewal(&mut self, grant: usize, faults: &History) {
         self.grants[grant].is_held = true;
         for &guarantee in self.guarantees {
             if let Guarantee::Concurrency { limit } = guarantee {
@@ -230,12 +232,12 @@ impl KeyHistory {
         }
     }
 
-    pub(in crate::sim) const fn record_reset(&mut self) {
+    pub(crate) const fn record_reset(&mut self) {
         self.was_reset = true;
     }
 
     /// Call this before the change is sent. Returns its index.
-    pub(in crate::sim) fn record_override(
+    pub(crate) fn record_override(
         &mut self,
         limit: Option<u64>,
         expires_in: Option<Millis>,
@@ -249,12 +251,12 @@ impl KeyHistory {
         self.overrides.len() - 1
     }
 
-    pub(in crate::sim) fn record_override_acknowledged(&mut self, change: usize) {
+    pub(crate) fn record_override_acknowledged(&mut self, change: usize) {
         self.overrides[change].acknowledged = Some(now());
     }
 
     /// H2. Checks the `limit` of an override that was read, or with `None` that there is none.
-    pub(in crate::sim) fn check_read_override(
+    pub(crate) fn check_read_override(
         &self,
         requested: Millis,
         limit: Option<u64>,

@@ -47,8 +47,8 @@ mod history;
 mod limits;
 mod replication;
 
-pub(super) use self::consensus::ConsensusChecker;
-pub(super) use self::denials::DenialChecker;
-pub(super) use self::history::{GrantId, GrantRecord, History, PolicySpec};
-pub(super) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
-pub(super) use self::replication::ReplicationChecker;
+pub(crate) use self::consensus::ConsensusChecker;
+pub(crate) use self::denials::DenialChecker;
+pub(crate) use self::history::{GrantId, GrantRecord, History, PolicySpec};
+pub(crate) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
+pub(crate) use self::replication::ReplicationChecker;

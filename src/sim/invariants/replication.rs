@@ -4,20 +4,21 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
+use ratelimit_core::protocol::replication::ReplicaFrame;
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::runtime::simulation::CommitEvent;
+use ratelimit_core::types::{Epoch, Position, Slot, SlotSet};
+use ratelimit_engine::Engine;
+use ratelimit_engine::table::FuzzySnapshot;
+use ratelimit_engine::table::codec::decode_row;
+
 use super::History;
-use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
-use crate::engine::Engine;
-use crate::protocol::replication::ReplicaFrame;
-use crate::routing::KeyHasher;
-use crate::runtime::simulation::CommitEvent;
-use crate::sim::network::MachineId;
-use crate::sim::recorder::violation;
-use crate::table::FuzzySnapshot;
-use crate::table::codec::decode_row;
-use crate::types::{Epoch, Position, Slot, SlotSet};
+use crate::network::MachineId;
+use crate::recorder::violation;
 
 #[derive(Debug, Default)]
-pub(in crate::sim) struct ReplicationChecker {
+pub(crate) struct ReplicationChecker {
     /// The highest position that any owner has committed.
     latest: BTreeMap<Slot, Position>,
     nodes: BTreeMap<MachineId, NodeRecord>,
@@ -38,7 +39,7 @@ struct NodeRecord {
 }
 
 impl ReplicationChecker {
-    pub(in crate::sim) fn observe(&mut self, id: MachineId, event: &dyn Any, history: &History) {
+    pub(crate) fn observe(&mut self, id: MachineId, event: &dyn Any, history: &History) {
         let node = self.nodes.entry(id).or_default();
         let check_grants = |node: &NodeRecord, slot, invariant| {
             let engine = node.engine();

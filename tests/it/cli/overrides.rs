@@ -1,6 +1,8 @@
 //! `override`, `block` and `unblock`.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;

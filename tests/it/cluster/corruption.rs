@@ -5,7 +5,9 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use distributed_rate_limiter::KeyOverride;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{
+    StreamExt, {self},
+};
 
 use crate::support::{Cluster, HANG_TIMEOUT, connected, eventually, rows_file, until_available};
 

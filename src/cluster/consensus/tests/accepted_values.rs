@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::SlotConfig;
+
 use super::harness::{ALL, Packet, World, node, run_until, settled_cluster, slot};
-use crate::cluster::consensus::ConsensusMessage;
-use crate::types::SlotConfig;
+use crate::consensus::ConsensusMessage;
 
 /// The configuration of slot 0 that node `n` has durably accepted.
 fn accepted(world: &World, n: u128) -> Option<SlotConfig> {

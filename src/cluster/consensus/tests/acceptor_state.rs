@@ -1,10 +1,10 @@
 //! The decisions and the encoding of `AcceptorState`.
 
 use proptest::prelude::*;
+use ratelimit_core::types::{Epoch, Replicas, SlotConfig};
 
 use super::harness::{epoch, node};
-use crate::cluster::consensus::state::{AcceptorState, AcceptorStateError, Completeness};
-use crate::types::{Epoch, Replicas, SlotConfig};
+use crate::consensus::state::{AcceptorState, AcceptorStateError, Completeness};
 
 fn configuration(version: u64, epoch: Epoch, replicas: &[u128]) -> SlotConfig {
     let replicas: Vec<_> = replicas.iter().map(|n| node(*n)).collect();

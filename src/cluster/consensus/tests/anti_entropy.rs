@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::{MonoTime, Replicas, SLOT_COUNT, SlotConfig, SlotRecord};
+
 use super::harness::{SLOTS, World, epoch, node, slot};
-use crate::cluster::consensus::{
+use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason,
 };
-use crate::types::{MonoTime, Replicas, SLOT_COUNT, SlotConfig, SlotRecord};
 
 #[test]
 fn a_node_that_connects_learns_all_records() {

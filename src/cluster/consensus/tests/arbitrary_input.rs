@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use ratelimit_core::types::{
+    Epoch, MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotPosition, SlotSet, SlotTime,
+};
+use ratelimit_engine::slots::SlotSource;
 
 use super::harness::{node, slot};
 use super::strategies::{SLOTS, any_epoch, any_slot, any_slots, message};
-use crate::cluster::consensus::machine::SlotRole;
-use crate::cluster::consensus::{
+use crate::consensus::machine::SlotRole;
+use crate::consensus::{
     AcceptorState, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage,
     FetchedSlot, TaskId,
-};
-use crate::engine::slots::SlotSource;
-use crate::types::{
-    Epoch, MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotPosition, SlotSet, SlotTime,
 };
 
 const ME: NodeId = NodeId(1);

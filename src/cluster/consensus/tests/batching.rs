@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::Replicas;
+
 use super::harness::{World, node, settled_cluster};
-use crate::cluster::consensus::ConsensusEffect;
-use crate::types::Replicas;
+use crate::consensus::ConsensusEffect;
 
 /// Each slot is on nodes 1 to 3 and gets a different target set from its neighbours. The new
 /// replicas have caught up, so all slots are ready when the targets settle, 300 ms from now.

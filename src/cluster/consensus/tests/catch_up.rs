@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::SlotRecord;
+
 use super::harness::{World, node, run_until, settled_cluster, slot, slots};
 use super::test_node::Write;
-use crate::cluster::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage};
-use crate::types::SlotRecord;
+use crate::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage};
 
 /// Node 2 has just won slot 0, and its messages to node 3 are delayed. Node 3 learns of it from
 /// node 1 and fetches a snapshot with the first of two grants. Returns the undelivered `Fetched`

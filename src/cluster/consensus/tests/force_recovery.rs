@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::{MonoTime, Replicas, SlotConfig, SlotRecord};
+use ratelimit_engine::slots::SlotSource;
+
 use super::harness::{ALL, World, epoch, node, settled_cluster, slot};
-use crate::cluster::consensus::machine::SlotRole;
-use crate::cluster::consensus::{
+use crate::consensus::machine::SlotRole;
+use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason,
 };
-use crate::engine::slots::SlotSource;
-use crate::types::{MonoTime, Replicas, SlotConfig, SlotRecord};
 
 fn with_crashed_owner() -> World {
     let mut world = World::new(3);

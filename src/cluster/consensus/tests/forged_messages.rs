@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime};
+
 use super::harness::{ALL, World, epoch, node, settled_cluster, slot, slots};
-use crate::cluster::consensus::{
+use crate::consensus::{
     AcceptorState, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason,
 };
-use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime};
 
 /// A node's acceptor states, served slots and followed epochs.
 type Snapshot = (Vec<AcceptorState>, Vec<u16>, BTreeMap<Slot, Epoch>);

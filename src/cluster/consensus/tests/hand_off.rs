@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::SlotSet;
+
 use super::harness::{ALL, SLOTS, World, node, run_until, settled_cluster, slot, slots};
 use super::test_node::Write;
-use crate::cluster::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason};
-use crate::types::SlotSet;
+use crate::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason};
 
 /// A cluster of `count` nodes in which node 1 serves every slot and node 2 is about to take slots 0
 /// to 3.

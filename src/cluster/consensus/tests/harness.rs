@@ -7,17 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::test_node::{Commit, FetchRequest, Node, ServedSlot, SlotData, Write};
-use crate::cluster::consensus::machine::SlotRole;
-use crate::cluster::consensus::state::same_nodes;
-use crate::cluster::consensus::{
-    AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
-    ConsensusMessage, FetchedSlot,
-};
-use crate::engine::slots::SlotSource;
-use crate::types::{
+use ratelimit_core::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotPosition,
     SlotRecord, SlotSet, SlotTime,
+};
+use ratelimit_engine::slots::SlotSource;
+
+use super::test_node::{Commit, FetchRequest, Node, ServedSlot, SlotData, Write};
+use crate::consensus::machine::SlotRole;
+use crate::consensus::state::same_nodes;
+use crate::consensus::{
+    AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
+    ConsensusMessage, FetchedSlot,
 };
 
 /// The number of slots that the tests use.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::harness::{ALL, World, node, settled_cluster};
-use crate::cluster::consensus::ConsensusEvent;
+use crate::consensus::ConsensusEvent;
 
 /// One of three replicas has lost its data, and node 1 waits for the third.
 fn waiting() -> World {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::harness::{ALL, SLOTS, World, epoch, node, settled_cluster, slot};
-use crate::cluster::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage};
+use crate::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage};
 
 /// The number of nodes that have durably accepted or learned node 1's configuration of version 2.
 fn accepted(world: &World) -> usize {

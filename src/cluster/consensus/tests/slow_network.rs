@@ -6,9 +6,10 @@
 
 use std::collections::VecDeque;
 
+use ratelimit_core::types::NodeId;
+
 use super::harness::{Packet, World, node, settled_cluster};
-use crate::cluster::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage};
-use crate::types::NodeId;
+use crate::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage};
 
 /// The number of slots that the crashed owner had.
 const SLOTS: u16 = 800;

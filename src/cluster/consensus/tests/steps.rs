@@ -6,16 +6,17 @@
 
 use std::time::Duration;
 
-use super::harness::{World, epoch, node, slot, slots};
-use crate::cluster::consensus::machine::SlotRole;
-use crate::cluster::consensus::{
-    AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
-    ConsensusMessage, FetchedSlot, IgnoreReason, MoveStage,
-};
-use crate::engine::slots::SlotSource;
-use crate::types::{
+use ratelimit_core::types::{
     Epoch, MonoTime, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotRecord,
     SlotTime,
+};
+use ratelimit_engine::slots::SlotSource;
+
+use super::harness::{World, epoch, node, slot, slots};
+use crate::consensus::machine::SlotRole;
+use crate::consensus::{
+    AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
+    ConsensusMessage, FetchedSlot, IgnoreReason, MoveStage,
 };
 
 /// The names of node `n`'s effects from log index `from` on, without digests and timers.

@@ -1,13 +1,13 @@
 //! Proptest strategies for arbitrary messages, valid or not.
 
 use proptest::prelude::*;
-
-use super::harness::{epoch, node, slot};
-use crate::cluster::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
-use crate::types::{
+use ratelimit_core::types::{
     Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
     SlotTime,
 };
+
+use super::harness::{epoch, node, slot};
+use crate::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 
 /// The number of slots that the messages refer to.
 pub(super) const SLOTS: u16 = 5;

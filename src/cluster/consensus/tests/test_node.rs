@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::cluster::consensus::{
+use ratelimit_core::types::{
+    Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet, SlotTime,
+};
+use ratelimit_engine::slots::SlotSource;
+
+use crate::consensus::{
     AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, SlotInstall, TaskId,
 };
-use crate::engine::slots::SlotSource;
-use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet, SlotTime};
 
 /// A slot's data: its position and the ids of the grants that it contains.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

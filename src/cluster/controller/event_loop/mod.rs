@@ -6,6 +6,15 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_core::protocol::peer::{Generation, PeerRejection};
+use ratelimit_core::protocol::snapshot::SnapshotRequest;
+use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::{
+    BootCounter, MAX_WEIGHT, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord, SlotSet,
+};
+use ratelimit_engine::{Engine, NodeInfo, clock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -17,32 +26,22 @@ use super::members::Members;
 use super::placement::{Placement, holds_slots};
 use super::replacement::Replacement;
 use super::startup::{
-    self, CLUSTER_SETTINGS_KEY, ClusterOptions, ClusterStartError, EVICTED_KEY, LoadedPolicyFile,
-    ROSTER_KEY,
+    CLUSTER_SETTINGS_KEY, ClusterOptions, ClusterStartError, EVICTED_KEY, LoadedPolicyFile,
+    ROSTER_KEY, {self},
 };
 use super::{disk_health, status};
-use crate::cluster::consensus::{Consensus, ConsensusConfig, ConsensusEvent, MoveStage};
-use crate::cluster::gossip::cluster_settings::ClusterSettings;
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::policies::fetch_backoff::FetchBackoff;
-use crate::cluster::gossip::roster::{MemberStatus, RosterEntry, RosterError};
-use crate::cluster::gossip::swim::{Liveness, Swim, SwimConfig, SwimEvent};
-use crate::cluster::peer::frame::{MAX_GENERATIONS, PeerFrame};
-use crate::cluster::peer::{
-    ChunkWriter, ClusterIdentity, LocalPeer, PeerEvent, PeerListener, PeerNetwork,
-};
-use crate::cluster::proxy::{Forwarder, ProxyOptions, peer_setup, relay_setup};
-use crate::cluster::replication::Replicator;
-use crate::cluster::replication::streams::{ReplicationStreams, StreamRuntime};
-use crate::cluster::transfer::{FinishedTransfer, OutgoingTransfers, fetch_policies};
-use crate::engine::{Engine, NodeInfo, clock};
-use crate::protocol::admin::NodeCommand;
-use crate::protocol::peer::{Generation, PeerRejection};
-use crate::protocol::snapshot::SnapshotRequest;
-use crate::transport::{CertError, error_chain};
-use crate::types::{
-    BootCounter, MAX_WEIGHT, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord, SlotSet,
-};
+use crate::consensus::{Consensus, ConsensusConfig, ConsensusEvent, MoveStage};
+use crate::gossip::cluster_settings::ClusterSettings;
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::policies::fetch_backoff::FetchBackoff;
+use crate::gossip::roster::{MemberStatus, RosterEntry, RosterError};
+use crate::gossip::swim::{Liveness, Swim, SwimConfig, SwimEvent};
+use crate::peer::frame::{MAX_GENERATIONS, PeerFrame};
+use crate::peer::{ChunkWriter, ClusterIdentity, LocalPeer, PeerEvent, PeerListener, PeerNetwork};
+use crate::proxy::{Forwarder, ProxyOptions, peer_setup, relay_setup};
+use crate::replication::Replicator;
+use crate::replication::streams::{ReplicationStreams, StreamRuntime};
+use crate::transfer::{FinishedTransfer, OutgoingTransfers, fetch_policies};
 
 /// The interval of housekeeping, and the longest time between two ticks of the state machines.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);

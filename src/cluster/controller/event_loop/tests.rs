@@ -3,30 +3,29 @@
 use std::path::Path;
 use std::time::Duration;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::types::{
+    MonoTime, NodeId, Position, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
+};
+use ratelimit_engine::slots::SlotSource;
+use ratelimit_engine::storage::store::{StoreError, StoreOp};
+use ratelimit_engine::{NodeRole, clock};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::LocalSet;
 
 use super::{Controller, Input, Lifecycle};
-use crate::cluster::consensus::{
+use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
 };
-use crate::cluster::controller::handle::ControllerCommand;
-use crate::cluster::controller::tests::{cluster_options, roster_entry};
-use crate::cluster::gossip::roster::MemberStatus;
-use crate::cluster::peer::tests::{credentials, node_name};
-use crate::cluster::replication::streams::tests::{epoch_of, join_as};
-use crate::engine::slots::SlotSource;
-use crate::engine::test_util::{open, replicator};
-use crate::engine::{NodeRole, clock};
-use crate::policy::PolicySet;
-use crate::storage::store::{StoreError, StoreOp};
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::types::{
-    MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
-};
+use crate::controller::handle::ControllerCommand;
+use crate::controller::tests::{cluster_options, roster_entry};
+use crate::gossip::roster::MemberStatus;
+use crate::peer::tests::{credentials, node_name};
+use crate::replication::streams::tests::{epoch_of, join_as};
+use crate::test_util::{open, replicator};
 
 /// An active peer.
 const OTHER: NodeId = NodeId(3);

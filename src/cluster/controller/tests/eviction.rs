@@ -3,17 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::client::Client;
-use crate::cluster::gossip::identity::Address;
-use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
-use crate::cluster::peer::PeerEvent;
-use crate::cluster::peer::frame::roster_frames;
-use crate::cluster::peer::tests::{CLUSTER, TestNode, credentials, free_address, node_name};
-use crate::node::{Node, NodeOptions, StartError};
-use crate::policy::PolicySet;
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::types::{BootCounter, NodeId};
+use ratelimit_client::Client;
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::types::{BootCounter, NodeId, Role};
+use ratelimit_server::node::{Node, NodeOptions, StartError};
+
+use crate::gossip::identity::Address;
+use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::peer::PeerEvent;
+use crate::peer::frame::roster_frames;
+use crate::peer::tests::{CLUSTER, TestNode, credentials, free_address, node_name};
 
 /// Starts node 2 on `dir`, with `seed` as its only contact.
 async fn start(

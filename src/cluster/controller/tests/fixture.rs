@@ -2,23 +2,22 @@
 
 use std::time::Duration;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::{Admin, Client};
+use ratelimit_core::policy::{Limit, Policy, PolicySet};
+use ratelimit_core::types::{BootCounter, Epoch, NodeId, Replicas, Role, Slot, SlotConfig};
+use ratelimit_engine::clock;
+use ratelimit_server::node::{Node, NodeOptions};
 use tokio::sync::mpsc;
 
-use crate::client::{Admin, Client};
-use crate::cluster::consensus::ConsensusMessage;
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
-use crate::cluster::gossip::swim::{Swim, SwimConfig, SwimEffect, SwimEvent};
-use crate::cluster::peer::frame::PeerFrame;
-use crate::cluster::peer::tests::{TestNode, credentials, free_address, node_name};
-use crate::cluster::peer::{ClusterIdentity, JoiningNode, PeerEvent, PeerNetwork, join};
-use crate::engine::clock;
-use crate::node::{Node, NodeOptions};
-use crate::policy::{Limit, Policy, PolicySet};
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::tls::Credentials;
-use crate::types::{BootCounter, Epoch, NodeId, Replicas, Slot, SlotConfig};
+use crate::consensus::ConsensusMessage;
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::gossip::swim::{Swim, SwimConfig, SwimEffect, SwimEvent};
+use crate::peer::frame::PeerFrame;
+use crate::peer::tests::{TestNode, credentials, free_address, node_name};
+use crate::peer::{ClusterIdentity, JoiningNode, PeerEvent, PeerNetwork, join};
 
 /// The id of the scripted peer.
 pub(super) const PEER: NodeId = NodeId(66);

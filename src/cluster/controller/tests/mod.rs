@@ -9,12 +9,13 @@ mod roster_relay;
 mod shutdown;
 mod wall_clock;
 
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::types::{BootCounter, NodeId};
+use ratelimit_engine::config::ClusterConfig;
+
 use super::ClusterOptions;
-use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};
-use crate::cluster::peer::tests::free_address;
-use crate::config::ClusterConfig;
-use crate::transport::tls::Credentials;
-use crate::types::{BootCounter, NodeId};
+use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::peer::tests::free_address;
 
 pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
     ClusterOptions {

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use ratelimit_client::{Error, NodeCommand};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Epoch, NodeId, Replicas, SlotConfig, SlotRecord};
+
 use super::fixture::{Fixture, PEER};
-use crate::client::{Error, NodeCommand};
-use crate::cluster::consensus::ConsensusMessage;
-use crate::cluster::gossip::roster::RosterEntry;
-use crate::cluster::peer::frame::{consensus_frames, roster_frames};
-use crate::cluster::peer::tests::free_address;
-use crate::protocol::error::WireError;
-use crate::types::{Epoch, NodeId, Replicas, SlotConfig, SlotRecord};
+use crate::consensus::ConsensusMessage;
+use crate::gossip::roster::RosterEntry;
+use crate::peer::frame::{consensus_frames, roster_frames};
+use crate::peer::tests::free_address;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connected_node_can_be_removed_once_it_is_down_and_silent() {

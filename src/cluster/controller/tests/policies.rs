@@ -4,19 +4,18 @@ use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::{Admin, Client, Error};
+use ratelimit_core::policy::{Limit, Limits, Policy, PolicySet};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{Role, Source};
+use ratelimit_engine::clock;
+use ratelimit_server::node::{Node, NodeOptions};
 use tokio::sync::oneshot;
 
-use crate::client::{Admin, Client, Error};
-use crate::cluster::gossip::policies::versioned::MAX_POLICY_TEXT_BYTES;
-use crate::cluster::peer::tests::credentials;
-use crate::engine::clock;
-use crate::node::{Node, NodeOptions};
-use crate::policy::{Limit, Limits, Policy, PolicySet};
-use crate::protocol::error::WireError;
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::tls::Credentials;
-use crate::types::Source;
+use crate::gossip::policies::versioned::MAX_POLICY_TEXT_BYTES;
+use crate::peer::tests::credentials;
 
 fn policies(limit: &str) -> PolicySet {
     let mut set = PolicySet::default();

@@ -1,14 +1,17 @@
 //! A peer with a valid certificate violates the protocol. Its messages are rejected and counted,
 //! and no slot changes owner.
 
-use super::fixture::{Fixture, PEER, gossip_packet};
-use crate::cluster::consensus::{ConsensusMessage, Proposal, SlotPromise};
-use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};
-use crate::cluster::peer::frame::{PeerFrame, consensus_frames};
-use crate::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest};
-use crate::types::{
+use ratelimit_core::protocol::snapshot::{
+    SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest,
+};
+use ratelimit_core::types::{
     Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotRecord, SlotSet, SlotTime,
 };
+
+use super::fixture::{Fixture, PEER, gossip_packet};
+use crate::consensus::{ConsensusMessage, Proposal, SlotPromise};
+use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::peer::frame::{PeerFrame, consensus_frames};
 
 const fn ballot(counter: u64, node: NodeId) -> Epoch {
     Epoch { counter, node }

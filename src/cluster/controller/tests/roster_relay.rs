@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use ratelimit_core::types::NodeId;
+
 use super::fixture::Fixture;
-use crate::cluster::controller::members::gossip_targets;
-use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};
-use crate::cluster::peer::PeerEvent;
-use crate::cluster::peer::frame::{PeerFrame, roster_frames};
-use crate::cluster::peer::tests::TestNode;
-use crate::types::NodeId;
+use crate::controller::members::gossip_targets;
+use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::peer::PeerEvent;
+use crate::peer::frame::{PeerFrame, roster_frames};
+use crate::peer::tests::TestNode;
 
 /// The entry of a node that has left, and so is never dialed.
 fn left(node: u128) -> RosterEntry {

@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::types::Role;
+use ratelimit_engine::NodeRole;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::cluster_options;
-use crate::cluster::controller::ControllerThread;
-use crate::cluster::controller::handle::ControllerCommand;
-use crate::cluster::peer::tests::{credentials, node_name};
-use crate::engine::NodeRole;
-use crate::engine::test_util::{open, replicator};
-use crate::policy::PolicySet;
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
+use crate::controller::ControllerThread;
+use crate::controller::handle::ControllerCommand;
+use crate::peer::tests::{credentials, node_name};
+use crate::test_util::{open, replicator};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_controller_stops_even_if_its_command_queue_is_always_full() {

@@ -1,10 +1,11 @@
 //! Comparing wall clocks with a peer.
 
+use ratelimit_core::protocol::admin::ClockHealth;
+use ratelimit_engine::ClockReport;
+use ratelimit_engine::clock::wall_and_boot_now;
+
 use super::fixture::Fixture;
-use crate::cluster::peer::frame::PeerFrame;
-use crate::engine::ClockReport;
-use crate::engine::clock::wall_and_boot_now;
-use crate::protocol::admin::ClockHealth;
+use crate::peer::frame::PeerFrame;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_clock_is_not_trusted_while_the_only_peer_disagrees() {

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use ratelimit_core::types::NodeId;
+
 use super::versioned::VersionedPolicies;
-use crate::types::NodeId;
 
 /// Maximum removed policies to list by name. The rest are counted.
 const MAX_LOGGED_NAMES: usize = 5;
@@ -23,7 +24,7 @@ pub(crate) enum PolicyOrigin {
 
 /// The activation of a policy set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PolicyChange {
+pub struct PolicyChange {
     pub(crate) set: VersionedPolicies,
     pub(crate) origin: PolicyOrigin,
     /// The previously active set. `None` at startup, or if a joining node only had its own file.

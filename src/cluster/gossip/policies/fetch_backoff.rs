@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::transport::Backoff;
-use crate::types::MonoTime;
+use ratelimit_client::transport::Backoff;
+use ratelimit_core::types::MonoTime;
 
 const MAX_BACKOFF: Duration = Duration::from_secs(64);
 

@@ -14,7 +14,7 @@ const MAX_MISSED_SETS: usize = 64;
 ///
 /// Sets are identified by their hash, so comments and formatting do not count as changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FileHistory {
+pub struct FileHistory {
     /// The last usable contents of the file.
     file: Option<u64>,
     /// The sets received from peers since the file last matched the active set, oldest first.

@@ -12,7 +12,7 @@
 pub(crate) mod change;
 pub(crate) mod fetch_backoff;
 pub(crate) mod history;
-pub(crate) mod selector;
+pub mod selector;
 pub(crate) mod versioned;
 
 #[cfg(test)]

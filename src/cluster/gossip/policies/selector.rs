@@ -23,11 +23,12 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use ratelimit_core::types::NodeId;
+use ratelimit_engine::config::ConfigError;
+
 use super::change::{PolicyChange, PolicyOrigin};
 use super::history::FileHistory;
 use super::versioned::{MAX_POLICY_TEXT_BYTES, VersionedPolicies};
-use crate::config::ConfigError;
-use crate::types::NodeId;
 
 const NO_POLICIES_MESSAGE: &str = "the file has no policies, so all checks would fail; to remove \
     the active policies, keep one unused policy in the file";
@@ -41,7 +42,7 @@ pub(crate) enum ClusterSize {
 
 /// An action for the controller. Effects must be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PolicyEffect {
+pub enum PolicyEffect {
     /// Write the set to `meta` and sync before executing later effects.
     Store(VersionedPolicies),
     /// Write the history to `meta` and sync.
@@ -59,7 +60,7 @@ pub(crate) enum PolicyEffect {
 
 /// How the policy file relates to the active set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PolicyFileState {
+pub enum PolicyFileState {
     Same,
     /// The file has different policies, which are not active.
     Differs,
@@ -93,7 +94,7 @@ pub(crate) enum PolicyApplyError {
 
 /// Tracks the active policy set and the contents of the policy file.
 #[derive(Debug, Clone)]
-pub(crate) struct PolicySelector {
+pub struct PolicySelector {
     cluster_size: ClusterSize,
     active: VersionedPolicies,
     /// The contents of the file, or why it cannot be read.
@@ -227,7 +228,7 @@ impl PolicySelector {
     /// Handles a reload of the file, versioned as in [`PolicySelector::start`].
     ///
     /// A file that does not become active is logged on every reload, so that its editor notices.
-    pub(crate) fn on_file_loaded(&mut self, file: VersionedPolicies) -> Vec<PolicyEffect> {
+    pub fn on_file_loaded(&mut self, file: VersionedPolicies) -> Vec<PolicyEffect> {
         self.file = Ok(file);
         let mut effects = self.follow_file();
         self.logged_state = PolicyFileState::Same;
@@ -236,7 +237,7 @@ impl PolicySelector {
     }
 
     /// Handles a failed reload of the file. It is logged every time.
-    pub(crate) fn on_file_invalid(&mut self, reason: Arc<str>) -> Vec<PolicyEffect> {
+    pub fn on_file_invalid(&mut self, reason: Arc<str>) -> Vec<PolicyEffect> {
         self.file = Err(reason);
         self.logged_state = PolicyFileState::Same;
         self.log_file_state().into_iter().collect()

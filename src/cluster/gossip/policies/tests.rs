@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use ratelimit_core::types::NodeId;
 
 use super::history::FileHistory;
 use super::selector::*;
 use super::versioned::*;
-use crate::types::NodeId;
 
 const PEER: NodeId = NodeId(9);
 
@@ -420,7 +420,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct TestNode {
     selector: PolicySelector,
     stored: VersionedPolicies,
-    activated: Arc<crate::policy::PolicySet>,
+    activated: Arc<ratelimit_core::policy::PolicySet>,
     file: u64,
 }
 

@@ -18,12 +18,11 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::admin;
+use ratelimit_core::types::{ByteReader, MalformedBytes};
+use ratelimit_engine::config::{ConfigError, PolicyFile, render_policies};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::config::{ConfigError, PolicyFile, render_policies};
-use crate::policy::PolicySet;
-use crate::protocol::admin;
-use crate::types::{ByteReader, MalformedBytes};
 
 /// The set's key in `meta`.
 pub(crate) const META_NAME: &str = "policy_set";
@@ -38,9 +37,9 @@ const HEADER_BYTES: usize = 25;
 
 /// A policy set with the version and hash that identify it in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct VersionedPolicies {
+pub struct VersionedPolicies {
     /// A hybrid logical clock (see [`super::selector`]). 0 marks a joining node's own file.
-    pub(crate) version: u64,
+    pub version: u64,
     /// Never 0.
     pub(crate) hash: u64,
     /// The source text of the `limits.toml`.

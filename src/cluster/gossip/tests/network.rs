@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::swim::{Liveness, Swim, SwimConfig, SwimEffect, SwimEvent};
-use crate::types::{BootCounter, MonoTime, NodeId};
+use ratelimit_core::types::{BootCounter, MonoTime, NodeId};
+
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::swim::{Liveness, Swim, SwimConfig, SwimEffect, SwimEvent};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 
@@ -175,7 +176,7 @@ impl Network {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, bytes: Vec<u8>) {
-        assert!(bytes.len() <= crate::cluster::gossip::swim::MAX_PACKET_BYTES);
+        assert!(bytes.len() <= crate::gossip::swim::MAX_PACKET_BYTES);
         let delay = SECOND / 1000 + self.random_below(SECOND / 50);
         if self.random_below(1000) >= self.loss {
             self.push(self.now_ns + delay, Scheduled::Datagram { from, to, bytes });

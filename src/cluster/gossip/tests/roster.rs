@@ -1,12 +1,12 @@
 //! Roster merging, encoding and admission.
 
 use proptest::prelude::*;
+use ratelimit_core::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 
-use crate::cluster::gossip::identity::Address;
-use crate::cluster::gossip::roster::{
+use crate::gossip::identity::Address;
+use crate::gossip::roster::{
     IdentityClaim, MAX_NODES, MemberStatus, Roster, RosterEntry, RosterError,
 };
-use crate::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 
 fn entry(node: u128, boot: u64, revision: u64, status: MemberStatus) -> RosterEntry {
     RosterEntry {

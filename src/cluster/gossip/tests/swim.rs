@@ -2,13 +2,13 @@
 
 use foca::{Header, Member, Message};
 use proptest::prelude::*;
+use ratelimit_core::types::{BootCounter, MonoTime, NodeId};
 
 use super::network::{Network, SECOND, identity};
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::swim::{
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::swim::{
     DroppedPackets, Liveness, MAX_MEMBERS, Swim, SwimConfig, SwimEffect, SwimEvent,
 };
-use crate::types::{BootCounter, MonoTime, NodeId};
 
 #[test]
 fn nodes_that_announce_to_one_seed_converge() {

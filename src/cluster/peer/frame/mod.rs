@@ -1,13 +1,13 @@
 //! The frames on a control connection.
 
+use ratelimit_core::protocol::bounded;
+use ratelimit_core::protocol::peer::Generation;
+use ratelimit_core::types::NodeId;
+use ratelimit_engine::ClockReport;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::consensus::ConsensusMessage;
-use crate::cluster::gossip::roster::RosterEntry;
-use crate::engine::ClockReport;
-use crate::protocol::bounded;
-use crate::protocol::peer::Generation;
-use crate::types::NodeId;
+use crate::consensus::ConsensusMessage;
+use crate::gossip::roster::RosterEntry;
 
 /// Maximum entries per [`PeerFrame::Generations`]. Each takes up to 39 bytes.
 pub(crate) const MAX_GENERATIONS: usize = 1024;

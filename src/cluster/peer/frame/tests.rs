@@ -4,18 +4,18 @@ use std::fmt::Write as _;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-
-use super::{PeerFrame, consensus_frames, roster_frames};
-use crate::cluster::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
-use crate::cluster::gossip::identity::Address;
-use crate::cluster::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
-use crate::engine::ClockReport;
-use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
-use crate::protocol::peer::Generation;
-use crate::types::{
+use ratelimit_core::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
+use ratelimit_core::protocol::peer::Generation;
+use ratelimit_core::types::{
     BootCounter, Epoch, MAX_REPLICAS, MAX_WEIGHT, NodeId, Position, Replicas, Slot, SlotConfig,
     SlotPosition, SlotRecord, SlotSet, SlotTime,
 };
+use ratelimit_engine::ClockReport;
+
+use super::{PeerFrame, consensus_frames, roster_frames};
+use crate::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
+use crate::gossip::identity::Address;
+use crate::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
 
 const EPOCH: Epoch = Epoch {
     counter: 300,

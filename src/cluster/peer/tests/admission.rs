@@ -3,19 +3,21 @@
 
 use std::net::SocketAddr;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::protocol::hello::VERSIONS;
+use ratelimit_core::protocol::peer::{
+    ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection,
+};
+use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT};
+
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
-use crate::cluster::gossip::identity::Address;
-use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
-use crate::cluster::peer::ClusterIdentity;
-use crate::cluster::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
-use crate::cluster::peer::frame::PeerFrame;
-use crate::cluster::peer::link::{ReadFrameError, read_frame, write_frame};
-use crate::cluster::peer::rejections::RejectionKind;
-use crate::protocol::hello::VERSIONS;
-use crate::protocol::peer::{ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection};
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::types::{BootCounter, NodeId, SLOT_COUNT};
+use crate::gossip::identity::Address;
+use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::peer::ClusterIdentity;
+use crate::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
+use crate::peer::frame::PeerFrame;
+use crate::peer::link::{ReadFrameError, read_frame, write_frame};
+use crate::peer::rejections::RejectionKind;
 
 fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
     PeerHello {
@@ -214,7 +216,7 @@ async fn untrusted_certificates_and_other_roles_are_rejected() {
             "{error:?}"
         );
     }
-    let anonymous = crate::transport::tls::Credentials::anonymous(&authority).unwrap();
+    let anonymous = ratelimit_client::transport::tls::Credentials::anonymous(&authority).unwrap();
     let dialer = Handshaker::new(&anonymous).unwrap();
     assert!(connect(&dialer, &one, hello(2, 1, &at)).await.is_err());
     assert_eq!(one.rejections(RejectionKind::Role).await, 3);

@@ -1,21 +1,22 @@
 //! Establishing and replacing control connections, discovery, and forwarded requests.
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::{client_endpoint, peer_config};
+use ratelimit_core::protocol::client::{
+    CheckRequest, Request, RequestBody, Response, ResponseBody,
+};
+use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
+use ratelimit_core::protocol::peer::{Generation, PeerHelloResponse, PeerRejection};
+use ratelimit_core::types::{BootCounter, NodeId, Role};
+
 use super::{CLUSTER, PeerEvent, TestNode, connected_pair, credentials, free_address, node_name};
-use crate::cluster::consensus::ConsensusMessage;
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::roster::Roster;
-use crate::cluster::gossip::swim::MAX_PACKET_BYTES;
-use crate::cluster::peer::frame::PeerFrame;
-use crate::cluster::peer::rejections::RejectionKind;
-use crate::cluster::peer::{LocalPeer, decode_requests_welcome};
-use crate::protocol::client::{CheckRequest, Request, RequestBody, Response, ResponseBody};
-use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::peer::Generation;
-use crate::protocol::peer::{PeerHelloResponse, PeerRejection};
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{client_endpoint, peer_config};
-use crate::types::{BootCounter, NodeId};
+use crate::consensus::ConsensusMessage;
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::roster::Roster;
+use crate::gossip::swim::MAX_PACKET_BYTES;
+use crate::peer::frame::PeerFrame;
+use crate::peer::rejections::RejectionKind;
+use crate::peer::{LocalPeer, decode_requests_welcome};
 
 #[tokio::test]
 async fn frames_and_datagrams_flow_in_both_directions() {

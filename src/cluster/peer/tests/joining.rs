@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::{BootCounter, NodeId, Role};
+
 use super::{CLUSTER, TestNode, credentials, free_address, node_name};
-use crate::cluster::gossip::identity::Address;
-use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
-use crate::cluster::peer::join::JoinError;
-use crate::cluster::peer::rejections::RejectionKind;
-use crate::cluster::peer::{JoiningNode, join};
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::{Role, error_chain};
-use crate::types::{BootCounter, NodeId};
+use crate::gossip::identity::Address;
+use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::peer::join::JoinError;
+use crate::peer::rejections::RejectionKind;
+use crate::peer::{JoiningNode, join};
 
 fn joiner(id: u128) -> JoiningNode {
     JoiningNode {

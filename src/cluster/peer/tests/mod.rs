@@ -3,26 +3,27 @@
 mod admission;
 mod connecting;
 mod joining;
+pub(crate) mod server;
 mod snapshots;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::tls::{ClientAuth, Credentials};
+use ratelimit_core::protocol::peer::Generation;
+use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT};
+use ratelimit_engine::clock;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::rejections::RejectionKind;
 use super::{ClusterIdentity, LocalPeer, PeerEvent, PeerNetwork};
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::roster::Roster;
-use crate::engine::clock;
-use crate::protocol::peer::Generation;
-use crate::server::{FakeBackend, Server, ServerLimits};
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{ServerEndpointConfig, bind};
-use crate::transport::tls::{ClientAuth, Credentials};
-use crate::types::{BootCounter, NodeId, SLOT_COUNT};
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::roster::Roster;
+use crate::peer::tests::server::serve_peers;
 
 pub(crate) const CLUSTER: ClusterIdentity = ClusterIdentity {
     cluster: 77,
@@ -39,7 +40,7 @@ pub(crate) struct TestNode {
     pub(crate) address: Address,
     pub(crate) events: mpsc::Receiver<PeerEvent>,
     commands: mpsc::Sender<Command>,
-    server: Arc<Server>,
+    endpoint: quinn::Endpoint,
     running: Vec<JoinHandle<()>>,
 }
 
@@ -91,19 +92,13 @@ impl TestNode {
             max_in_flight: 100,
         };
         let net = PeerNetwork::new(local, roster, &credentials).unwrap();
-        let server = Server::new(
-            Arc::new(FakeBackend::default()),
-            ServerLimits::default(),
-            clock::mono_now,
-        );
-        server.set_peer_acceptor(net.listener());
         let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
         let socket = bind(address.as_str().parse().unwrap(), 1)
             .unwrap()
             .remove(0);
         let endpoint = setup.endpoint(socket).unwrap();
-        let serving = Arc::clone(&server).serve_quic(endpoint);
-        let mut running = vec![tokio::spawn(async move { drop(serving.await) })];
+        let serving = serve_peers(endpoint.clone(), net.listener());
+        let mut running = vec![tokio::spawn(serving)];
         let (events_tx, events) = mpsc::channel(1);
         let (commands, commands_rx) = mpsc::channel(1);
         running.push(tokio::spawn(drive(net, events_tx, commands_rx)));
@@ -113,7 +108,7 @@ impl TestNode {
             address: address.clone(),
             events,
             commands,
-            server,
+            endpoint,
             running,
         }
     }
@@ -178,7 +173,7 @@ impl TestNode {
 
     /// Stops the node and waits until its address is free.
     async fn stop(mut self) {
-        self.server.shutdown(Duration::ZERO);
+        self.endpoint.close(CloseCode::ShuttingDown.number(), b"");
         drop(self.commands);
         drop(self.events);
         for task in self.running.drain(..) {

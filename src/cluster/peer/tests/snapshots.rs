@@ -1,11 +1,12 @@
 //! Snapshot streams: ordering, and detection of aborted transfers.
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest, WireRow};
+use ratelimit_core::types::{NodeId, Slot};
+
 use super::{PeerEvent, TestNode, connected_pair};
-use crate::cluster::peer::snapshot::SnapshotClient;
-use crate::cluster::peer::{ChunkWriter, SnapshotStreamError};
-use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest, WireRow};
-use crate::transport::certs::CertificateAuthority;
-use crate::types::{NodeId, Slot};
+use crate::peer::snapshot::SnapshotClient;
+use crate::peer::{ChunkWriter, SnapshotStreamError};
 
 async fn next_request(node: &mut TestNode) -> (SnapshotRequest, ChunkWriter) {
     match node.event().await {

@@ -17,23 +17,23 @@ use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use parking_lot::{Mutex, MutexGuard};
+use ratelimit_core::types::{
+    AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet,
+};
+use ratelimit_engine::storage::waiter::SequenceWaiter;
+use ratelimit_engine::table::codec::CodecError;
+use ratelimit_engine::{CommitBarrier, CommitQuorum, CommitStatus, SyncWaiters};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use self::shipper::LogShipper;
 use super::outbox::Outboxes;
 use super::tracker::{AckRejectionCounts, PeerIndex, QuorumTracker, ReplicaLag, ReplicaReport};
-use crate::engine::{CommitBarrier, CommitQuorum, CommitStatus, SyncWaiters};
-use crate::storage::waiter::SequenceWaiter;
-use crate::table::codec::CodecError;
-use crate::types::{
-    AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet,
-};
 
 /// Ships the engine's commits to replicas, and releases responses once a quorum has them.
 ///
 /// Methods that share a name with one of [`QuorumTracker`] call that method under the lock.
-pub(crate) struct Replicator {
+pub struct Replicator {
     state: Mutex<ReplicatorState>,
     outboxes: Outboxes,
     /// The sequence number of the last commit, maintained even while inactive.

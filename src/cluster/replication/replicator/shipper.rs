@@ -2,12 +2,13 @@
 //! byte for byte. Never blocks. A stream that cannot keep up is closed, and its peer catches up
 //! later.
 
-use crate::cluster::replication::outbox::Outboxes;
-use crate::cluster::replication::tracker::{CommitFanout, QuorumTracker, SyncRequest};
-use crate::protocol::replication::{MAX_GROUPS_BYTES, OwnerFrame};
-use crate::table::codec::CodecError;
-use crate::table::commit_record::{SlotGroup, collect_groups, parse_unchecked};
-use crate::types::{NodeId, Position, Slot};
+use ratelimit_core::protocol::replication::{MAX_GROUPS_BYTES, OwnerFrame};
+use ratelimit_core::types::{NodeId, Position, Slot};
+use ratelimit_engine::table::codec::CodecError;
+use ratelimit_engine::table::commit_record::{SlotGroup, collect_groups, parse_unchecked};
+
+use crate::replication::outbox::Outboxes;
+use crate::replication::tracker::{CommitFanout, QuorumTracker, SyncRequest};
 
 /// The payload buffer shrinks to this capacity after each commit.
 const MAX_RETAINED_BYTES: usize = 1 << 16;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotSet};
 use tokio::sync::Notify;
 
-use crate::cluster::consensus::ConsensusEvent;
-use crate::types::{Epoch, NodeId, Slot, SlotSet};
+use crate::consensus::ConsensusEvent;
 
 /// A coalescing queue of events for consensus.
 ///

@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quinn::Connection;
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::runtime::simulation::CommitEvent;
+use ratelimit_core::runtime::{Mutation, simulation};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet};
+use ratelimit_engine::Engine;
+use ratelimit_engine::slots::ApplyRejection;
+use ratelimit_engine::storage::fail_stop::StorageFailed;
+use ratelimit_engine::table::Table;
+use ratelimit_engine::table::commit_record::{SlotGroup, collect_groups, split_groups};
 use tokio::sync::Notify;
 
-use crate::cluster::replication::follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction};
-use crate::engine::Engine;
-use crate::engine::slots::ApplyRejection;
-use crate::runtime::Mutation;
-use crate::runtime::simulation::{self, CommitEvent};
-use crate::storage::fail_stop::StorageFailed;
-use crate::table::Table;
-use crate::table::commit_record::{SlotGroup, collect_groups, split_groups};
-use crate::transport::CloseCode;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
+use crate::replication::follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction};
 
 /// Resolves when applied groups have been appended to the WAL. Dropping it does not cancel the
 /// append.

@@ -26,6 +26,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet};
+use ratelimit_engine::Engine;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -34,11 +36,9 @@ use self::inbound::InboundStreams;
 use self::receiver::StreamAcceptor;
 use self::sender::Senders;
 use super::replicator::Replicator;
-use crate::cluster::consensus::ConsensusEvent;
-use crate::cluster::gossip::identity::MemberId;
-use crate::cluster::peer::{LinkHandler, PeerDialer, RejectionCounters};
-use crate::engine::Engine;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
+use crate::consensus::ConsensusEvent;
+use crate::gossip::identity::MemberId;
+use crate::peer::{LinkHandler, PeerDialer, RejectionCounters};
 
 /// A worker runtime on which sender tasks can run.
 #[derive(Debug)]

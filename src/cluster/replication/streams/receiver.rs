@@ -11,21 +11,23 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quinn::{RecvStream, SendStream};
+use ratelimit_client::transport::{CloseCode, with_ping_replies};
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode_within};
+use ratelimit_core::protocol::replication::{
+    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
+};
+use ratelimit_core::runtime::{simulation, spawn_blocking};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime};
+use ratelimit_engine::storage::fail_stop::StorageFailed;
+use ratelimit_engine::{CommitQuorum, Engine};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::events::StreamEvents;
 use super::inbound::{InboundStream, InboundStreams, PendingAppend, ReceiverExit};
-use crate::cluster::peer::{Link, LinkHandler, RejectionCounters};
-use crate::cluster::replication::Replicator;
-use crate::engine::{CommitQuorum, Engine};
-use crate::policy::Durability;
-use crate::protocol::frame::{FrameBuffer, decode, encode_within};
-use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
-use crate::runtime::{simulation, spawn_blocking};
-use crate::storage::fail_stop::StorageFailed;
-use crate::transport::{CloseCode, with_ping_replies};
-use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime};
+use crate::peer::{Link, LinkHandler, RejectionCounters};
+use crate::replication::Replicator;
 
 /// Limit on one read from the stream.
 const MAX_READ_BYTES: usize = 256 << 10;

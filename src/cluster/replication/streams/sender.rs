@@ -10,21 +10,23 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
+use ratelimit_client::transport::{CloseCode, PING_INTERVAL, Pinger};
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::frame::{FrameBuffer, decode};
+use ratelimit_core::protocol::replication::{
+    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
+};
+use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_engine::{CommitQuorum, Engine, clock};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::events::StreamEvents;
-use crate::cluster::gossip::identity::MemberId;
-use crate::cluster::peer::{Link, PeerDialer, RejectionCounters, keep_connected};
-use crate::cluster::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
-use crate::cluster::replication::replicator::Replicator;
-use crate::cluster::replication::tracker::ReplicaReport;
-use crate::engine::{CommitQuorum, Engine, clock};
-use crate::policy::Durability;
-use crate::protocol::frame::{FrameBuffer, decode};
-use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
-use crate::transport::{CloseCode, PING_INTERVAL, Pinger};
-use crate::types::{NodeId, Slot};
+use crate::gossip::identity::MemberId;
+use crate::peer::{Link, PeerDialer, RejectionCounters, keep_connected};
+use crate::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
+use crate::replication::replicator::Replicator;
+use crate::replication::tracker::ReplicaReport;
 
 /// How often the replicator's timer runs.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,9 +1,10 @@
 //! Which groups a follower applies, buffers and rejects, and what it reports.
 
+use ratelimit_core::types::{Epoch, NodeId, Position, SlotSet, SlotTime};
+
 use super::world::{ME, epoch, set, slot};
-use crate::cluster::replication::follower::BacklogGap;
-use crate::cluster::replication::{ApplyOutcome, Follower, GroupAction};
-use crate::types::{Epoch, NodeId, Position, SlotSet, SlotTime};
+use crate::replication::follower::BacklogGap;
+use crate::replication::{ApplyOutcome, Follower, GroupAction};
 
 fn at(counter: u64, index: u64) -> Position {
     Position {

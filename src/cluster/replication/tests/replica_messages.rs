@@ -2,10 +2,11 @@
 
 use std::slice;
 
+use ratelimit_core::types::{Epoch, NodeId, Position, Replicas, SlotConfig, SlotSet};
+
 use super::world::{ME, World, epoch, set, slot};
-use crate::cluster::replication::tracker::SyncRequest;
-use crate::cluster::replication::{AckRejection, AckRejectionCounts, CommitFanout, ReplicaReport};
-use crate::types::{Epoch, NodeId, Position, Replicas, SlotConfig, SlotSet};
+use crate::replication::tracker::SyncRequest;
+use crate::replication::{AckRejection, AckRejectionCounts, CommitFanout, ReplicaReport};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

@@ -2,10 +2,10 @@
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use ratelimit_core::types::{DurabilityLevel, NodeId};
+use ratelimit_engine::CommitStatus;
 
 use super::world::{ME, PEERS, World, slot};
-use crate::engine::CommitStatus;
-use crate::types::{DurabilityLevel, NodeId};
 
 #[derive(Debug, Clone)]
 enum Op {

@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::cluster::replication::{
-    ApplyOutcome, CommitFanout, Follower, GroupAction, QuorumTracker, Watermarks,
-};
-use crate::engine::CommitStatus;
-use crate::types::{
+use ratelimit_core::types::{
     DurabilityLevel, Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet,
     SlotTime,
+};
+use ratelimit_engine::CommitStatus;
+
+use crate::replication::{
+    ApplyOutcome, CommitFanout, Follower, GroupAction, QuorumTracker, Watermarks,
 };
 
 pub(super) const ME: NodeId = NodeId(0);

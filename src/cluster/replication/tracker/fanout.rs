@@ -1,7 +1,8 @@
 //! The split of one commit by destination.
 
+use ratelimit_core::types::NodeId;
+
 use super::progress::PeerIndex;
-use crate::types::NodeId;
 
 /// The groups of a commit that go to one peer.
 #[derive(Debug)]

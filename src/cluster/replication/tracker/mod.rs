@@ -17,6 +17,12 @@ mod report;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{
+    DurabilityLevel, Epoch, MAX_REPLICAS, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
+    SlotSet,
+};
+use ratelimit_engine::CommitStatus;
 use smallvec::SmallVec;
 
 pub(crate) use self::fanout::CommitFanout;
@@ -25,12 +31,6 @@ pub(crate) use self::progress::{PeerIndex, ReplicaLag, SyncRequest};
 use self::report::PendingReports;
 pub(crate) use self::report::{AckRejection, AckRejectionCounts, ReplicaReport};
 use super::watermarks::Watermarks;
-use crate::engine::CommitStatus;
-use crate::runtime::Mutation;
-use crate::types::{
-    DurabilityLevel, Epoch, MAX_REPLICAS, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
-    SlotSet,
-};
 
 /// How long a slot may lack a quorum before its outstanding commits are declared in doubt. A
 /// replica that only has to adopt a new epoch, or to reconnect, is back sooner.

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut};
 
+use ratelimit_core::types::{NodeId, Position, Slot};
+
 use super::report::AckRejection;
-use crate::cluster::replication::watermarks::Watermarks;
-use crate::types::{NodeId, Position, Slot};
+use crate::replication::watermarks::Watermarks;
 
 /// Index of a peer in [`PeerTable`].
 pub(crate) type PeerIndex = usize;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{Epoch, NodeId, Slot, SlotSet};
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotSet};
 
 /// A change in a peer's replication state.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use crate::cluster::consensus::{ConsensusEvent, FetchedSlot};
-use crate::cluster::replication::streams::tests::{
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRequest};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
+use ratelimit_engine::slots::{Installation, SlotSource};
+use ratelimit_engine::test_util::ReplicaPair;
+
+use crate::consensus::{ConsensusEvent, FetchedSlot};
+use crate::replication::streams::tests::{
     TestNode, assert_same, epoch_of, keys, rows_of, start_pair,
 };
-use crate::cluster::transfer::receiver::receive_slots;
-use crate::cluster::transfer::sender::{SnapshotPlan, SnapshotSender};
-use crate::engine::slots::{Installation, SlotSource};
-use crate::engine::test_util::ReplicaPair;
-use crate::policy::Durability;
-use crate::protocol::snapshot::{SlotRequest, SnapshotRequest};
-use crate::transport::certs::CertificateAuthority;
-use crate::types::{Epoch, NodeId, Position, Slot};
+use crate::transfer::receiver::receive_slots;
+use crate::transfer::sender::{SnapshotPlan, SnapshotSender};
 
 fn request_all(epoch: Epoch, held: impl Fn(Slot) -> Option<Position>) -> Vec<SlotRequest> {
     let request = |slot| SlotRequest {

@@ -2,15 +2,16 @@
 
 use std::sync::atomic::AtomicU64;
 
-use crate::algorithm::Quarantine;
-use crate::cluster::peer::PeerEvent;
-use crate::cluster::peer::tests::connected_pair;
-use crate::cluster::transfer::receiver::receive_slots;
-use crate::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRequest, WireRow};
-use crate::table::codec::quarantine_row;
-use crate::table::staging::SlotDigest;
-use crate::transport::certs::CertificateAuthority;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotTime, StateId};
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRequest, WireRow};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotTime, StateId};
+use ratelimit_engine::algorithm::Quarantine;
+use ratelimit_engine::table::codec::quarantine_row;
+use ratelimit_engine::table::staging::SlotDigest;
+
+use crate::peer::PeerEvent;
+use crate::peer::tests::connected_pair;
+use crate::transfer::receiver::receive_slots;
 
 const EPOCH: Epoch = Epoch {
     counter: 7,

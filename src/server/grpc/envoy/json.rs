@@ -21,9 +21,12 @@ use envoy_types::pb::envoy::service::ratelimit::v3::{
 };
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use envoy_types::pb::google::protobuf::value::Kind;
-use envoy_types::pb::google::protobuf::{self, UInt64Value};
+use envoy_types::pb::google::protobuf::{
+    UInt64Value, {self},
+};
 use http::StatusCode;
 use http::request::Parts;
+use ratelimit_core::protocol::object::Object;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -31,11 +34,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::EnvoyService;
-use crate::protocol::object::Object;
-use crate::server::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
-use crate::server::grpc::gateway::{NumberOrString, RawString, body_error, gateway_error};
+use crate::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
+use crate::grpc::gateway::{NumberOrString, RawString, body_error, gateway_error};
 
-pub(in crate::server::grpc) fn json_routes(
+pub(in crate::grpc) fn json_routes(
     service: Arc<EnvoyService>,
     ready: watch::Receiver<Option<bool>>,
 ) -> Router {

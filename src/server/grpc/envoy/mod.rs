@@ -30,6 +30,14 @@ use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimit
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use ratelimit_core::policy::RawLimit;
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, Namespace, PolicyRef, WireDecision};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::types::{HeaderStyle, MonoTime};
+use ratelimit_engine::{CheckMode, CheckResult};
 use tonic::{Request, Response, Status};
 
 pub(super) use self::json::json_routes;
@@ -40,16 +48,8 @@ use self::response::{
 };
 use super::call::{GrpcCheck, call_timeout, decision_deadline, to_status};
 use super::failures::Failures;
-use crate::engine::{CheckMode, CheckResult};
-use crate::policy::RawLimit;
-use crate::policy::address::Ipv6Prefix;
-use crate::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
-use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, PolicyRef, WireDecision};
-use crate::protocol::error::WireError;
-use crate::server::auth::Caller;
-use crate::server::dispatch::Dispatcher;
-use crate::telemetry::LogThrottle;
-use crate::types::{HeaderStyle, MonoTime};
+use crate::auth::Caller;
+use crate::dispatch::Dispatcher;
 
 /// Longest prefix of a domain name that is logged.
 const MAX_LOGGED_DOMAIN_CHARS: usize = 64;

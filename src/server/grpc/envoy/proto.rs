@@ -21,12 +21,12 @@ use tonic::server::ClientStreamingService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::EnvoyService;
-use crate::server::grpc::call::{codec, read_message};
-use crate::server::long_key::escape_invalid_utf8;
+use crate::grpc::call::{codec, read_message};
+use crate::long_key::escape_invalid_utf8;
 
 const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
-pub(in crate::server::grpc) fn grpc_routes(service: Arc<EnvoyService>) -> Router {
+pub(in crate::grpc) fn grpc_routes(service: Arc<EnvoyService>) -> Router {
     Router::new().route(PATH, post(should_rate_limit).with_state(service))
 }
 

@@ -8,12 +8,12 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
 };
 use envoy_types::pb::google::protobuf::value::Kind;
 use envoy_types::pb::google::protobuf::{Duration as ProtoDuration, Struct, Value};
+use ratelimit_core::protocol::client::{WireDecision, WireSource};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
+use ratelimit_engine::CheckResult;
 
-use crate::engine::CheckResult;
-use crate::protocol::client::{WireDecision, WireSource};
-use crate::protocol::error::WireError;
-use crate::server::grpc::call::GrpcCheck;
-use crate::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
+use crate::grpc::call::GrpcCheck;
 
 pub(super) const DAY_MS: u64 = 24 * 3_600_000;
 

@@ -5,11 +5,11 @@
 //! strings and include every field.
 
 use prost::Message;
+use ratelimit_core::protocol::object::objects;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::protocol::object::objects;
-use crate::server::grpc::gateway::{NumberOrString, RawString};
+use crate::grpc::gateway::{NumberOrString, RawString};
 
 pub(super) const DURATION_IS_GREGORIAN: i32 = 4;
 pub(super) const RESET_REMAINING: i32 = 8;

@@ -28,6 +28,13 @@ use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use http::StatusCode;
+use ratelimit_core::policy::{CalendarPeriod, MAX_POLICY_NAME_BYTES, RawLimit, is_policy_name};
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, NodeState, RingStatus};
+use ratelimit_core::protocol::client::{Namespace, PolicyRef};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::object::Object;
+use ratelimit_core::types::MonoTime;
+use ratelimit_engine::{CheckMode, CheckResult};
 use tokio::sync::{Mutex, watch};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Context, Poll, Service};
@@ -45,16 +52,9 @@ use super::call::{
 };
 use super::failures::Failures;
 use super::gateway::{body_error, gateway_error};
-use crate::engine::{CheckMode, CheckResult};
-use crate::policy::{CalendarPeriod, MAX_POLICY_NAME_BYTES, RawLimit, is_policy_name};
-use crate::protocol::admin::{AdminRequest, AdminResponse, NodeState, RingStatus};
-use crate::protocol::client::{Namespace, PolicyRef};
-use crate::protocol::error::WireError;
-use crate::protocol::object::Object;
-use crate::server::auth::Caller;
-use crate::server::dispatch::Dispatcher;
-use crate::server::long_key::{escape_invalid_utf8, prefixed_sha256};
-use crate::types::MonoTime;
+use crate::auth::Caller;
+use crate::dispatch::Dispatcher;
+use crate::long_key::{escape_invalid_utf8, prefixed_sha256};
 
 pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";
 

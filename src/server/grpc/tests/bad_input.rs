@@ -13,11 +13,11 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::TestNode;
-use crate::server::dispatch::poll_once;
-use crate::server::grpc::call::MAX_MESSAGE_BYTES;
-use crate::server::grpc::envoy::tests::call_domain;
-use crate::server::grpc::{MAX_TOTAL_MESSAGE_BYTES, MessageLimiter};
-use crate::server::tcp::RemoteAddress;
+use crate::dispatch::poll_once;
+use crate::grpc::call::MAX_MESSAGE_BYTES;
+use crate::grpc::envoy::tests::call_domain;
+use crate::grpc::{MAX_TOTAL_MESSAGE_BYTES, MessageLimiter};
+use crate::tcp::RemoteAddress;
 
 const LIMITS: &str = r#"
     [policy.all]

@@ -11,15 +11,15 @@ use axum::Router;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use ratelimit_engine::config::PolicyFile;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{EnvoyCounters, GrpcSetup, routes};
-use crate::config::PolicyFile;
-use crate::server::auth::Authenticator;
-use crate::server::dispatch::{Dispatcher, Frontend};
+use crate::auth::Authenticator;
+use crate::dispatch::{Dispatcher, Frontend};
 use crate::testing::Server;
 
 /// The fixed wall clock.

@@ -6,31 +6,30 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::{Method, StatusCode};
+use ratelimit_core::api::MAX_ATOMIC_CHECKS;
+use ratelimit_core::policy::{Limits, RawLimit};
+use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
+use ratelimit_engine::CheckMode;
 
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
-use crate::api::MAX_ATOMIC_CHECKS;
-use crate::engine::CheckMode;
-use crate::policy::Limits;
-use crate::policy::RawLimit;
-use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
-use crate::protocol::http::{
+use crate::auth::Caller;
+use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, KeyField, SingleCheckBody,
 };
-use crate::server::auth::Caller;
-use crate::server::http::key_source::HeaderLookup;
-use crate::server::http::problem::{ApiError, BufferedResponse, Problem};
-use crate::server::http::request::{
+use crate::http::key_source::HeaderLookup;
+use crate::http::problem::{ApiError, BufferedResponse, Problem};
+use crate::http::request::{
     BufferedBody, Param, QueryParams, bad_request, decode_path, parse_inline_limits, parse_json,
     require_json,
 };
-use crate::server::http::response::{DecisionView, GroupView, json};
+use crate::http::response::{DecisionView, GroupView, json};
 
 const DEFAULT_COST: u64 = 1;
 
 /// An authorized request to `/v1/check/{policy}`. It owns its data, so that the fast path can reuse
 /// its buffer while the check is pending.
 #[derive(Debug)]
-pub(in crate::server::http) struct SingleCheck {
+pub(in crate::http) struct SingleCheck {
     policy: String,
     key: String,
     cost: u64,
@@ -40,13 +39,13 @@ pub(in crate::server::http) struct SingleCheck {
 
 impl SingleCheck {
     /// The path up to the policy.
-    pub(in crate::server::http) const PATH: &str = "/v1/check/";
+    pub(in crate::http) const PATH: &str = "/v1/check/";
 
-    pub(in crate::server::http) const PARAMS: &[Param] =
+    pub(in crate::http) const PARAMS: &[Param] =
         &[Param::Key, Param::Cost, Param::Limit, Param::TimeoutMs];
 
     /// `policy` is percent-encoded. If `params` has no key, it comes from `headers` or `remote`.
-    pub(in crate::server::http) fn new(
+    pub(in crate::http) fn new(
         api: &RestApi,
         caller: &Caller,
         policy: &str,
@@ -70,7 +69,7 @@ impl SingleCheck {
         })
     }
 
-    pub(in crate::server::http) async fn decide(self, api: &RestApi) -> BufferedResponse {
+    pub(in crate::http) async fn decide(self, api: &RestApi) -> BufferedResponse {
         let target = PolicyKey {
             policy: policy_ref(&self.policy, self.inline),
             key: &self.key,
@@ -94,11 +93,7 @@ impl SingleCheck {
 }
 
 /// `GET`, `HEAD` and `POST /v1/check/{policy}`.
-pub(in crate::server::http) async fn check(
-    request: ApiRequest,
-    method: Method,
-    body: Body,
-) -> ApiResult {
+pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
     let api = &request.api;
     // Do not wait for the body of a `GET`: a proxy may forward `Content-Length` without the body.
     let body = if method == Method::POST {
@@ -131,7 +126,7 @@ fn query_or_body<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Opt
 }
 
 /// `POST /v1/check`.
-pub(in crate::server::http) async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
+pub(in crate::http) async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
     let (api, timeout) = (&request.api, request.timeout()?);
     let body = request.read_json(body).await?;
     let ChecksBody { mut checks } = parse_json(body.bytes())?;
@@ -142,7 +137,7 @@ pub(in crate::server::http) async fn check_all(request: ApiRequest, body: Body) 
 }
 
 /// `POST /v1/batch`.
-pub(in crate::server::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult {
+pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult {
     let (api, timeout) = (&request.api, request.timeout()?);
     require_json(&request.headers)?;
     let body = request.read(body, api.limits.max_bulk_body_bytes).await?;

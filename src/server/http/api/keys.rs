@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::StatusCode;
+use ratelimit_core::policy::{MAX_LIMITS, RawLimit};
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 
 use super::{ApiRequest, ApiResult, policy_ref};
-use crate::policy::{MAX_LIMITS, RawLimit};
-use crate::protocol::client::{PolicyKey, RequestBody};
-use crate::protocol::http::{SetUsageBody, UsageBody};
-use crate::server::auth::{AccessError, Caller};
-use crate::server::http::problem::{ApiError, Problem};
-use crate::server::http::request::{Param, decode_path, parse_json};
-use crate::server::http::response::json;
+use crate::auth::{AccessError, Caller};
+use crate::http::bodies::{SetUsageBody, UsageBody};
+use crate::http::problem::{ApiError, Problem};
+use crate::http::request::{Param, decode_path, parse_json};
+use crate::http::response::json;
 
 const PATH: &str = "/v1/keys/";
 const PARAMS: &[Param] = &[Param::Limit, Param::TimeoutMs];
@@ -68,7 +68,7 @@ impl<'a> KeyRequest<'a> {
 }
 
 /// `GET /v1/keys/{policy}/{key}`.
-pub(in crate::server::http) async fn usage(request: ApiRequest) -> ApiResult {
+pub(in crate::http) async fn usage(request: ApiRequest) -> ApiResult {
     let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_check)?;
     let dispatcher = &request.api.dispatcher;
     let limits = dispatcher.usage(key.target(), key.timeout).await?;
@@ -76,7 +76,7 @@ pub(in crate::server::http) async fn usage(request: ApiRequest) -> ApiResult {
 }
 
 /// `PUT /v1/keys/{policy}/{key}`.
-pub(in crate::server::http) async fn set_usage(
+pub(in crate::http) async fn set_usage(
     request: ApiRequest,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
@@ -95,7 +95,7 @@ pub(in crate::server::http) async fn set_usage(
 }
 
 /// `DELETE /v1/keys/{policy}/{key}`.
-pub(in crate::server::http) async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
+pub(in crate::http) async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_administer)?;
     let reset = RequestBody::Reset {
         target: key.target(),

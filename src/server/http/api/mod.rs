@@ -17,16 +17,16 @@ use axum::response::Response;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, Uri};
+use ratelimit_core::policy::RawLimit;
+use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 
 use super::key_source::{HeaderLookup, KeySource};
 use super::problem::ApiError;
 use super::request::{BodyReader, BufferedBody, HttpLimits, Param, QueryParams, require_json};
 use super::response::ResponseRenderer;
-use crate::policy::RawLimit;
-use crate::protocol::client::{Namespace, PolicyRef, RequestBody};
-use crate::server::auth::{Authenticator, Caller};
-use crate::server::dispatch::Dispatcher;
-use crate::server::tcp::RemoteAddress;
+use crate::auth::{Authenticator, Caller};
+use crate::dispatch::Dispatcher;
+use crate::tcp::RemoteAddress;
 
 type ApiResult = Result<Response, ApiError>;
 

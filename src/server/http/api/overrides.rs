@@ -4,26 +4,23 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::StatusCode;
+use ratelimit_core::api::{OverrideCursor, OverridePage};
+use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES};
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult};
-use crate::api::{OverrideCursor, OverridePage};
-use crate::policy::{KeyOverride, MAX_POLICY_NAME_BYTES};
-use crate::protocol::client::{RequestBody, ResponseBody};
-use crate::protocol::http::{OverrideBody, OverridesBody, SetOverrideBody};
-use crate::server::auth::Caller;
-use crate::server::http::problem::{ApiError, Problem};
-use crate::server::http::request::{Param, bad_request, parse_json, parse_limits};
-use crate::server::http::response::json;
+use crate::auth::Caller;
+use crate::http::bodies::{OverrideBody, OverridesBody, SetOverrideBody};
+use crate::http::problem::{ApiError, Problem};
+use crate::http::request::{Param, bad_request, parse_json, parse_limits};
+use crate::http::response::json;
 
 /// A listing stops reading the owners' pages once it has this many overrides.
 const TARGET_PAGE_SIZE: usize = 1000;
 
 /// `PUT /v1/overrides/{policy}/{key}`.
-pub(in crate::server::http) async fn put(
-    request: ApiRequest,
-    body: Body,
-) -> Result<StatusCode, ApiError> {
+pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let key = parse_key(&request)?;
     let value = to_override(parse_json(request.read_json(body).await?.bytes())?)?;
     let command = RequestBody::SetOverride {
@@ -34,7 +31,7 @@ pub(in crate::server::http) async fn put(
 }
 
 /// `DELETE /v1/overrides/{policy}/{key}`.
-pub(in crate::server::http) async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
+pub(in crate::http) async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let key = parse_key(&request)?;
     let command = RequestBody::SetOverride {
         target: key.target(),
@@ -44,7 +41,7 @@ pub(in crate::server::http) async fn delete(request: ApiRequest) -> Result<Statu
 }
 
 /// `GET /v1/overrides/{policy}/{key}`.
-pub(in crate::server::http) async fn get(request: ApiRequest) -> ApiResult {
+pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
     let key = parse_key(&request)?;
     let command = RequestBody::GetOverride {
         target: key.target(),
@@ -60,7 +57,7 @@ pub(in crate::server::http) async fn get(request: ApiRequest) -> ApiResult {
 ///
 /// An owner's page covers only a few slots and is often empty, so this joins as many as it can in
 /// half of the timeout. The other half is left for the last of them to finish.
-pub(in crate::server::http) async fn list(request: ApiRequest) -> ApiResult {
+pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
     let query = request.query(&[Param::Cursor, Param::Policy, Param::TimeoutMs])?;
     let policy = query.policy.as_deref();
     match policy {

@@ -4,24 +4,24 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use http::HeaderMap;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
+use ratelimit_core::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::config::{ConfigError, PolicyFile, Severity};
 use tokio::task::spawn_blocking;
 
 use super::{ApiRequest, ApiResult};
-use crate::config::{ConfigError, PolicyFile, Severity};
-use crate::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
-use crate::protocol::error::WireError;
-use crate::protocol::http::{PolicyErrorBody, PolicyErrorsBody};
-use crate::server::http::problem::{ApiError, Problem};
+use crate::http::bodies::{PolicyErrorBody, PolicyErrorsBody};
+use crate::http::problem::{ApiError, Problem};
 
 /// `GET /v1/policies`.
-pub(in crate::server::http) async fn get(request: ApiRequest) -> ApiResult {
+pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
     let active = execute(&request, &AdminRequest::ActivePolicies).await?;
     Ok(policy_file(active))
 }
 
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
-pub(in crate::server::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
+pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
     request.caller.may_administer_all()?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;

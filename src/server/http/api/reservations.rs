@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::StatusCode;
+use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
+use ratelimit_core::protocol::error::WireError;
 
 use super::checks::validate_group;
 use super::{ApiRequest, ApiResult};
-use crate::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
-use crate::protocol::error::WireError;
-use crate::protocol::http::{ReserveBody, SettleBody};
-use crate::server::http::problem::ApiError;
-use crate::server::http::request::{bad_request, parse_json};
-use crate::server::http::response::GroupView;
+use crate::http::bodies::{ReserveBody, SettleBody};
+use crate::http::problem::ApiError;
+use crate::http::request::{bad_request, parse_json};
+use crate::http::response::GroupView;
 
 /// The owner would silently shorten a longer time to live.
 const MAX_TTL_MS: u64 = 24 * 3_600_000;
@@ -20,7 +20,7 @@ const MAX_TTL_MS: u64 = 24 * 3_600_000;
 const MAX_ID_BYTES: usize = 256;
 
 /// `POST /v1/reservations`.
-pub(in crate::server::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
+pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     let (api, timeout) = (&request.api, request.timeout()?);
     let body = request.read_json(body).await?;
     let ReserveBody {
@@ -51,7 +51,7 @@ pub(in crate::server::http) async fn reserve(request: ApiRequest, body: Body) ->
 }
 
 /// `POST /v1/reservations/{token}/settle`.
-pub(in crate::server::http) async fn settle(
+pub(in crate::http) async fn settle(
     request: ApiRequest,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
@@ -70,14 +70,14 @@ pub(in crate::server::http) async fn settle(
 }
 
 /// `POST /v1/reservations/{token}/renew`.
-pub(in crate::server::http) async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
+pub(in crate::http) async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
     dispatcher.renew(&open_token(&request)?, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `DELETE /v1/reservations/{token}`.
-pub(in crate::server::http) async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
+pub(in crate::http) async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
     dispatcher.cancel(&open_token(&request)?, timeout).await?;
     Ok(StatusCode::NO_CONTENT)

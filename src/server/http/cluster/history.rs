@@ -5,10 +5,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use ratelimit_cluster::overview::NodeId;
+use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, NodeActivity, PolicyActivity};
 use serde::Serialize;
-
-use crate::client::overview::NodeId;
-use crate::protocol::admin::{ActivitySample, CheckCounts, NodeActivity, PolicyActivity};
 
 /// The distance between points, which is about the length of a sample.
 pub(super) const INTERVAL_MS: i64 = 5000;

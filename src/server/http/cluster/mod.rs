@@ -16,6 +16,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, StatusCode};
+use ratelimit_client::{Admin, Credentials};
+use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, HotKeys, NodeActivity};
+use ratelimit_core::types::MonoTime;
+use ratelimit_engine::clock::mono_now;
 use tokio::join;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -26,13 +31,8 @@ use super::health::StatusProbe;
 use super::key_source::HeaderLookup as _;
 use super::problem::{ApiError, Problem};
 use super::response::json;
-use crate::client::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
-use crate::client::{Admin, Credentials};
-use crate::engine::clock::mono_now;
-use crate::protocol::admin::{AdminRequest, AdminResponse, HotKeys, NodeActivity};
-use crate::server::auth::Authenticator;
-use crate::server::dispatch::Dispatcher;
-use crate::types::MonoTime;
+use crate::auth::Authenticator;
+use crate::dispatch::Dispatcher;
 
 /// How long the result of a poll answers all requests.
 const CACHE_TTL: Duration = Duration::from_secs(1);

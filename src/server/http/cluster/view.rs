@@ -1,10 +1,10 @@
 //! The response bodies, as `openapi.json` describes them.
 
+use ratelimit_cluster::overview::{ClusterSnapshot, Health, NodeId, NodeSummary};
+use ratelimit_core::protocol::admin::{HotKeys, PolicySummary};
 use serde::Serialize;
 
 use super::history::{History, INTERVAL_MS, Point, Rates};
-use crate::client::overview::{ClusterSnapshot, Health, NodeId, NodeSummary};
-use crate::protocol::admin::{HotKeys, PolicySummary};
 
 /// The number of policies shown, out of possibly tens of thousands.
 const MAX_POLICIES: usize = 50;

@@ -1,15 +1,15 @@
 //! Responses to single checks and resets.
 
+use ratelimit_core::api::GroupError;
+use ratelimit_core::policy::Limit;
+use ratelimit_core::protocol::client::{WireDecision, WireSource};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::TokenRole;
 use serde_json::json;
 
 use super::*;
-use crate::api::GroupError;
-use crate::policy::Limit;
-use crate::protocol::client::{WireDecision, WireSource};
-use crate::protocol::error::WireError;
-use crate::server::http::problem::{ApiError, Problem};
-use crate::server::http::response::{DecisionView, ResponseRenderer};
-use crate::types::TokenRole;
+use crate::http::problem::{ApiError, Problem};
+use crate::http::response::{DecisionView, ResponseRenderer};
 
 #[tokio::test]
 async fn check_response_has_the_decision_and_headers() {

@@ -1,9 +1,9 @@
 //! The life cycle and limits of HTTP/1.1 and HTTP/2 connections.
 
+use ratelimit_core::protocol::admin::PolicySummary;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::protocol::admin::PolicySummary;
 
 #[tokio::test]
 async fn connection_supports_keep_alive_and_pipelining() {

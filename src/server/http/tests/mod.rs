@@ -23,6 +23,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::telemetry::HistogramSnapshot;
+use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime, Role};
+use ratelimit_engine::config::PolicyFile;
+use ratelimit_engine::{CommitLatencies, DegradedCounts, PolicyMetrics};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -30,16 +36,8 @@ use tokio::task::JoinHandle;
 
 use super::request::HttpLimits;
 use super::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
-use crate::config::PolicyFile;
-use crate::engine::{CommitLatencies, DegradedCounts, PolicyMetrics};
-use crate::server::tests::serve_on_loopback;
-use crate::server::{AccessToken, FakeBackend, Server, ServerLimits};
-use crate::telemetry::HistogramSnapshot;
-use crate::testing;
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::tls::Credentials;
-use crate::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime};
+use crate::tests::serve_on_loopback;
+use crate::{AccessToken, FakeBackend, Server, ServerLimits, testing};
 
 const TOKEN: &str = "0123456789abcdef";
 const ADMIN: &str = "Authorization: Bearer 0123456789abcdef";

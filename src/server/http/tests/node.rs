@@ -1,10 +1,11 @@
 //! The HTTP frontend of a real node.
 
+use ratelimit_client::transport::certs::{CA_VALIDITY, CERT_VALIDITY};
+use ratelimit_core::policy::{Limit, Limits, Policy, PolicySet};
+
 use super::metrics::{parse_metrics, value};
 use super::*;
-use crate::policy::{Limit, Limits, Policy, PolicySet};
 use crate::testing;
-use crate::transport::certs::{CA_VALIDITY, CERT_VALIDITY};
 
 fn start(change: impl FnOnce(&mut crate::node::NodeOptions)) -> (testing::Server, SocketAddr) {
     let mut set = PolicySet::default();

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::*;
-use crate::server::http::openapi::OpenApiDocument;
-use crate::server::http::problem::Problem;
+use crate::http::openapi::OpenApiDocument;
+use crate::http::problem::Problem;
 
 fn build(deny_status: u16, key_required: bool) -> Value {
     let deny_status = http::StatusCode::from_u16(deny_status).unwrap();

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use ratelimit_core::types::TokenRole;
 use serde_json::json;
 
 use super::metrics::{parse_metrics, value};
 use super::*;
-use crate::types::TokenRole;
 
 const POLICIES: &str = r#"
 policy.api.limits = ["5/hour", "8/day"]

@@ -5,6 +5,9 @@ use std::task::{Context, Poll};
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::tls::web::{WebTls, WebTlsFiles};
+use ratelimit_core::types::Role;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::version::{TLS12, TLS13};
@@ -19,9 +22,6 @@ use tonic_health::pb::health_client::HealthClient;
 use super::connections::assert_multiplexing;
 use super::metrics::{parse_metrics, value};
 use super::*;
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::tls::web::{WebTls, WebTlsFiles};
 
 /// A TLS listener and the CA that issued its certificate.
 struct TlsServer {

@@ -1,7 +1,7 @@
 //! Protocol errors, incomplete commands and clients that do not read.
 
 use super::*;
-use crate::server::resp::codec::MAX_INLINE_BYTES;
+use crate::resp::codec::MAX_INLINE_BYTES;
 
 #[tokio::test]
 async fn protocol_error_is_reported_after_earlier_replies_and_closes() {

@@ -1,7 +1,7 @@
 //! Replies to each command, their order, and batching.
 
 use super::*;
-use crate::server::dispatch::Frontend;
+use crate::dispatch::Frontend;
 
 /// Requests and their expected replies.
 #[rustfmt::skip]

@@ -8,14 +8,14 @@ mod parser;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::types::MonoTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use super::RespFrontend;
-use crate::server::tests::serve_on_loopback;
-use crate::server::{FakeBackend, Server, ServerLimits};
-use crate::types::MonoTime;
+use crate::tests::serve_on_loopback;
+use crate::{FakeBackend, Server, ServerLimits};
 
 const LONG: Duration = Duration::from_secs(3600);
 

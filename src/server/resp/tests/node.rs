@@ -1,10 +1,11 @@
 //! The RESP frontend of a real node.
 
+use ratelimit_client::Role;
+use ratelimit_core::policy::{Limit, Policy, PolicySet};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::config::PolicyFile;
+
 use super::*;
-use crate::client::Role;
-use crate::config::PolicyFile;
-use crate::policy::{Limit, Policy, PolicySet};
-use crate::protocol::error::WireError;
 use crate::testing::Server;
 
 fn server(allow_request_limits: bool) -> Server {

@@ -5,7 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::command;
-use crate::server::resp::codec::{
+use crate::resp::codec::{
     MAX_ARGUMENTS, MAX_BULK_BYTES, MAX_COMMAND_BYTES, MAX_INLINE_BYTES, ParseError, Parser,
 };
 

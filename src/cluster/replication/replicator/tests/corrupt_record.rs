@@ -1,12 +1,12 @@
 //! A commit record that cannot be split for replication, as an encoder bug would produce.
 
 use futures_util::future::BoxFuture;
+use ratelimit_engine::table::codec::CodecError;
+use ratelimit_engine::test_util::policies;
+use ratelimit_engine::{ClusterHooks, SyncWaiters};
 
 use super::*;
-use crate::cluster::decode_slot_state;
-use crate::engine::test_util::policies;
-use crate::engine::{ClusterHooks, SyncWaiters};
-use crate::table::codec::CodecError;
+use crate::decode_slot_state;
 
 /// A replicator that is handed every record without its last byte.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() 
         options(None, NodeRole::Standalone),
         policies(Durability::Process),
     );
-    let store = crate::engine::open_store(&options).unwrap();
+    let store = ratelimit_engine::open_store(&options).unwrap();
     let (engine, quorum) = Engine::open_in_cluster(store, &options, &policies, &hooks).unwrap();
     let (owner, slot) = (engine.info().node, engine.slot_of("key"));
     let chosen = SlotConfig {

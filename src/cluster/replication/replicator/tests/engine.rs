@@ -1,8 +1,9 @@
 //! The replicator together with a real engine.
 
+use ratelimit_core::policy::OnFailure;
+
 use super::*;
-use crate::engine::test_util::{open_engine, replicator};
-use crate::policy::OnFailure;
+use crate::test_util::{open_engine, replicator};
 
 /// An engine that owns all slots.
 fn standalone_engine(data_dir: Option<&Path>) -> Arc<Engine> {
@@ -130,7 +131,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
     let full = check("full");
     assert_eq!((full.allowed, full.source), (false, WireSource::Owner));
     let no_quorum = WireError::CountsUnavailable {
-        cause: crate::Outage::NoQuorum,
+        cause: ratelimit_core::protocol::error::Outage::NoQuorum,
         retry_ms: 1000,
     };
     let half = engine.check_one("api", "half", 1).decision;

@@ -5,22 +5,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-
-use super::Replicator;
-use crate::cluster::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
-use crate::engine::test_util::options;
-use crate::engine::{CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted};
-use crate::policy::{Durability, Limit, Policy, PolicySet};
-use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource};
-use crate::protocol::error::WireError;
-use crate::protocol::frame::{FrameBuffer, decode};
-use crate::protocol::replication::{MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
-use crate::table::commit_record::{CommitHeader, write_groups};
-use crate::table::{CheckOutcome, commit_record};
-use crate::types::{
+use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::{FrameBuffer, decode};
+use ratelimit_core::protocol::replication::{
+    MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame,
+};
+use ratelimit_core::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet, SlotTime,
 };
+use ratelimit_engine::table::commit_record::{CommitHeader, write_groups};
+use ratelimit_engine::table::{CheckOutcome, commit_record};
+use ratelimit_engine::test_util::options;
+use ratelimit_engine::{CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted};
 
+use super::Replicator;
+use crate::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
+
+mod confirmation;
 mod corrupt_record;
 mod engine;
 

@@ -2,15 +2,15 @@
 
 use futures_util::FutureExt as _;
 use quinn::Connection;
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::protocol::replication::OwnerFrame;
+use ratelimit_core::types::Position;
 
 use super::protocol_violations::{GROUP, commit, frame};
 use super::*;
-use crate::cluster::peer::Link;
-use crate::cluster::replication::streams::inbound::InboundStream;
-use crate::protocol::frame::FrameBuffer;
-use crate::protocol::replication::OwnerFrame;
-use crate::transport::CloseCode;
-use crate::types::Position;
+use crate::peer::Link;
+use crate::replication::streams::inbound::InboundStream;
 
 #[tokio::test]
 async fn a_slot_that_is_following_by_now_is_reported_as_behind_only_if_its_owner_says_so() {

@@ -2,11 +2,11 @@
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 
+use ratelimit_client::transport::CloseCode;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::engine::test_util::open as open_small;
-use crate::transport::CloseCode;
+use crate::test_util::open as open_small;
 
 #[tokio::test]
 async fn a_broken_stream_reconnects_and_the_replica_catches_up() {

@@ -11,35 +11,36 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_client::transport::CloseCode;
+use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::tls::ClientAuth;
+use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
+use ratelimit_core::protocol::client::CheckRequest;
+use ratelimit_core::protocol::peer::Generation;
+use ratelimit_core::protocol::snapshot::SnapshotRequest;
+use ratelimit_core::types::{
+    BootCounter, Epoch, NodeId, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotSet,
+};
+use ratelimit_engine::slots::{Installation, SlotSource};
+use ratelimit_engine::table::codec::Row;
+use ratelimit_engine::test_util::options;
+use ratelimit_engine::{
+    CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted, clock,
+};
 pub(crate) use rows::{assert_same, rows_of};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{ReplicationStreams, StreamRuntime};
-use crate::cluster::consensus::ConsensusEvent;
-use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::cluster::gossip::roster::Roster;
-use crate::cluster::peer::tests::{CLUSTER, credentials, node_name};
-use crate::cluster::peer::{
-    ChunkWriter, LinkHandler, LocalPeer, PeerDialer, PeerEvent, PeerNetwork,
-};
-use crate::engine::slots::{Installation, SlotSource};
-use crate::engine::test_util::{open_engine, options, replicator};
-use crate::engine::{
-    CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted, clock,
-};
-use crate::policy::{Durability, Limit, Policy, PolicySet};
-use crate::protocol::client::CheckRequest;
-use crate::protocol::peer::Generation;
-use crate::protocol::snapshot::SnapshotRequest;
-use crate::server::{FakeBackend, Server, ServerLimits};
-use crate::table::codec::Row;
-use crate::transport::Role;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{ServerEndpointConfig, bind};
-use crate::transport::tls::ClientAuth;
-use crate::types::{BootCounter, Epoch, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
+use crate::consensus::ConsensusEvent;
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::roster::Roster;
+use crate::peer::tests::server::serve_peers;
+use crate::peer::tests::{CLUSTER, credentials, node_name};
+use crate::peer::{ChunkWriter, LinkHandler, LocalPeer, PeerDialer, PeerEvent, PeerNetwork};
+use crate::test_util::{open_engine, replicator};
 
 type Command = Box<dyn FnOnce(&mut PeerNetwork) + Send>;
 type IncomingRequest = (NodeId, SnapshotRequest, ChunkWriter);
@@ -50,7 +51,7 @@ pub(crate) struct TestNode {
     pub(crate) snapshot_requests: mpsc::Receiver<IncomingRequest>,
     pub(crate) identity: MemberId,
     commands: mpsc::Sender<Command>,
-    server: Arc<Server>,
+    endpoint: quinn::Endpoint,
     running: Vec<JoinHandle<()>>,
 }
 
@@ -116,18 +117,12 @@ impl TestNode {
         let rejections = network.rejection_counters();
         let streams =
             ReplicationStreams::start(&engine, &replicator(&engine), vec![runtime], rejections);
-        let server = Server::new(
-            Arc::new(FakeBackend::default()),
-            ServerLimits::default(),
-            clock::mono_now,
-        );
         let listener = network.listener();
         listener.set_replication_handler(handler.unwrap_or_else(|| streams.acceptor()));
-        server.set_peer_acceptor(listener);
         let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
         let endpoint = setup.endpoint(socket).unwrap();
-        let serving = Arc::clone(&server).serve_quic(endpoint);
-        let mut running = vec![tokio::spawn(async move { drop(serving.await) })];
+        let serving = serve_peers(endpoint.clone(), listener);
+        let mut running = vec![tokio::spawn(serving)];
         let (commands, commands_rx) = mpsc::channel(1);
         let (requests_tx, snapshot_requests) = mpsc::channel(4);
         running.push(tokio::spawn(run_network(
@@ -142,7 +137,7 @@ impl TestNode {
             snapshot_requests,
             identity,
             commands,
-            server,
+            endpoint,
             running,
         }
     }
@@ -332,7 +327,7 @@ impl TestNode {
 
     /// Stops the node abruptly, like a crash.
     pub(crate) async fn stop(mut self) {
-        self.server.shutdown(Duration::ZERO);
+        self.endpoint.close(CloseCode::ShuttingDown.number(), b"");
         drop(self.commands);
         for task in self.running.drain(..) {
             task.await.unwrap();

@@ -2,13 +2,15 @@
 //! state changes.
 
 use futures_util::future::BoxFuture;
+use ratelimit_client::transport::CloseCode;
+use ratelimit_core::protocol::frame::encode_within;
+use ratelimit_core::protocol::replication::{
+    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
+};
+use ratelimit_core::types::Position;
 
 use super::*;
-use crate::cluster::peer::Link;
-use crate::protocol::frame::encode_within;
-use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
-use crate::transport::CloseCode;
-use crate::types::Position;
+use crate::peer::Link;
 
 /// A replica that sends the same bytes on every stream, and reports how the owner closes it.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! Compares the contents of engines, row by row.
 
-use crate::engine::Engine;
-pub(crate) use crate::engine::test_util::rows_of;
-use crate::types::Slot;
+use ratelimit_core::types::Slot;
+use ratelimit_engine::Engine;
+pub(crate) use ratelimit_engine::test_util::rows_of;
 
 /// Asserts that both engines have the same rows and positions in every slot.
 pub(crate) fn assert_same(owner: &Engine, replica: &Engine) {

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use tonic::codegen::Service as _;
 
 use super::LIMITS;
-use crate::server::grpc::call::MAX_MESSAGE_BYTES;
-use crate::server::grpc::tests::TestNode;
+use crate::grpc::call::MAX_MESSAGE_BYTES;
+use crate::grpc::tests::TestNode;
 
 async fn send(node: &TestNode, request: Request<Body>) -> (u16, String) {
     let response = node.router.clone().call(request).await.unwrap();

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+
 use super::{assert_steps, call};
-use crate::policy::KeyOverride;
-use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
-use crate::server::grpc::tests::TestNode;
+use crate::grpc::tests::TestNode;
 
 const LIMITS: &str = r#"
     policy.api.limit = "3/hour"

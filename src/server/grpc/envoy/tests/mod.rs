@@ -18,7 +18,7 @@ use envoy_types::pb::google::protobuf::UInt64Value;
 use futures_util::future::join_all;
 use tonic::Status;
 
-use crate::server::grpc::tests::TestNode;
+use crate::grpc::tests::TestNode;
 
 const LIMITS: &str = r#"
     allow_request_limits = true
@@ -106,7 +106,7 @@ async fn call(
     call_domain("edge", node, descriptors, hits).await
 }
 
-pub(in crate::server::grpc) async fn call_domain(
+pub(in crate::grpc) async fn call_domain(
     domain: &str,
     node: &TestNode,
     descriptors: &[impl AsRef<str>],

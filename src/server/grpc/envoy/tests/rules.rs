@@ -1,7 +1,7 @@
 //! Refunds, `replaces` and addresses in descriptor rules.
 
 use super::{LIMITS, assert_steps};
-use crate::server::grpc::tests::TestNode;
+use crate::grpc::tests::TestNode;
 
 const RULES: &str = r#"
     allow_request_limits = true

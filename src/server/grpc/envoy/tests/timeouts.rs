@@ -6,15 +6,15 @@ use std::time::Duration;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, DescriptorStatus};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
+use ratelimit_engine::clock::mono_now;
+use ratelimit_engine::config::PolicyFile;
 use tokio::time::timeout;
 use tonic::Request;
 
 use super::request;
-use crate::config::PolicyFile;
-use crate::engine::clock::mono_now;
-use crate::server::auth::Authenticator;
-use crate::server::grpc::envoy::{EnvoyCounters, EnvoyService};
-use crate::server::{FakeBackend, Server, ServerLimits};
+use crate::auth::Authenticator;
+use crate::grpc::envoy::{EnvoyCounters, EnvoyService};
+use crate::{FakeBackend, Server, ServerLimits};
 
 /// The fake backend decides by these policies' names.
 const LIMITS: &str = r#"

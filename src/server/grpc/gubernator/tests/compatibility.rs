@@ -1,10 +1,11 @@
 //! The cases of Gubernator's own functional tests (`functional_test.go`, version 2). Each step
 //! gives either the same result here or a different one for a stated reason.
 
+use ratelimit_core::policy::Limits;
+use ratelimit_core::types::SlotTime;
+use ratelimit_engine::algorithm::KeyState;
+
 use super::*;
-use crate::algorithm::KeyState;
-use crate::policy::Limits;
-use crate::types::SlotTime;
 
 const TOKEN: i32 = 0;
 const LEAKY: i32 = 1;

@@ -7,6 +7,12 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use prost::Message;
+use ratelimit_core::policy::{Limit, RawLimit};
+use ratelimit_core::protocol::admin::{NodeState, RingNode, RingStatus};
+use ratelimit_core::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::CheckMode;
+use ratelimit_engine::clock::mono_now;
 use tokio::sync::watch;
 use tonic::client::Grpc;
 use tonic::codegen::Service;
@@ -16,15 +22,9 @@ use tonic_prost::ProstCodec;
 
 use super::messages::*;
 use super::{GubernatorService, health_response, inline_limit};
-use crate::engine::CheckMode;
-use crate::engine::clock::mono_now;
-use crate::policy::{Limit, RawLimit};
-use crate::protocol::admin::{NodeState, RingNode, RingStatus};
-use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
-use crate::protocol::error::WireError;
-use crate::server::auth::Authenticator;
-use crate::server::grpc::tests::TestNode;
-use crate::server::{FakeBackend, Server, ServerLimits};
+use crate::auth::Authenticator;
+use crate::grpc::tests::TestNode;
+use crate::{FakeBackend, Server, ServerLimits};
 
 const INLINE_LIMITS_ENABLED: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/hour\"";
 

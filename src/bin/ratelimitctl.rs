@@ -1,0 +1,7 @@
+//! `ratelimitctl`, the command-line tool for querying and administering a cluster.
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    ratelimit_ctl::main()
+}

@@ -1,0 +1,485 @@
+//! Generates a cluster's certificate authority (CA), and certificates for nodes, clients and
+//! admins.
+//!
+//! All keys are ECDSA P-256, because browsers, Envoy and gRPC do not accept Ed25519 by default. A
+//! certificate directory contains some of these files:
+//!
+//! | file | content | mode |
+//! |---|---|---|
+//! | `ca.pem` | the CA's certificate, needed everywhere | 0644 |
+//! | `ca.key` | the CA's key, needed only to issue certificates | 0600 |
+//! | `node.pem`, `node.key` | a node's certificate and key | 0644, 0600 |
+//! | `client.pem`, `client.key` | a client's | 0644, 0600 |
+//! | `admin.pem`, `admin.key` | an admin's, for `ratelimitctl` | 0644, 0600 |
+
+use std::fs::{
+    DirBuilder, File, {self},
+};
+use std::io::{
+    Write as _, {self},
+};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ratelimit_core::api::CertError;
+use ratelimit_core::types::Role;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
+};
+use rustls::pki_types::UnixTime;
+
+use super::files::{
+    CA_CERT, {self},
+};
+use super::subject::is_valid_name;
+
+/// A CA is valid for ten years, since replacing it means updating every machine.
+pub const CA_VALIDITY: Duration = Duration::from_secs(3652 * 86_400);
+
+/// A certificate is valid for 824 days. Apple's platforms refuse more than 825, and that includes
+/// the hour by which certificates are backdated.
+pub const CERT_VALIDITY: Duration = Duration::from_secs(824 * 86_400);
+
+/// The maximum length of the name in a certificate, in bytes (RFC 5280, `ub-common-name`).
+pub const MAX_NAME_BYTES: usize = ratelimit_core::types::MAX_NAME_BYTES;
+
+/// Anyone with this file can join the cluster, so it should not be stored on the nodes.
+const CA_KEY: &str = "ca.key";
+
+/// Certificates are backdated by this much, for machines whose clocks are behind.
+const BACKDATE: Duration = Duration::from_secs(3600);
+
+/// 2026-01-01 as Unix time. A clock that shows an earlier date has not been set, and a certificate
+/// issued by it could be expired from the start.
+const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
+
+/// Every certificate includes these names, so that it works on loopback.
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// What to do when a file to be saved already exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum IfExists {
+    /// Fail without writing anything.
+    #[default]
+    Refuse,
+    /// Overwrite it.
+    Replace,
+}
+
+/// A cluster's certificate authority: its certificate and private key.
+pub struct CertificateAuthority {
+    cert_pem: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl std::fmt::Debug for CertificateAuthority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CertificateAuthority")
+            .finish_non_exhaustive()
+    }
+}
+
+impl CertificateAuthority {
+    /// Generates a new CA in memory. `name` is a label for humans.
+    ///
+    /// # Errors
+    /// [`CertError::Generate`] or [`CertError::ClockNotSet`].
+    pub fn create(name: &str) -> Result<Self, CertError> {
+        let key = generate_key()?;
+        let mut params = CertificateParams::default();
+        params.distinguished_name = subject(name, "authority");
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        set_validity(&mut params, unix_now()?, CA_VALIDITY);
+        let cert_pem = params.self_signed(&key).map_err(generate_error)?.pem();
+        Ok(Self {
+            cert_pem,
+            issuer: Issuer::new(params, key),
+        })
+    }
+
+    /// Reads `ca.pem` and `ca.key` from `dir`.
+    ///
+    /// # Errors
+    /// Fails if either file is missing, unreadable or invalid.
+    pub fn load(dir: impl AsRef<Path>) -> Result<Self, CertError> {
+        let cert_path = dir.as_ref().join(CA_CERT);
+        let key_path = dir.as_ref().join(CA_KEY);
+        let read_text = |path: &Path| {
+            String::from_utf8(files::read(path, "init")?)
+                .map_err(|_| CertError::unusable(path.display(), "PEM text", "it is not UTF-8"))
+        };
+        let (cert_pem, key_pem) = (read_text(&cert_path)?, read_text(&key_path)?);
+        let key = KeyPair::from_pem(&key_pem)
+            .map_err(|error| CertError::unusable(key_path.display(), "private key", error))?;
+        let issuer = Issuer::from_ca_cert_pem(&cert_pem, key)
+            .map_err(|error| CertError::unusable(cert_path.display(), "certificate", error))?;
+        Ok(Self { cert_pem, issuer })
+    }
+
+    /// Writes `ca.pem` and `ca.key` to `dir`, creating it if necessary. Returns their paths.
+    ///
+    /// # Errors
+    /// [`CertError::Exists`] or [`CertError::Write`].
+    pub fn save(
+        &self,
+        dir: impl AsRef<Path>,
+        if_exists: IfExists,
+    ) -> Result<Vec<PathBuf>, CertError> {
+        let key_pem = self.issuer.key().serialize_pem();
+        let files = [
+            PemFile::secret(CA_KEY, &key_pem),
+            PemFile::public(CA_CERT, &self.cert_pem),
+        ];
+        save_all(dir.as_ref(), &files, if_exists)
+    }
+
+    /// Writes only `ca.pem` to `dir`, which is all that a node or client needs of the CA, and
+    /// returns its path. Writes and returns nothing if the file already includes this CA's
+    /// certificate.
+    ///
+    /// # Errors
+    /// [`CertError::Exists`] if it holds only other CAs' certificates, or [`CertError::Write`].
+    pub fn save_cert(
+        &self,
+        dir: impl AsRef<Path>,
+        if_exists: IfExists,
+    ) -> Result<Vec<PathBuf>, CertError> {
+        let dir = dir.as_ref();
+        if fs::read_to_string(dir.join(CA_CERT)).is_ok_and(|pem| pem.contains(&self.cert_pem)) {
+            return Ok(Vec::new());
+        }
+        save_all(dir, &[PemFile::public(CA_CERT, &self.cert_pem)], if_exists)
+    }
+
+    /// The CA's certificate in PEM format.
+    pub fn cert_pem(&self) -> &str {
+        &self.cert_pem
+    }
+
+    /// Issues a certificate with `role` and `name`, valid for `hosts` (DNS names or IP addresses)
+    /// and for loopback. The name may have up to [`MAX_NAME_BYTES`] bytes.
+    ///
+    /// # Errors
+    /// [`CertError::InvalidName`], [`CertError::InvalidHostName`], [`CertError::Generate`] or
+    /// [`CertError::ClockNotSet`].
+    pub fn issue(&self, role: Role, name: &str, hosts: &[String]) -> Result<IssuedCert, CertError> {
+        if !is_valid_name(name) {
+            let name = name.to_owned();
+            return Err(CertError::InvalidName { name });
+        }
+        self.issue_at(unix_now()?, role, name, hosts)
+    }
+
+    /// Like [`Self::issue`], but as of `unix_time` and without validating the name.
+    pub(crate) fn issue_at(
+        &self,
+        unix_time: Duration,
+        role: Role,
+        name: &str,
+        hosts: &[String],
+    ) -> Result<IssuedCert, CertError> {
+        let key = generate_key()?;
+        let mut host_names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
+        host_names.extend(hosts.iter().cloned());
+        host_names.dedup();
+        let mut params = CertificateParams::new(host_names).map_err(|error| match error {
+            rcgen::Error::InvalidAsn1String(_) => CertError::InvalidHostName {
+                name: hosts.join(", "),
+            },
+            other => generate_error(other),
+        })?;
+        params.distinguished_name = subject(name, role.as_str());
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = match role {
+            Role::Node => vec![
+                ExtendedKeyUsagePurpose::ServerAuth,
+                ExtendedKeyUsagePurpose::ClientAuth,
+            ],
+            Role::Client | Role::Admin => vec![ExtendedKeyUsagePurpose::ClientAuth],
+        };
+        // Also adds the subject key identifier, which strict verifiers expect.
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        set_validity(&mut params, unix_time, CERT_VALIDITY);
+        let cert = params.signed_by(&key, &self.issuer);
+        Ok(IssuedCert {
+            role,
+            cert_pem: cert.map_err(generate_error)?.pem(),
+            key_pem: key.serialize_pem(),
+        })
+    }
+}
+
+/// A newly issued certificate and its private key, in memory.
+pub struct IssuedCert {
+    role: Role,
+    cert_pem: String,
+    key_pem: String,
+}
+
+impl std::fmt::Debug for IssuedCert {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("IssuedCert")
+            .field("role", &self.role)
+            .finish_non_exhaustive()
+    }
+}
+
+impl IssuedCert {
+    /// The certificate's role.
+    pub const fn role(&self) -> Role {
+        self.role
+    }
+
+    /// The certificate in PEM format.
+    pub fn cert_pem(&self) -> &str {
+        &self.cert_pem
+    }
+
+    /// The private key in PEM format (PKCS #8).
+    pub fn key_pem(&self) -> &str {
+        &self.key_pem
+    }
+
+    /// Writes the certificate and key to `dir`, creating it if necessary. Returns their paths.
+    ///
+    /// # Errors
+    /// [`CertError::Exists`] or [`CertError::Write`].
+    pub fn save(
+        &self,
+        dir: impl AsRef<Path>,
+        if_exists: IfExists,
+    ) -> Result<Vec<PathBuf>, CertError> {
+        let files = [
+            PemFile::secret(files::key_file(self.role), &self.key_pem),
+            PemFile::public(files::cert_file(self.role), &self.cert_pem),
+        ];
+        save_all(dir.as_ref(), &files, if_exists)
+    }
+}
+
+fn generate_key() -> Result<KeyPair, CertError> {
+    if ratelimit_core::runtime::simulation::is_active() {
+        // ECDSA signatures vary in length, and ring's randomness does not follow the seed. The
+        // prefix is that of an Ed25519 key in PKCS #8 (RFC 8410, section 10.3).
+        let prefix = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+        let key = [prefix.as_slice(), &rand::random::<[u8; 32]>()].concat();
+        return KeyPair::try_from(key).map_err(generate_error);
+    }
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)
+}
+
+fn generate_error(error: rcgen::Error) -> CertError {
+    CertError::Generate(Box::new(error))
+}
+
+fn subject(name: &str, unit: &str) -> DistinguishedName {
+    let mut subject = DistinguishedName::new();
+    subject.push(DnType::OrganizationName, "distributed-rate-limiter");
+    subject.push(DnType::OrganizationalUnitName, unit);
+    subject.push(DnType::CommonName, name);
+    subject
+}
+
+fn set_validity(params: &mut CertificateParams, unix_time: Duration, validity: Duration) {
+    let issued_at = date_time_ymd(1970, 1, 1) + unix_time;
+    params.not_before = issued_at - BACKDATE;
+    params.not_after = issued_at + validity;
+}
+
+fn unix_now() -> Result<Duration, CertError> {
+    check_clock(Duration::from_secs(UnixTime::now().as_secs()))
+}
+
+fn check_clock(unix_time: Duration) -> Result<Duration, CertError> {
+    if unix_time < MIN_PLAUSIBLE_TIME {
+        return Err(CertError::ClockNotSet);
+    }
+    Ok(unix_time)
+}
+
+/// A file to be saved.
+struct PemFile<'a> {
+    name: &'static str,
+    pem: &'a str,
+    mode: u32,
+}
+
+impl<'a> PemFile<'a> {
+    fn public(name: &'static str, pem: &'a str) -> Self {
+        let mode = 0o644;
+        Self { name, pem, mode }
+    }
+
+    fn secret(name: &'static str, pem: &'a str) -> Self {
+        let mode = 0o600;
+        Self { name, pem, mode }
+    }
+
+    /// Writes a temporary file and moves it to `path`, so that a crash leaves no partial file.
+    fn save(&self, path: &Path, if_exists: IfExists) -> io::Result<()> {
+        // The name is random, because the process id is 1 in every container.
+        let temp = path.with_extension(format!("{:016x}.new", rand::random::<u64>()));
+        let result = self
+            .write_new(&temp)
+            .and_then(|()| move_into_place(&temp, path, if_exists));
+        if result.is_err() {
+            // Otherwise each start on a full disk would leave another one behind.
+            fs::remove_file(&temp).ok();
+        }
+        result
+    }
+
+    fn write_new(&self, path: &Path) -> io::Result<()> {
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(self.mode)
+            .open(path)?;
+        file.write_all(self.pem.as_bytes())?;
+        file.sync_all()
+    }
+}
+
+fn save_all(
+    dir: &Path,
+    files: &[PemFile<'_>],
+    if_exists: IfExists,
+) -> Result<Vec<PathBuf>, CertError> {
+    let paths: Vec<_> = files.iter().map(|file| dir.join(file.name)).collect();
+    if if_exists == IfExists::Refuse
+        && let Some(path) = paths.iter().find(|path| path.exists())
+    {
+        return Err(CertError::Exists { path: path.clone() });
+    }
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|source| CertError::Write {
+        path: dir.to_owned(),
+        source,
+    })?;
+    for (file, path) in files.iter().zip(&paths) {
+        file.save(path, if_exists).map_err(|source| {
+            let path = path.clone();
+            match source.kind() {
+                io::ErrorKind::AlreadyExists => CertError::Exists { path },
+                _ => CertError::Write { path, source },
+            }
+        })?;
+    }
+    Ok(paths)
+}
+
+fn move_into_place(temp: &Path, path: &Path, if_exists: IfExists) -> io::Result<()> {
+    if if_exists == IfExists::Refuse {
+        // Unlike a rename, a link fails if another process has created the file since we checked.
+        match fs::hard_link(temp, path) {
+            Ok(()) => return fs::remove_file(temp),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(error),
+            // The file system does not support hard links, e.g. FAT on a USB stick.
+            Err(_) => {}
+        }
+    }
+    fs::rename(temp, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use x509_parser::oid_registry as oid;
+    use x509_parser::pem::parse_x509_pem;
+
+    use super::*;
+    use crate::transport::tls::Credentials;
+
+    #[test]
+    fn no_certificate_is_issued_before_the_clock_is_set() {
+        for (secs, is_set) in [(0, false), (1_767_225_599, false), (1_767_225_600, true)] {
+            let result = check_clock(Duration::from_secs(secs));
+            assert_eq!(result.is_ok(), is_set, "{secs}");
+        }
+        let message = check_clock(Duration::ZERO).unwrap_err().to_string();
+        assert!(message.contains("check this machine's clock"), "{message}");
+    }
+
+    #[test]
+    fn certificates_meet_the_requirements_of_common_tls_clients() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let ca = CertificateAuthority::create("test").unwrap();
+        ca.save(dir, IfExists::Refuse).unwrap();
+        let ca = CertificateAuthority::load(dir).unwrap();
+        let issued = ca
+            .issue(Role::Node, "n", &["limits.example".into()])
+            .unwrap();
+        issued.save(dir, IfExists::Refuse).unwrap();
+        Credentials::load(dir, Role::Node).unwrap();
+
+        for pem in [ca.cert_pem(), issued.cert_pem()] {
+            let (_, pem) = parse_x509_pem(pem.as_bytes()).unwrap();
+            let cert = pem.parse_x509().unwrap();
+            let has = |oid| cert.get_extension_unique(&oid).unwrap().is_some();
+            assert_eq!(
+                cert.signature_algorithm.algorithm,
+                oid::OID_SIG_ECDSA_WITH_SHA256
+            );
+            assert_eq!(cert.public_key().parsed().unwrap().key_size(), 256);
+            assert!(has(oid::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER));
+            assert!(has(oid::OID_X509_EXT_KEY_USAGE));
+            assert!(cert.basic_constraints().unwrap().unwrap().critical);
+            if !cert.is_ca() {
+                assert!(has(oid::OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER));
+                assert!(has(oid::OID_X509_EXT_SUBJECT_ALT_NAME));
+                assert!(
+                    cert.extended_key_usage()
+                        .unwrap()
+                        .unwrap()
+                        .value
+                        .server_auth
+                );
+                let validity = cert.validity();
+                let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
+                assert!(seconds < 825 * 86_400, "{seconds}");
+            }
+        }
+    }
+
+    #[test]
+    fn concurrent_saves_leave_a_matching_certificate_and_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let cas = [(); 8].map(|()| CertificateAuthority::create("test").unwrap());
+        thread::scope(|scope| {
+            for ca in &cas {
+                scope.spawn(move || ca.save(dir, IfExists::Refuse));
+            }
+        });
+        let read = |name| fs::read_to_string(dir.join(name)).unwrap();
+        let (cert, key) = (read(CA_CERT), read(CA_KEY));
+        let matches = |ca: &CertificateAuthority| {
+            ca.cert_pem == cert && ca.issuer.key().serialize_pem() == key
+        };
+        assert!(cas.iter().any(matches));
+    }
+
+    #[test]
+    fn a_file_created_after_the_check_is_replaced_only_on_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(CA_KEY);
+        let already_exists = Err(io::ErrorKind::AlreadyExists);
+        for (pem, if_exists, expected, content) in [
+            ("first", IfExists::Refuse, Ok(()), "first"),
+            ("second", IfExists::Refuse, already_exists, "first"),
+            ("third", IfExists::Replace, Ok(()), "third"),
+        ] {
+            let result = PemFile::secret(CA_KEY, pem).save(&path, if_exists);
+            assert_eq!(result.map_err(|error| error.kind()), expected);
+            assert_eq!(fs::read_to_string(&path).unwrap(), content);
+            let file_count = fs::read_dir(dir.path()).unwrap().count();
+            assert_eq!(file_count, 1, "a temporary file was left behind");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The names of the files in a certificate directory, and errors for those that are missing.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use ratelimit_core::api::CertError;
+use ratelimit_core::types::Role;
+
+pub(super) const CA_CERT: &str = "ca.pem";
+
+pub(super) const fn cert_file(role: Role) -> &'static str {
+    match role {
+        Role::Node => "node.pem",
+        Role::Client => "client.pem",
+        Role::Admin => "admin.pem",
+    }
+}
+
+pub(super) const fn key_file(role: Role) -> &'static str {
+    match role {
+        Role::Node => "node.key",
+        Role::Client => "client.key",
+        Role::Admin => "admin.key",
+    }
+}
+
+/// The `ratelimitctl certs` subcommand that creates a role's files.
+pub(super) const fn issue_command(role: Role) -> &'static str {
+    match role {
+        Role::Node => "node NAME --host HOST",
+        Role::Client => "client NAME",
+        Role::Admin => "admin NAME",
+    }
+}
+
+/// Reads a file. If it is missing, the error recommends the `ratelimitctl certs` subcommand
+/// `command`.
+pub(super) fn read(path: &Path, command: &'static str) -> Result<Vec<u8>, CertError> {
+    fs::read(path).map_err(|source| {
+        let path = path.to_owned();
+        match source.kind() {
+            io::ErrorKind::NotFound => missing(path, command),
+            _ => CertError::Read { path, source },
+        }
+    })
+}
+
+fn missing(path: PathBuf, command: &'static str) -> CertError {
+    // If the user passed a data directory, advising `certs init` would create a second, unrelated
+    // CA.
+    let dir = path.with_file_name("certs");
+    if path.ends_with(CA_CERT) && dir.join(CA_CERT).exists() {
+        CertError::InSubdirectory { path, dir }
+    } else {
+        CertError::Missing { path, command }
+    }
+}

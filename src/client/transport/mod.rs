@@ -1,0 +1,24 @@
+//! QUIC endpoints, TLS, and certificates with their roles.
+//!
+//! QUIC connections use TLS 1.3. By default both ends present a certificate from the cluster's own
+//! certificate authority (CA). 0-RTT is disabled on both ends, because a replayed check would count
+//! twice and a replayed refund would over-admit.
+
+mod backoff;
+pub mod certs;
+mod close;
+mod connection_log;
+pub mod endpoint;
+mod error;
+mod files;
+mod ping;
+mod subject;
+pub mod tls;
+
+pub use backoff::Backoff;
+pub use close::CloseCode;
+pub(crate) use connection_log::ConnectionLog;
+pub use error::{ALERT_CERT_EXPIRED, TransportError, tls_alert};
+pub use ping::{PING_INTERVAL, Pinger, with_ping_replies};
+pub use ratelimit_core::api::CertError;
+pub use ratelimit_core::types::Role;

@@ -1,0 +1,398 @@
+//! The trusted CAs and the certificate of one end of a connection.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use ratelimit_core::api::CertError;
+use ratelimit_core::types::{MAX_NAME_BYTES, Role};
+use rustls::client::ResolvesClientCert;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, RootCertStore, SignatureScheme};
+
+use super::expiry::{CertExpiry, CertKind, not_after_of};
+use crate::transport::certs::{CertificateAuthority, IssuedCert};
+use crate::transport::files;
+use crate::transport::files::CA_CERT;
+use crate::transport::subject::{common_name, is_valid_name, role_of};
+
+/// The CA that a client or node trusts, and the certificate and key that it authenticates with.
+///
+/// Loading verifies that the certificate is currently valid, is signed by the CA, has the expected
+/// role and matches its key. Clones share the certificate, so [`reload`](Self::reload) affects all
+/// of them.
+#[derive(Clone)]
+pub struct Credentials {
+    roots: Arc<RootCertStore>,
+    /// `None` for anonymous credentials.
+    identity: Option<Arc<TlsIdentity>>,
+    /// The directory that the files were read from, if any.
+    dir: Option<PathBuf>,
+    /// The earliest expiry date among the CA certificates.
+    ca_not_after: Option<x509_parser::prelude::ASN1Time>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("role", &self.role())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Credentials {
+    /// Reads `ca.pem`, and the certificate and key for `role`, from a directory created by
+    /// `ratelimitctl certs`.
+    ///
+    /// # Errors
+    /// Fails if a file is missing or invalid, or if the certificate does not verify.
+    pub fn load(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
+        Self::load_with(dir.as_ref(), role, IfExpired::Reject)
+    }
+
+    /// Like [`load`](Self::load), but accepts an expired certificate. A node can then start and
+    /// serve HTTP, although QUIC clients and peers reject it until it reloads a new certificate.
+    #[doc(hidden)]
+    pub fn load_allow_expired(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
+        Self::load_with(dir.as_ref(), role, IfExpired::Accept)
+    }
+
+    /// Reads only `ca.pem`. That is enough for a node that accepts clients without certificates.
+    ///
+    /// # Errors
+    /// Fails if the file is missing or invalid.
+    pub fn load_anonymous(dir: impl AsRef<Path>) -> Result<Self, CertError> {
+        Self::trusting(&Pem::read(dir.as_ref(), CA_CERT, "init")?)
+    }
+
+    fn load_with(dir: &Path, role: Role, if_expired: IfExpired) -> Result<Self, CertError> {
+        let command = files::issue_command(role);
+        let ca = Pem::read(dir, CA_CERT, "init")?;
+        let cert = Pem::read(dir, files::cert_file(role), command)?;
+        let key = Pem::read(dir, files::key_file(role), command)?;
+        let mut credentials = Self::trusting(&ca)?;
+        let identity = TlsIdentity::new(role, &cert, &key, &credentials.roots, if_expired)?;
+        credentials.identity = Some(Arc::new(identity));
+        credentials.dir = Some(dir.to_owned());
+        Ok(credentials)
+    }
+
+    /// Creates credentials from a certificate in memory.
+    ///
+    /// # Errors
+    /// Fails if `issued` was not signed by `ca`.
+    pub fn issued(ca: &CertificateAuthority, issued: &IssuedCert) -> Result<Self, CertError> {
+        let role = issued.role();
+        let cert = Pem::in_memory(files::cert_file(role), issued.cert_pem());
+        let key = Pem::in_memory(files::key_file(role), issued.key_pem());
+        let mut credentials = Self::anonymous(ca)?;
+        let identity = TlsIdentity::new(role, &cert, &key, &credentials.roots, IfExpired::Reject)?;
+        credentials.identity = Some(Arc::new(identity));
+        Ok(credentials)
+    }
+
+    /// Creates credentials that trust `ca` and have no certificate of their own.
+    ///
+    /// # Errors
+    /// Fails if the CA's certificate is invalid.
+    pub fn anonymous(ca: &CertificateAuthority) -> Result<Self, CertError> {
+        Self::trusting(&Pem::in_memory(CA_CERT, ca.cert_pem()))
+    }
+
+    /// Creates anonymous credentials that trust every certificate in `ca`.
+    fn trusting(ca: &Pem) -> Result<Self, CertError> {
+        let certs = ca.certificates()?;
+        let mut roots = RootCertStore::empty();
+        for cert in &certs {
+            roots
+                .add(cert.clone())
+                .map_err(|error| CertError::unusable(&ca.file, "certificate", error))?;
+        }
+        Ok(Self {
+            roots: Arc::new(roots),
+            identity: None,
+            dir: None,
+            ca_not_after: certs.iter().filter_map(|cert| not_after_of(cert)).min(),
+        })
+    }
+
+    /// Reads the certificate and key again. New connections use them; open ones are unaffected.
+    ///
+    /// Returns whether the certificate changed. Credentials that were not loaded from files never
+    /// do.
+    ///
+    /// # Errors
+    /// Fails like [`load`](Self::load), and also if the certificate's name or `ca.pem` has changed.
+    /// The old certificate then stays in use.
+    pub fn reload(&self) -> Result<bool, CertError> {
+        let (Some(dir), Some(identity)) = (&self.dir, &self.identity) else {
+            return Ok(false);
+        };
+        let reloaded = Self::load(dir, identity.role)?;
+        let path_of = |name: &str| dir.join(name).display().to_string();
+        if reloaded.roots.roots != self.roots.roots {
+            return Err(CertError::AuthorityChanged {
+                file: path_of(CA_CERT),
+            });
+        }
+        // Nodes identify each other by these names.
+        let (name, found) = (self.name(), reloaded.name());
+        if name != found {
+            return Err(CertError::NameChanged {
+                file: path_of(files::cert_file(identity.role)),
+                name: name.unwrap_or_default(),
+                found: found.unwrap_or_default(),
+            });
+        }
+        let Some(reloaded) = reloaded.identity else {
+            return Ok(false);
+        };
+        let key = reloaded.current();
+        let changed = key.cert != identity.current().cert;
+        identity.replace(key);
+        Ok(changed)
+    }
+
+    /// The certificate's role, or `None` for anonymous credentials.
+    pub fn role(&self) -> Option<Role> {
+        self.identity.as_ref().map(|identity| identity.role)
+    }
+
+    /// The certificate's common name.
+    pub fn name(&self) -> Option<String> {
+        common_name(self.identity.as_ref()?.current().cert.first()?)
+    }
+
+    pub(super) fn roots(&self) -> Arc<RootCertStore> {
+        Arc::clone(&self.roots)
+    }
+
+    pub(super) fn identity(&self) -> Option<Arc<TlsIdentity>> {
+        self.identity.clone()
+    }
+
+    /// Whether a client that connects to `host`, a DNS name or IP address, accepts the certificate.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        use rustls::pki_types::ServerName;
+        use rustls::server::ParsedCertificate;
+
+        let Some(identity) = &self.identity else {
+            return false;
+        };
+        let key = identity.current();
+        let cert = key.end_entity_cert().and_then(ParsedCertificate::try_from);
+        let (Ok(cert), Ok(name)) = (cert, ServerName::try_from(host)) else {
+            return false;
+        };
+        rustls::client::verify_server_name(&cert, &name).is_ok()
+    }
+
+    /// The expiry dates of the certificate and of the CA.
+    pub fn expiries(&self) -> Vec<CertExpiry> {
+        let expiry = |kind, name: &str, not_after| CertExpiry {
+            kind,
+            file: self.dir.clone().unwrap_or_default().join(name),
+            not_after,
+        };
+        let own = self.identity.as_ref().and_then(|identity| {
+            let date = not_after_of(identity.current().cert.first()?)?;
+            let file = files::cert_file(identity.role);
+            Some(expiry(CertKind::Node, file, date))
+        });
+        let ca = self
+            .ca_not_after
+            .map(|date| expiry(CertKind::Authority, CA_CERT, date));
+        own.into_iter().chain(ca).collect()
+    }
+
+    /// The secret for a node's QUIC stateless resets. It is derived from the private key that was
+    /// first loaded, so it is the same after a restart.
+    pub fn reset_secret(&self) -> Option<ring::hmac::Tag> {
+        self.identity.as_ref().map(|identity| identity.reset_secret)
+    }
+
+    /// These credentials' certificate, combined with other trusted CAs.
+    #[cfg(test)]
+    pub(super) fn with_roots(self, roots: Arc<RootCertStore>) -> Self {
+        Self { roots, ..self }
+    }
+}
+
+/// A verified certificate and its private key. Each handshake resolves it, so a replacement applies
+/// to all later connections.
+pub(super) struct TlsIdentity {
+    role: Role,
+    key: RwLock<Arc<CertifiedKey>>,
+    reset_secret: ring::hmac::Tag,
+}
+
+impl TlsIdentity {
+    fn new(
+        role: Role,
+        cert: &Pem,
+        key: &Pem,
+        roots: &Arc<RootCertStore>,
+        if_expired: IfExpired,
+    ) -> Result<Self, CertError> {
+        let chain = cert.certificates()?;
+        verify_chain(&chain, &cert.file, role, roots, if_expired)?;
+        let private_key = PrivateKeyDer::from_pem_slice(&key.bytes)
+            .map_err(|error| CertError::unusable(&key.file, "private key", error))?;
+        let reset_secret = derive_reset_secret(&private_key);
+        let certified = CertifiedKey::from_der(chain, private_key, &provider()).map_err(
+            |error| match error {
+                rustls::Error::InconsistentKeys(_) => CertError::KeyMismatch {
+                    file: cert.file.clone(),
+                },
+                error => CertError::unusable(&key.file, "private key", error),
+            },
+        )?;
+        Ok(Self {
+            role,
+            key: RwLock::new(Arc::new(certified)),
+            reset_secret,
+        })
+    }
+
+    fn current(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.key.read())
+    }
+
+    pub(super) fn replace(&self, key: Arc<CertifiedKey>) {
+        *self.key.write() = key;
+    }
+}
+
+impl fmt::Debug for TlsIdentity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsIdentity")
+            .field("role", &self.role)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ResolvesServerCert for TlsIdentity {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+}
+
+impl ResolvesClientCert for TlsIdentity {
+    fn resolve(
+        &self,
+        _root_hints: &[&[u8]],
+        _schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// PEM text, and the file name to use in errors about it.
+struct Pem {
+    file: String,
+    bytes: Vec<u8>,
+}
+
+impl Pem {
+    /// `command` is the `ratelimitctl certs` subcommand that creates the file.
+    fn read(dir: &Path, name: &str, command: &'static str) -> Result<Self, CertError> {
+        let path = dir.join(name);
+        Ok(Self {
+            bytes: files::read(&path, command)?,
+            file: path.display().to_string(),
+        })
+    }
+
+    fn in_memory(name: &str, text: &str) -> Self {
+        Self {
+            file: name.to_owned(),
+            bytes: text.into(),
+        }
+    }
+
+    /// Parses the certificates. Fails if there are none.
+    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, CertError> {
+        let certs: Vec<_> = CertificateDer::pem_slice_iter(&self.bytes)
+            .collect::<Result<_, _>>()
+            .map_err(|error| CertError::unusable(&self.file, "certificate", error))?;
+        if certs.is_empty() {
+            let reason = "it has no PEM section";
+            return Err(CertError::unusable(&self.file, "certificate", reason));
+        }
+        Ok(certs)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfExpired {
+    Reject,
+    Accept,
+}
+
+/// Verifies a non-empty `chain` as a client certificate, which works for every role.
+fn verify_chain(
+    chain: &[CertificateDer<'static>],
+    file: &str,
+    role: Role,
+    roots: &Arc<RootCertStore>,
+    if_expired: IfExpired,
+) -> Result<(), CertError> {
+    use CertificateError::{
+        BadSignature, Expired, ExpiredContext, NotValidYet, NotValidYetContext, UnknownIssuer,
+    };
+    use rustls::Error::InvalidCertificate;
+
+    let (leaf, intermediates) = chain.split_first().expect("the chain is not empty");
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
+        .build()
+        .map_err(|error| CertError::unusable(CA_CERT, "certificate", error))?;
+    let verify_at = |time| verifier.verify_client_cert(leaf, intermediates, time);
+    let mut result = verify_at(UnixTime::now());
+    if if_expired == IfExpired::Accept
+        && let Err(InvalidCertificate(ExpiredContext { not_after, .. })) = result
+    {
+        // Everything else about it must have been valid at the time it expired.
+        result = verify_at(not_after);
+    }
+    let file = file.to_owned();
+    if let Err(error) = result {
+        return Err(match error {
+            InvalidCertificate(Expired | ExpiredContext { .. }) => CertError::Expired { file },
+            InvalidCertificate(NotValidYet | NotValidYetContext { .. }) => {
+                CertError::NotYetValid { file }
+            }
+            InvalidCertificate(UnknownIssuer | BadSignature) => CertError::UnknownIssuer { file },
+            error => CertError::unusable(file, "certificate", error),
+        });
+    }
+    if role_of(leaf) != Some(role) {
+        return Err(CertError::WrongRole { file, needed: role });
+    }
+    // A certificate from other tools can have a name that the cluster's roster cannot store.
+    if role == Role::Node && common_name(leaf).is_some_and(|name| !is_valid_name(&name)) {
+        let reason =
+            format!("its name has more than {MAX_NAME_BYTES} bytes, or control characters");
+        return Err(CertError::unusable(file, "certificate", reason));
+    }
+    Ok(())
+}
+
+fn derive_reset_secret(private_key: &PrivateKeyDer<'_>) -> ring::hmac::Tag {
+    use ring::hmac::{HMAC_SHA256, Key, sign};
+    let key = Key::new(HMAC_SHA256, private_key.secret_der());
+    sign(&key, b"ratelimit stateless reset 1")
+}
+
+/// The crypto provider for all TLS configurations.
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}

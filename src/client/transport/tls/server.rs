@@ -1,0 +1,137 @@
+//! A node's TLS configuration, and which roles may use which ALPN protocol.
+
+use std::sync::Arc;
+
+use quinn::Connection;
+use quinn::crypto::rustls::HandshakeData;
+use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
+use ratelimit_core::types::Role;
+use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::version::TLS13;
+
+use super::credentials::{Credentials, provider};
+use crate::transport::subject::{common_name, role_of};
+
+/// Whether clients must present a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ClientAuth {
+    /// Only holders of a certificate from the cluster's CA can connect.
+    #[default]
+    Required,
+    /// `--insecure`: anonymous clients may do what a `client` may, except reset a key.
+    /// Admins and peers still need certificates.
+    Optional,
+}
+
+/// Builds a node's TLS configuration.
+///
+/// # Errors
+/// Fails if `credentials` do not have the node role, or rustls rejects them.
+pub(crate) fn server_tls(
+    credentials: &Credentials,
+    client_auth: ClientAuth,
+) -> Result<ServerConfig, CertError> {
+    let (Some(identity), Some(Role::Node)) = (credentials.identity(), credentials.role()) else {
+        return Err(CertError::WrongRole {
+            file: "the given certificate".to_owned(),
+            needed: Role::Node,
+        });
+    };
+    let mut verifier = WebPkiClientVerifier::builder_with_provider(credentials.roots(), provider());
+    if client_auth == ClientAuth::Optional {
+        verifier = verifier.allow_unauthenticated();
+    }
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])
+        .map_err(CertError::tls)?
+        .with_client_cert_verifier(verifier.build().map_err(CertError::tls)?)
+        .with_cert_resolver(identity);
+    config.alpn_protocols = vec![
+        ALPN_CLIENT.to_vec(),
+        ALPN_PEER.to_vec(),
+        ALPN_ADMIN.to_vec(),
+    ];
+    // An eavesdropper can replay 0-RTT data: a check would count twice, and a refund would
+    // over-admit. Session resumption is off too, so that every connection verifies its certificate.
+    config.max_early_data_size = 0;
+    config.send_tls13_tickets = 0;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    Ok(config)
+}
+
+/// The application protocols that a node serves over QUIC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Alpn {
+    Client,
+    Admin,
+    Peer,
+}
+
+impl Alpn {
+    /// The protocol negotiated on an established connection.
+    pub fn of(connection: &Connection) -> Option<Self> {
+        let handshake = connection.handshake_data()?;
+        let handshake = handshake.downcast_ref::<HandshakeData>()?;
+        match handshake.protocol.as_deref()? {
+            ALPN_CLIENT => Some(Self::Client),
+            ALPN_ADMIN => Some(Self::Admin),
+            ALPN_PEER => Some(Self::Peer),
+            _ => None,
+        }
+    }
+
+    /// Whether `remote` may use this protocol. Every role may act as a client. A node may also act
+    /// as an admin, which gives it no power that it lacks as a peer.
+    pub fn allows(self, remote: RemoteIdentity) -> bool {
+        match remote {
+            RemoteIdentity::Anonymous => self == Self::Client,
+            RemoteIdentity::Authenticated(role) => {
+                self == Self::Client || role == Role::Node || role == self.required_role()
+            }
+            RemoteIdentity::WithoutRole => false,
+        }
+    }
+
+    pub const fn required_role(self) -> Role {
+        match self {
+            Self::Client => Role::Client,
+            Self::Admin => Role::Admin,
+            Self::Peer => Role::Node,
+        }
+    }
+}
+
+/// The other end of a connection, according to its certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RemoteIdentity {
+    /// It has no certificate, which is possible only with [`ClientAuth::Optional`].
+    Anonymous,
+    /// It has a certificate from the cluster's CA, with this role.
+    Authenticated(Role),
+    /// It has a certificate from the cluster's CA, but without a valid role.
+    WithoutRole,
+}
+
+impl RemoteIdentity {
+    /// The identity of the other end of an established connection.
+    pub fn of(connection: &Connection) -> Self {
+        if connection.peer_identity().is_none() {
+            return Self::Anonymous;
+        }
+        parse_remote_cert(connection, role_of).map_or(Self::WithoutRole, Self::Authenticated)
+    }
+}
+
+/// The common name in the certificate of the other end of an established connection.
+pub fn certificate_name(connection: &Connection) -> Option<String> {
+    parse_remote_cert(connection, common_name)
+}
+
+fn parse_remote_cert<T>(connection: &Connection, parse: fn(&[u8]) -> Option<T>) -> Option<T> {
+    let identity = connection.peer_identity()?;
+    let chain = identity.downcast_ref::<Vec<CertificateDer<'static>>>()?;
+    parse(chain.first()?)
+}

@@ -1,0 +1,158 @@
+//! Formats numbers, IDs and untrusted text for operators.
+
+use std::fmt::{
+    Display, {self},
+};
+
+use serde::{Serialize, Serializer};
+
+/// A node's ID. It displays as its first 8 hex digits and serializes as a full UUID.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeId(pub u128);
+
+impl NodeId {
+    pub fn uuid(self) -> String {
+        let hex = format!("{:032x}", self.0);
+        [0..8, 8..12, 12..16, 16..20, 20..32]
+            .map(|group| &hex[group])
+            .join("-")
+    }
+}
+
+impl Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0 >> 96)
+    }
+}
+
+impl Serialize for NodeId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.uuid())
+    }
+}
+
+/// The hash of a policy set. It displays as its first 8 hex digits and serializes as all 16.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PolicyHash(pub u64);
+
+impl PolicyHash {
+    /// Nodes report 0 for a hash that they do not know.
+    pub const fn is_known(self) -> bool {
+        self.0 != 0
+    }
+}
+
+impl Display for PolicyHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0 >> 32)
+    }
+}
+
+impl Serialize for PolicyHash {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{:016x}", self.0))
+    }
+}
+
+/// Formats an integer with thousands separators: `1,234,567`.
+pub fn number(value: impl Into<u64>) -> String {
+    let digits = value.into().to_string();
+    let mut text = String::new();
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+/// Formats a count with a regular noun: `1 slot`, `4,096 slots`.
+pub fn plural(count: impl Into<u64>, noun: &str) -> String {
+    match count.into() {
+        1 => format!("1 {noun}"),
+        count => format!("{} {noun}s", number(count)),
+    }
+}
+
+/// Converts a count over `elapsed_ms` to a rate.
+pub fn per_second(count: u64, elapsed_ms: u64) -> u64 {
+    let rate = u128::from(count) * 1000 / u128::from(elapsed_ms.max(1));
+    u64::try_from(rate).unwrap_or(u64::MAX)
+}
+
+pub fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(separator)
+}
+
+/// Escapes control and invisible characters, so that `text` can neither drive the terminal nor
+/// pass for a different key, and truncates it to `max_chars`.
+pub fn escape_truncated(text: &str, max_chars: usize) -> String {
+    let mut out = String::new();
+    for (index, c) in text.chars().enumerate() {
+        if index == max_chars {
+            out.push('…');
+            break;
+        }
+        if c.is_control() || is_invisible(c) {
+            out.extend(c.escape_default());
+        } else {
+            out.push(c);
+        }
+    }
+    out
+}
+
+/// Like [`escape_truncated`], with a limit that fits any key or address, and a certificate error
+/// together with its list of host names.
+pub fn escape(text: &str) -> String {
+    escape_truncated(text, 400)
+}
+
+/// Matches zero-width and bidirectional control characters.
+const fn is_invisible(c: char) -> bool {
+    matches!(
+        c,
+        '\u{ad}'
+            | '\u{34f}'
+            | '\u{61c}'
+            | '\u{180e}'
+            | '\u{200b}'..='\u{200f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2060}'..='\u{2069}'
+            | '\u{3164}'
+            | '\u{feff}'
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_have_thousands_separators() {
+        for (value, expected) in [
+            (0, "0"),
+            (999, "999"),
+            (1000, "1,000"),
+            (12_345_678, "12,345,678"),
+            (u64::MAX, "18,446,744,073,709,551,615"),
+        ] {
+            assert_eq!(number(value), expected);
+        }
+    }
+
+    #[test]
+    fn control_and_invisible_characters_are_escaped() {
+        assert_eq!(escape("a\x1b[31mb\n"), "a\\u{1b}[31mb\\n");
+        for invisible in [
+            '\u{ad}', '\u{34f}', '\u{61c}', '\u{180e}', '\u{200b}', '\u{202e}', '\u{2066}',
+            '\u{3164}', '\u{feff}',
+        ] {
+            let expected = format!("a{}b", invisible.escape_unicode());
+            assert_eq!(escape(&format!("a{invisible}b")), expected);
+        }
+        assert_eq!(escape_truncated("äöüß", 3), "äöü…");
+    }
+}

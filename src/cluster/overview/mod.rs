@@ -1,0 +1,30 @@
+//! Queries every node of a cluster and merges their views, for `ratelimitctl` and the web console.
+//! This is not a stable interface.
+//!
+//! [`ClusterPoller`] discovers the nodes and collects a [`NodeReport`] from each.
+//! [`ClusterSnapshot`] merges the reports, taking the most common opinion where they differ.
+//! [`Health`] is the verdict on a snapshot, and [`warnings()`] describes the differences.
+
+#[cfg(any(test, feature = "test-util"))]
+pub mod fixtures;
+pub mod format;
+mod health;
+mod poller;
+mod redundancy;
+mod report;
+mod slots;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod warnings;
+
+pub use self::format::NodeId;
+pub use self::health::{Health, HealthState};
+pub use self::poller::{ClusterPoller, PollError};
+pub use self::redundancy::Redundancy;
+pub use self::report::{
+    CheckRates, NodeReply, NodeReport, UnreachableNode, find_member, has_departed,
+};
+pub use self::slots::{SlotAssignment, SlotMove, SlotRange};
+pub use self::snapshot::{ClusterSnapshot, NodeSummary};
+pub use self::warnings::{lost_slots_warning, warnings};

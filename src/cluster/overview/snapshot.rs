@@ -1,0 +1,202 @@
+//! Merges the reports of all nodes into one view of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ratelimit_client::{HandOff, NodeState};
+
+use super::format::{NodeId, PolicyHash, escape};
+use super::redundancy::Redundancy;
+use super::report::{NodeReply, NodeReport, UnreachableNode, find_member, has_departed};
+use super::slots::{SlotAssignment, most_common};
+
+/// The cluster as most of its nodes see it.
+#[derive(Debug)]
+pub struct ClusterSnapshot<'a> {
+    /// The reports of the nodes that responded.
+    pub reports: Vec<&'a NodeReport>,
+    /// The slots according to each of `reports`.
+    pub views: Vec<SlotAssignment>,
+    pub unreachable: Vec<UnreachableNode>,
+    /// Sorted by address. Includes departed nodes only while they own slots.
+    pub nodes: Vec<NodeSummary<'a>>,
+    pub slots: SlotAssignment,
+    pub hand_offs: Vec<&'a HandOff>,
+    pub redundancy: Redundancy,
+}
+
+impl<'a> ClusterSnapshot<'a> {
+    pub fn new(replies: &'a [NodeReply]) -> Self {
+        let reports: Vec<_> = replies.iter().filter_map(NodeReply::response).collect();
+        let views: Vec<_> = reports
+            .iter()
+            .map(|report| SlotAssignment::from_ring(&report.ring))
+            .collect();
+        let slots = SlotAssignment::merge(&views);
+        let ids: BTreeSet<NodeId> = reports
+            .iter()
+            .flat_map(|report| &report.ring.nodes)
+            .map(|member| NodeId(member.node))
+            .chain(replies.iter().map(|reply| reply.node))
+            .collect();
+        let mut nodes: Vec<_> = ids
+            .into_iter()
+            .map(|id| NodeSummary::new(id, replies, &slots))
+            .filter(|node| !node.state.is_some_and(has_departed) || node.slots > 0)
+            .collect();
+        nodes.sort_by_cached_key(|node| natural_sort_key(&node.address));
+        Self {
+            unreachable: replies.iter().filter_map(NodeReply::unreachable).collect(),
+            hand_offs: deduplicate_hand_offs(&reports),
+            redundancy: Redundancy::new(replies, &slots),
+            reports,
+            views,
+            nodes,
+            slots,
+        }
+    }
+
+    /// Returns a node's [name](NodeSummary::name).
+    pub fn name(&self, id: NodeId) -> String {
+        let node = self.nodes.iter().find(|node| node.id == id);
+        node.map_or_else(|| id.to_string(), NodeSummary::name)
+    }
+
+    /// Returns whether all nodes responded and agree on the owner of every slot.
+    pub fn is_consistent(&self) -> bool {
+        let agrees = |view: &SlotAssignment| view.owners == self.slots.owners;
+        self.unreachable.is_empty() && self.views.iter().all(agrees)
+    }
+}
+
+/// One node, according to its own report or else to most other nodes.
+#[derive(Debug)]
+pub struct NodeSummary<'a> {
+    pub id: NodeId,
+    pub address: String,
+    /// `None` if no ring lists the node.
+    pub state: Option<NodeState>,
+    pub boots: u64,
+    pub weight: u32,
+    pub policies: PolicyHash,
+    pub slots: u64,
+    pub target_slots: u64,
+    /// `None` if the node did not respond.
+    pub report: Option<&'a NodeReport>,
+}
+
+impl<'a> NodeSummary<'a> {
+    fn new(id: NodeId, replies: &'a [NodeReply], slots: &SlotAssignment) -> Self {
+        let reply = replies.iter().find(|reply| reply.node == id);
+        let report = reply.and_then(NodeReply::response);
+        let own_entry = report.and_then(|report| find_member(&report.ring, id));
+        let entry = own_entry.or_else(|| {
+            let mut entries = replies
+                .iter()
+                .filter_map(|reply| find_member(&reply.response()?.ring, id));
+            let state = most_common(entries.clone().map(|entry| entry.state))?;
+            entries.find(|entry| entry.state == state)
+        });
+        let address = entry
+            .map(|entry| &entry.address)
+            .filter(|address| !address.is_empty())
+            .or_else(|| reply.map(|reply| &reply.address));
+        Self {
+            id,
+            address: address.cloned().unwrap_or_default(),
+            state: entry.map(|entry| entry.state),
+            boots: entry.map_or(0, |entry| entry.boot_counter),
+            weight: entry.map_or(0, |entry| entry.weight),
+            policies: PolicyHash(entry.map_or(0, |entry| entry.policies)),
+            slots: slots.owned_by(id),
+            target_slots: slots.targeted_at(id),
+            report,
+        }
+    }
+
+    /// Returns the address for display, or the ID if that is unknown.
+    pub fn name(&self) -> String {
+        if self.address.is_empty() {
+            self.id.to_string()
+        } else {
+            escape(&self.address)
+        }
+    }
+
+    pub fn state_name(&self) -> &'static str {
+        self.state.map_or("unknown", NodeState::as_str)
+    }
+}
+
+/// Both ends report a hand-off. Prefers the receiver's report, because the receiver drives it.
+fn deduplicate_hand_offs<'a>(reports: &[&'a NodeReport]) -> Vec<&'a HandOff> {
+    // By (from, to): the reporting node, and the hand-offs that it reported.
+    let mut by_pair: BTreeMap<(u128, u128), (u128, Vec<&HandOff>)> = BTreeMap::new();
+    for report in reports {
+        let reporter = report.ring.node;
+        for hand_off in &report.ring.hand_offs {
+            let (chosen, hand_offs) = by_pair
+                .entry((hand_off.from, hand_off.to))
+                .or_insert_with(|| (reporter, Vec::new()));
+            if *chosen != reporter && reporter == hand_off.to {
+                *chosen = reporter;
+                hand_offs.clear();
+            }
+            if *chosen == reporter {
+                hand_offs.push(hand_off);
+            }
+        }
+    }
+    by_pair.into_values().flat_map(|(_, list)| list).collect()
+}
+
+/// Splits `text` into pairs of a number and the text after it, so `node-9` sorts before `node-10`.
+fn natural_sort_key(mut text: &str) -> Vec<(u64, String)> {
+    let mut parts = Vec::new();
+    while !text.is_empty() {
+        let rest = text.trim_start_matches(|c: char| c.is_ascii_digit());
+        let number = text[..text.len() - rest.len()].parse().unwrap_or(0);
+        text = rest.trim_start_matches(|c: char| !c.is_ascii_digit());
+        parts.push((number, rest[..rest.len() - text.len()].to_owned()));
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::overview::fixtures::{hand_off, healthy, node_id, ring_mut};
+
+    #[test]
+    fn a_healthy_cluster_is_consistent_and_sorted_by_address() {
+        for count in [1, 2, 3, 30] {
+            let replies = healthy(count);
+            let snapshot = ClusterSnapshot::new(&replies);
+            assert!(snapshot.is_consistent());
+            assert_eq!(snapshot.slots.unowned(), 0);
+            let owned: u64 = snapshot.nodes.iter().map(|node| node.slots).sum();
+            assert_eq!((owned, snapshot.slots.slot_count()), (4096, 4096));
+            let ids = snapshot.nodes.iter().map(|node| node.id.0);
+            assert!(ids.eq((1..=count).map(node_id)));
+        }
+        assert!(ClusterSnapshot::new(&[]).nodes.is_empty());
+    }
+
+    #[test]
+    fn an_unreachable_node_is_described_by_the_others() {
+        let mut replies = healthy(3);
+        replies[2].result = Err("timeout".into());
+        let node = &ClusterSnapshot::new(&replies).nodes[2];
+        assert_eq!(node.state, Some(NodeState::Alive));
+        assert_eq!(node.address, "10.0.0.3:7400");
+        assert!(node.report.is_none());
+    }
+
+    #[test]
+    fn a_hand_off_is_listed_once_as_its_receiver_reports_it() {
+        let mut replies = healthy(3);
+        ring_mut(&mut replies[0]).hand_offs = vec![hand_off(1, 2, 9), hand_off(1, 3, 4)];
+        ring_mut(&mut replies[1]).hand_offs = vec![hand_off(1, 2, 5), hand_off(1, 2, 6)];
+        let expected = [&hand_off(1, 2, 5), &hand_off(1, 2, 6), &hand_off(1, 3, 4)];
+        assert_eq!(ClusterSnapshot::new(&replies).hand_offs, expected);
+    }
+}

@@ -1,0 +1,101 @@
+//! All-or-nothing checks as the client and the embedded limiter present them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::backend::SharedBackend;
+use super::check::Check;
+use super::error::Error;
+use super::group::{check_groups, validate_size};
+use super::outcome::{GroupError, GroupOutcome};
+use crate::protocol::client::CheckRequest;
+use crate::types::{Decision, Denied};
+
+/// The result of a `check_all`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use = "a denial is not an error: test `allowed` or call `into_result()`"]
+#[non_exhaustive]
+pub struct AtomicDecision {
+    /// Whether every check was allowed and counted. If not, nothing stays counted except for
+    /// [`unrefunded`](Self::unrefunded) permits.
+    pub allowed: bool,
+    /// The longest retry time of the denied checks. Zero if allowed.
+    pub retry_after: Duration,
+    /// One decision per check, in order. After a denial, those that are `allowed` were not counted
+    /// either, and one whose counts were unavailable is [degraded](Decision::is_degraded).
+    pub decisions: Vec<Decision>,
+    /// After a denial, the number of permits whose rollback could not be confirmed. Zero in normal
+    /// operation.
+    pub unrefunded: u64,
+}
+
+impl AtomicDecision {
+    /// Converts a denial into an error, so that it can be propagated with `?`.
+    ///
+    /// # Errors
+    /// Returns [`Denied`] if any check was denied.
+    pub fn into_result(self) -> Result<(), Denied> {
+        if self.allowed {
+            return Ok(());
+        }
+        let mut denials = self.decisions.iter().filter(|decision| !decision.allowed);
+        Err(Denied {
+            retry_after: self.retry_after,
+            degraded: denials.all(Decision::is_degraded),
+        })
+    }
+
+    pub(super) fn from_outcome(
+        outcome: GroupOutcome<Error>,
+        checks: &[Check<'_>],
+    ) -> Result<Self, Error> {
+        match outcome.into_result() {
+            Ok(group) => Ok(Self {
+                allowed: group.allowed,
+                retry_after: Duration::from_millis(group.retry_after_ms),
+                decisions: (group.decisions.into_iter().zip(checks))
+                    .map(|(decision, check)| decision.decision(check.permits()))
+                    .collect(),
+                unrefunded: group.unrefunded,
+            }),
+            // The error of a lone check says by itself whether it may have been counted.
+            Err(GroupError {
+                error, unrefunded, ..
+            }) if unrefunded > 0 && checks.len() > 1 => Err(Error::RollbackIncomplete {
+                permits: unrefunded,
+                source: Arc::new(error),
+            }),
+            Err(failure) => Err(failure.error),
+        }
+    }
+}
+
+impl From<Vec<Decision>> for AtomicDecision {
+    /// Combines one decision per check, for use in a mock [`RateLimiter`](crate::api::RateLimiter).
+    fn from(decisions: Vec<Decision>) -> Self {
+        let retry_times = decisions.iter().map(|decision| decision.retry_after);
+        Self {
+            allowed: decisions.iter().all(|decision| decision.allowed),
+            retry_after: retry_times.max().unwrap_or_default(),
+            decisions,
+            unrefunded: 0,
+        }
+    }
+}
+
+/// See `Client::check_all`.
+pub async fn check_all(
+    backend: SharedBackend<Error>,
+    checks: Vec<Check<'_>>,
+    timeout: Duration,
+) -> Result<AtomicDecision, Error> {
+    let requests = to_requests(&checks)?;
+    let mut outcomes = check_groups(backend, &[&requests], timeout).await;
+    AtomicDecision::from_outcome(outcomes.swap_remove(0), &checks)
+}
+
+/// Validates a group and returns it in wire form.
+pub(super) fn to_requests<'a>(checks: &[Check<'a>]) -> Result<Vec<CheckRequest<'a>>, Error> {
+    validate_size(checks.len())?;
+    checks.iter().map(Check::to_request).collect()
+}

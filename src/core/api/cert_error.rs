@@ -1,0 +1,156 @@
+//! The errors of certificates and their files.
+
+use std::error::Error;
+use std::fmt::Display;
+use std::io;
+use std::path::PathBuf;
+
+use crate::types::{MAX_NAME_BYTES, Role};
+
+/// Advice for an expired certificate. The cause can also be the verifier's or the issuer's clock.
+pub const CERT_EXPIRED_HINT: &str = "check the clocks of both machines, or renew the certificate";
+
+/// Why a certificate cannot be generated, saved or used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CertError {
+    /// A file does not exist.
+    #[error(
+        "{path} does not exist; create it with `ratelimitctl certs {command}`, or use another directory"
+    )]
+    Missing {
+        /// The missing file.
+        path: PathBuf,
+        /// The `ratelimitctl certs` subcommand that creates it.
+        command: &'static str,
+    },
+    /// A file does not exist in the given directory, but does in its `certs` subdirectory. The
+    /// caller has probably passed a node's data directory.
+    #[error("{path} does not exist; use the directory {dir} instead, which has one")]
+    InSubdirectory {
+        /// The missing file.
+        path: PathBuf,
+        /// The subdirectory that contains it.
+        dir: PathBuf,
+    },
+    /// A file already exists, and replacing it was not requested.
+    #[error("{path} already exists; remove it or overwrite it")]
+    Exists {
+        /// The existing file.
+        path: PathBuf,
+    },
+    /// A file cannot be read.
+    #[error("cannot read {path}; check that it belongs to this program's user")]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A file or directory cannot be written.
+    #[error("cannot write {path}; check the directory's owner and free space")]
+    Write {
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A file's contents are invalid.
+    #[error("{file} contains no valid {what} ({reason}); recreate it with `ratelimitctl certs`")]
+    Unusable {
+        /// The file's path, or its conventional name for a certificate that exists only in memory.
+        file: String,
+        /// What the file should contain.
+        what: &'static str,
+        /// A short description of the problem.
+        reason: String,
+    },
+    /// A certificate has expired.
+    #[error("{file} has expired; issue a new one with `ratelimitctl certs`")]
+    Expired {
+        /// The certificate's file.
+        file: String,
+    },
+    /// A certificate's validity period has not begun.
+    #[error("{file} is not valid yet; check this machine's clock")]
+    NotYetValid {
+        /// The certificate's file.
+        file: String,
+    },
+    /// The system clock shows a date long past, so no certificate is issued.
+    #[error("a certificate issued now would expire too early; check this machine's clock")]
+    ClockNotSet,
+    /// A certificate was not signed by the CA in `ca.pem`.
+    #[error("{file} was not signed by the ca.pem in its directory; issue it again with that CA")]
+    UnknownIssuer {
+        /// The certificate's file.
+        file: String,
+    },
+    /// A certificate does not match its private key.
+    #[error("{file} does not match its private key; restore or reissue both")]
+    KeyMismatch {
+        /// The certificate's file.
+        file: String,
+    },
+    /// A certificate does not have the required role.
+    #[error(
+        "{file} does not have the role `{needed}`; issue one with `ratelimitctl certs {needed}`"
+    )]
+    WrongRole {
+        /// The certificate's file.
+        file: String,
+        /// The required role.
+        needed: Role,
+    },
+    /// A reloaded certificate has a different name than the one in use.
+    #[error("{file} has the name `{found}`; issue one with the name `{name}`, as before")]
+    NameChanged {
+        /// The certificate's file.
+        file: String,
+        /// The name in use.
+        name: String,
+        /// The name in the file.
+        found: String,
+    },
+    /// On reload, `ca.pem` differs from the one in use.
+    #[error("{file} has changed since start-up; restore the old one, or restart to trust it")]
+    AuthorityChanged {
+        /// The path of `ca.pem`.
+        file: String,
+    },
+    /// The name for a new certificate is invalid.
+    #[error(
+        "`{name}` cannot be the name in a certificate; use at most {MAX_NAME_BYTES} bytes, without \
+         control characters"
+    )]
+    InvalidName {
+        /// The rejected name.
+        name: String,
+    },
+    /// A host name for a new certificate is invalid.
+    #[error("`{name}` cannot be a host name in a certificate; use a DNS name or an IP address")]
+    InvalidHostName {
+        /// The given host names.
+        name: String,
+    },
+    /// Generating a key or certificate failed.
+    #[error("cannot generate a certificate")]
+    Generate(#[source] Box<dyn Error + Send + Sync>),
+    /// The TLS library rejected the configuration.
+    #[error("cannot set up TLS")]
+    Tls(#[source] Box<dyn Error + Send + Sync>),
+}
+
+impl CertError {
+    pub fn tls(error: impl Error + Send + Sync + 'static) -> Self {
+        Self::Tls(Box::new(error))
+    }
+
+    pub fn unusable(file: impl Display, what: &'static str, reason: impl Display) -> Self {
+        Self::Unusable {
+            file: file.to_string(),
+            what,
+            reason: reason.to_string(),
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! The errors of calls and of connection attempts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::api::{CERT_EXPIRED_HINT, CertError};
+use crate::protocol::error::WireError;
+use crate::types::KeyError;
+
+/// The reason why a call failed. A denial is not an error; see [`Decision`](crate::types::Decision).
+///
+/// Use [`Error::is_unavailable`] to tell an outage from an invalid request, and
+/// [`Error::maybe_counted`] to find out whether the call may have taken effect anyway.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The key is empty or too long. Nothing was counted.
+    #[error(transparent)]
+    InvalidKey(#[from] KeyError),
+    /// The call was rejected locally and nothing was counted. Shed load, or retry shortly.
+    ///
+    /// Usually `max_pending` calls are already waiting. It is
+    /// also returned, rarely, if the connections changed while the call was choosing one.
+    #[error("too many pending calls; try again later")]
+    Overloaded,
+    /// No response arrived in time.
+    #[error("no response within {} ms", after.as_millis())]
+    Timeout {
+        /// The timeout of the call.
+        after: Duration,
+        /// Whether the request had been sent, and so may have been counted.
+        maybe_counted: bool,
+    },
+    /// The connection was lost after the request was sent, so it may have been counted. This is
+    /// expected when a node is stopped or killed.
+    #[error("the connection was lost before the response arrived")]
+    ConnectionLost,
+    /// No node is reachable, so nothing was sent. The client keeps reconnecting in the background.
+    #[error("no node is reachable; the client keeps reconnecting")]
+    Unreachable(#[source] Arc<ConnectError>),
+    /// The limiter rejected the request.
+    #[error(transparent)]
+    Refused(WireError),
+    /// The response does not match the request, which indicates a bug in the client or the node.
+    /// The request may have been counted.
+    #[error("unexpected response; check that the client and node versions are compatible")]
+    UnexpectedResponse,
+    /// One check of a `check_all` or
+    /// `reserve_all` failed, and some permits could not be
+    /// rolled back with certainty.
+    #[error("an atomic check failed, and up to {permits} permits could not be rolled back")]
+    RollbackIncomplete {
+        /// The total number of permits that may remain counted.
+        permits: u64,
+        /// The error of the failed check.
+        #[source]
+        source: Arc<Self>,
+    },
+    /// The client was closed, its tokio runtime has shut down, or one of its tasks panicked. A
+    /// request that was already sent may have been counted.
+    #[error("the client is closed or its runtime has shut down; create a new client")]
+    Closed,
+}
+
+impl Error {
+    /// Returns whether the call may have taken effect even though it failed.
+    pub const fn maybe_counted(&self) -> bool {
+        match self {
+            Self::Timeout { maybe_counted, .. } => *maybe_counted,
+            Self::ConnectionLost
+            | Self::UnexpectedResponse
+            | Self::RollbackIncomplete { .. }
+            | Self::Closed => true,
+            Self::Refused(error) => {
+                matches!(error, WireError::StorageFailed | WireError::ResponseLost)
+            }
+            Self::InvalidKey(_) | Self::Overloaded | Self::Unreachable(_) => false,
+        }
+    }
+
+    /// Returns `true` if the limiter was unavailable, and `false` if the request was at fault.
+    ///
+    /// `OnUnavailable` applies to these errors. A later call may succeed,
+    /// except after [`Error::Closed`].
+    pub fn is_unavailable(&self) -> bool {
+        match self {
+            Self::Overloaded
+            | Self::Timeout { .. }
+            | Self::ConnectionLost
+            | Self::Unreachable(_)
+            | Self::UnexpectedResponse
+            | Self::Closed => true,
+            Self::RollbackIncomplete { source, .. } => source.is_unavailable(),
+            Self::InvalidKey(_) => false,
+            Self::Refused(error) => match error {
+                WireError::Overloaded { .. }
+                | WireError::DeadlineExceeded
+                | WireError::Unavailable
+                | WireError::StorageFailed
+                | WireError::NotOwner { .. }
+                | WireError::CountsUnavailable { .. }
+                | WireError::ResponseLost => true,
+                WireError::UnknownPolicy { .. }
+                | WireError::KeyEmpty
+                | WireError::KeyTooLong { .. }
+                | WireError::CostAboveLimit { .. }
+                | WireError::VersionMismatch { .. }
+                | WireError::Malformed { .. }
+                | WireError::InlineLimitsDisabled
+                | WireError::InvalidInlineLimit { .. }
+                | WireError::TooManyReservations { .. }
+                | WireError::NewKeyRefused { .. }
+                | WireError::UnknownReservation
+                | WireError::BatchTooLarge { .. }
+                | WireError::RoleRefused { .. }
+                | WireError::ReservationRequired
+                | WireError::InvalidArgument { .. }
+                | WireError::CommandRefused { .. } => false,
+            },
+        }
+    }
+
+    /// Returns whether the limiter responded that the key's counts could not be read or stored. For
+    /// a check this means that its policy has `on_failure = "deny"`. See [`WireError::is_outage`].
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Refused(error) => error.is_outage(),
+            Self::RollbackIncomplete { source, .. } => source.is_outage(),
+            _ => false,
+        }
+    }
+
+    /// Returns the limiter's reason if this is [`Error::Refused`].
+    pub const fn refusal(&self) -> Option<&WireError> {
+        match self {
+            Self::Refused(error) => Some(error),
+            _ => None,
+        }
+    }
+}
+
+impl From<WireError> for Error {
+    /// Reports an invalid key as [`Error::InvalidKey`], no matter which side detected it.
+    fn from(error: WireError) -> Self {
+        match error {
+            WireError::KeyEmpty => Self::InvalidKey(KeyError::Empty),
+            WireError::KeyTooLong { bytes } => Self::InvalidKey(KeyError::TooLong {
+                bytes: bytes as usize,
+            }),
+            other => Self::Refused(other),
+        }
+    }
+}
+
+/// The reason why a client could not connect.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectError {
+    /// The builder has no seeds.
+    #[error("no seeds configured; pass at least one host:port to seeds()")]
+    NoSeeds,
+    /// The builder has no TLS credentials.
+    #[error("no certificates configured; pass the cluster's CA and a client certificate to tls()")]
+    NoTls,
+    /// A builder option is out of range.
+    #[error("invalid client option: {option} must be between {min} and {max}, but is {value}")]
+    InvalidOption {
+        /// The name of the builder method.
+        option: &'static str,
+        /// The rejected value.
+        value: usize,
+        /// The smallest valid value.
+        min: usize,
+        /// The largest valid value.
+        max: usize,
+    },
+    /// A seed is not of the form `host:port`.
+    #[error("invalid address `{seed}`; expected host:port, such as limits.example:7400")]
+    InvalidSeed {
+        /// The seed as configured.
+        seed: String,
+    },
+    /// A seed's host name could not be resolved.
+    #[error("cannot resolve `{seed}`")]
+    Resolve {
+        /// The seed as configured.
+        seed: String,
+        /// The resolver's error.
+        #[source]
+        source: io::Error,
+    },
+    /// No UDP socket could be opened.
+    #[error("cannot open a UDP socket")]
+    Socket(#[source] io::Error),
+    /// The TLS credentials are unusable.
+    #[error(transparent)]
+    Tls(#[from] CertError),
+    /// The handshake timed out.
+    #[error(
+        "no response from {address} within {} ms; check that ratelimitd listens there and that \
+         the firewall allows UDP", after.as_millis()
+    )]
+    Timeout {
+        /// The node's address.
+        address: SocketAddr,
+        /// How long the client waited.
+        after: Duration,
+    },
+    /// The node did not present a node certificate of this cluster.
+    #[error(
+        "the node at {address} is not trusted ({reason}); check that the CA certificate belongs \
+         to its cluster and that the node's certificate covers the host name"
+    )]
+    NodeNotTrusted {
+        /// The node's address.
+        address: SocketAddr,
+        /// The TLS error.
+        reason: String,
+    },
+    /// The node's certificate is expired or not yet valid according to the local clock.
+    #[error("the certificate of the node at {address} is invalid ({reason}); {CERT_EXPIRED_HINT}")]
+    NodeExpired {
+        /// The node's address.
+        address: SocketAddr,
+        /// The TLS error.
+        reason: String,
+    },
+    /// The node does not accept the client's certificate.
+    #[error(
+        "the node at {address} refused this client's certificate ({reason}); use one with the \
+         required role, issued by the cluster's CA with `ratelimitctl certs`"
+    )]
+    CertificateRefused {
+        /// The node's address.
+        address: SocketAddr,
+        /// The reason that the node gave.
+        reason: String,
+    },
+    /// The client's certificate is expired or not yet valid according to the node's clock.
+    #[error(
+        "the node at {address} refused this client's certificate ({reason}); {CERT_EXPIRED_HINT}"
+    )]
+    CertificateExpired {
+        /// The node's address.
+        address: SocketAddr,
+        /// The reason that the node gave.
+        reason: String,
+    },
+    /// The server at this address speaks a different protocol.
+    #[error(
+        "the server at {address} does not speak the rate limiter's protocol; check the port and \
+         the version of ratelimitd"
+    )]
+    WrongProtocol {
+        /// The server's address.
+        address: SocketAddr,
+    },
+    /// The client and the node have no protocol version in common.
+    #[error(
+        "the node at {address} speaks protocol versions {} to {}, this client {} to {}; upgrade \
+         the older side", node.0, node.1, client.0, client.1
+    )]
+    VersionMismatch {
+        /// The node's address.
+        address: SocketAddr,
+        /// The oldest and newest versions that the node supports.
+        node: (u16, u16),
+        /// The oldest and newest versions that the client supports.
+        client: (u16, u16),
+    },
+    /// The node refused the connection, for example because it is full or shutting down.
+    #[error("the node at {address} refused the connection")]
+    Refused {
+        /// The node's address.
+        address: SocketAddr,
+        /// The reason that the node gave.
+        #[source]
+        source: WireError,
+    },
+    /// An address from the cluster's routes leads to a node of a different cluster.
+    #[error(
+        "the node at {address} belongs to a different cluster; check the addresses that the nodes \
+         advertise"
+    )]
+    WrongCluster {
+        /// The node's address.
+        address: SocketAddr,
+    },
+    /// The handshake response could not be decoded.
+    #[error(
+        "invalid handshake response from {address}; check that it runs a compatible version of \
+         ratelimitd"
+    )]
+    InvalidResponse {
+        /// The node's address.
+        address: SocketAddr,
+    },
+    /// The connection failed during the handshake for another reason.
+    #[error("the connection to {address} failed during the handshake")]
+    Transport {
+        /// The node's address.
+        address: SocketAddr,
+        /// The QUIC error.
+        #[source]
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+}

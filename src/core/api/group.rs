@@ -1,0 +1,564 @@
+//! All-or-nothing checks and reservations across keys and owners. HTTP, Envoy, the client and the
+//! embedded limiter all use this implementation.
+//!
+//! The checks of a *group* are counted in one batch. If all are allowed, that is all: one round
+//! trip, and no state beyond the counts. Otherwise the grants are rolled back. No limit is ever
+//! exceeded, because every check is counted before its group is allowed, and no refund is sent
+//! twice. A rollback that is lost leaves its permits counted until they leave the window.
+//!
+//! Until they are rolled back, grants count against other callers. Two rules keep that rare:
+//!
+//! - A key that [was recently denied](DenialHints) is counted first, alone. If it is denied again,
+//!   the other keys are only peeked at, so a flood of denied requests touches no shared key and
+//!   writes nothing.
+//! - A group that was denied on a key which another group of the same call then refunded is tried
+//!   again.
+
+use std::collections::HashSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all, select};
+use siphasher::sip::SipHasher13;
+
+use super::Stopwatch;
+use super::backend::{BackendError, FinishOnDrop, SharedBackend};
+use super::handle::ReservationHandle;
+use super::hints::DenialHints;
+use super::outcome::GroupOutcome;
+use super::target::OwnedTarget;
+use crate::protocol::batch::CheckKind;
+use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision};
+use crate::protocol::error::WireError;
+use crate::runtime::Mutation;
+
+/// The maximum number of checks in a `check_all` or a
+/// `reserve_all`.
+pub const MAX_ATOMIC_CHECKS: usize = 16;
+
+/// A rollback gets at least this long, even if the caller has stopped waiting.
+const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The least remaining time with which a group is tried again. With less, it would probably time
+/// out and leave permits in doubt.
+const MIN_RETRY_TIME: Duration = Duration::from_millis(5);
+
+/// The most times that the groups of one call are tried. Without a bound, groups that keep
+/// displacing each other would take quadratic work.
+const MAX_ROUNDS: usize = 6;
+
+/// Decides independent groups, each all or nothing, and returns one outcome for each.
+///
+/// If the future is dropped, the call finishes in the background.
+pub async fn check_groups<E: BackendError>(
+    backend: SharedBackend<E>,
+    groups: &[&[CheckRequest<'_>]],
+    timeout: Duration,
+) -> Vec<GroupOutcome<E>> {
+    let mut groups: Vec<_> = (groups.iter()).map(|checks| Group::new(checks)).collect();
+    let call = GroupCall::new(&backend, timeout);
+    let task = async move {
+        call.run(groups.iter_mut().flatten().collect()).await;
+        groups
+    };
+    let groups = FinishOnDrop::new(&backend, task).await.into_iter();
+    groups
+        .map(|group| group.map_or_else(|rejected| rejected, |group| group.outcome()))
+        .collect()
+}
+
+/// Reserves all of `checks` or none. Returns a handle if they were allowed.
+///
+/// While a reservation with the same `id` and checks is open, that one is returned instead. If the
+/// future is dropped, the call finishes in the background and is then rolled back.
+pub async fn reserve_group<E: BackendError>(
+    backend: SharedBackend<E>,
+    checks: &[CheckRequest<'_>],
+    ttl: Duration,
+    id: Option<&str>,
+    timeout: Duration,
+) -> (GroupOutcome<E>, Option<ReservationHandle>) {
+    let group = validate_size(checks.len())
+        .map_err(|error| GroupOutcome::rejected(checks.len(), MAX_ATOMIC_CHECKS, error.into()))
+        .and_then(|()| Group::new(checks));
+    let mut group = match group {
+        Ok(group) => group.into_reservation(ttl, id),
+        Err(rejected) => return (rejected, None),
+    };
+    let call = GroupCall::new(&backend, timeout);
+    let task = async move {
+        call.run(vec![&mut group]).await;
+        (call, group)
+    };
+    let task = FinishOnDrop::new(&backend, task).on_abandoned(|(call, mut group)| {
+        Box::pin(async move {
+            if group.is_allowed() {
+                call.roll_back(group.parts.iter_mut().collect()).await;
+            }
+        })
+    });
+    let (_, group) = task.await;
+    let outcome = group.outcome();
+    (outcome, group.is_allowed().then(|| group.into_handle()))
+}
+
+/// Fails if a group has more than [`MAX_ATOMIC_CHECKS`] checks.
+pub(super) fn validate_size(checks: usize) -> Result<(), WireError> {
+    if checks <= MAX_ATOMIC_CHECKS {
+        return Ok(());
+    }
+    let [items, max] = [checks, MAX_ATOMIC_CHECKS].map(|n| u32::try_from(n).unwrap_or(u32::MAX));
+    Err(WireError::BatchTooLarge { items, max })
+}
+
+/// One call, which decides one or more groups under one timeout.
+struct GroupCall<E> {
+    backend: SharedBackend<E>,
+    /// Started with the call.
+    clock: Stopwatch,
+    timeout: Duration,
+}
+
+impl<E: BackendError> GroupCall<E> {
+    fn new(backend: &SharedBackend<E>, timeout: Duration) -> Self {
+        Self {
+            backend: Arc::clone(backend),
+            clock: Stopwatch::start(),
+            timeout,
+        }
+    }
+
+    fn remaining(&self) -> Duration {
+        self.timeout.saturating_sub(self.clock.now())
+    }
+
+    /// Once a group has failed, further work only refines its response. That gets half of the
+    /// remaining time, so that an unresponsive owner cannot make the caller miss a denial.
+    fn time_after_denial(&self) -> Duration {
+        self.remaining() / 2
+    }
+
+    async fn run(&self, mut pending: Vec<&mut Group<E>>) {
+        let mut waiting = Vec::new();
+        for _ in 0..MAX_ROUNDS {
+            if pending.is_empty() {
+                break;
+            }
+            self.attempt(&mut pending).await;
+            let attempted = pending.len();
+            let refunded: HashSet<_> = (pending.iter().flat_map(|group| &group.parts))
+                .filter(|part| part.counted == Counted::RolledBack)
+                .map(|part| part.target.clone())
+                .collect();
+            pending.retain(|group| group.was_displaced(&refunded));
+            if pending.len() == attempted {
+                // They have displaced each other. A group that runs alone cannot be displaced.
+                waiting.extend(pending.drain(1..));
+            } else {
+                pending.append(&mut waiting);
+            }
+            if self.remaining() < MIN_RETRY_TIME {
+                break;
+            }
+        }
+    }
+
+    /// Decides every part of `groups`, and rolls back the groups that are not allowed.
+    ///
+    /// Groups with a hint take two steps. Each runs by itself, so that another group's slow owner
+    /// cannot use up the time for its second step.
+    async fn attempt(&self, groups: &mut [&mut Group<E>]) {
+        let (mut together, mut hinted) = (Vec::new(), Vec::new());
+        for group in groups {
+            match group.begin(self.backend.denial_hints()) {
+                Some(first) => hinted.push(self.attempt_in_two_steps(group, first)),
+                None => together.push(&mut **group),
+            }
+        }
+        join(self.attempt_together(together), join_all(hinted)).await;
+    }
+
+    async fn attempt_together(&self, mut groups: Vec<&mut Group<E>>) {
+        let parts = groups
+            .iter_mut()
+            .flat_map(|group| &mut group.parts)
+            .collect();
+        self.count(parts).await;
+        groups.retain(|group| !group.is_allowed());
+        let parts = groups
+            .iter_mut()
+            .flat_map(|group| &mut group.parts)
+            .collect();
+        self.roll_back(parts).await;
+    }
+
+    async fn attempt_in_two_steps(&self, group: &mut Group<E>, first: usize) {
+        self.count(vec![&mut group.parts[first]]).await;
+        let is_allowed = group.is_allowed();
+        let parts = group.parts.iter_mut();
+        let rest = parts.filter(|part| part.result.is_none()).collect();
+        if is_allowed {
+            self.count(rest).await;
+        } else {
+            let timeout = self.time_after_denial();
+            self.decide(rest, CheckKind::Peek, timeout).await;
+        }
+        if !group.is_allowed() {
+            self.roll_back(group.parts.iter_mut().collect()).await;
+        }
+    }
+
+    async fn count(&self, parts: Vec<&mut Part<E>>) {
+        let timeout = self.remaining();
+        if parts.iter().all(|part| part.reservation.is_none()) {
+            return self.decide(parts, CheckKind::Check, timeout).await;
+        }
+        let mut requests = Vec::new();
+        for part in parts {
+            requests.push(self.reserve(part, timeout));
+        }
+        join_all(requests).await;
+    }
+
+    async fn decide(&self, parts: Vec<&mut Part<E>>, kind: CheckKind, timeout: Duration) {
+        if parts.is_empty() {
+            return;
+        }
+        let checks: Vec<_> = parts.iter().map(|part| part.request()).collect();
+        let results = self.backend.decide_batch(&checks, kind, timeout).await;
+        assert_eq!(results.len(), parts.len(), "one result per check");
+        for (part, result) in parts.into_iter().zip(results) {
+            if kind == CheckKind::Check && part.cost > 0 {
+                part.counted = match &result {
+                    Ok(decision) => decision.granted_at_ms.map_or(Counted::No, Counted::At),
+                    Err(error) => Counted::after(error),
+                };
+            }
+            self.record(part, result);
+        }
+    }
+
+    async fn reserve(&self, part: &mut Part<E>, timeout: Duration) {
+        let request = part
+            .reservation
+            .expect("a call only checks or only reserves");
+        let body = RequestBody::Reserve {
+            check: part.request(),
+            ttl_ms: request.ttl_ms,
+            id: request.id,
+            idempotency_key: request.idempotency_key,
+        };
+        let result = match self.backend.execute(&body, timeout).await {
+            Ok(ResponseBody::Reserved {
+                decision,
+                reservation,
+            }) => Ok((decision, reservation)),
+            Ok(_) => Err(E::UNEXPECTED_RESPONSE),
+            Err(error) => Err(error),
+        };
+        part.counted = match &result {
+            Ok((_, None)) => Counted::No,
+            Ok((_, Some(id))) if *id == request.id => Counted::Reserved,
+            Ok((_, Some(id))) => Counted::Earlier(*id),
+            Err(error) => Counted::after(error),
+        };
+        self.record(part, result.map(|(decision, _)| decision));
+    }
+
+    fn record(&self, part: &mut Part<E>, result: Result<WireDecision, E>) {
+        let result = result.or_else(|error| self.backend.fallback(error));
+        // Also hint at keys that are used up and checks that are invalid: both will fail next time.
+        let retry_after_ms = match &result {
+            Ok(decision) if !decision.allowed => Some(decision.retry_after_ms),
+            Ok(grant)
+                if grant.granted_at_ms.is_some()
+                    && grant.remaining < grant.permits_for(part.cost) =>
+            {
+                Some(0)
+            }
+            Err(error) if !error.to_error().is_unavailable() => Some(0),
+            Ok(_) | Err(_) => None,
+        };
+        let hints = self.backend.denial_hints();
+        match retry_after_ms {
+            Some(ms) => hints.insert(&part.target, Duration::from_millis(ms)),
+            None if part.is_hinted => hints.remove(&part.target),
+            None => {}
+        }
+        part.result = Some(result);
+    }
+
+    /// Rolls back what `parts` have counted. Slow rollbacks continue in the background, and their
+    /// parts count as unrefunded.
+    async fn roll_back(&self, parts: Vec<&mut Part<E>>) {
+        let timeout = self.remaining().max(MIN_ROLLBACK_TIMEOUT);
+        let mut rollbacks = Vec::new();
+        for part in parts {
+            let Some(rollback) = part.rollback() else {
+                continue;
+            };
+            let (backend, target) = (Arc::clone(&self.backend), part.target.clone());
+            let task = FinishOnDrop::new(&self.backend, async move {
+                let body = rollback.request(target.get());
+                if Mutation::DoubleRollback.is_active() {
+                    backend.roll_back(&body, timeout).await.ok();
+                }
+                backend.roll_back(&body, timeout).await
+            });
+            rollbacks.push(async move {
+                match task.await {
+                    Ok(_) => {
+                        // Any denial of this key may have been caused by the refunded grant.
+                        self.backend.denial_hints().remove(&part.target);
+                        part.mark_rolled_back();
+                    }
+                    Err(error) => {
+                        let error = error.to_error();
+                        tracing::debug!(%error, "rollback failed; its permits may stay counted");
+                    }
+                }
+            });
+        }
+        if !rollbacks.is_empty() {
+            let timer = self.backend.sleep(self.time_after_denial());
+            select(pin!(join_all(rollbacks)), timer).await;
+        }
+    }
+}
+
+/// Checks that are counted together or not at all.
+struct Group<E> {
+    parts: Vec<Part<E>>,
+    /// For each of the caller's checks, the index of its part.
+    part_of_check: Vec<usize>,
+}
+
+impl<E: BackendError> Group<E> {
+    fn new(checks: &[CheckRequest<'_>]) -> Result<Self, GroupOutcome<E>> {
+        let mut parts: Vec<Part<E>> = Vec::with_capacity(checks.len());
+        let mut part_of_check = Vec::with_capacity(checks.len());
+        for (index, check) in checks.iter().enumerate() {
+            let new = Part::new(check);
+            let duplicate =
+                (parts.iter()).position(|part| part.target.shares_counts_with(&new.target));
+            let Some(part) = duplicate else {
+                part_of_check.push(parts.len());
+                parts.push(new);
+                continue;
+            };
+            if parts[part].target != new.target {
+                // The shorter window would erase the history that the longer one needs.
+                let error = WireError::InvalidInlineLimit {
+                    name: check.target.policy.name().to_owned(),
+                    reason: "one request gives it different limits for the same key; send the \
+                             limits as one list, or use two names"
+                        .to_owned(),
+                };
+                return Err(GroupOutcome::rejected(checks.len(), index, error.into()));
+            }
+            parts[part].cost = parts[part].cost.saturating_add(check.cost);
+            part_of_check.push(part);
+        }
+        Ok(Self {
+            parts,
+            part_of_check,
+        })
+    }
+
+    /// Makes the group reserve its permits.
+    ///
+    /// An owner counts nothing for a repeated idempotency key, so it is derived from the checks and
+    /// their costs as well as from `id`. Each part gets a different one, because two parts can
+    /// share their counts, as two addresses of one IPv6 prefix do.
+    fn into_reservation(mut self, ttl: Duration, id: Option<&str>) -> Self {
+        let idempotency_key = id.map(|id| {
+            let checks: Vec<_> = self.parts.iter().map(Part::request).collect();
+            let request = postcard::to_stdvec(&(id, checks)).expect("a vector grows as needed");
+            SipHasher13::new().hash(&request)
+        });
+        for (index, part) in (0..).zip(&mut self.parts) {
+            part.reservation = Some(PartReservation {
+                id: rand::random(),
+                idempotency_key: idempotency_key.map(|key| key.wrapping_add(index)),
+                ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+            });
+        }
+        self
+    }
+
+    /// Starts an attempt. Returns the part to count before the others, if any has a hint: the one
+    /// that is expected to be denied for longest.
+    fn begin(&mut self, hints: &DenialHints) -> Option<usize> {
+        let mut likeliest = None;
+        for (index, part) in self.parts.iter_mut().enumerate() {
+            let retry_at = hints.retry_at(&part.target);
+            (part.result, part.counted, part.is_hinted) = (None, Counted::No, retry_at.is_some());
+            likeliest = likeliest.max(retry_at.map(|retry_at| (retry_at, index)));
+        }
+        let (_, index) = likeliest?;
+        (self.parts.len() > 1).then_some(index)
+    }
+
+    /// Returns whether every part that has been decided so far is allowed.
+    fn is_allowed(&self) -> bool {
+        let mut results = self.parts.iter().filter_map(|part| part.result.as_ref());
+        results.all(|result| result.as_ref().is_ok_and(|decision| decision.allowed))
+    }
+
+    /// Returns whether the group was denied on one of the `refunded` keys, and holds no permits.
+    fn was_displaced(&self, refunded: &HashSet<OwnedTarget>) -> bool {
+        let is_displaced = |part: &Part<E>| {
+            matches!(&part.result, Some(Ok(decision)) if !decision.allowed)
+                && refunded.contains(&part.target)
+        };
+        self.parts.iter().any(is_displaced) && self.unrefunded() == 0
+    }
+
+    fn unrefunded(&self) -> u64 {
+        if self.is_allowed() {
+            return 0;
+        }
+        let held = self.parts.iter().filter(|part| part.counted.is_held());
+        held.fold(0, |sum, part| sum.saturating_add(part.cost))
+    }
+
+    fn outcome(&self) -> GroupOutcome<E> {
+        let result = |&part: &usize| self.parts[part].result.clone();
+        let results = self.part_of_check.iter().map(result);
+        GroupOutcome {
+            results: results
+                .map(|result| result.expect("an attempt decides every part"))
+                .collect(),
+            unrefunded: self.unrefunded(),
+        }
+    }
+
+    fn into_handle(self) -> ReservationHandle {
+        let parts = self.parts.into_iter().map(|part| {
+            let id = match part.counted {
+                Counted::Reserved => part.reservation.map(|request| request.id),
+                Counted::Earlier(id) => Some(id),
+                Counted::No | Counted::At(_) | Counted::Maybe | Counted::RolledBack => None,
+            };
+            (part.target, id)
+        });
+        ReservationHandle::new(parts.collect(), self.part_of_check)
+    }
+}
+
+/// The checks of a group that have the same policy and key, with their costs added.
+struct Part<E> {
+    target: OwnedTarget,
+    cost: u64,
+    /// `None` for a plain check.
+    reservation: Option<PartReservation>,
+    /// Whether the key had a denial hint when the attempt began.
+    is_hinted: bool,
+    /// `None` until the current attempt has decided the part.
+    result: Option<Result<WireDecision, E>>,
+    counted: Counted,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PartReservation {
+    id: u64,
+    idempotency_key: Option<u64>,
+    ttl_ms: u64,
+}
+
+impl<E> Part<E> {
+    fn new(check: &CheckRequest<'_>) -> Self {
+        Self {
+            target: OwnedTarget::new(&check.target),
+            cost: check.cost,
+            reservation: None,
+            is_hinted: false,
+            result: None,
+            counted: Counted::No,
+        }
+    }
+
+    fn request(&self) -> CheckRequest<'_> {
+        CheckRequest {
+            target: self.target.get(),
+            cost: self.cost,
+        }
+    }
+
+    /// Returns how to undo the part. A check whose response was lost cannot be undone, because a
+    /// refund of permits that were never granted would let the key exceed its limit.
+    fn rollback(&self) -> Option<Rollback> {
+        let cost = self.cost;
+        match (self.counted, self.reservation) {
+            (Counted::At(at_ms), _) => Some(Rollback::Grant { at_ms, cost }),
+            (Counted::Reserved | Counted::Maybe, Some(request)) => {
+                Some(Rollback::Reservation(request.id))
+            }
+            _ => None,
+        }
+    }
+
+    fn mark_rolled_back(&mut self) {
+        self.counted = Counted::RolledBack;
+        if let Some(Ok(decision)) = &mut self.result {
+            decision.granted_at_ms = None;
+            let refunded = decision.permits_for(self.cost);
+            decision.remaining = (decision.remaining.saturating_add(refunded)).min(decision.limit);
+            if decision.remaining == decision.limit {
+                decision.reset_after_ms = 0;
+            }
+        }
+    }
+}
+
+/// Whether the current attempt has counted a part's cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Counted {
+    No,
+    /// By a check, at this slot time.
+    At(u64),
+    /// Under the part's own reservation id.
+    Reserved,
+    /// An earlier call with the same idempotency key has counted it, under this reservation id.
+    Earlier(u64),
+    /// The response was lost.
+    Maybe,
+    RolledBack,
+}
+
+impl Counted {
+    fn after(error: &impl BackendError) -> Self {
+        if error.to_error().maybe_counted() {
+            Self::Maybe
+        } else {
+            Self::No
+        }
+    }
+
+    const fn is_held(self) -> bool {
+        matches!(self, Self::At(_) | Self::Reserved | Self::Maybe)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Rollback {
+    Grant { at_ms: u64, cost: u64 },
+    Reservation(u64),
+}
+
+impl Rollback {
+    const fn request(self, target: PolicyKey<'_>) -> RequestBody<'_> {
+        match self {
+            Self::Grant { at_ms, cost } => RequestBody::Refund {
+                target,
+                at_ms,
+                cost,
+            },
+            Self::Reservation(reservation) => RequestBody::Rollback {
+                target,
+                reservation,
+            },
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Settles, renews and cancels a reservation that spans several keys.
+//!
+//! Each key's owner closes its part at most once, so every operation is safe to repeat. After a
+//! partial failure, a repeat finishes the parts that are still open.
+
+use std::fmt;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::backend::{BackendError, KeyBackend};
+use super::target::OwnedTarget;
+use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use crate::protocol::error::WireError;
+
+/// Everything that is needed to close a reservation, from any node or client.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReservationHandle {
+    /// Each key and its reservation id. There is no id if the key was allowed without being
+    /// counted, as in shadow mode or during an outage.
+    parts: Vec<(OwnedTarget, Option<u64>)>,
+    /// For each of the caller's checks, the index of its part.
+    part_of_check: Vec<usize>,
+}
+
+impl ReservationHandle {
+    pub(super) const fn new(
+        parts: Vec<(OwnedTarget, Option<u64>)>,
+        part_of_check: Vec<usize>,
+    ) -> Self {
+        Self {
+            parts,
+            part_of_check,
+        }
+    }
+
+    /// Returns each distinct policy and key.
+    pub fn targets(&self) -> impl Iterator<Item = PolicyKey<'_>> {
+        self.parts.iter().map(|(target, _)| target.get())
+    }
+
+    pub const fn check_count(&self) -> usize {
+        self.part_of_check.len()
+    }
+
+    /// Fails unless there is one cost per check.
+    pub(super) fn validate_costs(&self, costs: &[u64]) -> Result<(), WireError> {
+        let (expected, given) = (self.check_count(), costs.len());
+        if given == expected {
+            return Ok(());
+        }
+        let reason = format!("the reservation needs one cost per check: {expected}, not {given}");
+        Err(WireError::Malformed { reason })
+    }
+
+    /// Replaces the estimates with `costs`, one per check.
+    pub async fn settle<E: BackendError>(
+        &self,
+        backend: &dyn KeyBackend<E>,
+        costs: &[u64],
+        timeout: Duration,
+    ) -> Result<(), E> {
+        self.validate_costs(costs)?;
+        let requests = self.requests(|part, target, reservation| RequestBody::Settle {
+            target,
+            reservation,
+            actual: (self.part_of_check.iter().zip(costs))
+                .filter(|(index, _)| **index == part)
+                .fold(0, |sum, (_, cost)| cost.saturating_add(sum)),
+        });
+        execute_all(backend, &requests, timeout).await.closed()
+    }
+
+    /// Refunds the estimates.
+    pub async fn cancel<E: BackendError>(
+        &self,
+        backend: &dyn KeyBackend<E>,
+        timeout: Duration,
+    ) -> Result<(), E> {
+        let requests = self.requests(|_, target, reservation| RequestBody::Cancel {
+            target,
+            reservation,
+        });
+        execute_all(backend, &requests, timeout).await.closed()
+    }
+
+    /// Restarts the time to live.
+    pub async fn renew<E: BackendError>(
+        &self,
+        backend: &dyn KeyBackend<E>,
+        timeout: Duration,
+    ) -> Result<(), E> {
+        let requests = self.requests(|_, target, reservation| RequestBody::Renew {
+            target,
+            reservation,
+        });
+        execute_all(backend, &requests, timeout).await.renewed()
+    }
+
+    /// Builds a request for each counted part, from its index, its target and its id.
+    fn requests<'a>(
+        &'a self,
+        build: impl Fn(usize, PolicyKey<'a>, u64) -> RequestBody<'a>,
+    ) -> Vec<RequestBody<'a>> {
+        (self.parts.iter().enumerate())
+            .filter_map(|(index, (target, id))| Some(build(index, target.get(), (*id)?)))
+            .collect()
+    }
+}
+
+impl fmt::Debug for ReservationHandle {
+    /// Omits the keys, which may be personal data.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let policies = self.targets().map(|target| target.policy.name());
+        f.debug_list().entries(policies).finish()
+    }
+}
+
+/// The responses of a reservation's parts.
+struct PartResponses<E> {
+    any_done: bool,
+    any_unknown: bool,
+    /// Any other error. One that may have taken effect is preferred.
+    error: Option<E>,
+}
+
+impl<E: BackendError> PartResponses<E> {
+    /// Parts that were already closed are expected in a retry, unless there are no others.
+    fn closed(self) -> Result<(), E> {
+        match self.error {
+            Some(error) => Err(error),
+            None if self.any_unknown && !self.any_done => Err(WireError::UnknownReservation.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// A reservation is open only if all of its parts are.
+    fn renewed(self) -> Result<(), E> {
+        if self.any_unknown {
+            return Err(WireError::UnknownReservation.into());
+        }
+        self.error.map_or(Ok(()), Err)
+    }
+}
+
+async fn execute_all<E: BackendError>(
+    backend: &dyn KeyBackend<E>,
+    requests: &[RequestBody<'_>],
+    timeout: Duration,
+) -> PartResponses<E> {
+    let calls: Vec<_> = (requests.iter())
+        .map(|request| backend.execute(request, timeout))
+        .collect();
+    let mut responses = PartResponses {
+        any_done: false,
+        any_unknown: false,
+        error: None,
+    };
+    for response in join_all(calls).await {
+        let error = match response {
+            Ok(ResponseBody::Done) => {
+                responses.any_done = true;
+                continue;
+            }
+            Ok(_) => E::UNEXPECTED_RESPONSE,
+            Err(error) => error,
+        };
+        let classified = error.to_error();
+        if classified.refusal() == Some(&WireError::UnknownReservation) {
+            responses.any_unknown = true;
+        } else if responses.error.is_none() || classified.maybe_counted() {
+            responses.error = Some(error);
+        }
+    }
+    responses
+}

@@ -1,0 +1,107 @@
+//! Requests that read or lower the counts of one key.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::BoxFuture;
+use super::backend::KeyBackend;
+use super::check::Check;
+use super::error::Error;
+use super::usage::{Usage, read_usage};
+use crate::policy::Limits;
+use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::types::Grant;
+
+type Operation<'a, T> =
+    Box<dyn FnOnce(Check<'a>) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
+
+/// A `usage`, `refund` or
+/// `reset` request that runs when awaited.
+#[must_use = "the request does nothing unless awaited"]
+pub struct KeyCall<'a, T> {
+    check: Check<'a>,
+    operation: Operation<'a, T>,
+}
+
+impl<'a> KeyCall<'a, Vec<Usage>> {
+    pub fn usage(backend: &'a dyn KeyBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
+        Self {
+            check,
+            operation: Box::new(move |check| {
+                Box::pin(async move {
+                    let limits = read_usage(backend, check.target()?, timeout).await?;
+                    Ok(limits.iter().map(Usage::from_wire).collect())
+                })
+            }),
+        }
+    }
+}
+
+impl<'a> KeyCall<'a, u64> {
+    pub fn refund(
+        backend: &'a dyn KeyBackend<Error>,
+        timeout: Duration,
+        check: Check<'a>,
+        grant: Grant,
+    ) -> Self {
+        Self {
+            check,
+            operation: Box::new(move |check| {
+                Box::pin(async move {
+                    let request = RequestBody::Refund {
+                        target: check.target()?,
+                        at_ms: grant.at.as_ms(),
+                        cost: grant.cost,
+                    };
+                    match backend.execute(&request, timeout).await? {
+                        ResponseBody::Refunded { permits } => Ok(permits),
+                        _ => Err(Error::UnexpectedResponse),
+                    }
+                })
+            }),
+        }
+    }
+}
+
+impl<'a> KeyCall<'a, ()> {
+    pub fn reset(backend: &'a dyn KeyBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
+        Self {
+            check,
+            operation: Box::new(move |check| {
+                Box::pin(async move {
+                    let target = check.operator_target()?;
+                    let request = RequestBody::Reset { target };
+                    match backend.execute(&request, timeout).await? {
+                        ResponseBody::Refunded { .. } => Ok(()),
+                        _ => Err(Error::UnexpectedResponse),
+                    }
+                })
+            }),
+        }
+    }
+}
+
+impl<T> KeyCall<'_, T> {
+    /// Addresses the key under an inline policy. See [`Check::limits`].
+    pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
+        self.check = self.check.limits(limits);
+        self
+    }
+}
+
+impl<'a, T: 'a> IntoFuture for KeyCall<'a, T> {
+    type Output = Result<T, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        (self.operation)(self.check)
+    }
+}
+
+impl<T> fmt::Debug for KeyCall<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyCall")
+            .field("check", &self.check)
+            .finish_non_exhaustive()
+    }
+}

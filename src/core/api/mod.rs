@@ -1,0 +1,109 @@
+//! The public API that the network `Client` and the embedded `Limiter` share:
+//! the [`RateLimiter`] trait, call builders, reservations, atomic checks and errors. The server's
+//! frontends use the same all-or-nothing implementation, in `group`.
+//!
+//! Everything public here is re-exported from the crate root.
+
+mod atomic;
+mod backend;
+mod cert_error;
+mod check;
+mod error;
+mod group;
+mod handle;
+mod hints;
+mod key_call;
+mod outcome;
+mod overrides;
+mod rate_limiter;
+mod renewal;
+mod reservation;
+mod target;
+#[cfg(test)]
+mod tests;
+mod token;
+mod usage;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+use std::time::Duration;
+
+pub use atomic::{AtomicDecision, check_all};
+pub use backend::KeyBackend;
+pub use cert_error::{CERT_EXPIRED_HINT, CertError};
+pub use check::Check;
+pub use error::{ConnectError, Error};
+pub use group::MAX_ATOMIC_CHECKS;
+pub use hints::DenialHints;
+pub use key_call::KeyCall;
+pub use overrides::{
+    OverrideCursor, OverridePage, ParseCursorError, get_override, list_overrides, set_override,
+    set_usage,
+};
+pub use rate_limiter::{CheckCall, CheckOptions, RateLimiter, WaitCall};
+pub use reservation::{DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError};
+use tokio::time::Instant;
+pub use usage::Usage;
+
+pub use self::group::{check_groups, reserve_group};
+pub use self::handle::ReservationHandle;
+pub use self::outcome::{GroupDecision, GroupError, GroupOutcome};
+pub use self::target::OwnedTarget;
+pub use self::token::TokenKey;
+pub use self::usage::read_usage;
+
+/// The default timeout of a call. It outlasts a failover, yet is short enough that callers do not
+/// pile up behind an unhealthy node.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The future type of the [`RateLimiter`] methods. Create one with `Box::pin(async { .. })`.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A monotonic clock that reports the time elapsed since it was started.
+///
+/// The client represents instants as such offsets, so that its state machines can be tested
+/// without a clock and a timeout of `Duration::MAX` saturates instead of overflowing.
+#[derive(Debug, Clone, Copy)]
+pub struct Stopwatch {
+    started: Instant,
+}
+
+impl Stopwatch {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the node's clock is not part of a client-only build"
+    )]
+    pub fn start() -> Self {
+        Self {
+            started: Instant::now(),
+        }
+    }
+
+    pub fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+}
+
+/// Yields to the scheduler if the task has exhausted its cooperative budget.
+///
+/// Calls that complete without I/O, such as cached denials, await this so that a loop around them
+/// cannot starve a single-threaded runtime. It yields at most once: an executor nested in the task,
+/// such as `futures::executor::block_on`, never renews the budget, so waiting for that would hang.
+pub async fn coop_yield() {
+    let mut yielded = false;
+    poll_fn(|cx| {
+        if yielded
+            || pin!(tokio::task::coop::consume_budget())
+                .poll(cx)
+                .is_ready()
+        {
+            return Poll::Ready(());
+        }
+        yielded = true;
+        // Tokio defers its own wake-up until the whole task yields.
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}

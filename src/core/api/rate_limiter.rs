@@ -1,0 +1,429 @@
+//! The [`RateLimiter`] trait and the builders that its methods return.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::atomic::AtomicDecision;
+use super::check::Check;
+use super::error::Error;
+use super::usage::Usage;
+use super::{BoxFuture, Stopwatch};
+use crate::policy::Limits;
+use crate::protocol::error::WireError;
+use crate::types::{Decision, Grant, Source};
+
+/// The shortest pause of a [`WaitCall`], so that a denial without a retry time cannot make it spin.
+const MIN_WAIT: Duration = Duration::from_millis(1);
+
+/// The most that a [`WaitCall`] adds to a retry time.
+const MAX_JITTER: Duration = Duration::from_secs(1);
+
+/// A rate limiter: a `Client`, an embedded `Limiter`, or your own mock.
+///
+/// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations are
+/// not part of it; test code that uses them against an in-memory `Limiter`.
+///
+/// ```
+/// use std::time::Duration;
+/// use distributed_rate_limiter::{
+///     AtomicDecision, BoxFuture, Check, CheckOptions, Decision, Error, Grant, RateLimiter, Usage,
+/// };
+///
+/// async fn may_upload(limiter: &impl RateLimiter, user: &str) -> Result<bool, Error> {
+///     Ok(limiter.check("uploads", user).cost(5).await?.allowed)
+/// }
+///
+/// struct DenyAll;
+///
+/// impl RateLimiter for DenyAll {
+///     fn decide(&self, _: Check<'_>, _: CheckOptions) -> BoxFuture<'_, Result<Decision, Error>> {
+///         Box::pin(async { Ok(Decision::deny(10, Duration::from_secs(1))) })
+///     }
+///     fn check_all(&self, checks: Vec<Check<'_>>) -> BoxFuture<'_, Result<AtomicDecision, Error>> {
+///         let decisions = vec![Decision::deny(10, Duration::from_secs(1)); checks.len()];
+///         Box::pin(async { Ok(decisions.into()) })
+///     }
+///     fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<Vec<Usage>, Error>> {
+///         Box::pin(async { Ok(Vec::new()) })
+///     }
+///     fn refund(&self, _: &str, _: &str, _: Grant) -> BoxFuture<'_, Result<u64, Error>> {
+///         Box::pin(async { Ok(0) })
+///     }
+///     fn reset(&self, _: &str, _: &str) -> BoxFuture<'_, Result<(), Error>> {
+///         Box::pin(async { Ok(()) })
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Error> {
+/// assert!(!may_upload(&DenyAll, "user-7").await?);
+/// # Ok(()) }
+/// ```
+pub trait RateLimiter: Send + Sync {
+    /// Decides one check. [`check`](Self::check), [`peek`](Self::peek) and [`wait`](Self::wait)
+    /// are built on this method.
+    fn decide<'a>(
+        &'a self,
+        check: Check<'a>,
+        options: CheckOptions,
+    ) -> BoxFuture<'a, Result<Decision, Error>>;
+
+    /// Counts all of the checks or none. See `Client::check_all`.
+    fn check_all<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>>;
+
+    /// Reads a key's usage of each limit. See `Client::usage`.
+    fn usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>>;
+
+    /// Refunds a grant. See `Client::refund`.
+    fn refund<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+        grant: Grant,
+    ) -> BoxFuture<'a, Result<u64, Error>>;
+
+    /// Clears a key's counts. See `Client::reset`.
+    fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>>;
+
+    /// Decides independent checks. See `Client::check_batch`.
+    fn check_batch<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
+        Box::pin(async move {
+            let mut results = Vec::with_capacity(checks.len());
+            for check in checks {
+                results.push(self.decide(check, CheckOptions::default()).await);
+            }
+            results
+        })
+    }
+
+    /// Checks a key and counts the cost if allowed. See `Client::check`.
+    fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a>
+    where
+        Self: Sized,
+    {
+        CheckCall {
+            limiter: self,
+            check: Check::new(policy, key),
+            options: CheckOptions::default(),
+        }
+    }
+
+    /// Checks a key without counting anything. See `Client::peek`.
+    fn peek<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a>
+    where
+        Self: Sized,
+    {
+        let mut call = self.check(policy, key);
+        call.options.peek = true;
+        call
+    }
+
+    /// Waits until a check is allowed. See `Client::wait`.
+    fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a>
+    where
+        Self: Sized,
+    {
+        WaitCall {
+            call: self.check(policy, key),
+            max_wait: Duration::MAX,
+        }
+    }
+}
+
+impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
+    fn decide<'a>(
+        &'a self,
+        check: Check<'a>,
+        options: CheckOptions,
+    ) -> BoxFuture<'a, Result<Decision, Error>> {
+        L::decide(self, check, options)
+    }
+
+    fn check_all<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
+        L::check_all(self, checks)
+    }
+
+    fn usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+        L::usage(self, policy, key)
+    }
+
+    fn refund<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+        grant: Grant,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
+        L::refund(self, policy, key, grant)
+    }
+
+    fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+        L::reset(self, policy, key)
+    }
+
+    fn check_batch<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
+        L::check_batch(self, checks)
+    }
+}
+
+/// How [`RateLimiter::decide`] should treat a check.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckOptions {
+    /// Report the decision without counting anything.
+    pub peek: bool,
+    /// Overrides the client's timeout. The embedded `Limiter` has no timeout and ignores it.
+    pub timeout: Option<Duration>,
+}
+
+/// A check or peek that runs when awaited.
+///
+/// The timeout starts at the first poll.
+///
+/// # Cancel safety
+/// If the future is dropped before the request is sent, the request is not sent. If it is dropped
+/// later, the cost may be counted.
+#[derive(Clone)]
+#[must_use = "the check does nothing unless awaited"]
+pub struct CheckCall<'a> {
+    limiter: &'a dyn RateLimiter,
+    check: Check<'a>,
+    options: CheckOptions,
+}
+
+impl CheckCall<'_> {
+    /// Sets the number of permits requested. The default is 1; a cost of 0 counts nothing.
+    pub const fn cost(mut self, cost: u64) -> Self {
+        self.check = self.check.cost(cost);
+        self
+    }
+
+    /// Uses an inline policy. See [`Check::limits`].
+    pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
+        self.check = self.check.limits(limits);
+        self
+    }
+
+    /// Overrides the client's timeout for this call. It has no effect on the embedded `Limiter`.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = Some(timeout);
+        self
+    }
+}
+
+impl<'a> IntoFuture for CheckCall<'a> {
+    type Output = Result<Decision, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        self.limiter.decide(self.check, self.options)
+    }
+}
+
+impl fmt::Debug for CheckCall<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CheckCall")
+            .field("check", &self.check)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A check that, when awaited, is repeated after each denial until it is allowed. The denial of a
+/// [blocked](Source::Blocked) key is returned at once, because waiting cannot help.
+///
+/// Each pause is the retry time plus a random jitter of up to a tenth of it, and at most a second,
+/// so that the callers that wait for one key do not all retry at once. A pause is not cut short if
+/// the key's limit is raised meanwhile.
+///
+/// It must be awaited in a tokio runtime with the time driver enabled. It is cancel safe in the
+/// same way as a [`CheckCall`].
+#[derive(Debug, Clone)]
+#[must_use = "the check does nothing unless awaited"]
+pub struct WaitCall<'a> {
+    call: CheckCall<'a>,
+    max_wait: Duration,
+}
+
+impl WaitCall<'_> {
+    /// Sets the number of permits requested. The default is 1.
+    pub const fn cost(mut self, cost: u64) -> Self {
+        self.call = self.call.cost(cost);
+        self
+    }
+
+    /// Uses an inline policy. See [`Check::limits`].
+    pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
+        self.call = self.call.limits(limits);
+        self
+    }
+
+    /// Limits the total wait, which is unlimited by default. A denial whose retry time falls after
+    /// this limit is returned immediately.
+    pub const fn max_wait(mut self, max_wait: Duration) -> Self {
+        self.max_wait = max_wait;
+        self
+    }
+}
+
+impl<'a> IntoFuture for WaitCall<'a> {
+    type Output = Result<Decision, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let clock = Stopwatch::start();
+            loop {
+                let result = self.call.clone().await;
+                let delay = match &result {
+                    Ok(decision) if decision.source == Source::Blocked => return result,
+                    Ok(decision) if !decision.allowed => decision.retry_after,
+                    Err(Error::Refused(WireError::CountsUnavailable { retry_ms, .. })) => {
+                        Duration::from_millis(*retry_ms)
+                    }
+                    _ => return result,
+                };
+                let delay = delay.max(MIN_WAIT);
+                let time_left = self.max_wait.saturating_sub(clock.now());
+                if delay > time_left {
+                    return result;
+                }
+                tokio::time::sleep(with_jitter(delay, rand::random()).min(time_left)).await;
+            }
+        })
+    }
+}
+
+/// Lengthens a retry time. `random` is from 0 to 1.
+fn with_jitter(delay: Duration, random: f64) -> Duration {
+    delay.saturating_add((delay / 10).min(MAX_JITTER).mul_f64(random))
+}
+
+#[cfg(test)]
+mod tests {
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    /// Returns scripted results, and records the cost and options of each check.
+    struct Mock {
+        results: Mutex<std::vec::IntoIter<Result<Decision, Error>>>,
+        calls: Mutex<Vec<(u64, CheckOptions)>>,
+    }
+
+    impl Mock {
+        fn new(results: Vec<Result<Decision, Error>>) -> Arc<Self> {
+            Arc::new(Self {
+                results: Mutex::new(results.into_iter()),
+                calls: Mutex::default(),
+            })
+        }
+    }
+
+    impl RateLimiter for Mock {
+        fn decide(
+            &self,
+            check: Check<'_>,
+            options: CheckOptions,
+        ) -> BoxFuture<'_, Result<Decision, Error>> {
+            self.calls.lock().push((check.permits(), options));
+            Box::pin(std::future::ready(self.results.lock().next().unwrap()))
+        }
+
+        fn check_all(&self, _: Vec<Check<'_>>) -> BoxFuture<'_, Result<AtomicDecision, Error>> {
+            unreachable!()
+        }
+
+        fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<Vec<Usage>, Error>> {
+            unreachable!()
+        }
+
+        fn refund(&self, _: &str, _: &str, _: Grant) -> BoxFuture<'_, Result<u64, Error>> {
+            unreachable!()
+        }
+
+        fn reset(&self, _: &str, _: &str) -> BoxFuture<'_, Result<(), Error>> {
+            unreachable!()
+        }
+    }
+
+    const ALLOWED: Decision = Decision::allow(10, 9);
+    const BRIEFLY_DENIED: Decision = Decision::deny(10, Duration::from_millis(10));
+
+    #[tokio::test]
+    async fn builders_pass_their_options_to_a_dyn_limiter() {
+        let mock = Mock::new(vec![Ok(ALLOWED); 4]);
+        let limiter: Arc<dyn RateLimiter> = mock.clone();
+        let second = Duration::from_secs(1);
+        assert!(limiter.check("api", "a").cost(3).await.unwrap().allowed);
+        assert!(limiter.peek("api", "a").timeout(second).await.is_ok());
+        let batch = vec![("api", "a", 4).into(), ("api", "b", 5).into()];
+        assert_eq!(limiter.check_batch(batch).await.len(), 2);
+        let plain = CheckOptions::default();
+        let peek = CheckOptions {
+            peek: true,
+            timeout: Some(second),
+        };
+        let expected = [(3, plain), (1, peek), (4, plain), (5, plain)];
+        assert_eq!(*mock.calls.lock(), expected);
+    }
+
+    #[tokio::test]
+    async fn wait_sleeps_through_denials_until_allowed() {
+        let mock = Mock::new(vec![Ok(BRIEFLY_DENIED), Ok(BRIEFLY_DENIED), Ok(ALLOWED)]);
+        let clock = Stopwatch::start();
+        assert_eq!(mock.wait("api", "a").await.unwrap(), ALLOWED);
+        assert!(clock.now() >= 2 * BRIEFLY_DENIED.retry_after);
+    }
+
+    #[test]
+    fn jitter_adds_at_most_a_tenth_and_at_most_a_second() {
+        for (delay_ms, random, expected_ms) in
+            [(5000, 0.0, 5000), (5000, 1.0, 5500), (60_000, 1.0, 61_000)]
+        {
+            let pause = with_jitter(Duration::from_millis(delay_ms), random);
+            assert_eq!(pause.as_millis(), expected_ms);
+        }
+    }
+
+    #[tokio::test]
+    async fn wait_sleeps_through_an_outage_that_ends_in_time() {
+        let outage = |retry_ms| {
+            let cause = crate::protocol::error::Outage::NoQuorum;
+            Err(WireError::CountsUnavailable { cause, retry_ms }.into())
+        };
+        let mock = Mock::new(vec![outage(1), Ok(ALLOWED), outage(3_600_000)]);
+        let wait = mock.wait("api", "a").max_wait(Duration::from_secs(60));
+        assert_eq!(wait.clone().await.unwrap(), ALLOWED);
+        assert!(wait.await.unwrap_err().is_outage());
+    }
+
+    #[tokio::test]
+    async fn wait_stops_at_an_error_or_a_denial_beyond_max_wait() {
+        let denied = Decision::deny(10, Duration::from_secs(3600));
+        let mock = Mock::new(vec![Ok(denied), Ok(BRIEFLY_DENIED), Err(Error::Overloaded)]);
+        let wait = mock.wait("api", "a").max_wait(Duration::from_secs(60));
+        assert_eq!(wait.clone().await.unwrap(), denied);
+        assert!(matches!(wait.await, Err(Error::Overloaded)));
+    }
+}

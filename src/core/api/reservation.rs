@@ -1,0 +1,344 @@
+//! Reservations, for work whose cost is known only afterwards: reserve an estimate, then settle or
+//! cancel it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::FutureExt;
+use tokio::task::coop::unconstrained;
+
+use super::atomic::{AtomicDecision, to_requests};
+use super::backend::{KeyBackend, SharedBackend};
+use super::check::Check;
+use super::error::Error;
+use super::group::reserve_group;
+use super::handle::ReservationHandle;
+use super::renewal::Renewal;
+use super::{BoxFuture, Stopwatch};
+use crate::policy::Limits;
+use crate::protocol::error::WireError;
+use crate::types::Decision;
+
+/// The default of [`ReserveCall::ttl`].
+pub const DEFAULT_RESERVATION_TTL: Duration = Duration::from_secs(60);
+
+/// A reservation request that runs when awaited. See `Client::reserve`
+/// and `Client::reserve_all`.
+///
+/// # Cancel safety
+/// If the future is dropped after its first poll, the request completes in the background and any
+/// permits that it reserved are refunded.
+#[derive(Clone)]
+#[must_use = "nothing is reserved unless this is awaited"]
+pub struct ReserveCall<'a, D = Decision> {
+    backend: SharedBackend<Error>,
+    timeout: Duration,
+    checks: Vec<Check<'a>>,
+    ttl: Duration,
+    id: Option<&'a str>,
+    to_decision: fn(AtomicDecision) -> D,
+}
+
+impl<'a> ReserveCall<'a> {
+    pub fn one(backend: SharedBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
+        Self::new(backend, timeout, vec![check], |all| all.decisions[0])
+    }
+
+    /// Uses an inline policy. See [`Check::limits`].
+    pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
+        self.checks[0] = self.checks[0].clone().limits(limits);
+        self
+    }
+}
+
+impl<'a, D> ReserveCall<'a, D> {
+    pub const fn new(
+        backend: SharedBackend<Error>,
+        timeout: Duration,
+        checks: Vec<Check<'a>>,
+        to_decision: fn(AtomicDecision) -> D,
+    ) -> Self {
+        Self {
+            backend,
+            timeout,
+            checks,
+            ttl: DEFAULT_RESERVATION_TTL,
+            id: None,
+            to_decision,
+        }
+    }
+
+    /// Sets how long the reservation stays open once the [`Reservation`] stops renewing it, as when
+    /// the process dies. After that, the estimate stays counted in full. The default is
+    /// [`DEFAULT_RESERVATION_TTL`], and the limiter caps it at one day. If it exceeds the policy's
+    /// `max_ttl`, the call fails with [`WireError::InvalidArgument`].
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Makes the request idempotent. While a reservation with the same id and the same checks is
+    /// open, the call returns that reservation and counts nothing more. Use an id that is unique to
+    /// the work, such as that of a job.
+    ///
+    /// Such a reservation stays open for its time to live when it is dropped, because a retry may
+    /// hold it too.
+    pub const fn id(mut self, id: &'a str) -> Self {
+        self.id = Some(id);
+        self
+    }
+}
+
+impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
+    type Output = Result<Reserved<D>, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let requests = to_requests(&self.checks)?;
+            let backend = Arc::clone(&self.backend);
+            let since_request = Stopwatch::start();
+            let (outcome, handle) =
+                reserve_group(backend, &requests, self.ttl, self.id, self.timeout).await;
+            let decision = AtomicDecision::from_outcome(outcome, &self.checks)?;
+            let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
+            Ok(Reserved {
+                decision: (self.to_decision)(decision),
+                reservation: handle.map(|handle| Reservation {
+                    backend: Arc::clone(&self.backend),
+                    timeout: self.timeout,
+                    renewal: Some(Renewal::start(
+                        &self.backend,
+                        handle.clone(),
+                        self.ttl,
+                        since_request,
+                        self.timeout,
+                    )),
+                    handle,
+                    on_drop: self.id.is_none().then(estimates),
+                }),
+            })
+        })
+    }
+}
+
+impl<D> fmt::Debug for ReserveCall<'_, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReserveCall")
+            .field("checks", &self.checks)
+            .field("ttl", &self.ttl)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The result of a reservation request.
+#[derive(Debug)]
+#[must_use = "a denial is not an error: test `decision.allowed`"]
+#[non_exhaustive]
+pub struct Reserved<D = Decision> {
+    /// Whether the work may proceed: a [`Decision`], or for several checks an [`AtomicDecision`].
+    pub decision: D,
+    /// The reservation to settle or cancel, or `None` if the request was denied.
+    ///
+    /// Work that is allowed without being counted, as in shadow mode or during an outage, gets a
+    /// reservation too. Closing that one does nothing.
+    pub reservation: Option<Reservation>,
+}
+
+/// How a reservation is closed.
+#[derive(Debug, Clone)]
+enum Completion {
+    /// Count these permits, one number per check.
+    Settle(Vec<u64>),
+    Cancel,
+}
+
+impl Completion {
+    async fn send(
+        &self,
+        backend: &dyn KeyBackend<Error>,
+        handle: &ReservationHandle,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        match self {
+            Self::Settle(costs) => handle.settle(backend, costs, timeout).await,
+            Self::Cancel => handle.cancel(backend, timeout).await,
+        }
+    }
+}
+
+/// An open reservation, of one check or several.
+///
+/// While it exists, a background task renews it every third of its
+/// [time to live](ReserveCall::ttl); see [`Reservation::renewal_failed`]. If it is dropped or
+/// expires, the estimates stay counted in full.
+///
+/// For each key, the limiter applies only the first settlement or cancellation that reaches it, so
+/// it is safe to retry after any error. If the reservation is dropped after an attempt that failed
+/// or was interrupted, that attempt is repeated once in the background.
+#[must_use = "settle or cancel the reservation, or its estimate stays counted in full"]
+pub struct Reservation {
+    backend: SharedBackend<Error>,
+    timeout: Duration,
+    handle: ReservationHandle,
+    /// `None` if the reservation was made elsewhere.
+    renewal: Option<Renewal>,
+    /// What to send when dropped.
+    on_drop: Option<Completion>,
+}
+
+impl Reservation {
+    /// Replaces the estimate with the actual cost. Unused permits are refunded, and any excess is
+    /// counted even if it takes the key over its limit.
+    ///
+    /// # Errors
+    /// The [`SettleError`] hands the reservation back for a retry, unless the cause is
+    /// [`WireError::UnknownReservation`]: it has expired, or an earlier attempt has closed it. A
+    /// reservation of several checks needs [`Reservation::settle_all`].
+    pub async fn settle(self, actual: u64) -> Result<(), SettleError> {
+        self.settle_all([actual]).await
+    }
+
+    /// Like [`Reservation::settle`], with one actual cost per check, in the order of the checks.
+    ///
+    /// # Errors
+    /// The same as for [`Reservation::settle`]. After an error some keys may be settled already,
+    /// and a retry settles the others. The wrong number of costs is [`WireError::Malformed`].
+    pub async fn settle_all(self, costs: impl Into<Vec<u64>>) -> Result<(), SettleError> {
+        let costs = costs.into();
+        if let Err(error) = self.handle.validate_costs(&costs) {
+            return Err(SettleError {
+                error: error.into(),
+                reservation: Some(Box::new(self)),
+            });
+        }
+        self.complete(Completion::Settle(costs)).await
+    }
+
+    /// Refunds the whole estimate, because the work was not done.
+    ///
+    /// # Errors
+    /// The same as for [`Reservation::settle`].
+    pub async fn cancel(self) -> Result<(), SettleError> {
+        self.complete(Completion::Cancel).await
+    }
+
+    /// Restarts the [time to live](ReserveCall::ttl) now, ahead of the next automatic renewal.
+    ///
+    /// # Errors
+    /// [`WireError::UnknownReservation`] if the reservation of any key has expired or been closed.
+    pub async fn renew(&self) -> Result<(), Error> {
+        self.handle.renew(&*self.backend, self.timeout).await
+    }
+
+    /// Resolves when the automatic renewal has failed for good. Select on it to stop work that no
+    /// longer holds its concurrency permit, or whose cost can no longer be settled. It is cancel
+    /// safe.
+    ///
+    /// Renewals are retried during an outage until the time to live has passed since the last
+    /// successful request was *sent*. So this resolves before the limiter gives the permit to
+    /// another caller, even if an attempt is still unanswered. The error is then that of the last
+    /// failed attempt, or else [`Error::Timeout`].
+    ///
+    /// The error is [`WireError::UnknownReservation`] if the reservation was closed elsewhere. It
+    /// is [`Error::Closed`] if the task cannot run: the client is closed, or an embedded `Limiter`
+    /// made the reservation outside a tokio runtime. That runtime needs its time driver enabled.
+    pub async fn renewal_failed(&self) -> Error {
+        match &self.renewal {
+            Some(renewal) => renewal.failed().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    async fn complete(mut self, completion: Completion) -> Result<(), SettleError> {
+        let completion = self.on_drop.insert(completion);
+        let result = (completion.send(&*self.backend, &self.handle, self.timeout)).await;
+        if let Ok(()) | Err(Error::Refused(WireError::UnknownReservation)) = result {
+            self.on_drop = None;
+        }
+        result.map_err(|error| SettleError {
+            error,
+            reservation: self.on_drop.is_some().then(|| Box::new(self)),
+        })
+    }
+
+    /// Takes over a reservation that was made elsewhere. It is not renewed automatically, and stays
+    /// open when dropped.
+    pub const fn from_handle(
+        backend: SharedBackend<Error>,
+        timeout: Duration,
+        handle: ReservationHandle,
+    ) -> Self {
+        Self {
+            backend,
+            timeout,
+            handle,
+            renewal: None,
+            on_drop: None,
+        }
+    }
+
+    /// Leaves the reservation open, for whoever gets the handle.
+    pub fn into_handle(mut self) -> ReservationHandle {
+        self.on_drop = None;
+        self.handle.clone()
+    }
+}
+
+impl Drop for Reservation {
+    /// Closes the reservation rather than letting it expire, because a key can have only so many
+    /// open at a time.
+    fn drop(&mut self) {
+        let Some(completion) = self.on_drop.take() else {
+            return;
+        };
+        let (backend, handle) = (Arc::clone(&self.backend), self.handle.clone());
+        let timeout = self.timeout;
+        // `unconstrained`, because the current task may have exhausted its budget.
+        let mut task = Box::pin(unconstrained(async move {
+            if let Err(error) = completion.send(&*backend, &handle, timeout).await {
+                tracing::debug!(%error, "cannot close a dropped reservation; it will expire");
+            }
+        }));
+        // Poll once here, so that the request is queued ahead of the caller's next one.
+        if task.as_mut().now_or_never().is_none() {
+            self.backend.spawn(task);
+        }
+    }
+}
+
+impl fmt::Debug for Reservation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reservation")
+            .field("policies", &self.handle)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The error of [`Reservation::settle`] and [`Reservation::cancel`]. It converts into [`Error`].
+#[derive(Debug, thiserror::Error)]
+#[error("cannot close the reservation")]
+pub struct SettleError {
+    #[source]
+    error: Error,
+    reservation: Option<Box<Reservation>>,
+}
+
+impl SettleError {
+    /// Returns the cause.
+    pub const fn error(&self) -> &Error {
+        &self.error
+    }
+
+    /// Returns the reservation for another attempt, or `None` if it is no longer open.
+    pub fn into_reservation(self) -> Option<Reservation> {
+        self.reservation.map(|reservation| *reservation)
+    }
+}
+
+impl From<SettleError> for Error {
+    fn from(error: SettleError) -> Self {
+        error.error
+    }
+}

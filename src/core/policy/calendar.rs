@@ -1,0 +1,111 @@
+//! Calendar periods and time zones.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// The period of a calendar quota. Periods start at the top of the minute or hour, or at midnight,
+/// in the policy's [`TimeZone`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum CalendarPeriod {
+    /// `calendar-minute`.
+    Minute,
+    /// `calendar-hour`.
+    Hour,
+    /// `calendar-day`. It has 23 or 25 hours when daylight saving time starts or ends.
+    Day,
+    /// `calendar-week`, which starts on Monday, as in ISO 8601.
+    Week,
+    /// `calendar-month`, which starts on the first, or on the key's
+    /// [`reset_day`](super::KeyOverride::reset_day).
+    Month,
+    /// `calendar-year`.
+    Year,
+}
+
+impl CalendarPeriod {
+    /// All periods, shortest first.
+    pub const ALL: [Self; 6] = [
+        Self::Minute,
+        Self::Hour,
+        Self::Day,
+        Self::Week,
+        Self::Month,
+        Self::Year,
+    ];
+
+    /// The word that follows `calendar-` in a limit.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Minute => "minute",
+            Self::Hour => "hour",
+            Self::Day => "day",
+            Self::Week => "week",
+            Self::Month => "month",
+            Self::Year => "year",
+        }
+    }
+
+    /// The length of the longest such period in UTC.
+    pub const fn nominal_ms(self) -> u64 {
+        const DAY: u64 = 86_400_000;
+        match self {
+            Self::Minute => 60_000,
+            Self::Hour => 3_600_000,
+            Self::Day => DAY,
+            Self::Week => 7 * DAY,
+            Self::Month => 31 * DAY,
+            Self::Year => 366 * DAY,
+        }
+    }
+}
+
+/// A zone of the IANA time zone database, parsed from a name such as `Europe/Berlin`. The default
+/// is UTC.
+///
+/// The database is compiled into the server, so that all nodes of a release agree on it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TimeZone(pub jiff::tz::TimeZone);
+
+/// The name is not in the time zone database.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{name}` is not a time zone; expected an IANA name, such as \"UTC\" or \"Europe/Berlin\"")]
+pub struct UnknownTimeZone {
+    name: String,
+}
+
+impl TimeZone {
+    /// Coordinated Universal Time.
+    pub const UTC: Self = Self(jiff::tz::TimeZone::UTC);
+
+    /// The names of all zones.
+    pub fn names() -> Vec<String> {
+        let names = jiff::tz::db().available();
+        names.map(|name| name.to_string()).collect()
+    }
+}
+
+impl Default for TimeZone {
+    fn default() -> Self {
+        Self::UTC
+    }
+}
+
+impl FromStr for TimeZone {
+    type Err = UnknownTimeZone;
+
+    fn from_str(name: &str) -> Result<Self, UnknownTimeZone> {
+        let zone = jiff::tz::TimeZone::get(name).ok();
+        let zone = zone.filter(|zone| !zone.is_unknown());
+        zone.map(Self).ok_or_else(|| UnknownTimeZone {
+            name: name.to_owned(),
+        })
+    }
+}
+
+impl fmt::Display for TimeZone {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.iana_name().unwrap_or("UTC"))
+    }
+}

@@ -1,0 +1,266 @@
+//! Limits and policies.
+//!
+//! A [`Limit`] is a sliding window, a token bucket, a calendar quota or a concurrency limit. A
+//! [`Policy`] combines up to four of them with tiers, per-key overrides and failure behaviour, and
+//! a [`PolicySet`] is the validated content of `limits.toml`.
+
+pub mod address;
+mod calendar;
+pub mod descriptors;
+mod key_override;
+mod limit;
+pub mod longest_prefix;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use address::{AddressRange, Ipv6Prefix, longest_range};
+pub use calendar::{CalendarPeriod, TimeZone, UnknownTimeZone};
+use descriptors::DescriptorRules;
+pub use key_override::{KeyOverride, OverrideEntry, OverrideLimits};
+pub use limit::{
+    Algorithm, BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT,
+    MAX_LEASE_MS, MAX_LIMITS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, RawLimit, RefillRate, UNITS,
+};
+use longest_prefix::longest_prefix;
+
+use crate::types::DurabilityLevel;
+
+/// The default for [`PolicySet::max_policies`]: enough for any hand-written file, and about 1 MB of
+/// memory.
+pub const DEFAULT_MAX_POLICIES: usize = 1024;
+
+/// Maximum length of a policy name, in bytes.
+pub const MAX_POLICY_NAME_BYTES: usize = 64;
+
+/// How a node responds when it cannot reach a key's counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub enum OnFailure {
+    /// Report the outage as an error, so that nothing passes uncounted. This is the default.
+    #[default]
+    Deny,
+    /// Allow the request without counting it, and mark the decision as degraded.
+    Allow,
+}
+
+/// Which failures a grant survives once it has been acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub enum Durability {
+    /// Counts are kept only in memory. In a replicated cluster this behaves like
+    /// [`Durability::Process`], because replicas are fed from the WAL.
+    None,
+    /// Survives a crash of the process. A power loss can lose up to the last second. This is the
+    /// default.
+    #[default]
+    Process,
+    /// Survives a power loss.
+    Fsync,
+}
+
+impl Durability {
+    /// The name used in `limits.toml` and in output.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Process => "process",
+            Self::Fsync => "fsync",
+        }
+    }
+
+    /// The level to wait for, if a response waits for a commit at all.
+    pub const fn level(self) -> DurabilityLevel {
+        match self {
+            Self::None | Self::Process => DurabilityLevel::Appended,
+            Self::Fsync => DurabilityLevel::Synced,
+        }
+    }
+}
+
+impl OnFailure {
+    /// The name used in `limits.toml` and in output.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Deny => "deny",
+            Self::Allow => "allow",
+        }
+    }
+}
+
+/// Returns `true` if `name` consists of 1 to [`MAX_POLICY_NAME_BYTES`] ASCII letters, digits, `-`,
+/// `_`, `.` or `:`.
+pub fn is_policy_name(name: &str) -> bool {
+    (1..=MAX_POLICY_NAME_BYTES).contains(&name.len())
+        && name
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
+}
+
+/// The limits for a class of requests, and how they are enforced. Any combination of field values
+/// is valid.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Policy {
+    /// The limits for keys without an override.
+    pub limits: Limits,
+    /// How to respond when a key's counts are unavailable.
+    pub on_failure: OnFailure,
+    /// Which failures a grant survives.
+    pub durability: Durability,
+    /// Count and report as usual, but allow requests that are over the limit.
+    pub shadow: bool,
+    /// Overrides for individual keys, which must be [grouped](Ipv6Prefix::group) already.
+    pub exact: BTreeMap<String, Limits>,
+    /// Overrides for keys that are IP addresses. An IPv6 range must not be narrower than
+    /// [`PolicySet::ipv6_prefix`].
+    pub ranges: BTreeMap<AddressRange, Limits>,
+    /// Overrides by key prefix.
+    pub prefixes: BTreeMap<String, Limits>,
+    /// Named sets of limits, which a [`KeyOverride`] can refer to.
+    pub tiers: BTreeMap<String, Limits>,
+    /// The zone in which the periods of calendar quotas start.
+    pub timezone: TimeZone,
+    /// If set, a denial blocks its key for this long. Further denials do not extend the block.
+    pub block_for: Option<Duration>,
+    /// If set, reservations with a longer time to live are rejected. This bounds how long a
+    /// concurrency limit is quarantined after a loss of counts; the default is
+    /// [`MAX_RESERVATION_TTL`].
+    pub max_ttl: Option<Duration>,
+    /// If set, a node that owns about this many live keys of the policy refuses new ones with
+    /// [`NewKeyRefused`](crate::protocol::error::WireError::NewKeyRefused).
+    pub max_keys: Option<u64>,
+}
+
+impl Policy {
+    /// Creates a policy with these limits and default settings.
+    pub fn new(limits: impl Into<Limits>) -> Self {
+        Self {
+            limits: limits.into(),
+            on_failure: OnFailure::default(),
+            durability: Durability::default(),
+            shadow: false,
+            exact: BTreeMap::new(),
+            ranges: BTreeMap::new(),
+            prefixes: BTreeMap::new(),
+            tiers: BTreeMap::new(),
+            timezone: TimeZone::UTC,
+            block_for: None,
+            max_ttl: None,
+            max_keys: None,
+        }
+    }
+
+    /// Whether requests are allowed when the counts are unavailable.
+    pub fn fails_open(&self) -> bool {
+        self.shadow || self.on_failure == OnFailure::Allow
+    }
+
+    /// The limits of all overrides.
+    pub fn overrides(&self) -> impl Iterator<Item = &Limits> {
+        let by_pattern = self.ranges.values().chain(self.prefixes.values());
+        self.exact.values().chain(by_pattern)
+    }
+
+    /// The policy's own limits, and those of its overrides and tiers.
+    pub fn all_limits(&self) -> impl Iterator<Item = &Limits> {
+        let others = self.overrides().chain(self.tiers.values());
+        std::iter::once(&self.limits).chain(others)
+    }
+
+    /// Returns the limits of a key that is about to get `value`, or why the override is invalid.
+    #[doc(hidden)] // Public only for `ratelimitctl`.
+    pub fn validate_override<'a>(&'a self, value: &'a KeyOverride) -> Result<&'a Limits, String> {
+        let limits = match &value.limits {
+            OverrideLimits::Limits(limits) => limits,
+            OverrideLimits::Tier(name) => {
+                (self.tiers.get(name)).ok_or_else(|| self.unknown_tier_message(name))?
+            }
+        };
+        let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
+        match value.reset_day {
+            Some(day) if !(1..=31).contains(&day) => {
+                return Err(format!("reset_day must be from 1 to 31, not {day}"));
+            }
+            Some(_) if !limits.as_slice().iter().any(is_monthly) => {
+                return Err(format!(
+                    "reset_day applies only to calendar-month quotas, and `{limits}` has none; \
+                     add one or remove reset_day"
+                ));
+            }
+            _ => {}
+        }
+        if value.expires_in_ms == Some(0) {
+            return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());
+        }
+        Ok(limits)
+    }
+
+    fn unknown_tier_message(&self, name: &str) -> String {
+        const MAX_LISTED: usize = 20;
+        let name: String = name.chars().take(MAX_POLICY_NAME_BYTES).collect();
+        let tiers = self.tiers.keys().take(MAX_LISTED);
+        let hint = match tiers.map(String::as_str).collect::<Vec<_>>().as_slice() {
+            [] => "define it in the policy's `tier` table in limits.toml".to_owned(),
+            names => format!("its tiers are {}", names.join(", ")),
+        };
+        format!("the policy has no tier named `{name}`; {hint}")
+    }
+
+    /// Returns the limits for a [grouped](Ipv6Prefix::group) `key`: its exact override, else that
+    /// of its longest range, else that of its longest prefix, else the policy's own.
+    pub fn limits_for(&self, key: &str) -> &Limits {
+        self.exact
+            .get(key)
+            .or_else(|| longest_range(&self.ranges, key))
+            .or_else(|| longest_prefix(&self.prefixes, key))
+            .unwrap_or(&self.limits)
+    }
+}
+
+/// All policies and related settings of a node: the content of `limits.toml`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PolicySet {
+    /// The policies by name; at most `max_policies`.
+    pub policies: BTreeMap<String, Policy>,
+    /// Maximum number of entries in `policies`.
+    pub max_policies: usize,
+    /// Whether a request may define an inline policy by specifying its own limits.
+    pub allow_request_limits: bool,
+    /// How keys that are IPv6 addresses are grouped, under all policies.
+    pub ipv6_prefix: Ipv6Prefix,
+    /// The rules that map Envoy's descriptors to policies.
+    pub descriptors: DescriptorRules,
+}
+
+impl PolicySet {
+    /// Returns `true` if it has no policies and no Envoy domains, and does not allow inline
+    /// policies.
+    pub fn is_empty(&self) -> bool {
+        let has_domains = self.descriptors.domains().len() > 0;
+        self.policies.is_empty() && !has_domains && !self.allow_request_limits
+    }
+
+    /// Returns the name of a policy with an override that can never match, because it is for a
+    /// part of a group of addresses or is not spelled as the group is.
+    pub fn find_unreachable_override(&self) -> Option<&str> {
+        let prefix = self.ipv6_prefix;
+        let (name, _) = self.policies.iter().find(|(_, policy)| {
+            policy.exact.keys().any(|key| prefix.group(key) != **key)
+                || (policy.ranges.keys()).any(|&range| prefix.widen(range) != range)
+        })?;
+        Some(name)
+    }
+}
+
+impl Default for PolicySet {
+    fn default() -> Self {
+        Self {
+            policies: BTreeMap::new(),
+            max_policies: DEFAULT_MAX_POLICIES,
+            allow_request_limits: false,
+            ipv6_prefix: Ipv6Prefix::default(),
+            descriptors: DescriptorRules::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,733 @@
+//! Requests and responses on `drl-admin/1`.
+//!
+//! The first stream of an admin connection carries only the hello. Each further stream carries one
+//! [`AdminRequest`] and its [`AdminResponse`].
+//!
+//! `ratelimitctl -o json` prints several of these structs directly, so their field names are part
+//! of its interface.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::AddAssign;
+
+use serde::{Deserialize, Serialize};
+
+use super::client::PolicyKey;
+use super::error::WireError;
+use super::replicas::{ReplicaLink, RingReplicas, SlotView};
+use crate::policy::{KeyOverride, LimitKind};
+use crate::types::MAX_KNOWN_NODES;
+
+/// Unless noted otherwise, a request returns the [`AdminResponse`] variant of the same name. Any of
+/// them can fail with [`AdminResponse::Failed`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdminRequest<'a> {
+    /// Reads one key's counts. Returns `KeyInspection`.
+    Inspect(#[serde(borrow)] PolicyKey<'a>),
+    /// Lists the policies.
+    Policies,
+    NodeStatus,
+    RingStatus,
+    KeyOwner(&'a str),
+    /// Changes cluster membership or settings. Returns `Done`.
+    Node(NodeCommand),
+    /// Reads the text and version of the active policy set.
+    ActivePolicies,
+    /// Activates this `limits.toml` text on the whole cluster. Returns `Applied`.
+    PolicyApply(&'a str),
+    /// Reads the node's view of one slot.
+    Slot(u16),
+    /// Lists the most requested keys.
+    Hot,
+    /// Like `PolicyApply`, but fails unless the active set has this `(version, hash)`.
+    PolicyReplace((u64, u64), &'a str),
+    /// Reads the node's recent traffic, with at most this many samples.
+    Activity {
+        max_samples: u16,
+    },
+    /// A step of creating a cluster. Any member of a cluster returns [`InitOutcome::Exists`].
+    Init(#[serde(borrow)] InitStep<'a>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdminResponse {
+    KeyInspection(KeyInspection),
+    /// Sorted by name.
+    Policies(Vec<PolicySummary>),
+    NodeStatus(Box<NodeStatus>),
+    Failed(WireError),
+    RingStatus(Box<RingStatus>),
+    KeyOwner(KeyOwner),
+    Done,
+    ActivePolicies(ActivePolicies),
+    /// The set is active on this node, and is being distributed to the others.
+    Applied(ActivePolicies),
+    Slot(Box<SlotView>),
+    Hot(Box<HotKeys>),
+    Activity(Box<NodeActivity>),
+    Init(InitOutcome),
+}
+
+/// The steps by which nodes with empty data directories create a cluster. The *founder* is the
+/// node at the lowest address of the join list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InitStep<'a> {
+    /// From an operator to any node, which passes it on to its founder as `Create`.
+    Request,
+    /// From a node to the founder at this address, which sends `Confirm` to all other seeds.
+    Create(&'a str),
+    /// From the founder at this address to a seed, which confirms that it waits for that founder.
+    Confirm(&'a str),
+}
+
+/// The result of `Admin::init_cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InitOutcome {
+    /// There was no cluster, and the nodes at these addresses are now forming one.
+    Created(Vec<String>),
+    /// The node or one of its seeds already belongs to a cluster. Nothing has changed.
+    Exists,
+    /// No cluster can be created yet, for this reason. Nothing has changed; try again.
+    Pending(String),
+    /// A seed's consent to the founder. Only nodes receive this.
+    #[doc(hidden)]
+    Confirmed,
+}
+
+/// A command that changes cluster membership or settings. "The node" is the one that receives it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeCommand {
+    /// The node hands off all its slots, and accepts none until it restarts or receives
+    /// [`NodeCommand::Resume`].
+    Drain,
+    /// The node accepts slots again.
+    Resume,
+    /// The node drains and then leaves the cluster permanently.
+    Leave,
+    /// Declares another node permanently lost. Slots that lose their quorum restart from their
+    /// surviving copy, if any, and are quarantined.
+    ///
+    /// Slots without a surviving replica are recovered only if the receiving node can reach all
+    /// remaining nodes. Otherwise, repeat the command once it can.
+    Remove {
+        /// The id of the lost node.
+        node: u128,
+    },
+    /// Sets the node's weight, which determines its share of the slots.
+    Weight(u32),
+    /// Sets the cluster's replication factor, 1 or 3. It takes effect once there are enough nodes.
+    Replicas(u8),
+    /// The node ends all slot quarantines that have lasted this many milliseconds. This is safe
+    /// only if no window, refill time, calendar period or time to live was longer when the counts
+    /// were lost.
+    EndQuarantines(u64),
+    /// The node clears [`NodeStatus::lost_slots`]. This ends no quarantine.
+    AcknowledgeLoss,
+    /// Like [`NodeCommand::AcknowledgeLoss`], but also ends all slot quarantines at once. Grants
+    /// that the surviving copies lack are forgotten, so a key may exceed its limit by that much.
+    ResumeAfterLoss,
+    /// The node takes its wall clock to be right, and shortens the calendar periods that were
+    /// stored while the clock was ahead.
+    ConfirmClock,
+}
+
+/// One node's view of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingStatus {
+    /// The id of the reporting node.
+    pub node: u128,
+    /// All nodes that it knows, including itself, sorted by id.
+    pub nodes: Vec<RingNode>,
+    /// Run-length encoded ownership, in slot order: `(slot count, owner, target)`.
+    ///
+    /// The owner and the target are indices into `nodes`, or 65535 if unknown. The target is the
+    /// node that the ring assigns the slots to.
+    pub runs: Vec<(u16, u16, u16)>,
+    /// The hand-offs that the reporting node takes part in.
+    pub hand_offs: Vec<HandOff>,
+    /// The reporting node's own load.
+    pub load: NodeLoad,
+    /// The replication state of the slots that it serves or replicates.
+    pub replicas: RingReplicas,
+}
+
+impl RingStatus {
+    /// The number of slots that the reporting node owns. A drain is complete when this is zero.
+    ///
+    /// It can exceed the number of slots served, because a slot that is frozen for a hand-off keeps
+    /// its owner until the new one is chosen.
+    #[must_use]
+    pub fn owned(&self) -> u32 {
+        let is_self = |index: u16| {
+            let owner = self.nodes.get(usize::from(index));
+            owner.is_some_and(|owner| owner.node == self.node)
+        };
+        let runs = self.runs.iter().filter(|(_, owner, _)| is_self(*owner));
+        runs.map(|(slots, ..)| u32::from(*slots)).sum()
+    }
+
+    /// How many more nodes can ever join. A cluster remembers all its past members, up to 4096.
+    #[must_use]
+    pub fn remaining_node_ids(&self) -> u64 {
+        MAX_KNOWN_NODES.saturating_sub(self.nodes.len()) as u64
+    }
+}
+
+/// A cluster member, as seen by the reporting node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingNode {
+    /// The node's id.
+    pub node: u128,
+    /// Its advertised address.
+    pub address: String,
+    /// Its membership state and liveness.
+    pub state: NodeState,
+    /// Its last known boot counter.
+    pub boot_counter: u64,
+    /// Its relative share of the slots.
+    pub weight: u32,
+    /// The hash of its active policy set, or 0 if unknown.
+    pub policies: u64,
+    /// The round-trip time to it, or 0 if unknown.
+    pub round_trip_us: u64,
+}
+
+/// The state of a cluster member. In JSON and in `Display` it is the lower-case variant name.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    /// Active and reachable.
+    #[default]
+    Alive,
+    /// Active, but it has missed a probe.
+    Suspect,
+    /// Active, but unreachable.
+    Down,
+    /// It is handing off its slots and accepts no new ones.
+    Draining,
+    /// It is shutting down and is expected to return.
+    Stopping,
+    /// It has left the cluster and may rejoin.
+    Left,
+    /// It was removed permanently.
+    Removed,
+}
+
+impl NodeState {
+    /// All states.
+    pub const ALL: [Self; 7] = [
+        Self::Alive,
+        Self::Suspect,
+        Self::Down,
+        Self::Draining,
+        Self::Stopping,
+        Self::Left,
+        Self::Removed,
+    ];
+
+    /// The name used in JSON, metric labels and `ratelimitctl` output.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Alive => "alive",
+            Self::Suspect => "suspect",
+            Self::Down => "down",
+            Self::Draining => "draining",
+            Self::Stopping => "stopping",
+            Self::Left => "left",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+impl fmt::Display for NodeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+/// A hand-off in progress.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandOff {
+    /// The id of the sending node.
+    pub from: u128,
+    /// The id of the receiving node.
+    pub to: u128,
+    /// The number of slots being moved.
+    pub slots: u32,
+    /// `catch-up`, `prepare`, `fetch`, `install`, `adopt-epoch`, `accept` or `finish`.
+    pub step: String,
+    /// The bytes transferred so far.
+    pub bytes: u64,
+}
+
+/// A node's load. Counters start at zero when the process starts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLoad {
+    /// Slots served.
+    pub slots: u32,
+    /// Key states in memory.
+    pub keys: u64,
+    /// Checks decided by this node.
+    pub checks: u64,
+    /// Checks forwarded to their owners.
+    pub proxied: u64,
+    /// Degraded decisions, made without the key's counts.
+    pub degraded: u64,
+    /// Commits appended but not yet synced.
+    pub unsynced_commits: u64,
+    /// Time since the process began serving.
+    pub uptime_ms: u64,
+}
+
+/// The owner and replicas of a key's slot, as known to the reporting node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyOwner {
+    /// The key's slot.
+    pub slot: u16,
+    /// The counter of the owner's epoch.
+    pub epoch: u64,
+    /// The version of the slot's configuration.
+    pub version: u64,
+    /// The owner's id, or 0 if unknown.
+    pub owner: u128,
+    /// The owner's address, or empty if unknown.
+    pub owner_address: String,
+    /// The id of the node that the ring assigns the slot to.
+    pub target: u128,
+    /// The ids of the slot's replicas, including the owner.
+    pub replicas: Vec<u128>,
+    /// Whether the reporting node serves the slot. Only then is `in_sync` known.
+    pub served: bool,
+    /// The ids of the other replicas that are in sync.
+    pub in_sync: Vec<u128>,
+}
+
+/// The most active keys among the checks that a node decided.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HotKeys {
+    /// The length of the period: 60 to 90 seconds, unless the node started more recently.
+    pub span_ms: u64,
+    /// Up to 64 keys with the most checks, in descending order, estimated from one check in 128.
+    pub requested: Vec<HotKey>,
+    /// Up to 64 keys with the most denials, in descending order. In this list `checks` counts
+    /// denials, exactly while they are rare. The policies share the list as in [`HotKeys::merge`].
+    pub denied: Vec<HotKey>,
+}
+
+impl HotKeys {
+    /// Sums the reports of several nodes, and keeps at most `limit` keys in each list.
+    ///
+    /// `denied` is filled round-robin by policy, so that one with many denied keys cannot displace
+    /// the most denied key of another.
+    pub fn merge<'a>(reports: impl IntoIterator<Item = &'a Self>, limit: usize) -> Self {
+        let reports: Vec<_> = reports.into_iter().collect();
+        let mut requested = sum_by_key(reports.iter().flat_map(|report| &report.requested));
+        requested.truncate(limit);
+
+        let denied = sum_by_key(reports.iter().flat_map(|report| &report.denied));
+        let mut ranks = BTreeMap::new();
+        let mut turns: Vec<(usize, usize)> = Vec::new();
+        for (index, hot) in denied.iter().enumerate() {
+            let rank = ranks.entry(&hot.policy).or_insert(0);
+            *rank += 1;
+            turns.push((*rank, index));
+        }
+        turns.sort_unstable();
+        turns.truncate(limit);
+        turns.sort_unstable_by_key(|&(_, index)| index);
+        let spans = reports.iter().map(|report| report.span_ms);
+        Self {
+            span_ms: spans.max().unwrap_or(0),
+            requested,
+            denied: turns.iter().map(|&(_, n)| denied[n].clone()).collect(),
+        }
+    }
+}
+
+/// Returns one entry per policy and key, in descending order of checks.
+fn sum_by_key<'a>(keys: impl Iterator<Item = &'a HotKey>) -> Vec<HotKey> {
+    let mut sums: BTreeMap<_, HotKey> = BTreeMap::new();
+    for hot in keys {
+        sums.entry((&hot.policy, &hot.key))
+            .and_modify(|sum| {
+                sum.checks = sum.checks.saturating_add(hot.checks);
+                sum.denied = sum.denied.saturating_add(hot.denied);
+            })
+            .or_insert_with(|| hot.clone());
+    }
+    let mut sums: Vec<_> = sums.into_values().collect();
+    sums.sort_by_key(|hot| Reverse(hot.checks));
+    sums
+}
+
+/// One entry of [`HotKeys`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HotKey {
+    /// The policy's name.
+    pub policy: String,
+    /// The key.
+    pub key: String,
+    /// The number of checks in the period.
+    pub checks: u64,
+    /// How many of the checks were denied, or would have been without shadow mode.
+    pub denied: u64,
+}
+
+/// A node's recent traffic. Summed over all nodes, every check counts exactly once: at the node
+/// that its caller sent it to. Reservations count as checks; peeks and invalid checks do not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeActivity {
+    /// The latest samples of the last 15 minutes, oldest first, about 5 seconds each.
+    pub samples: Vec<ActivitySample>,
+    /// The checks of up to 256 of the busiest policies during the latest sample.
+    pub policies: Vec<PolicyActivity>,
+}
+
+/// A node's traffic during one period.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActivitySample {
+    /// The time from the end of the period until the response was built.
+    pub age_ms: u64,
+    /// The length of the period.
+    pub span_ms: u64,
+    /// The checks of all policies.
+    pub checks: CheckCounts,
+    /// A histogram of request latencies: `(inclusive upper bound in µs, requests)`, in ascending
+    /// order and without empty buckets.
+    pub latencies: Vec<(u64, u64)>,
+}
+
+/// The checks of one policy during one period.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyActivity {
+    /// The policy's name.
+    pub policy: String,
+    /// Its checks.
+    pub checks: CheckCounts,
+}
+
+/// Numbers of checks by outcome.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckCounts {
+    /// Allowed by the key's counts, or by shadow mode.
+    pub allowed: u64,
+    /// Denied by the key's counts, or because the key is blocked.
+    pub denied: u64,
+    /// Not decided by the key's counts: failed, or answered by the policy's `on_failure`.
+    pub unavailable: u64,
+}
+
+impl CheckCounts {
+    /// The number of checks with any outcome.
+    pub const fn total(self) -> u64 {
+        let decided = self.allowed.saturating_add(self.denied);
+        decided.saturating_add(self.unavailable)
+    }
+}
+
+impl AddAssign for CheckCounts {
+    fn add_assign(&mut self, other: Self) {
+        self.allowed = self.allowed.saturating_add(other.allowed);
+        self.denied = self.denied.saturating_add(other.denied);
+        self.unavailable = self.unavailable.saturating_add(other.unavailable);
+    }
+}
+
+/// The cluster's active policy set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActivePolicies {
+    /// The Unix time at which the set was applied, raised if necessary to exceed all earlier
+    /// versions.
+    pub version: u64,
+    /// The hash of the set.
+    pub hash: u64,
+    /// The set as the text of a `limits.toml`.
+    pub text: String,
+}
+
+impl ActivePolicies {
+    /// Identifies the set in HTTP's `ETag` and in the output of `ratelimitctl policy show`.
+    pub fn tag(&self) -> String {
+        format!("{}-{:016x}", self.version, self.hash)
+    }
+
+    /// Returns the version and hash in a [tag](Self::tag), or `None` if it is malformed.
+    pub fn parse_tag(tag: &str) -> Option<(u64, u64)> {
+        let (version, hash) = tag.split_once('-')?;
+        Some((version.parse().ok()?, u64::from_str_radix(hash, 16).ok()?))
+    }
+}
+
+/// A key's state under one policy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyInspection {
+    /// The key's slot.
+    pub slot: u16,
+    /// The current slot time, on the same clock as the bucket starts.
+    pub now_ms: u64,
+    /// One entry per limit, in the policy's order. Empty if the key is unlimited or blocked.
+    pub limits: Vec<LimitInspection>,
+    /// The open reservations: `(id, permits, milliseconds until expiry)`.
+    pub reservations: Vec<(u64, u64, u64)>,
+    /// The remaining quarantine time, or 0.
+    pub quarantine_ms: u64,
+    /// The key under which requests are counted. For an IPv6 address, that is its network.
+    pub key: String,
+    /// Whether the policy or the key's override blocks the key.
+    pub blocked: bool,
+    /// The time left of the block that the policy's `block_for` has imposed, or 0.
+    pub blocked_ms: u64,
+    /// The key's stored override.
+    pub key_override: Option<KeyOverride>,
+}
+
+/// A key's counts under one limit.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LimitInspection {
+    /// The limit, in the syntax of `limits.toml`.
+    pub limit: String,
+    /// Its type.
+    pub kind: LimitKind,
+    /// Its [permits](crate::policy::Limit::permits).
+    pub permits: u64,
+    /// Its [window](crate::policy::Limit::window).
+    pub window_ms: u64,
+    /// The permits in use.
+    pub used: u64,
+    /// The time until the whole limit is available again.
+    pub reset_after_ms: u64,
+    /// The width of a sliding window's buckets.
+    pub bucket_ms: u64,
+    /// A sliding window's live buckets, oldest first: `(start in slot time, permits granted)`.
+    pub buckets: Vec<(u64, u64)>,
+}
+
+/// A summary of one policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicySummary {
+    /// The policy's name.
+    pub name: String,
+    /// Its limits, in the syntax of `limits.toml`.
+    pub limits: Vec<String>,
+    /// `deny` or `allow`.
+    pub on_failure: String,
+    /// `none`, `process` or `fsync`.
+    pub durability: String,
+    /// Whether the policy only reports denials instead of enforcing them.
+    pub shadow: bool,
+    /// The number of overrides in `limits.toml`.
+    pub overrides: u32,
+    /// The names of its tiers.
+    pub tiers: Vec<String>,
+    /// The time zone of its calendar quotas.
+    pub timezone: String,
+    /// How long a denial blocks its key.
+    pub block_for_ms: Option<u64>,
+    /// The longest time to live of a reservation, if the policy sets one.
+    pub max_ttl_ms: Option<u64>,
+}
+
+/// A node's health and statistics. Counters start at zero when the process starts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The software version.
+    pub version: String,
+    /// The node's id, formatted for display.
+    pub node: String,
+    /// How many times the node has started on this data directory.
+    pub boot_counter: u64,
+    /// Time since the process began serving.
+    pub uptime_ms: u64,
+    /// Key states in memory.
+    pub keys: u64,
+    /// The limit on `keys`.
+    pub keys_max: u64,
+    /// Memory used by key states.
+    pub table_bytes: u64,
+    /// The limit on `table_bytes`.
+    pub table_bytes_max: u64,
+    /// Resident memory of the process.
+    pub resident_bytes: u64,
+    /// Checks decided.
+    pub checks: u64,
+    /// Checks granted.
+    pub grants: u64,
+    /// Checks denied, including those whose cost exceeds the limit.
+    pub denials: u64,
+    /// Degraded decisions, made without the key's counts.
+    pub degraded: u64,
+    /// Checks that failed with an error.
+    pub errors: u64,
+    /// Requests rejected because of overload.
+    pub overloaded: u64,
+    /// Key states evicted to disk.
+    pub evictions: u64,
+    /// Commits written.
+    pub commits: u64,
+    /// The sequence number of the last appended commit.
+    pub committed: u64,
+    /// The sequence number of the last synced commit.
+    pub synced: u64,
+    /// Quarantined keys. A quarantined slot counts as one.
+    pub quarantined_keys: u64,
+    /// If all of the node's slots are quarantined, the time until the last one ends; otherwise 0.
+    pub quarantine_ms: u64,
+    /// Whether the node can store grants.
+    pub storage: StorageHealth,
+    /// The path of the data directory, or `memory`.
+    pub data_dir: String,
+    /// Open connections.
+    pub connections: u64,
+    /// Configured policies.
+    pub policies: u64,
+    /// The limit on `policies`.
+    pub policies_max: u64,
+    /// The number of policies with durability `none`, `process` and `fsync`, in that order.
+    pub durability: [u64; 3],
+    /// Whether the node's policy file differs from the cluster's active set.
+    pub policy_file_differs: bool,
+    /// Checks rejected because another node owns their slot.
+    pub not_owner: u64,
+    /// Checks that timed out while their slot was being handed off.
+    pub handoff_timeouts: u64,
+    /// Rejected peer connections and messages: unknown nodes, wrong roles and protocol violations.
+    pub peers_refused: u64,
+    /// Why the node's policy file is invalid, or empty. The previous set stays active meanwhile.
+    pub policy_file_error: String,
+    /// Completed slot freezes for hand-offs. A slot counts each time that it is frozen.
+    pub freezes: u64,
+    /// The longest freeze, during which checks for the slot had to wait.
+    pub longest_freeze_ms: u64,
+    /// Why the cluster has evicted this node and what to do about it, or empty. An evicted node
+    /// serves nothing.
+    pub evicted_from_cluster: String,
+    /// Why the node cannot replace the member that had its address and what to do about it, or
+    /// empty.
+    pub replacement_blocked: String,
+    /// The replication streams to other nodes.
+    pub replica_links: Vec<ReplicaLink>,
+    /// Served slots that grant nothing because a quorum of their replicas is unreachable.
+    pub without_majority: u64,
+    /// Rejected replica acknowledgements, as `(reason, count)`. Some are normal after a reconnect
+    /// or a hand-off.
+    pub acknowledgements_refused: Vec<(String, u64)>,
+    /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests
+    /// that wait for it may fail.
+    pub disk_is_slow: bool,
+    /// `None` without a data directory.
+    pub disk_space: Option<DiskSpace>,
+    /// Whether the wall clock makes calendar quotas unavailable on this node.
+    pub clock: ClockHealth,
+    /// Served slots that have lost data, and with it any stored overrides. They count until
+    /// [`NodeCommand::AcknowledgeLoss`].
+    pub lost_slots: u64,
+    /// Served slots that are quarantined, at least for the longest window.
+    pub quarantined_slots: u64,
+}
+
+/// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClockHealth {
+    /// The clock is trusted, or `clock.max_error` is `"off"` and no calendar quota is in use.
+    #[default]
+    Ok,
+    /// `clock.max_error` is `"off"`, but a calendar quota is in use.
+    Off,
+    /// The clock has stepped by more than twice `clock.max_error`.
+    Stepped,
+    /// The clock differs from those of most peers by more than twice `clock.max_error`.
+    Skewed,
+}
+
+/// The free space on the disk of a node's data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskSpace {
+    /// The bytes that the node could still write.
+    pub free_bytes: u64,
+    /// With less free space than this, the node refuses all new keys.
+    pub watermark_bytes: u64,
+}
+
+impl DiskSpace {
+    /// The free bytes above twice the watermark. At 0, the policies with the most keys get no new
+    /// ones.
+    pub const fn headroom_bytes(self) -> u64 {
+        self.free_bytes
+            .saturating_sub(self.watermark_bytes.saturating_mul(2))
+    }
+}
+
+impl ClockHealth {
+    /// What is wrong and what to do about it, or `None` for [`Self::Ok`].
+    pub const fn problem(self) -> Option<&'static str> {
+        match self {
+            Self::Ok => None,
+            Self::Off => Some(
+                "calendar quotas are unavailable, because clock.max_error is \"off\"; set it to the \
+                 maximum error of the wall clock, and restart the node",
+            ),
+            Self::Stepped => Some(
+                "calendar quotas are unavailable, because the wall clock has stepped by more than \
+                 twice clock.max_error; correct the clock. If the new time is right, run \
+                 `ratelimitctl node confirm-clock`, or wait until most nodes agree with it",
+            ),
+            Self::Skewed => Some(
+                "calendar quotas are unavailable, because the wall clock differs from those of \
+                 most reachable peers by more than twice clock.max_error; check the time on all \
+                 nodes. If no majority agrees, as in a cluster of two, correct clocks are \
+                 distrusted too. After a reboot, the clock is not trusted until a majority is \
+                 reachable, or `ratelimitctl node confirm-clock` is run",
+            ),
+        }
+    }
+}
+
+/// The health of a node's storage. In JSON and in `Display` it is `ok` or the description.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum StorageHealth {
+    /// Storage is working.
+    #[default]
+    Ok,
+    /// Storage has failed or stalled, as described, and the node grants nothing.
+    Failed(String),
+}
+
+impl StorageHealth {
+    /// Whether this is [`Self::Ok`].
+    pub const fn is_ok(&self) -> bool {
+        matches!(self, Self::Ok)
+    }
+
+    /// `ok`, or the description of the failure.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Ok => "ok",
+            Self::Failed(description) => description,
+        }
+    }
+}
+
+impl fmt::Display for StorageHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl From<String> for StorageHealth {
+    fn from(text: String) -> Self {
+        if text == "ok" {
+            Self::Ok
+        } else {
+            Self::Failed(text)
+        }
+    }
+}
+
+impl From<StorageHealth> for String {
+    fn from(health: StorageHealth) -> Self {
+        health.to_string()
+    }
+}

@@ -1,0 +1,511 @@
+//! Requests and responses on `drl-client/1`.
+//!
+//! After the [hello](super::hello), each stream carries [`Request`]s one way and [`Response`]s the
+//! other. Responses are matched to requests by id and may arrive in any order.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::bounded;
+use super::error::WireError;
+use super::routes::ReplicaRoutes;
+use crate::policy::{KeyOverride, LimitKind, OverrideEntry, RawLimit};
+use crate::types::{Decision, Grant, SlotTime, Source};
+
+/// The maximum number of checks in one request.
+pub const MAX_BATCH_SIZE: usize = 1024;
+
+/// A request frame. For speed, checks are encoded and decoded field by field instead (see
+/// [`super::batch`]), and tests compare those bytes with this struct's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request<'a> {
+    /// Chosen by the client; unique among its pending requests on the stream.
+    pub id: u64,
+    /// The time remaining until the client stops waiting for the response.
+    pub deadline_ms: u32,
+    #[serde(borrow)]
+    pub body: RequestBody<'a>,
+}
+
+/// The operations that a client can request. Any of them can fail with [`ResponseBody::Failed`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RequestBody<'a> {
+    /// Decides each check independently. Returns [`ResponseBody::Decisions`].
+    Check(
+        #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        Vec<CheckRequest<'a>>,
+    ),
+    /// Like `Check`, but counts nothing.
+    Peek(
+        #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        Vec<CheckRequest<'a>>,
+    ),
+    /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`]. Not
+    /// idempotent, so it must never be resent.
+    Refund {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        /// The slot time of the grant. If it is unknown, [`u64::MAX`] refunds the oldest permits.
+        at_ms: u64,
+        cost: u64,
+    },
+    /// Counts an estimated cost, to be settled later. Returns [`ResponseBody::Reserved`].
+    ///
+    /// If `id` or `idempotency_key` matches an open reservation of the key, nothing more is
+    /// counted. That reservation is renewed, and returned once it is durable.
+    Reserve {
+        #[serde(borrow)]
+        check: CheckRequest<'a>,
+        /// How long the reservation stays open. The node caps it at one day.
+        ttl_ms: u64,
+        /// The id of the new reservation: random for each attempt, and the same if it is resent.
+        id: u64,
+        /// The same for all attempts to make one reservation, if there may be several.
+        idempotency_key: Option<u64>,
+    },
+    /// Replaces a reservation's estimate with the actual cost. Returns [`ResponseBody::Done`].
+    Settle {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        reservation: u64,
+        actual: u64,
+    },
+    /// Refunds a whole reservation. Returns [`ResponseBody::Done`].
+    Cancel {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        reservation: u64,
+    },
+    /// Clears a key's counts under one policy. Returns [`ResponseBody::Refunded`] with the number
+    /// of permits that were still counted.
+    Reset {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
+    /// Long-polls for the [slot routes](super::routes). Returns [`ResponseBody::ReplicaRoutes`].
+    ReplicaRoutes {
+        /// The tag of the routes that the client has, or 0.
+        known: u64,
+    },
+    /// Undoes the `Reserve` with this `id`, after another key of the same attempt has failed. Like
+    /// `Cancel`, but keeps a reservation that has been returned to another attempt, which may have
+    /// succeeded. Returns [`ResponseBody::Done`].
+    Rollback {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        reservation: u64,
+    },
+    /// Restarts the time to live of an open reservation. Returns [`ResponseBody::Done`].
+    Renew {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        reservation: u64,
+    },
+    /// Reads a key's counts. Returns [`ResponseBody::Usage`]. Fails if they are unavailable,
+    /// whatever the policy's `on_failure` says.
+    Usage {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
+    /// Replaces a key's override under a configured policy, or with `None` removes it. Either lifts
+    /// a block that `block_for` has imposed. Returns [`ResponseBody::Done`] once the change is
+    /// synced. It must not be resent, because a late copy could undo a newer change.
+    SetOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        value: Option<KeyOverride>,
+    },
+    /// Reads a key's override. Returns [`ResponseBody::Overrides`] with one entry or none.
+    GetOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
+    /// Lists the overrides of all policies. Returns [`ResponseBody::Overrides`].
+    ListOverrides {
+        /// 0, or the `next` of the previous page. Its top 12 bits are the slot whose owner answers.
+        cursor: u128,
+    },
+    /// Replaces the usage of limits, and ends their quarantine. Returns [`ResponseBody::Done`] once the
+    /// change is synced. It must not be resent, because a late copy would erase newer grants.
+    SetUsage {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        /// One entry per limit of the key. `None` leaves a limit as it is, and in
+        /// quarantine if it was. A concurrency limit must have `None`.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        used: Vec<Option<u64>>,
+    },
+    /// Decides a check and, if it is granted, counts further permits that the client may spend
+    /// itself. Returns [`ResponseBody::Leased`].
+    Lease {
+        #[serde(borrow)]
+        check: CheckRequest<'a>,
+        /// The most permits to count, including the check's cost.
+        want: u64,
+    },
+}
+
+impl<'a> RequestBody<'a> {
+    /// Whether the request needs the admin role.
+    pub const fn is_admin_command(&self) -> bool {
+        matches!(
+            self,
+            Self::SetOverride { .. }
+                | Self::GetOverride { .. }
+                | Self::ListOverrides { .. }
+                | Self::SetUsage { .. }
+        )
+    }
+
+    /// The check that is part of a reservation or a lease.
+    pub const fn claimed_check(&self) -> Option<&CheckRequest<'a>> {
+        let (Self::Reserve { check, .. } | Self::Lease { check, .. }) = self else {
+            return None;
+        };
+        Some(check)
+    }
+
+    /// The key that a command applies to, or `None` if the request is not a command.
+    pub const fn command_target(&self) -> Option<&PolicyKey<'a>> {
+        match self {
+            Self::Refund { target, .. }
+            | Self::Settle { target, .. }
+            | Self::Cancel { target, .. }
+            | Self::Rollback { target, .. }
+            | Self::Renew { target, .. }
+            | Self::Reset { target }
+            | Self::Usage { target }
+            | Self::SetOverride { target, .. }
+            | Self::GetOverride { target }
+            | Self::SetUsage { target, .. } => Some(target),
+            Self::Reserve { check, .. } | Self::Lease { check, .. } => Some(&check.target),
+            Self::Check(_)
+            | Self::Peek(_)
+            | Self::ReplicaRoutes { .. }
+            | Self::ListOverrides { .. } => None,
+        }
+    }
+}
+
+/// A request for `cost` permits.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckRequest<'a> {
+    #[serde(borrow)]
+    pub target: PolicyKey<'a>,
+    /// A cost of 0 counts nothing.
+    pub cost: u64,
+}
+
+impl<'a> CheckRequest<'a> {
+    /// A check under a configured policy.
+    pub const fn named(policy: &'a str, key: &'a str, cost: u64) -> Self {
+        let target = PolicyKey::named(policy, key);
+        Self { target, cost }
+    }
+}
+
+/// A key under a policy, which together identify one set of counts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyKey<'a> {
+    #[serde(borrow)]
+    pub policy: PolicyRef<'a>,
+    pub key: &'a str,
+}
+
+impl<'a> PolicyKey<'a> {
+    /// A key under a configured policy.
+    pub const fn named(policy: &'a str, key: &'a str) -> Self {
+        let policy = PolicyRef::Named(policy);
+        Self { policy, key }
+    }
+}
+
+/// How a request specifies its policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PolicyRef<'a> {
+    /// A policy configured on the node.
+    Named(&'a str),
+    /// Limits supplied by the request, if `allow_request_limits` is set. The counts belong to the
+    /// namespace and the name, so they carry over when the limits change.
+    Inline {
+        namespace: Namespace,
+        name: &'a str,
+        /// One to four limits.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        limits: Vec<RawLimit>,
+    },
+}
+
+impl<'a> PolicyRef<'a> {
+    /// An inline policy for a reset, which clears a key whatever limits it was counted under.
+    pub fn for_reset(namespace: Namespace, name: &'a str) -> Self {
+        Self::Inline {
+            namespace,
+            name,
+            limits: vec![RawLimit::window(1, 1)],
+        }
+    }
+
+    pub const fn name(&self) -> &'a str {
+        match self {
+            Self::Named(name) | Self::Inline { name, .. } => name,
+        }
+    }
+}
+
+/// The frontend that an inline policy belongs to. Each has its own access control, so inline
+/// policies share no counts with those of another frontend, nor with configured policies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Namespace {
+    /// The QUIC client and the embedded limiter.
+    Native,
+    Http,
+    Envoy,
+    Gubernator,
+    Redis,
+}
+
+impl Namespace {
+    pub(crate) const ALL: [Self; 5] = [
+        Self::Native,
+        Self::Http,
+        Self::Envoy,
+        Self::Gubernator,
+        Self::Redis,
+    ];
+
+    /// Splits the full name of an inline policy, such as `redis/throttle`.
+    pub(crate) fn split(full_name: &str) -> Option<(Self, &str)> {
+        let (prefix, name) = full_name.split_once('/')?;
+        let namespace = Self::ALL.into_iter().find(|n| n.as_str() == prefix)?;
+        Some((namespace, name))
+    }
+
+    /// The name that operators see and type, as in `redis/throttle`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Native => "native",
+            Self::Http => "http",
+            Self::Envoy => "envoy",
+            Self::Gubernator => "gubernator",
+            Self::Redis => "redis",
+        }
+    }
+}
+
+/// The response to the request with the same id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Response {
+    pub id: u64,
+    pub body: ResponseBody,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResponseBody {
+    /// One result per check, in request order.
+    Decisions(
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        Vec<Result<WireDecision, WireError>>,
+    ),
+    Refunded {
+        /// The number of permits refunded; 0 if the grant no longer counts towards any limit.
+        permits: u64,
+    },
+    Reserved {
+        decision: WireDecision,
+        /// The reservation's id, which is an earlier attempt's if the idempotency key matched.
+        /// `None` if no permits are counted for it.
+        reservation: Option<u64>,
+    },
+    /// The change was made, and is as durable as the policy requires.
+    Done,
+    /// The whole request failed.
+    Failed(WireError),
+    ReplicaRoutes(Box<ReplicaRoutes>),
+    /// One entry per limit, in the policy's order.
+    Usage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<WireUsage>),
+    /// Results that are ready while other checks of the request are slow. Each is sent early at
+    /// most once, and again in the [`Self::Decisions`] that still follow.
+    EarlyDecisions(
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<EarlyDecision>,
+    ),
+    Overrides {
+        /// A page can be empty even if it is not the last.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        entries: Vec<OverrideEntry>,
+        /// The cursor of the next page, or `None` after the last.
+        next: Option<u128>,
+    },
+    Leased {
+        decision: WireDecision,
+        /// The permits that were counted beyond the check's cost, at the decision's
+        /// `granted_at_ms`. The client refunds those that it does not spend.
+        extra: u64,
+        /// How long `extra` may be spent, measured from before the request was sent.
+        valid_for_ms: u64,
+    },
+}
+
+/// The result of one check of a request that has not finished.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlyDecision {
+    /// The check's position in the request.
+    pub index: u32,
+    pub result: Result<WireDecision, WireError>,
+}
+
+/// How much of one limit a key has used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireUsage {
+    pub limit: u64,
+    pub window_ms: u64,
+    /// Exceeds `limit` if that was lowered, or a reservation was settled above its estimate.
+    pub used: u64,
+    pub remaining: u64,
+    /// The time until the whole limit is available again.
+    pub reset_after_ms: u64,
+    /// `type` in the HTTP API.
+    #[serde(rename = "type")]
+    pub kind: LimitKind,
+}
+
+impl ResponseBody {
+    /// The response to a `Reserve` that has opened no reservation.
+    pub const fn unreserved(decision: WireDecision) -> Self {
+        Self::Reserved {
+            decision,
+            reservation: None,
+        }
+    }
+
+    /// The response to a `Lease` that has leased nothing.
+    pub const fn unleased(decision: WireDecision) -> Self {
+        Self::Leased {
+            decision,
+            extra: 0,
+            valid_for_ms: 0,
+        }
+    }
+
+    /// Turns [`Self::Failed`] into an error.
+    pub fn into_result(self) -> Result<Self, WireError> {
+        if let Self::Failed(error) = self {
+            Err(error)
+        } else {
+            Ok(self)
+        }
+    }
+
+    /// Returns the error if this is [`Self::Failed`].
+    pub fn into_error(self) -> Option<WireError> {
+        if let Self::Failed(error) = self {
+            Some(error)
+        } else {
+            None
+        }
+    }
+}
+
+/// The wire form of a [`Decision`]. It omits the cost of a grant, which the client already knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireDecision {
+    pub allowed: bool,
+    /// The policy is in shadow mode and would otherwise have denied the request.
+    pub shadow_denied: bool,
+    /// The permits of the deciding limit; for a token bucket, its burst.
+    pub limit: u64,
+    /// The window of the deciding limit; 0 for a concurrency limit.
+    pub window_ms: u64,
+    pub remaining: u64,
+    /// The time until the whole limit is available again.
+    pub reset_after_ms: u64,
+    /// The time until the same request would be granted.
+    pub retry_after_ms: u64,
+    pub source: WireSource,
+    /// The slot time at which the cost was counted, if it was.
+    pub granted_at_ms: Option<u64>,
+}
+
+impl WireDecision {
+    /// Returns how many permits of the deciding limit a grant of `cost` takes: one, if that is a
+    /// concurrency limit.
+    pub(crate) const fn permits_for(&self, cost: u64) -> u64 {
+        if self.window_ms == 0 { 1 } else { cost }
+    }
+
+    /// Converts to a [`Decision`], given the cost that was requested.
+    #[inline]
+    pub fn decision(self, cost: u64) -> Decision {
+        Decision {
+            window: Duration::from_millis(self.window_ms),
+            reset_after: Duration::from_millis(self.reset_after_ms),
+            retry_after: Duration::from_millis(self.retry_after_ms),
+            shadow_denied: self.shadow_denied,
+            grant: self.granted_at_ms.map(|at_ms| Grant {
+                at: SlotTime::from_ms(at_ms),
+                cost,
+            }),
+            ..Decision::new(self.allowed, self.limit, self.remaining, self.source.into())
+        }
+    }
+}
+
+impl From<&Decision> for WireDecision {
+    fn from(decision: &Decision) -> Self {
+        Self {
+            allowed: decision.allowed,
+            shadow_denied: decision.shadow_denied,
+            limit: decision.limit,
+            window_ms: ceil_millis(decision.window),
+            remaining: decision.remaining,
+            reset_after_ms: ceil_millis(decision.reset_after),
+            retry_after_ms: ceil_millis(decision.retry_after),
+            source: decision.source.into(),
+            granted_at_ms: decision.grant.map(|grant| grant.at.as_ms()),
+        }
+    }
+}
+
+/// Rounds up, so that a client that waits this long has waited long enough.
+fn ceil_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+/// The wire form of a [`Source`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WireSource {
+    Owner,
+    Proxied,
+    Cached,
+    Degraded,
+    Unlimited,
+    Blocked,
+}
+
+impl From<Source> for WireSource {
+    fn from(source: Source) -> Self {
+        match source {
+            // The owner has counted leased permits.
+            Source::Owner | Source::Leased => Self::Owner,
+            Source::Proxied => Self::Proxied,
+            Source::Cached => Self::Cached,
+            Source::Degraded => Self::Degraded,
+            Source::Unlimited => Self::Unlimited,
+            Source::Blocked => Self::Blocked,
+        }
+    }
+}
+
+impl From<WireSource> for Source {
+    fn from(source: WireSource) -> Self {
+        match source {
+            WireSource::Owner => Self::Owner,
+            WireSource::Proxied => Self::Proxied,
+            WireSource::Cached => Self::Cached,
+            WireSource::Degraded => Self::Degraded,
+            WireSource::Unlimited => Self::Unlimited,
+            WireSource::Blocked => Self::Blocked,
+        }
+    }
+}

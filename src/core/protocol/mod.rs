@@ -1,0 +1,28 @@
+//! Wire messages and framing. This module converts between bytes and values, and does no I/O.
+//!
+//! | ALPN | between | messages |
+//! |---|---|---|
+//! | `drl-client/1` | client and node | [`hello`], then [`client`] |
+//! | `drl-admin/1` | `ratelimitctl` and node | [`hello`], then [`admin`] |
+//! | `drl-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
+//!
+//! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes enum variants
+//! by position, so new variants must be appended. [`http`] has the JSON bodies of the HTTP API.
+#![warn(clippy::wildcard_enum_match_arm)]
+
+pub mod admin;
+pub mod batch;
+pub mod bounded;
+pub mod client;
+pub mod error;
+pub mod frame;
+pub mod hello;
+pub mod object;
+pub mod peer;
+pub mod replicas;
+pub mod replication;
+pub mod routes;
+pub mod snapshot;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,230 @@
+//! The replication state of slots, as reported by the admin API.
+
+use serde::{Deserialize, Serialize};
+
+/// A slot's epoch, which is also a Paxos ballot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SlotEpoch {
+    /// The ballot number, or 0 for no epoch.
+    pub counter: u64,
+    /// The id of the proposer.
+    pub node: u128,
+}
+
+/// A slot's owner and replicas.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotConfiguration {
+    /// Increases with each reconfiguration of the slot.
+    pub version: u64,
+    /// The epoch in which the owner serves.
+    pub epoch: SlotEpoch,
+    /// The owner's id.
+    pub owner: u128,
+    /// The ids of the replicas, including the owner.
+    pub replicas: Vec<u128>,
+}
+
+/// One node's consensus and replication state for a slot.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotView {
+    /// The id of the reporting node.
+    pub node: u128,
+    /// The slot.
+    pub slot: u16,
+    /// The node rejects all lower epochs.
+    pub promised: SlotEpoch,
+    /// The newest configuration that the node knows to be chosen.
+    pub chosen: Option<SlotConfiguration>,
+    /// A configuration that the node has accepted but does not know to be chosen, with its ballot.
+    pub accepted: Option<(SlotEpoch, SlotConfiguration)>,
+    /// Whether the node's data for the slot is complete. It is not after a loss of unsynced
+    /// commits, until it is repaired.
+    pub complete: bool,
+    /// Whether the node stores the slot's data.
+    pub holds: bool,
+    /// Whether the node is serving the slot.
+    pub serves: bool,
+    /// The epoch of the node's data.
+    pub at: SlotEpoch,
+    /// How many of that epoch's commits the data includes.
+    pub n: u64,
+    /// The node's slot clock.
+    pub clock_ms: u64,
+    /// The epoch whose commits the node is applying as a replica, if any.
+    pub followed: Option<SlotEpoch>,
+    /// The ids of the other replicas that are in sync. Only the serving node knows this.
+    pub in_sync: Vec<u128>,
+    /// Whether the node serves the slot but has lost its quorum, and so grants nothing.
+    pub without_majority: bool,
+    /// The ids of the nodes that the ring assigns the slot to, with the intended owner first.
+    pub targets: Vec<u128>,
+}
+
+/// A set of nodes that replicate the same slots.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaGroup {
+    /// Their ids, including the owner's.
+    pub replicas: Vec<u128>,
+    /// A bit mask over `replicas`, lowest bit first, of those that are in sync. It includes the
+    /// owner.
+    pub in_sync: u8,
+}
+
+/// One node's view of replication in the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingReplicas {
+    /// The configured replication factor, or 0 if not reported.
+    pub wanted: u8,
+    /// The replication factor that the current members can provide.
+    pub possible: u8,
+    /// The number of nodes that accept slots. A node that is down counts until the cluster gives up
+    /// on it.
+    pub members: u32,
+    /// The distinct replica groups of the slots that this node serves.
+    pub sets: Vec<ReplicaGroup>,
+    /// Run-length encoded groups, in slot order: `(slot count, index into sets)`. The index is
+    /// 65535 for slots that this node does not serve.
+    pub runs: Vec<(u16, u16)>,
+    /// The number of slots that this node replicates, or should, without serving them.
+    pub held: u32,
+    /// How many of the `held` slots are not following their owner.
+    pub behind: u32,
+}
+
+impl RingReplicas {
+    /// The number of slots that this node serves with fewer in-sync replicas than the cluster's
+    /// members allow. It is 0 in a cluster that is too small for replication.
+    pub fn under_replicated_slots(&self) -> u64 {
+        let lacks_replicas =
+            |group: &ReplicaGroup| group.in_sync.count_ones() < self.possible.into();
+        let runs = self.runs.iter();
+        runs.filter(|(_, group)| {
+            self.sets
+                .get(usize::from(*group))
+                .is_some_and(lacks_replicas)
+        })
+        .map(|&(slots, _)| u64::from(slots))
+        .sum()
+    }
+}
+
+/// The state of the replication stream to one replica.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaLink {
+    /// The replica's id.
+    pub node: u128,
+    /// Whether the stream is connected.
+    pub linked: bool,
+    /// Commits sent but not yet acknowledged.
+    pub unacked: u64,
+    /// Commits for which a sync was requested but not yet acknowledged.
+    pub unsynced: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::admin::{AdminRequest, AdminResponse, KeyOwner, RingNode, RingStatus};
+    use crate::protocol::tests::assert_golden;
+
+    #[test]
+    fn slots_are_under_replicated_only_if_the_cluster_could_replicate_them() {
+        let group = |in_sync| ReplicaGroup {
+            replicas: vec![1, 2, 3],
+            in_sync,
+        };
+        for (possible, expected) in [(3, 1000), (1, 0)] {
+            let replicas = RingReplicas {
+                wanted: 3,
+                possible,
+                sets: vec![group(0b111), group(0b001)],
+                runs: vec![(3000, 0), (1000, 1), (96, u16::MAX)],
+                ..RingReplicas::default()
+            };
+            assert_eq!(replicas.under_replicated_slots(), expected);
+        }
+    }
+
+    fn epoch(counter: u64) -> SlotEpoch {
+        SlotEpoch { counter, node: 1 }
+    }
+
+    fn configuration(version: u64) -> SlotConfiguration {
+        SlotConfiguration {
+            version,
+            epoch: epoch(2),
+            owner: 1,
+            replicas: vec![1, 3],
+        }
+    }
+
+    #[test]
+    fn slot_view_encoding_is_stable() {
+        let mut frame = Vec::new();
+        crate::protocol::frame::encode(&AdminRequest::Slot(4095), &mut frame).unwrap();
+        assert_eq!(frame, [3, 0, 0, 0, 8, 0xff, 0x1f]);
+        let view = SlotView {
+            node: 7,
+            slot: 4095,
+            promised: epoch(8),
+            chosen: Some(configuration(9)),
+            accepted: Some((epoch(8), configuration(10))),
+            complete: true,
+            holds: true,
+            serves: false,
+            at: epoch(11),
+            n: 12,
+            clock_ms: 300,
+            followed: Some(epoch(13)),
+            in_sync: vec![14],
+            without_majority: true,
+            targets: vec![15, 16],
+        };
+        assert_golden(
+            &AdminResponse::Slot(Box::new(view)),
+            "290000000907ff1f080101090201010201030108010a0201010201030101000b010cac02010d01010e01020f10",
+        );
+    }
+
+    #[test]
+    fn ring_and_owner_encodings_are_stable() {
+        let ring = RingStatus {
+            node: 1,
+            nodes: vec![RingNode::default()],
+            runs: vec![(4096, 0, 65_535)],
+            replicas: RingReplicas {
+                wanted: 3,
+                possible: 1,
+                members: 2,
+                sets: vec![ReplicaGroup {
+                    replicas: vec![1, 2],
+                    in_sync: 0b10,
+                }],
+                runs: vec![(4095, 0), (1, 65_535)],
+                held: 4,
+                behind: 5,
+            },
+            ..RingStatus::default()
+        };
+        assert_golden(
+            &AdminResponse::RingStatus(Box::new(ring)),
+            "2b0000000401010000000000000001802000ffff030000000000000000030102010201020202ff1f0001ffff030405",
+        );
+        let owner = KeyOwner {
+            slot: 1,
+            epoch: 2,
+            version: 3,
+            owner: 4,
+            owner_address: "a:1".to_owned(),
+            target: 5,
+            replicas: vec![4, 6],
+            served: true,
+            in_sync: vec![6],
+        };
+        assert_golden(
+            &AdminResponse::KeyOwner(owner),
+            "10000000050102030403613a3105020406010106",
+        );
+    }
+}

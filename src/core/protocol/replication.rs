@@ -1,0 +1,226 @@
+//! The messages on a replication stream from a slot owner to one replica.
+//!
+//! One QUIC stream carries [`OwnerFrame`]s one way and [`ReplicaFrame`]s the other. A commit's slot
+//! groups are sent exactly as they appear in its commit record. A commit that does not fit one
+//! frame is split between groups, and is acknowledged only after its last frame.
+
+use serde::{Deserialize, Serialize};
+
+use super::bounded;
+use crate::types::{Epoch, Position, SLOT_COUNT, SlotSet};
+
+/// The bound for lists with at most one item per slot.
+const MAX_SLOTS: usize = SLOT_COUNT as usize;
+
+/// The maximum size of the slot groups in one frame.
+pub const MAX_GROUPS_BYTES: usize = 1024 * 1024;
+
+/// The maximum size of a frame's body: the groups, plus the fields before them.
+pub const MAX_REPLICATION_FRAME_BYTES: usize = MAX_GROUPS_BYTES + 64;
+
+/// A message from the owner to the replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a message is handled and dropped at once, never stored"
+)]
+pub enum OwnerFrame<'a> {
+    /// The changes to those slots that the replica follows.
+    Commit {
+        /// The commit's sequence number. Commits with nothing for this replica are skipped.
+        number: u64,
+        /// The owner's clock when the commit was taken.
+        stamp_ms: u64,
+        /// Whether this is the commit's last frame.
+        last: bool,
+        /// Complete slot groups, encoded as in a commit record.
+        #[serde(borrow, serialize_with = "bounded::raw")]
+        groups: &'a [u8],
+    },
+    /// Requests a sync of all commits up to `through`, because a client is waiting for it.
+    Sync { through: u64 },
+    /// The owner's current slot clocks.
+    Clocks {
+        /// `(slot, epoch counter, slot time in milliseconds)`.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<(u16, u64, u64)>,
+    },
+    /// The owner does not accept that these slots are in sync on this stream. The replica must
+    /// catch up.
+    Behind { slots: SlotSet },
+}
+
+/// A message from the replica to the owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplicaFrame {
+    /// All commits up to `through` are processed, and their accepted groups are appended to the
+    /// journal.
+    Applied {
+        through: u64,
+        /// The slots for which a group was rejected.
+        rejected: SlotSet,
+    },
+    /// The accepted groups of all commits up to `through` are synced. They were reported as applied
+    /// before.
+    Synced { through: u64 },
+    /// The replica has synced these slots up to the given positions, and will apply their next
+    /// commits.
+    InSync {
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<(u16, Position)>,
+    },
+    /// The replica has stopped following these slots.
+    OutOfSync { slots: SlotSet },
+    /// The replica rejects the owner's epoch for these slots, because it has promised the given
+    /// higher ones.
+    StaleEpoch {
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<(u16, Epoch)>,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::protocol::frame::{decode, encode_within};
+    use crate::protocol::tests::assert_golden;
+    use crate::types::{NodeId, Slot};
+
+    const EPOCH: Epoch = Epoch {
+        counter: 300,
+        node: NodeId(1),
+    };
+
+    fn slots() -> SlotSet {
+        let numbers = [0, 9, 64].map(|n| Slot::new(n).unwrap());
+        numbers.into_iter().collect()
+    }
+
+    #[test]
+    fn owner_frame_encodings_are_stable() {
+        let commit = OwnerFrame::Commit {
+            number: 300,
+            stamp_ms: 7,
+            last: true,
+            groups: b"abc",
+        };
+        assert_golden_frame(&commit, "0900000000ac02070103616263");
+        assert_golden_frame(&OwnerFrame::Sync { through: 300 }, "0300000001ac02");
+        let clocks = OwnerFrame::Clocks {
+            slots: vec![(9, 300, 5), (4095, 1, 2)],
+        };
+        assert_golden_frame(&clocks, "0a000000020209ac0205ff1f0102");
+        let behind = OwnerFrame::Behind { slots: slots() };
+        assert_golden_frame(&behind, "050000000302810401");
+    }
+
+    #[test]
+    fn replica_frame_encodings_are_stable() {
+        let frames = [
+            (
+                ReplicaFrame::Applied {
+                    through: 300,
+                    rejected: slots(),
+                },
+                "0700000000ac0202810401",
+            ),
+            (ReplicaFrame::Synced { through: 300 }, "0300000001ac02"),
+            (
+                ReplicaFrame::InSync {
+                    slots: vec![(
+                        9,
+                        Position {
+                            epoch: EPOCH,
+                            index: 5,
+                        },
+                    )],
+                },
+                "07000000020109ac020105",
+            ),
+            (
+                ReplicaFrame::OutOfSync { slots: slots() },
+                "050000000302810401",
+            ),
+            (
+                ReplicaFrame::StaleEpoch {
+                    slots: vec![(9, EPOCH)],
+                },
+                "06000000040109ac0201",
+            ),
+        ];
+        for (frame, golden) in frames {
+            assert_golden(&frame, golden);
+        }
+    }
+
+    /// Like `assert_golden`, for frames that borrow from their bytes.
+    fn assert_golden_frame(frame: &OwnerFrame<'_>, golden: &str) {
+        let mut bytes = Vec::new();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut bytes).unwrap();
+        assert_eq!(crate::protocol::tests::hex(&bytes), golden);
+        assert_eq!(&decode::<OwnerFrame<'_>>(&bytes[4..]).unwrap(), frame);
+    }
+
+    #[test]
+    fn the_largest_frames_fit() {
+        let groups = vec![7; MAX_GROUPS_BYTES];
+        let commit = OwnerFrame::Commit {
+            number: u64::MAX,
+            stamp_ms: u64::MAX,
+            last: true,
+            groups: &groups,
+        };
+        let largest_position = |n: u16| {
+            let epoch = Epoch {
+                counter: u64::MAX,
+                node: NodeId(u128::MAX),
+            };
+            (
+                n,
+                Position {
+                    epoch,
+                    index: u64::MAX,
+                },
+            )
+        };
+        let in_sync = ReplicaFrame::InSync {
+            slots: (0..SLOT_COUNT).map(largest_position).collect(),
+        };
+        let clocks = OwnerFrame::Clocks {
+            slots: (0..SLOT_COUNT).map(|n| (n, u64::MAX, u64::MAX)).collect(),
+        };
+        let mut bytes = Vec::new();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, &commit, &mut bytes).unwrap();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, &in_sync, &mut bytes).unwrap();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, &clocks, &mut bytes).unwrap();
+    }
+
+    #[test]
+    fn a_list_above_its_bound_is_rejected() {
+        for (count, fits) in [(SLOT_COUNT, true), (SLOT_COUNT + 1, false)] {
+            let frame = ReplicaFrame::StaleEpoch {
+                slots: (0..count).map(|_| (1, EPOCH)).collect(),
+            };
+            let mut bytes = Vec::new();
+            encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut bytes).unwrap();
+            assert_eq!(decode::<ReplicaFrame>(&bytes[4..]).is_ok(), fits);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..200)) {
+            if let Ok(frame) = decode::<OwnerFrame<'_>>(&bytes) {
+                let mut encoded = Vec::new();
+                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut encoded).unwrap();
+            }
+            if let Ok(frame) = decode::<ReplicaFrame>(&bytes) {
+                let mut encoded = Vec::new();
+                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut encoded).unwrap();
+            }
+        }
+    }
+}

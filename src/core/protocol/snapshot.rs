@@ -1,0 +1,94 @@
+//! The messages for fetching slot snapshots and policy sets from another node.
+//!
+//! Each transfer has its own stream: one [`SnapshotRequest`], then [`SnapshotChunk`]s up to an
+//! `End` or `Rejected`. The rows of a slot are usable only once its `SlotEnd` has arrived.
+
+use serde::{Deserialize, Serialize};
+
+use super::bounded;
+use crate::types::{Epoch, Position, SLOT_COUNT, Slot};
+
+/// The bound for lists with at most one item per slot.
+const MAX_SLOTS: usize = SLOT_COUNT as usize;
+
+/// The maximum size of a frame's body.
+pub const MAX_SNAPSHOT_FRAME_BYTES: usize = 1024 * 1024;
+
+/// A row has at least 60 bytes, so a chunk reaches the frame limit before this one.
+pub const MAX_CHUNK_ROWS: usize = 16 * 1024;
+
+/// The maximum encoded size of a row's id and length.
+pub const ROW_OVERHEAD_BYTES: usize = 19 + 3;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotRequest {
+    /// The rows of these slots.
+    Slots {
+        /// The requester's ballot, if the slots are frozen for it. `None` if the responding node
+        /// serves them; it then also starts to replicate their commits to the requester.
+        frozen_for: Option<Epoch>,
+        /// Whether the receiver's bandwidth limit applies. It never does to frozen slots.
+        is_paced: bool,
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<SlotRequest>,
+    },
+    /// The active policy set.
+    Policies,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotRequest {
+    pub slot: Slot,
+    /// The epoch that the data must belong to.
+    pub epoch: Epoch,
+    /// The position of the requester's own data, if that is complete.
+    pub held: Option<Position>,
+}
+
+/// The encoded state of one key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireRow<'a> {
+    pub id: u128,
+    /// The row as it is stored, including its checksum.
+    #[serde(borrow, serialize_with = "bounded::raw")]
+    pub bytes: &'a [u8],
+}
+
+/// One part of the response to a [`SnapshotRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotChunk<'a> {
+    Rows {
+        slot: Slot,
+        #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_CHUNK_ROWS>")]
+        rows: Vec<WireRow<'a>>,
+    },
+    /// The snapshot of a slot is complete. A slot that the node cannot send gets no `SlotEnd`.
+    SlotEnd {
+        slot: Slot,
+        /// The rows include all commits up to this position. Those of a served slot may include
+        /// later ones too, which is harmless because counts are absolute.
+        at: Position,
+        /// The highest slot time that the slot has reached.
+        clock_ms: u64,
+        /// The digest of the rows, or `None` if none were sent because the requester's own data is
+        /// current.
+        digest: Option<u128>,
+    },
+    /// The response is complete.
+    End,
+    Rejected(SnapshotRejection),
+    /// The encoded policy set.
+    Policies(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
+}
+
+/// Why a [`SnapshotRequest`] failed. The sending node's state is unchanged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum SnapshotRejection {
+    /// The node has not frozen the slot for this ballot, or lacks its data.
+    #[error("the node cannot send slot {slot}; the transfer will restart automatically")]
+    NotHeld { slot: Slot },
+    #[error("the node has too many transfers in progress; try again")]
+    Busy,
+    #[error("the node could not read its state; see its log")]
+    StorageFailed,
+}

@@ -1,0 +1,65 @@
+//! Hashes keys (to 128 bits) and policy names (to 64 bits) with SipHash-1-3 (Aumasson and
+//! Bernstein, 2012).
+//!
+//! The hash is keyed with the cluster secret, so that outsiders cannot craft collisions and a disk
+//! reveals nothing about the keys.
+
+use std::hash::Hasher;
+
+use siphasher::sip128::{Hasher128, SipHasher13};
+
+use crate::types::{KeyHash, Slot};
+
+#[derive(Clone)]
+pub struct KeyHasher {
+    keys: SipHasher13,
+    policies: SipHasher13,
+}
+
+impl KeyHasher {
+    pub fn new(secret: &[u8; 16]) -> Self {
+        let mut policies = SipHasher13::new_with_key(secret);
+        policies.write(b"policy\0");
+        Self {
+            keys: SipHasher13::new_with_key(secret),
+            policies,
+        }
+    }
+
+    #[inline]
+    pub fn key(&self, key: &str) -> KeyHash {
+        KeyHash(self.keys.hash(key.as_bytes()).as_u128() >> Slot::unused_bits())
+    }
+
+    pub fn policy(&self, name: &str) -> u64 {
+        let mut hasher = self.policies;
+        hasher.write(name.as_bytes());
+        hasher.finish128().h1
+    }
+}
+
+impl std::fmt::Debug for KeyHasher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("KeyHasher { secret: .. }")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// These hashes identify stored rows, so they must never change.
+    #[test]
+    fn hashes_are_stable() {
+        let hasher = KeyHasher::new(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
+        assert_eq!(
+            format!("{:?}", hasher.key("")),
+            "KeyHash(013030dd6adb62fdbea58827b2bc7ee7)"
+        );
+        assert_eq!(
+            format!("{:?}", hasher.key("user-42")),
+            "KeyHash(fa1e596a7801a28c1480d1661dadf4ee)"
+        );
+        assert_eq!(hasher.policy("api"), 17_490_850_420_875_453_988);
+    }
+}

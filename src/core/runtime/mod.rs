@@ -1,0 +1,28 @@
+//! Threads, and the hooks through which the simulator runs a node without any.
+//!
+//! A node starts all of its threads and blocking tasks here. In the simulator they become tasks of
+//! one single-threaded runtime, so the order in which they run depends on the seed alone.
+
+mod clock;
+mod mutation;
+pub mod simulation;
+mod thread;
+
+pub use self::clock::lease_clock;
+pub use self::mutation::Mutation;
+pub use self::thread::{Thread, block_on, join_thread, parallelism, spawn_blocking};
+
+/// Runs the calling test, whose name contains `name`, in a process of its own. Returns `true` in
+/// that process, and `false` in the original one once the test has passed.
+#[cfg(feature = "test-util")]
+pub fn isolate_test(name: &str) -> bool {
+    const ALONE: &str = "RATELIMIT_TEST_ALONE";
+    if std::env::var_os(ALONE).is_some() {
+        return true;
+    }
+    let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = test.env(ALONE, "1").arg(name).output().unwrap();
+    let has_passed = String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed");
+    assert!(has_passed, "{output:?}");
+    false
+}

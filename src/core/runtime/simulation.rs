@@ -1,0 +1,132 @@
+//! What the simulator replaces and observes. Without the `simulator` feature, [`host`] is always
+//! `None`, and the compiler removes everything that depends on it.
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::AsyncUdpSocket;
+
+use crate::types::{MonoTime, Position, Slot};
+
+thread_local! {
+    static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
+}
+
+/// A simulated machine.
+pub trait Host {
+    fn mono_now(&self) -> MonoTime;
+
+    /// Unix time in milliseconds.
+    fn wall_now_ms(&self) -> u64;
+
+    /// The time since boot. It runs at the rate of the wall clock, but never steps.
+    fn boot_now_ms(&self) -> u64;
+
+    /// See [`lease_clock`](super::lease_clock).
+    fn lease_clock(&self, runs_in_suspend: bool) -> Duration;
+
+    /// Changes whenever the machine has lost power.
+    fn boot_id(&self) -> String;
+
+    fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
+
+    /// How long the next disk operation takes.
+    fn disk_latency(&self) -> Duration;
+
+    /// See [`observe`].
+    fn observe(&self, event: &dyn Any);
+}
+
+/// The progress of one slot's commit, for [`observe`].
+#[derive(Debug, Clone, Copy)]
+pub enum CommitEvent {
+    /// The owner has made it.
+    Taken(Slot, Position),
+    /// It has arrived on the replication stream with this id.
+    Received(u64, Slot, Position),
+    /// It is in the replica's table.
+    Applied(Slot),
+    /// It is in the replica's WAL.
+    Appended(Slot, Position),
+}
+
+/// A lease or a refund that an owner has executed, for [`observe`].
+#[derive(Debug)]
+pub struct LeaseEvent {
+    pub policy: String,
+    pub key: String,
+    pub change: LeaseChange,
+}
+
+/// A slot's owner has closed a reservation of this key. The response may never be sent.
+#[derive(Debug)]
+pub struct SettlementEvent {
+    pub state: crate::types::StateId,
+}
+
+/// A slot's owner has decided a check by the key's counts. The response may never be sent.
+#[derive(Debug)]
+pub struct VerdictEvent {
+    pub state: crate::types::StateId,
+    pub at: crate::types::SlotTime,
+    pub cost: u64,
+    pub is_granted: bool,
+    pub is_counted: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum LeaseChange {
+    Granted {
+        extra: u64,
+        remaining: u64,
+        valid_for_ms: u64,
+    },
+    /// A client has returned this many permits, from a lease or from a check.
+    Refunded(u64),
+}
+
+/// The simulated machine on which the caller runs, if any.
+#[inline]
+pub fn host() -> Option<Rc<dyn Host>> {
+    if cfg!(feature = "simulator") {
+        HOST.try_with(|host| host.borrow().clone()).ok().flatten()
+    } else {
+        None
+    }
+}
+
+#[inline]
+pub fn is_active() -> bool {
+    host().is_some()
+}
+
+/// Runs `work` on a simulated machine.
+#[cfg(feature = "simulator")]
+pub fn enter<T>(host: Rc<dyn Host>, work: impl FnOnce() -> T) -> T {
+    let previous = HOST.replace(Some(host));
+    let output = work();
+    HOST.set(previous);
+    output
+}
+
+/// Shows the simulator what the node is about to do. The simulator checks its invariants, and may
+/// crash the node at exactly this point. A `&'static str` names a point that has no further data.
+#[inline]
+pub fn observe(event: &dyn Any) {
+    if let Some(host) = host() {
+        host.observe(event);
+    }
+}
+
+/// In the simulator, lets the node's other tasks run for as long as a disk operation takes.
+pub async fn disk_latency() {
+    let latency = host().map_or(Duration::ZERO, |host| host.disk_latency());
+    if !latency.is_zero() {
+        tokio::time::sleep(latency).await;
+    }
+}

@@ -1,0 +1,12 @@
+//! The primitives behind logs and metrics. The server crate sets up the logger and serves the
+//! metrics.
+
+mod error_chain;
+mod histogram;
+mod throttle;
+
+pub use self::error_chain::error_chain;
+pub use self::histogram::{
+    BUCKET_BOUNDS_US, Histogram, HistogramSnapshot, STRIPES, StripedHistogram, thread_stripe,
+};
+pub use self::throttle::{LogThrottle, NodeLogThrottle};

@@ -1,0 +1,42 @@
+//! Basic types shared across the crate: ids, slots, times and decisions. This module depends on no
+//! other.
+
+mod address;
+mod atomic_slot_set;
+mod byte_reader;
+mod decision;
+mod durability;
+mod hash;
+mod header_style;
+mod http;
+mod key;
+mod node;
+mod overload;
+mod random;
+mod rate_limit_headers;
+mod role;
+mod slot;
+mod slot_array;
+mod time;
+mod wire;
+
+pub use address::parse_host_port;
+pub use atomic_slot_set::AtomicSlotSet;
+pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
+pub use decision::{Allowed, Decision, Denied, Grant, ReservationId, Source};
+pub use durability::DurabilityLevel;
+pub use hash::{KeyHash, StateId, policy_tag};
+pub use header_style::HeaderStyle;
+pub use http::{BearerToken, InvalidToken, KeyFrom, TokenRole};
+pub use key::{KeyError, MAX_KEY_BYTES, validate_key};
+pub use node::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
+pub use overload::{has_room, max_queue_wait};
+pub use random::SplitMix64;
+pub use rate_limit_headers::{Quota, QuotaUsage, ceil_seconds, render_quotas};
+pub use role::{MAX_NAME_BYTES, Role};
+pub use slot::{
+    Epoch, MAX_ADVERTISED_REPLICAS, MAX_REPLICAS, Position, Replicas, SLOT_COUNT, Slot, SlotConfig,
+    SlotPosition, SlotRecord, SlotSet,
+};
+pub use slot_array::SlotArray;
+pub use time::{MonoTime, SlotTime};

@@ -1,0 +1,219 @@
+//! Renders the response headers that describe rate limits.
+//!
+//! The HTTP API, the Envoy service and the tower layer all use this renderer. The IETF headers
+//! follow `draft-ietf-httpapi-ratelimit-headers-10`.
+
+use std::cmp::Reverse;
+use std::fmt::{
+    Display, Write as _, {self},
+};
+
+use super::HeaderStyle;
+
+/// The largest integer allowed in a structured field (RFC 9651).
+const MAX_INTEGER: u64 = 999_999_999_999_999;
+
+/// Initial capacity of a header value, which is enough for most policies.
+const VALUE_CAPACITY: usize = 64;
+
+/// One limit that applies to a request: an item of `RateLimit-Policy` and, if its usage is known,
+/// of `RateLimit`.
+#[derive(Debug, Clone, Copy)]
+pub struct Quota<N> {
+    /// Must not need escaping. Policy names are ASCII without quotes or backslashes.
+    pub name: N,
+    pub permits: u64,
+    /// Rendered only if it is a positive whole number of seconds.
+    pub window_ms: u64,
+    /// Whether the permits are requests in progress, and not requests in a window.
+    pub is_concurrency: bool,
+    /// `None` if another limit of the policy decided, or if the key's counts were unavailable.
+    pub usage: Option<QuotaUsage>,
+}
+
+/// How much of a quota a key has left.
+#[derive(Debug, Clone, Copy)]
+pub struct QuotaUsage {
+    pub remaining: u64,
+    pub reset_after_ms: u64,
+    /// Set if the request was denied.
+    pub retry_after_ms: Option<u64>,
+}
+
+impl<N> Quota<N> {
+    /// Sorts the quota that constrains the client most first: the denial with the longest wait, or
+    /// else the one with the fewest permits remaining.
+    fn slack(&self) -> impl Ord {
+        let usage = self
+            .usage
+            .map(|usage| (Reverse(usage.retry_after_ms), usage.remaining));
+        (usage.is_none(), usage, self.permits)
+    }
+}
+
+/// Calls `emit` with the lowercase name and the value of each header of `style`.
+///
+/// The IETF headers list all `quotas`, but only the tightest of those that share a name. The
+/// `X-RateLimit` headers describe the tightest of all.
+pub fn render_quotas<N: Display + PartialEq>(
+    quotas: &[Quota<N>],
+    style: HeaderStyle,
+    mut emit: impl FnMut(&'static str, String),
+) {
+    if style.has_ietf()
+        && let Ok((policies, usages)) = ietf_values(quotas)
+    {
+        for (name, value) in [("ratelimit-policy", policies), ("ratelimit", usages)] {
+            if !value.is_empty() {
+                emit(name, value);
+            }
+        }
+    }
+    if style.has_x_ratelimit()
+        && let Some(tightest) = quotas.iter().min_by_key(|quota| quota.slack())
+    {
+        emit("x-ratelimit-limit", tightest.permits.to_string());
+        if let Some(usage) = tightest.usage {
+            let reset = ceil_seconds(usage.reset_after_ms);
+            emit("x-ratelimit-remaining", usage.remaining.to_string());
+            emit("x-ratelimit-reset", reset.to_string());
+        }
+    }
+}
+
+/// Formats the lists of `"name";q=100;w=60` and of `"name";r=50;t=30`.
+fn ietf_values<N: Display + PartialEq>(
+    quotas: &[Quota<N>],
+) -> Result<(String, String), fmt::Error> {
+    let mut policies = String::with_capacity(VALUE_CAPACITY);
+    let mut usages = String::with_capacity(VALUE_CAPACITY);
+    let separator = |list: &str| if list.is_empty() { "" } else { ", " };
+    for (index, quota) in quotas.iter().enumerate() {
+        let is_superseded = quotas.iter().enumerate().any(|(other_index, other)| {
+            other.name == quota.name && (other.slack(), other_index) < (quota.slack(), index)
+        });
+        if is_superseded {
+            continue;
+        }
+        let (name, permits) = (&quota.name, quota.permits.min(MAX_INTEGER));
+        policies.push_str(separator(&policies));
+        write!(policies, "\"{name}\";q={permits}")?;
+        if quota.is_concurrency {
+            policies.push_str(";qu=\"concurrent-requests\"");
+        } else if quota.window_ms > 0 && quota.window_ms.is_multiple_of(1000) {
+            write!(policies, ";w={}", quota.window_ms / 1000)?;
+        }
+        if let Some(usage) = quota.usage {
+            let remaining = usage.remaining.min(MAX_INTEGER);
+            // The draft says that `Retry-After` should not be earlier than `t`.
+            let seconds = ceil_seconds(usage.retry_after_ms.unwrap_or(usage.reset_after_ms));
+            usages.push_str(separator(&usages));
+            write!(usages, "\"{name}\";r={remaining};t={seconds}")?;
+        }
+    }
+    Ok((policies, usages))
+}
+
+/// Converts milliseconds to seconds, rounding up so that a client that waits this long is not
+/// early.
+pub const fn ceil_seconds(ms: u64) -> u64 {
+    ms.div_ceil(1000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn quota(name: &str, remaining: u64, retry_after_ms: Option<u64>) -> Quota<&str> {
+        Quota {
+            name,
+            permits: 5,
+            window_ms: 60_000,
+            is_concurrency: false,
+            usage: Some(QuotaUsage {
+                remaining,
+                reset_after_ms: 59_001,
+                retry_after_ms,
+            }),
+        }
+    }
+
+    fn render(style: HeaderStyle, quotas: &[Quota<&str>]) -> Vec<String> {
+        let mut lines = Vec::new();
+        render_quotas(quotas, style, |name, value| {
+            lines.push(format!("{name}: {value}"));
+        });
+        lines
+    }
+
+    #[test]
+    fn window_is_omitted_unless_it_is_whole_seconds() {
+        for (window_ms, expected) in [
+            (60_000, "ratelimit-policy: \"login\";q=5;w=60"),
+            (500, "ratelimit-policy: \"login\";q=5"),
+            (1500, "ratelimit-policy: \"login\";q=5"),
+            (0, "ratelimit-policy: \"login\";q=5"),
+        ] {
+            let quota = Quota {
+                window_ms,
+                usage: None,
+                ..quota("login", 0, None)
+            };
+            assert_eq!(render(HeaderStyle::Ietf, &[quota]), [expected]);
+        }
+    }
+
+    #[test]
+    fn concurrency_has_a_quota_unit_instead_of_a_window() {
+        let quota = Quota {
+            window_ms: 0,
+            is_concurrency: true,
+            ..quota("jobs", 0, Some(1000))
+        };
+        assert_eq!(
+            render(HeaderStyle::Ietf, &[quota]),
+            [
+                "ratelimit-policy: \"jobs\";q=5;qu=\"concurrent-requests\"",
+                "ratelimit: \"jobs\";r=0;t=1",
+            ]
+        );
+    }
+
+    #[test]
+    fn denial_reports_the_retry_time_rounded_up() {
+        let denied = [quota("login", 0, Some(8001))];
+        assert_eq!(
+            render(HeaderStyle::Both, &denied),
+            [
+                "ratelimit-policy: \"login\";q=5;w=60",
+                "ratelimit: \"login\";r=0;t=9",
+                "x-ratelimit-limit: 5",
+                "x-ratelimit-remaining: 0",
+                "x-ratelimit-reset: 60",
+            ]
+        );
+        assert!(render(HeaderStyle::None, &denied).is_empty());
+        assert!(render(HeaderStyle::Both, &[]).is_empty());
+    }
+
+    #[test]
+    fn each_name_is_listed_once_with_its_tightest_quota() {
+        let quotas = [
+            quota("user", 4, None),
+            quota("user", 1, None),
+            quota("user", 1, None),
+            quota("team", 0, Some(1000)),
+            quota("team", 2, Some(7000)),
+        ];
+        assert_eq!(
+            render(HeaderStyle::Both, &quotas),
+            [
+                "ratelimit-policy: \"user\";q=5;w=60, \"team\";q=5;w=60",
+                "ratelimit: \"user\";r=1;t=60, \"team\";r=2;t=7",
+                "x-ratelimit-limit: 5",
+                "x-ratelimit-remaining: 2",
+                "x-ratelimit-reset: 60",
+            ]
+        );
+    }
+}

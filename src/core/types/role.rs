@@ -1,0 +1,38 @@
+//! The role and the name that a certificate gives its holder.
+
+use std::fmt;
+
+/// The maximum length of the name in a certificate. This is X.509's limit (RFC 5280,
+/// `ub-common-name`), and also what nodes store of each other's names.
+pub const MAX_NAME_BYTES: usize = 64;
+
+/// What the holder of a certificate may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Role {
+    /// Be a member of the cluster, and do everything that an admin may.
+    Node,
+    /// Check, refund, reserve, settle and reset.
+    Client,
+    /// Use the admin API, as `ratelimitctl` does, and do everything that a client may.
+    Admin,
+}
+
+impl Role {
+    /// All roles.
+    pub const ALL: [Self; 3] = [Self::Node, Self::Client, Self::Admin];
+
+    /// The role's name in certificates, file names and commands.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Client => "client",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}

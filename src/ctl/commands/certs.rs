@@ -1,0 +1,140 @@
+//! `certs`: creates the cluster's certificate authority and issues certificates.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use ratelimit_client::transport::certs::{CertificateAuthority, IfExists};
+use ratelimit_core::api::CertError;
+use ratelimit_core::types::Role;
+use serde::Serialize;
+
+use crate::error::{CliError, Exit};
+use crate::output::{Output, Page, Render};
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl certs init --dir certs
+  ratelimitctl certs node node-1 --dir certs --host limits.example.org --host 10.0.0.7
+  ratelimitctl certs client web-frontend --dir certs
+  ratelimitctl certs admin ops --dir certs
+  ratelimitctl certs node node-2 --ca certs --dir node-2 --host limits-2.example.org
+
+`init` creates ca.pem and ca.key, which the other commands use for signing. For a cluster, use --ca
+to write each node's files to a separate directory that you can copy to its machine.
+
+  A node needs        ca.pem, node.pem and node.key
+  A client needs      ca.pem, client.pem and client.key
+  ratelimitctl needs  ca.pem, admin.pem and admin.key
+
+Anyone who has ca.key can issue a certificate for any role. Keep it off the nodes.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct CertsArgs {
+    #[command(subcommand)]
+    command: CertsCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum CertsCommand {
+    /// Create a certificate authority (CA)
+    Init(Destination),
+    /// Issue a node certificate
+    Node {
+        #[command(flatten)]
+        issue: IssueArgs,
+        /// DNS name or IP address of the node, in addition to loopback; may be repeated
+        #[arg(long, value_name = "HOST")]
+        host: Vec<String>,
+    },
+    /// Issue a client certificate, which permits checks, refunds, reservations and resets
+    Client(IssueArgs),
+    /// Issue an admin certificate, which permits client requests and all admin commands
+    Admin(IssueArgs),
+}
+
+#[derive(Debug, clap::Args)]
+struct Destination {
+    /// Output directory; created if it does not exist
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Overwrite existing files
+    #[arg(long)]
+    force: bool,
+}
+
+impl Destination {
+    const fn if_exists(&self) -> IfExists {
+        if self.force {
+            IfExists::Replace
+        } else {
+            IfExists::Refuse
+        }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+struct IssueArgs {
+    /// Descriptive name for the certificate, at most 64 bytes
+    name: String,
+    /// Directory of the CA; its ca.pem is copied to the output directory [default: same as --dir]
+    #[arg(long, value_name = "DIR")]
+    ca: Option<PathBuf>,
+    #[command(flatten)]
+    destination: Destination,
+}
+
+impl IssueArgs {
+    /// Issues and saves a certificate, and returns the paths of the files written.
+    fn issue(&self, role: Role, hosts: &[String]) -> Result<Vec<PathBuf>, CertError> {
+        let (dir, if_exists) = (&self.destination.dir, self.destination.if_exists());
+        let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir))?;
+        let cert = ca.issue(role, &self.name, hosts)?;
+        let mut files = Vec::new();
+        if self.ca.is_some() {
+            files.extend(ca.save_cert(dir, if_exists)?);
+        }
+        files.extend(cert.save(dir, if_exists)?);
+        Ok(files)
+    }
+}
+
+impl CertsArgs {
+    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+        let result = match self.command {
+            CertsCommand::Init(destination) => {
+                CertificateAuthority::create("distributed-rate-limiter")
+                    .and_then(|ca| ca.save(&destination.dir, destination.if_exists()))
+            }
+            CertsCommand::Node { issue, host } => issue.issue(Role::Node, &host),
+            CertsCommand::Client(issue) => issue.issue(Role::Client, &[]),
+            CertsCommand::Admin(issue) => issue.issue(Role::Admin, &[]),
+        };
+        let paths = result.map_err(|error| match error {
+            CertError::Exists { .. } => CliError::usage(error).hint(
+                "--force overwrites it, but replacing ca.key invalidates every certificate it \
+                 signed; for an additional node, pass --ca and a separate --dir",
+            ),
+            CertError::Generate(_) | CertError::Tls(_) => CliError::internal(error),
+            _ => CliError::usage(error),
+        })?;
+        let files = paths.iter().map(|path| path.display().to_string());
+        output.print(&CertsOutput {
+            files: files.collect(),
+        })?;
+        Ok(Exit::Success)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct CertsOutput {
+    files: Vec<String>,
+}
+
+impl Render for CertsOutput {
+    fn render(&self, page: &mut Page) {
+        for file in &self.files {
+            page.line(file);
+        }
+    }
+}

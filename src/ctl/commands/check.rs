@@ -1,0 +1,266 @@
+//! `check`: requests a decision, as an application would.
+
+use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, RateLimiter};
+use ratelimit_core::policy::{Limits, MAX_LIMITS};
+use ratelimit_core::types::{Decision, Source};
+use serde::Serialize;
+
+use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::format::{duration, escape, millis, number};
+use crate::output::{
+    Column, GREEN, Output, Page, RED, Render, {self},
+};
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl check api user-7
+  ratelimitctl check upload-bytes user-7 --cost 20000
+  ratelimitctl check api user-7 --peek -o json
+  ratelimitctl check signup user-7 --limit 5/min
+  ratelimitctl check user user-7 address 192.0.2.1
+  if ratelimitctl check api nightly; then run-backup; fi
+
+An allowed check consumes permits unless you pass --peek. Several keys are counted together or not
+at all. A key with a concurrency limit needs `reserve` instead.
+
+Exits with 0 if allowed, 1 if denied, and 3 during an outage.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct CheckArgs {
+    #[command(flatten)]
+    checks: CheckList,
+    /// Show the decision for one key without consuming permits
+    #[arg(long)]
+    peek: bool,
+}
+
+impl CheckArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let checks = self.checks.parse()?;
+        let decision: AtomicDecision = if let [check] = checks.as_slice() {
+            let mut options = CheckOptions::default();
+            options.peek = self.peek;
+            let decision = connector
+                .with_client(REQUEST_TIMEOUT, async |client| {
+                    client.decide(check.clone(), options).await
+                })
+                .await?;
+            output.print(&CheckOutput::from(decision))?;
+            vec![decision].into()
+        } else if self.peek {
+            return Err(CliError::message(
+                Exit::Usage,
+                "--peek takes only one policy and key",
+            ));
+        } else {
+            let decision = connector
+                .with_client(REQUEST_TIMEOUT, async |client| {
+                    client.check_all(checks.clone()).await
+                })
+                .await?;
+            output.print(&GroupOutput::new(&checks, &decision))?;
+            decision
+        };
+        if decision.allowed && decision.decisions.iter().any(|one| one.shadow_denied) {
+            output::eprint_line("note: this would be denied, but the policy is in shadow mode");
+        }
+        Ok(Exit::success_if(decision.allowed))
+    }
+}
+
+// The arguments of `check` and `reserve` that say what to count.
+#[derive(Debug, clap::Args)]
+pub(super) struct CheckList {
+    /// Policy name and key, such as a user ID; may be repeated
+    #[arg(required = true, value_name = "POLICY KEY")]
+    pairs: Vec<String>,
+    /// Number of permits to request, for all keys or one per key; 0 consumes nothing
+    #[arg(long, default_value = "1", value_name = "N,…", value_delimiter = ',')]
+    cost: Vec<u64>,
+    #[command(flatten)]
+    inline: InlineLimits,
+}
+
+impl CheckList {
+    pub(super) fn parse(&self) -> Result<Vec<Check<'_>>, CliError> {
+        let invalid = |message: String| Err(CliError::message(Exit::Usage, message));
+        let (count, costs) = (self.pairs.len() / 2, self.cost.len());
+        let pairs = self.pairs.chunks_exact(2);
+        if let [policy] = pairs.remainder() {
+            return invalid(format!("policy {} has no key", escape(policy)));
+        }
+        if costs != 1 && costs != count {
+            return invalid(format!(
+                "--cost needs one value, or one per key, but has {costs}"
+            ));
+        }
+        let inline = self.inline.parse()?;
+        if inline.is_some() && count > 1 {
+            return invalid("--limit takes only one policy and key".to_owned());
+        }
+        let checks = pairs.zip(self.cost.iter().cycle()).map(|(pair, &cost)| {
+            let check = Check::new(&pair[0], &pair[1]).cost(cost);
+            match &inline {
+                Some(limits) => check.limits(limits.clone()),
+                None => check,
+            }
+        });
+        Ok(checks.collect())
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct InlineLimits {
+    /// Define POLICY inline with this limit, such as 5/min; may be repeated. Requires
+    /// `allow_request_limits`. It shares no counts with a configured policy of the same name
+    #[arg(short, long, value_name = "LIMIT")]
+    limit: Vec<Limits>,
+}
+
+impl InlineLimits {
+    pub(super) fn parse(&self) -> Result<Option<Limits>, CliError> {
+        let is_inline = !self.limit.is_empty();
+        is_inline
+            .then(|| limits_from_flags(&self.limit))
+            .transpose()
+    }
+}
+
+/// Combines the values of a repeated `--limit` flag.
+pub(super) fn limits_from_flags(flags: &[Limits]) -> Result<Limits, CliError> {
+    if let Some(word) = flags.iter().find(|limits| !limits.is_counted()) {
+        let message = format!("--limit needs a number of permits, such as 5/min, not `{word}`");
+        return Err(CliError::message(Exit::Usage, message));
+    }
+    let limits = flags.iter().flat_map(Limits::as_slice).copied();
+    Limits::new(limits.collect()).ok_or_else(|| {
+        let message = format!("--limit takes at most {MAX_LIMITS} limits");
+        CliError::message(Exit::Usage, message)
+    })
+}
+
+#[derive(Debug, Serialize)]
+struct CheckOutput {
+    allowed: bool,
+    limit: u64,
+    window_ms: u64,
+    remaining: u64,
+    reset_after_ms: u64,
+    retry_after_ms: u64,
+    source: &'static str,
+    shadow_denied: bool,
+}
+
+impl CheckOutput {
+    /// Formats one of this decision's numbers of permits.
+    fn permits(&self, count: u64) -> String {
+        if self.source == Source::Unlimited.as_str() {
+            self.source.to_owned()
+        } else {
+            number(count)
+        }
+    }
+}
+
+impl From<Decision> for CheckOutput {
+    fn from(decision: Decision) -> Self {
+        Self {
+            allowed: decision.allowed,
+            limit: decision.limit,
+            window_ms: millis(decision.window),
+            remaining: decision.remaining,
+            reset_after_ms: millis(decision.reset_after),
+            retry_after_ms: millis(decision.retry_after),
+            source: decision.source.as_str(),
+            shadow_denied: decision.shadow_denied,
+        }
+    }
+}
+
+impl Render for CheckOutput {
+    fn render(&self, page: &mut Page) {
+        let mut fields = vec![
+            ("allowed", yes_or_no(page, self.allowed)),
+            ("limit", self.permits(self.limit)),
+            ("remaining", self.permits(self.remaining)),
+            ("reset after", duration(self.reset_after_ms)),
+        ];
+        if self.retry_after_ms > 0 {
+            fields.push(("retry after", duration(self.retry_after_ms)));
+        }
+        fields.push(("source", self.source.to_owned()));
+        page.fields(&fields);
+    }
+}
+
+/// The decision on several keys.
+#[derive(Debug, Serialize)]
+pub(super) struct GroupOutput {
+    allowed: bool,
+    retry_after_ms: u64,
+    decisions: Vec<KeyOutput>,
+}
+
+#[derive(Debug, Serialize)]
+struct KeyOutput {
+    policy: String,
+    key: String,
+    #[serde(flatten)]
+    decision: CheckOutput,
+}
+
+impl GroupOutput {
+    pub(super) fn new(checks: &[Check<'_>], group: &AtomicDecision) -> Self {
+        let decisions = checks.iter().zip(&group.decisions);
+        let decisions = decisions.map(|(check, &decision)| KeyOutput {
+            policy: check.policy().to_owned(),
+            key: check.key().to_owned(),
+            decision: decision.into(),
+        });
+        Self {
+            allowed: group.allowed,
+            retry_after_ms: millis(group.retry_after),
+            decisions: decisions.collect(),
+        }
+    }
+}
+
+impl Render for GroupOutput {
+    fn render(&self, page: &mut Page) {
+        let mut fields = vec![("allowed", yes_or_no(page, self.allowed))];
+        if self.retry_after_ms > 0 {
+            fields.push(("retry after", duration(self.retry_after_ms)));
+        }
+        page.fields(&fields);
+        page.line("");
+        let columns = [
+            Column::left("POLICY"),
+            Column::left("KEY"),
+            Column::left("WITHIN LIMIT"),
+            Column::right("LIMIT"),
+            Column::right("REMAINING"),
+            Column::left("SOURCE"),
+        ];
+        let rows = self.decisions.iter().map(|row| {
+            vec![
+                row.policy.clone(),
+                escape(&row.key),
+                if row.decision.allowed { "yes" } else { "no" }.to_owned(),
+                row.decision.permits(row.decision.limit),
+                row.decision.permits(row.decision.remaining),
+                row.decision.source.to_owned(),
+            ]
+        });
+        page.table(&columns, rows);
+    }
+}
+
+fn yes_or_no(page: &Page, allowed: bool) -> String {
+    if allowed {
+        page.paint(GREEN, "yes")
+    } else {
+        page.paint(RED, "no")
+    }
+}

@@ -1,0 +1,185 @@
+//! `import`: converts the configuration of another rate limiter to a `limits.toml`.
+
+mod builder;
+mod envoy;
+mod limitador;
+mod report;
+mod search;
+#[cfg(test)]
+mod tests;
+mod yaml;
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use builder::PolicySetBuilder;
+use clap::Subcommand;
+use envoy::ENVOY;
+use limitador::LIMITADOR;
+use ratelimit_engine::config::render_policies;
+use report::{ImportNote, NoteKind};
+use search::InputFormat;
+use serde::Serialize;
+use yaml::YamlText;
+
+use crate::error::{CliError, Exit};
+use crate::format::{join, plural};
+use crate::output::{
+    Output, Page, Render, {self},
+};
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl import envoy config/*.yaml > limits.toml
+  kubectl get configmap ratelimit -o yaml | ratelimitctl import envoy /dev/stdin > limits.toml
+  ratelimitctl import limitador --allow-lossy limits.yaml > limits.toml
+
+Prints a complete limits.toml that behaves like the input, except that its windows slide and denied
+requests are not counted. If the input is invalid or cannot be converted exactly, it prints the
+reasons on stderr instead and exits with 1. Files inside ConfigMaps and Helm values are found too.";
+
+const MAX_FILE_BYTES: usize = 16 << 20;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ImportArgs {
+    #[command(subcommand)]
+    command: ImportCommand,
+    /// Print the result even if it behaves differently from the input
+    #[arg(long, global = true)]
+    allow_lossy: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum ImportCommand {
+    /// Convert envoyproxy/ratelimit configuration files
+    #[command(after_help = HELP)]
+    Envoy {
+        /// YAML files to convert
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
+    },
+    /// Convert Limitador limits files
+    #[command(after_help = HELP)]
+    Limitador {
+        /// YAML files to convert
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
+    },
+}
+
+impl ImportArgs {
+    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+        let (paths, format) = match self.command {
+            ImportCommand::Envoy { files } => (files, &ENVOY),
+            ImportCommand::Limitador { files } => (files, &LIMITADOR),
+        };
+        let files: anyhow::Result<Vec<_>> = paths.iter().map(|p| InputFile::read(p)).collect();
+        let files = files.map_err(CliError::usage)?;
+        let result = convert(&files, format).map_err(CliError::usage)?;
+        for note in &result.notes {
+            let kind = match note.kind {
+                NoteKind::Error => "error",
+                NoteKind::Difference => "difference",
+            };
+            let (file, line, message) = (&note.file, note.line, &note.message);
+            output::eprint_line(&format!("{file}:{line}: {kind}: {message}"));
+        }
+        if result.is_empty && result.notes.is_empty() {
+            return Err(nothing_found(&files));
+        }
+        result.accept(self.allow_lossy)?;
+        output.print(&result)?;
+        Ok(Exit::Success)
+    }
+}
+
+/// Builds the error for input without limits, and suggests the other format if that finds any.
+fn nothing_found(files: &[InputFile]) -> CliError {
+    let names = join(files.iter().map(|file| &file.name), " ");
+    let error = CliError::message(Exit::Usage, format!("nothing in {names} could be imported"));
+    let finds_any = |format: &&InputFormat| {
+        convert(files, format).is_ok_and(|result| !result.is_empty || !result.notes.is_empty())
+    };
+    match [&ENVOY, &LIMITADOR].into_iter().find(finds_any) {
+        Some(InputFormat { command, .. }) => {
+            error.hint(format!("try `ratelimitctl import {command} {names}`"))
+        }
+        None => error,
+    }
+}
+
+#[derive(Debug)]
+struct InputFile {
+    name: String,
+    text: String,
+}
+
+impl InputFile {
+    fn read(path: &Path) -> anyhow::Result<Self> {
+        let name = path.display().to_string();
+        let mut text = String::new();
+        File::open(path)
+            .and_then(|file| {
+                file.take(MAX_FILE_BYTES as u64 + 1)
+                    .read_to_string(&mut text)
+            })
+            .with_context(|| format!("cannot read {name}"))?;
+        ensure!(
+            text.len() <= MAX_FILE_BYTES,
+            "{name} is larger than {MAX_FILE_BYTES} bytes"
+        );
+        Ok(Self { name, text })
+    }
+}
+
+/// Converts all configuration files in `files` to one `limits.toml`.
+fn convert(files: &[InputFile], format: &InputFormat) -> anyhow::Result<ImportOutput> {
+    let mut builder = PolicySetBuilder::default();
+    for InputFile { name, text } in files {
+        builder.report.start_file(name);
+        let text = YamlText::parse(text).with_context(|| format!("cannot import {name}"))?;
+        format.import_all(&text, &mut builder);
+    }
+    let (set, notes) = builder.finish()?;
+    Ok(ImportOutput {
+        limits: render_policies(&set),
+        notes,
+        is_empty: set.is_empty(),
+    })
+}
+
+#[derive(Debug, Serialize)]
+struct ImportOutput {
+    /// The text of the `limits.toml`.
+    limits: String,
+    notes: Vec<ImportNote>,
+    #[serde(skip)]
+    is_empty: bool,
+}
+
+impl ImportOutput {
+    /// Fails unless the result may be used.
+    fn accept(&self, allow_lossy: bool) -> Result<(), CliError> {
+        let refuse = |message: String| CliError::message(Exit::Negative, message);
+        let errors = self.notes.iter().filter(|n| n.kind == NoteKind::Error);
+        match (errors.count() as u64, self.notes.len() as u64) {
+            (errors @ 1.., _) => Err(refuse(format!("the input has {}", plural(errors, "error")))),
+            _ if self.is_empty => Err(refuse("none of the limits can be imported".to_owned())),
+            (_, differences @ 1..) if !allow_lossy => {
+                let differences = plural(differences, "difference");
+                let error = refuse(format!("the result would have {differences} in behaviour"));
+                Err(error.hint("change the input, or accept the result with --allow-lossy"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Render for ImportOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&self.limits);
+    }
+}

@@ -1,0 +1,228 @@
+//! The flags of `load`.
+
+use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use clap::builder::RangedU64ValueParser;
+use ratelimit_client::Routing;
+use ratelimit_engine::config::parse_duration;
+
+use super::keys::KeyDistribution;
+
+const MAX_CONCURRENCY: u64 = 65_536;
+const MAX_CONNECTIONS: u64 = 4096;
+const MAX_BATCH: u64 = 1024;
+const MAX_DURATION: Duration = Duration::from_secs(86_400);
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl load --policy api
+  ratelimitctl load --policy api --keys 1000000 --connections 50 --concurrency 800
+  ratelimitctl load --policy api --dist zipf --batch 64 --duration 1m -o json
+  ratelimitctl load --policy api --rate 5000 --history checks.jsonl
+
+Runs --concurrency workers in a closed loop: each sends its next request when the previous one has
+completed, or 10 ms after an error. Latency is measured per request, so a batch counts once, and
+includes requests that time out.
+
+With --rate, requests follow a schedule. A request that is late because of a slow predecessor is
+timed from its scheduled start, which avoids coordinated omission. Checks that are still overdue at
+the end are reported as not sent.
+
+With --leases, reading the clock would take as long as a check, so only one request in 17 is timed,
+unless --rate or --history is given.
+
+--history writes one JSON line per check, with these fields:
+  policy, key, cost, sent_ns, received_ns, allowed, source, error
+The times are from a monotonic clock that all processes on the machine share.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct LoadArgs {
+    /// Policy to check against
+    #[arg(short, long, value_name = "POLICY")]
+    pub(super) policy: String,
+    /// Number of distinct keys, named key-0, key-1, …
+    #[arg(short, long, default_value = "100000", value_name = "N")]
+    pub(super) keys: NonZeroU64,
+    /// Distribution of requests over the keys
+    #[arg(long, value_enum, default_value_t, value_name = "DIST")]
+    pub(super) dist: KeyDistribution,
+    /// Number of requests in flight, over all connections
+    #[arg(short, long, default_value_t = 64, value_name = "N", value_parser = one_to(MAX_CONCURRENCY))]
+    pub(super) concurrency: usize,
+    /// Number of connections [default: one per thread]
+    #[arg(long, value_name = "N", value_parser = one_to(MAX_CONNECTIONS))]
+    connections: Option<usize>,
+    /// Number of threads that generate load [default: one per core]
+    #[arg(long, value_name = "N")]
+    threads: Option<NonZeroUsize>,
+    /// How long to run, such as 10s or 5min
+    #[arg(short, long, default_value = "10s", value_name = "TIME", value_parser = parse_time)]
+    pub(super) duration: Duration,
+    /// Number of checks per request
+    #[arg(short, long, default_value_t = 1, value_name = "N", value_parser = one_to(MAX_BATCH))]
+    pub(super) batch: usize,
+    /// Cost of each check
+    #[arg(long, default_value_t = 1, value_name = "N")]
+    pub(super) cost: u64,
+    /// Target number of checks per second, over all connections [default: unlimited]
+    #[arg(long, value_name = "N")]
+    rate: Option<NonZeroU32>,
+    /// Timeout of each request
+    #[arg(long, default_value = "1s", value_name = "TIME", value_parser = parse_time)]
+    pub(super) deadline: Duration,
+    /// Which node receives each check
+    #[arg(long, value_enum, default_value_t, value_name = "ROUTE")]
+    pub(super) route: RouteArg,
+    /// Size of each connection's denial cache; with 0, every check reaches a node
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    pub(super) denial_cache: usize,
+    /// Grant checks of hot keys locally, from leased permits
+    #[arg(long, conflicts_with = "batch")]
+    pub(super) leases: bool,
+    /// Record every check in this file, overwriting it
+    #[arg(long, value_name = "FILE")]
+    pub(super) history: Option<PathBuf>,
+    /// Random seed for key selection
+    #[arg(long, default_value_t = 1, value_name = "N")]
+    pub(super) seed: u64,
+}
+
+impl LoadArgs {
+    /// Returns the number of threads, limited so that each has a connection and a worker.
+    pub(super) fn threads(&self) -> usize {
+        let threads = self
+            .threads
+            .or_else(|| thread::available_parallelism().ok());
+        threads
+            .map_or(1, NonZeroUsize::get)
+            .min(self.connections.unwrap_or(usize::MAX))
+            .min(self.concurrency)
+    }
+
+    /// Returns the number of connections, limited so that each has a worker.
+    pub(super) fn connections(&self) -> usize {
+        let connections = self.connections.unwrap_or_else(|| self.threads());
+        connections.min(self.concurrency)
+    }
+
+    /// Returns how many requests a worker sends untimed after each timed one.
+    pub(super) const fn untimed_requests(&self) -> usize {
+        // With a prime period, the timed requests do not fall in step with the scheduler's yields.
+        if self.leases && self.rate.is_none() && self.history.is_none() {
+            16
+        } else {
+            0
+        }
+    }
+
+    /// Returns the time between two requests of one worker, if `--rate` is set.
+    pub(super) fn request_interval_ns(&self) -> Option<u64> {
+        let checks_in_flight = (self.concurrency * self.batch) as u64;
+        Some(checks_in_flight * 1_000_000_000 / u64::from(self.rate?.get()))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
+pub(super) enum RouteArg {
+    /// The owner of the key
+    #[default]
+    Owners,
+    /// One of the endpoints, regardless of the key's owner
+    Seeds,
+    /// Any node but the owner, so that every check is forwarded
+    Others,
+}
+
+impl From<RouteArg> for Routing {
+    fn from(route: RouteArg) -> Self {
+        match route {
+            RouteArg::Owners => Self::Owners,
+            RouteArg::Seeds => Self::Seeds,
+            RouteArg::Others => Self::NonOwners,
+        }
+    }
+}
+
+fn one_to(max: u64) -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(1..=max)
+}
+
+fn parse_time(text: &str) -> Result<Duration, String> {
+    match parse_duration(text) {
+        Ok(duration) if !duration.is_zero() && duration <= MAX_DURATION => Ok(duration),
+        Ok(_) => Err("must be from 1 ms to 1 day".to_owned()),
+        Err(error) => Err(format!("{error}; expected a number and ms, s, min or hour")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct TestCli {
+        #[command(flatten)]
+        args: LoadArgs,
+    }
+
+    fn parse(flags: &str) -> Result<LoadArgs, clap::Error> {
+        let command_line = format!("load --policy p {flags}");
+        TestCli::try_parse_from(command_line.split_whitespace()).map(|cli| cli.args)
+    }
+
+    #[test]
+    fn every_thread_has_a_connection_and_every_connection_a_worker() {
+        for (flags, threads, connections) in [
+            ("--threads 2", 2, 2),
+            ("--threads 2 --connections 50", 2, 50),
+            ("--threads 8 --connections 3", 3, 3),
+            ("--threads 8 --concurrency 4", 4, 4),
+            ("--threads 2 --connections 50 --concurrency 16", 2, 16),
+            ("--concurrency 1", 1, 1),
+        ] {
+            let args = parse(flags).unwrap();
+            assert_eq!(args.threads(), threads, "{flags}");
+            assert_eq!(args.connections(), connections, "{flags}");
+        }
+    }
+
+    #[test]
+    fn rejects_values_out_of_range() {
+        for flags in [
+            "--keys 0",
+            "--concurrency 0",
+            "--concurrency 65537",
+            "--connections 0",
+            "--threads 0",
+            "--batch 0",
+            "--batch 1025",
+            "--rate 0",
+            "--duration 0s",
+            "--duration 25h",
+            "--duration 10",
+            "--duration s",
+            "--duration 99999999999999999999s",
+            "--cost -1",
+        ] {
+            assert!(parse(flags).is_err(), "{flags}");
+        }
+    }
+
+    #[test]
+    fn parses_common_durations() {
+        for (text, ms) in [
+            ("250ms", 250),
+            ("10s", 10_000),
+            ("2min", 120_000),
+            ("24h", 86_400_000),
+        ] {
+            assert_eq!(parse_time(text).unwrap(), Duration::from_millis(ms));
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! `members`: lists the cluster's members as one node sees them.
+
+use ratelimit_client::{RingNode, RingStatus};
+use serde::Serialize;
+
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, PolicyHash, escape, number};
+use crate::output::{Column, Output, Page, Render};
+use crate::watch::WatchArgs;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl members
+  ratelimitctl members --endpoint limits-2.example:7400
+  ratelimitctl members -o json | jq -r '.members[] | select(.state == \"down\") | .address'
+
+Shows the view of the first endpoint that responds. To compare the views of all nodes, use `ring`.
+
+Columns:
+  BOOTS     how many times the node has started
+  POLICIES  hash of the node's policies, as also shown by `policy diff` and in the log
+
+Requires an admin certificate.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct MembersArgs {
+    #[command(flatten)]
+    watch: WatchArgs,
+}
+
+impl MembersArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let fetch = async || {
+            let ring = connector.with_admin(async |admin| admin.ring().await);
+            Ok(MembersOutput::new(&ring.await?))
+        };
+        self.watch.print(output, fetch).await
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct MembersOutput {
+    /// The node whose view this is.
+    queried: NodeId,
+    members: Vec<MemberRow>,
+}
+
+#[derive(Debug, Serialize)]
+struct MemberRow {
+    node: NodeId,
+    address: String,
+    state: &'static str,
+    boots: u64,
+    weight: u32,
+    policies: Option<PolicyHash>,
+}
+
+impl MembersOutput {
+    fn new(ring: &RingStatus) -> Self {
+        let row = |member: &RingNode| MemberRow {
+            node: NodeId(member.node),
+            address: escape(&member.address),
+            state: member.state.as_str(),
+            boots: member.boot_counter,
+            weight: member.weight,
+            policies: Some(PolicyHash(member.policies)).filter(|hash| hash.is_known()),
+        };
+        Self {
+            queried: NodeId(ring.node),
+            members: ring.nodes.iter().map(row).collect(),
+        }
+    }
+}
+
+impl Render for MembersOutput {
+    fn render(&self, page: &mut Page) {
+        if self.members.is_empty() {
+            page.line("the node is not part of a cluster");
+            return;
+        }
+        let columns = [
+            Column::left("NODE"),
+            Column::left("ADDRESS"),
+            Column::left("STATE"),
+            Column::right("BOOTS").optional(2),
+            Column::right("WEIGHT").optional(3),
+            Column::left("POLICIES").optional(1),
+            Column::left(""),
+        ];
+        let rows = self.members.iter().map(|member| {
+            let marker = (member.node == self.queried).then_some("queried");
+            vec![
+                member.node.to_string(),
+                member.address.clone(),
+                member.state.to_owned(),
+                number(member.boots),
+                number(member.weight),
+                member
+                    .policies
+                    .map_or_else(|| "?".into(), |h| h.to_string()),
+                marker.unwrap_or_default().to_owned(),
+            ]
+        });
+        page.table(&columns, rows);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_client::NodeState;
+
+    use super::*;
+    use crate::cluster::fixtures::ring;
+
+    #[test]
+    fn lists_members_as_the_queried_node_sees_them() {
+        let mut ring = ring(2, &[1, 2], &[]);
+        ring.nodes[0].state = NodeState::Down;
+        ring.nodes[0].policies = 0;
+        let members = MembersOutput::new(&ring);
+        assert_eq!(
+            members.to_plain_text(None),
+            "NODE      ADDRESS        STATE  BOOTS  WEIGHT  POLICIES\n\
+             00000001  10.0.0.1:7400  down       1       1  ?\n\
+             00000002  10.0.0.2:7400  alive      1       1  abcd0000  queried\n"
+        );
+        let narrow = members.to_plain_text(Some(45));
+        assert!(!narrow.contains("WEIGHT  "), "{narrow}");
+        assert!(narrow.contains("00000002"), "{narrow}");
+        assert_eq!(
+            MembersOutput::new(&RingStatus::default()).to_plain_text(None),
+            "the node is not part of a cluster\n"
+        );
+    }
+}

@@ -1,0 +1,164 @@
+//! Waits until a node has handed off its slots.
+
+use ratelimit_client::{Error, NodeCommand, NodeState, RingStatus};
+use ratelimit_engine::clock::mono_now;
+use tokio::time::sleep;
+
+use crate::cluster::find_member;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, number};
+use crate::output;
+use crate::stall::{POLL_INTERVAL, StallDetector};
+
+const INTERRUPTED_LEAVE_HINT: &str =
+    "the node may not have left; check `ratelimitctl ring`, and restart it if it is still a member";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DrainGoal {
+    /// The node owns no slots.
+    Drained,
+    /// No slot depends on the node, not even as a replica. It still responds in this state.
+    Left,
+}
+
+impl DrainGoal {
+    pub(super) const fn command(self) -> NodeCommand {
+        match self {
+            Self::Drained => NodeCommand::Drain,
+            Self::Left => NodeCommand::Leave,
+        }
+    }
+
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Drained => "drained",
+            Self::Left => "left",
+        }
+    }
+
+    fn is_reached(self, ring: &RingStatus) -> bool {
+        match self {
+            Self::Drained => ring.owned() == 0,
+            Self::Left => {
+                find_member(ring, NodeId(ring.node)).is_none_or(|own| own.state == NodeState::Left)
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DrainOutcome {
+    Done,
+    /// There was no progress for a minute, and the node still owns `slots`.
+    Stalled {
+        slots: u32,
+    },
+}
+
+/// Fails unless another node can take the slots of the node whose view `ring` is.
+pub(super) fn check_other_node_exists(ring: &RingStatus) -> Result<(), CliError> {
+    let mut others = ring.nodes.iter().filter(|other| other.node != ring.node);
+    if others.any(|other| matches!(other.state, NodeState::Alive | NodeState::Suspect)) {
+        return Ok(());
+    }
+    let message = format!("no other node can take the slots of {}", NodeId(ring.node));
+    let hint = "you can still stop the node: it keeps its counts and serves them after a restart";
+    Err(CliError::message(Exit::Rejected, message).hint(hint))
+}
+
+/// Polls the draining node until it reaches `goal` or stalls, and shows the progress on stderr.
+pub(super) async fn wait(
+    mut fetch_ring: impl AsyncFnMut() -> Result<RingStatus, Error>,
+    initial_slots: u32,
+    goal: DrainGoal,
+) -> Result<DrainOutcome, CliError> {
+    let mut stall_detector = StallDetector::default();
+    let outcome = loop {
+        let ring = match (fetch_ring().await, goal) {
+            (Ok(ring), _) => ring,
+            (Err(error), DrainGoal::Drained) => break Err(error.into()),
+            (Err(error), DrainGoal::Left) => {
+                break Err(CliError::from(error).hint(INTERRUPTED_LEAVE_HINT));
+            }
+        };
+        if goal.is_reached(&ring) {
+            break Ok(DrainOutcome::Done);
+        }
+        output::eprint_status(&progress_line(&ring, initial_slots, goal));
+        if stall_detector.is_stalled((ring.owned(), ring.replicas.held), mono_now()) {
+            let slots = ring.owned();
+            break Ok(DrainOutcome::Stalled { slots });
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    output::eprint_status("");
+    outcome
+}
+
+fn progress_line(ring: &RingStatus, initial_slots: u32, goal: DrainGoal) -> String {
+    let owned = ring.owned();
+    let (remaining, total) = (number(owned), number(initial_slots.max(owned)));
+    let line = format!("{}: {remaining} of {total} slots left", NodeId(ring.node));
+    match goal {
+        DrainGoal::Drained => line,
+        DrainGoal::Left => format!("{line}; replicas left: {}", number(ring.replicas.held)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixtures::ring;
+
+    #[test]
+    fn draining_requires_another_node_that_takes_slots() {
+        use NodeState::{Alive, Down, Draining, Left, Removed, Stopping, Suspect};
+        for (others, allowed) in [
+            (&[][..], false),
+            (&[Alive], true),
+            (&[Suspect], true),
+            (&[Down, Draining, Stopping, Left, Removed], false),
+            (&[Down, Alive], true),
+        ] {
+            let mut ring = ring(1, &[1, 2, 3, 4, 5, 6][..=others.len()], &[]);
+            for (node, state) in ring.nodes[1..].iter_mut().zip(others) {
+                node.state = *state;
+            }
+            assert_eq!(
+                check_other_node_exists(&ring).is_ok(),
+                allowed,
+                "{others:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn progress_covers_slots_and_replicas() {
+        let mut ring = ring(1, &[1], &[(1365, 0, 0)]);
+        // Frozen slots are owned but not served.
+        ring.load.slots = 0;
+        ring.replicas.held = 1200;
+        let slots = "00000001: 1,365 of 2,000 slots left";
+        assert_eq!(progress_line(&ring, 2000, DrainGoal::Drained), slots);
+        assert_eq!(
+            progress_line(&ring, 2000, DrainGoal::Left),
+            format!("{slots}; replicas left: 1,200")
+        );
+    }
+
+    #[test]
+    fn a_node_is_drained_only_once_its_frozen_slots_have_a_new_owner() {
+        let mut frozen = ring(1, &[1, 2], &[(64, 0, 1), (4032, 1, 1)]);
+        frozen.load.slots = 0;
+        assert!(!DrainGoal::Drained.is_reached(&frozen));
+        assert!(DrainGoal::Drained.is_reached(&ring(1, &[1, 2], &[(4096, 1, 1)])));
+    }
+
+    #[tokio::test]
+    async fn a_node_that_fails_while_leaving_is_an_error() {
+        let lost = async || Err(Error::ConnectionLost);
+        let error = format!("{:?}", wait(lost, 4096, DrainGoal::Left).await.unwrap_err());
+        assert!(error.contains("Unreachable"), "{error}");
+        assert!(error.contains(INTERRUPTED_LEAVE_HINT), "{error}");
+    }
+}

@@ -1,0 +1,406 @@
+//! `node`: drains, resumes, reweights and removes nodes.
+
+mod drain;
+mod remove;
+
+use std::net::IpAddr;
+
+use clap::Subcommand;
+use drain::{DrainGoal, DrainOutcome};
+use ratelimit_client::{Admin, NodeCommand, RingNode, RingStatus};
+use remove::Removal;
+use serde::Serialize;
+
+use crate::cluster::{ClusterClient, find_member, has_departed};
+use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, join, plural};
+use crate::output::{
+    Output, Page, Render, {self},
+};
+use crate::prompt::confirm;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl node drain --node limits-2.example:7400
+  ratelimitctl node resume --node 3f2a
+  ratelimitctl node weight 2 --node 3f2a
+  ratelimitctl node leave --node 3f2a
+  ratelimitctl node remove 3f2a
+
+Specify a node by its address or by a prefix of its ID, as shown by `ring`.
+
+Requires an admin certificate.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct NodeArgs {
+    #[command(subcommand)]
+    command: NodeSubcommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum NodeSubcommand {
+    /// Hand off all slots of a node, for example before maintenance
+    ///
+    /// No counts are lost. The node keeps forwarding checks, and takes no slots until it is resumed
+    /// or restarted. The command waits until the node owns no slots.
+    Drain {
+        #[command(flatten)]
+        target: TargetNode,
+        /// Return without waiting for the hand-offs
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Let a drained node take slots again
+    Resume(TargetNode),
+    /// Tell a node that its wall clock is right, if it has no peers to confirm that
+    ///
+    /// Calendar quotas that were counted while the clock was ahead then reset with the real period.
+    /// Check the clock first: one that is behind would reset quotas early.
+    ConfirmClock(TargetNode),
+    /// Hand off all slots of a running node and take it out of the cluster
+    ///
+    /// No counts are lost. The command waits until other nodes hold all of its data. Then shut the
+    /// node down permanently: if it is restarted, it rejoins the cluster.
+    Leave {
+        #[command(flatten)]
+        target: TargetNode,
+        /// Return without waiting for the hand-offs
+        #[arg(long)]
+        no_wait: bool,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Change a node's share of the slots
+    Weight {
+        /// New weight, 1 to 16; a node of weight 2 owns twice as many slots as one of weight 1
+        #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
+        weight: u32,
+        #[command(flatten)]
+        target: TargetNode,
+    },
+    /// Remove a node that has failed permanently, giving up any counts that only it had
+    ///
+    /// Slots that are replicated on other nodes lose nothing. Slots that only this node held
+    /// restart empty on other nodes. To avoid exceeding a limit, their keys are quarantined for one
+    /// window, and calendar quotas until their period ends: they are denied, or decided by the
+    /// policy's `on_failure`. The stored overrides of those keys are lost.
+    ///
+    /// Use this only for a node that will never return; for a running node, use `leave`. A node
+    /// that responds, or that another node sees as alive, is not removed. If a removed node does
+    /// return, it stops granting permits as soon as it learns of its removal.
+    Remove {
+        /// Address or ID prefix of the failed node
+        node: String,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+        /// Remove the node even if it responds or another node sees it as alive; implies --yes
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+impl NodeArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let result = match self.command {
+            NodeSubcommand::Drain { target, no_wait } => {
+                let drain = async |admin: &Admin, ring: &RingStatus| {
+                    drain::check_other_node_exists(ring)?;
+                    hand_off_slots(admin, ring, DrainGoal::Drained, no_wait).await
+                };
+                target.with_admin(connector, drain).await?
+            }
+            NodeSubcommand::Leave {
+                target,
+                no_wait,
+                yes,
+            } => {
+                let leave = async |admin: &Admin, ring: &RingStatus| {
+                    drain::check_other_node_exists(ring)?;
+                    let (node, address) = (NodeId(ring.node), own_address(ring).unwrap_or("?"));
+                    let question = format!(
+                        "{node} at {address} will hand off all its slots and leave the cluster. \
+                         Continue?"
+                    );
+                    confirm(&question, yes).await?;
+                    hand_off_slots(admin, ring, DrainGoal::Left, no_wait).await
+                };
+                target.with_admin(connector, leave).await?
+            }
+            NodeSubcommand::Resume(target) => {
+                let node = target.send(connector, NodeCommand::Resume).await?;
+                NodeOutput::done(node, "takes slots again")
+            }
+            NodeSubcommand::ConfirmClock(target) => {
+                let node = target.send(connector, NodeCommand::ConfirmClock).await?;
+                NodeOutput::done(node, "trusts its wall clock")
+            }
+            NodeSubcommand::Weight { weight, target } => {
+                let node = target.send(connector, NodeCommand::Weight(weight)).await?;
+                NodeOutput::done(
+                    node,
+                    &format!("now has weight {weight}; slots will rebalance"),
+                )
+            }
+            NodeSubcommand::Remove { node, yes, force } => {
+                let remove =
+                    async |admin: &Admin| remove(connector, admin, &node, yes, force).await;
+                connector.with_admin(remove).await?
+            }
+        };
+        output.print(&result)?;
+        Ok(result.exit)
+    }
+}
+
+async fn hand_off_slots(
+    admin: &Admin,
+    ring: &RingStatus,
+    goal: DrainGoal,
+    no_wait: bool,
+) -> Result<NodeOutput, CliError> {
+    admin.node_command(goal.command()).await?;
+    let node = NodeId(ring.node);
+    let pending = |slots, message, exit| NodeOutput {
+        node,
+        done: false,
+        slots: Some(slots),
+        message,
+        exit,
+    };
+    if no_wait {
+        let message = format!(
+            "is handing off {}; `ratelimitctl ring` shows the progress",
+            plural(ring.owned(), "slot")
+        );
+        return Ok(pending(ring.owned(), message, Exit::Success));
+    }
+    let outcome = drain::wait(async || admin.ring().await, ring.owned(), goal).await?;
+    Ok(match outcome {
+        DrainOutcome::Done => NodeOutput {
+            slots: Some(0),
+            ..NodeOutput::done(node, &format!("{}: it owns no slots", goal.as_str()))
+        },
+        DrainOutcome::Stalled { slots: 0 } => {
+            let message = "owns no slots, but some of its replicas have not been rebuilt elsewhere \
+                           yet; keep it running until `ratelimitctl ring` shows that it has left";
+            pending(0, message.to_owned(), Exit::Negative)
+        }
+        DrainOutcome::Stalled { slots } => {
+            let message = format!(
+                "still owns {}, and the hand-off has stalled; see `ratelimitctl ring`",
+                plural(slots, "slot")
+            );
+            pending(slots, message, Exit::Negative)
+        }
+    })
+}
+
+async fn remove(
+    connector: &Connector,
+    admin: &Admin,
+    name: &str,
+    yes: bool,
+    force: bool,
+) -> Result<NodeOutput, CliError> {
+    let ring = admin.ring().await?;
+    let member = resolve_node(&ring, name)?;
+    let replies = ClusterClient::scope(connector, ClusterClient::poll_with_full_timeout).await?;
+    let removal = Removal::new(&ring, member, &replies);
+    removal.check(force)?;
+    // Printed separately, so that it also appears with --yes.
+    if let Some(warning) = removal.replica_warning() {
+        output::eprint_line(&warning);
+    }
+    confirm(&removal.question(), yes || force).await?;
+    let node = member.node;
+    admin.node_command(NodeCommand::Remove { node }).await?;
+    let message = format!("was removed. {}", removal.consequence());
+    Ok(NodeOutput::done(NodeId(node), &message))
+}
+
+#[derive(Debug, clap::Args)]
+struct TargetNode {
+    /// Address or ID prefix of the node [default: the endpoint, if that identifies a single node]
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl TargetNode {
+    async fn send(&self, connector: &Connector, command: NodeCommand) -> Result<NodeId, CliError> {
+        self.with_admin(connector, async |admin, ring| {
+            admin.node_command(command).await?;
+            Ok(NodeId(ring.node))
+        })
+        .await
+    }
+
+    /// Runs `f` with a connection to the selected node and that node's view of the ring.
+    async fn with_admin<T>(
+        &self,
+        connector: &Connector,
+        f: impl AsyncFnOnce(&Admin, &RingStatus) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        let ambiguous = |message: String| {
+            CliError::message(Exit::Usage, message).hint("select the node with --node")
+        };
+        let endpoints = connector.endpoints();
+        if self.node.is_none() && endpoints.len() > 1 {
+            return Err(ambiguous("several endpoints were given".to_owned()));
+        }
+        let select_and_run = async |admin: &Admin| {
+            let ring = admin.ring().await?;
+            let Some(name) = &self.node else {
+                let endpoint = &endpoints[0];
+                if ring.nodes.len() > 1 && !identifies_one_node(endpoint, own_address(&ring)) {
+                    return Err(ambiguous(format!("{endpoint} may resolve to any node")));
+                }
+                return f(admin, &ring).await;
+            };
+            let member = resolve_node(&ring, name)?;
+            if member.node == ring.node {
+                return f(admin, &ring).await;
+            }
+            let verify_and_run = async |admin: &Admin| {
+                let ring = admin.ring().await?;
+                if ring.node != member.node {
+                    let (expected, found) = (NodeId(member.node), NodeId(ring.node));
+                    let address = &member.address;
+                    let message = format!("expected {expected} at {address}, but found {found}");
+                    return Err(CliError::message(Exit::Unreachable, message));
+                }
+                f(admin, &ring).await
+            };
+            connector
+                .with_admin_at(&member.address, REQUEST_TIMEOUT, verify_and_run)
+                .await
+        };
+        connector.with_admin(select_and_run).await
+    }
+}
+
+/// Returns whether `endpoint` always reaches the same node. A host name other than the node's
+/// advertised one may be shared by all nodes.
+fn identifies_one_node(endpoint: &str, advertised: Option<&str>) -> bool {
+    let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
+    let host = host.trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok() || advertised == Some(endpoint)
+}
+
+fn own_address(ring: &RingStatus) -> Option<&str> {
+    Some(&find_member(ring, NodeId(ring.node))?.address)
+}
+
+/// Finds the node with the address or unique ID prefix `name`. A departed node matches only if no
+/// current member does.
+fn resolve_node<'r>(ring: &'r RingStatus, name: &str) -> Result<&'r RingNode, CliError> {
+    // Logs print IDs without dashes.
+    let prefix = name.to_lowercase().replace('-', "");
+    let is_match = |node: &&RingNode| {
+        if name.contains(':') {
+            node.address == name
+        } else {
+            format!("{:032x}", node.node).starts_with(&prefix)
+        }
+    };
+    let members = || ring.nodes.iter().filter(|node| !has_departed(node.state));
+    let mut matches: Vec<_> = members().filter(is_match).collect();
+    if matches.is_empty() {
+        matches = ring.nodes.iter().filter(is_match).collect();
+    }
+    let message = match matches[..] {
+        [node] => return Ok(node),
+        [] => format!("no node matches `{name}`"),
+        _ => format!("several nodes match `{name}`"),
+    };
+    let known = members().map(|node| format!("{} at {}", NodeId(node.node), node.address));
+    let hint = format!("the members are {}", join(known, ", "));
+    Err(CliError::message(Exit::Usage, message).hint(hint))
+}
+
+#[derive(Debug, Serialize)]
+struct NodeOutput {
+    node: NodeId,
+    done: bool,
+    /// For `drain` and `leave`, the number of slots that the node still owns.
+    slots: Option<u32>,
+    /// Follows the node's ID in the text output.
+    #[serde(skip)]
+    message: String,
+    #[serde(skip)]
+    exit: Exit,
+}
+
+impl NodeOutput {
+    fn done(node: NodeId, message: &str) -> Self {
+        Self {
+            node,
+            done: true,
+            slots: None,
+            message: message.to_owned(),
+            exit: Exit::Success,
+        }
+    }
+}
+
+impl Render for NodeOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&format!("{} {}", self.node, self.message));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_client::NodeState;
+
+    use super::*;
+    use crate::cluster::fixtures::{node_id, ring};
+
+    #[test]
+    fn a_shared_host_name_does_not_identify_a_node() {
+        let advertised = Some("limits-1.example:7400");
+        for (endpoint, expected) in [
+            ("127.0.0.1:7400", true),
+            ("[::1]:7400", true),
+            ("localhost:7400", true),
+            ("limits-1.example:7400", true),
+            ("limits.example:7400", false),
+        ] {
+            assert_eq!(
+                identifies_one_node(endpoint, advertised),
+                expected,
+                "{endpoint}"
+            );
+        }
+    }
+
+    #[test]
+    fn nodes_are_resolved_by_address_or_id_prefix() {
+        let mut ring = ring(0xaaaa, &[0xaaaa, 0xaabb, 0xcc00, 0xeeee], &[]);
+        // The first node has replaced the last one at the same address.
+        ring.nodes[3].address = ring.nodes[0].address.clone();
+        ring.nodes[3].state = NodeState::Removed;
+        for (name, expected) in [
+            ("0000cc", 0xcc00),
+            ("0000CC00", 0xcc00),
+            ("0000aab", 0xaabb),
+            (&NodeId(node_id(0xaabb)).uuid(), 0xaabb),
+            ("10.0.0.1:7400", 0xaaaa),
+            ("0000ee", 0xeeee),
+        ] {
+            assert_eq!(resolve_node(&ring, name).unwrap().node, node_id(expected));
+        }
+        for (name, expected) in [
+            ("0000aa", "several nodes match"),
+            ("", "several nodes match"),
+            ("dd", "no node matches `dd`"),
+            ("10.0.0.9:7400", "no node matches"),
+        ] {
+            let error = resolve_node(&ring, name).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

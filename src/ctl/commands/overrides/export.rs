@@ -1,0 +1,187 @@
+//! `override list` and `override export`.
+
+use std::io::{
+    BufWriter, Write, {self},
+};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use tempfile::NamedTempFile;
+
+use super::{OverrideObject, retry};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{duration, escape, plural};
+use crate::output::{Column, Output, Page, Render, StdoutError};
+
+const EXPORT_HELP: &str = r#"Each line is an override object of the HTTP API, with the time that is left until it expires:
+  {"policy":"api","key":"user-7","tier":"pro","expires_in_ms":86400000}
+
+An existing file is replaced only once the export is complete. An override that is set or deleted
+during the export may or may not be in it."#;
+
+// The arguments that select overrides.
+#[derive(Debug, clap::Args)]
+struct Selection {
+    /// Only the overrides of this policy
+    #[arg(long, value_name = "NAME")]
+    policy: Option<String>,
+}
+
+impl Selection {
+    /// Passes each selected override to `visit`, until that breaks or fails.
+    async fn scan(
+        &self,
+        connector: &Connector,
+        mut visit: impl FnMut(OverrideObject) -> Result<ControlFlow<()>, CliError>,
+    ) -> Result<(), CliError> {
+        let is_selected = |policy: &str| self.policy.as_ref().is_none_or(|name| name == policy);
+        connector
+            .with_admin_client(async |client| -> Result<(), CliError> {
+                let mut cursor = None;
+                loop {
+                    let page = retry(async || client.list_overrides(cursor).await).await?;
+                    for entry in page.entries.iter().filter(|it| is_selected(&it.policy)) {
+                        let object = OverrideObject::new(&entry.policy, &entry.key, &entry.value);
+                        if visit(object)?.is_break() {
+                            return Ok(());
+                        }
+                    }
+                    cursor = page.next;
+                    if cursor.is_none() {
+                        return Ok(());
+                    }
+                }
+            })
+            .await
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct ListArgs {
+    #[command(flatten)]
+    selection: Selection,
+    /// Maximum number of overrides to show; `export` writes all
+    #[arg(long, default_value_t = 100, value_name = "N")]
+    max: usize,
+}
+
+impl ListArgs {
+    pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<(), CliError> {
+        let mut list = ListOutput::default();
+        let visit = |object| {
+            if list.overrides.len() == self.max {
+                list.truncated = true;
+                return Ok(ControlFlow::Break(()));
+            }
+            list.overrides.push(object);
+            Ok(ControlFlow::Continue(()))
+        };
+        self.selection.scan(connector, visit).await?;
+        (list.overrides).sort_by(|a, b| (&a.policy, &a.key).cmp(&(&b.policy, &b.key)));
+        Ok(output.print(&list)?)
+    }
+}
+
+#[derive(Debug, Default, Serialize)]
+struct ListOutput {
+    overrides: Vec<OverrideObject>,
+    /// Whether there are more than `--max`.
+    truncated: bool,
+}
+
+impl Render for ListOutput {
+    fn render(&self, page: &mut Page) {
+        if self.overrides.is_empty() && !self.truncated {
+            return page.line("no stored overrides");
+        }
+        let columns = [
+            Column::left("POLICY"),
+            Column::left("KEY"),
+            Column::left("LIMITS"),
+            Column::right("RESET DAY").optional(1),
+            Column::right("EXPIRES IN"),
+        ];
+        let rows = self.overrides.iter().map(|object| {
+            vec![
+                object.policy.clone(),
+                escape(&object.key),
+                object.describe_limits(),
+                (object.reset_day).map_or_else(String::new, |day| day.to_string()),
+                object.expires_in_ms.map_or_else(String::new, duration),
+            ]
+        });
+        page.table(&columns, rows);
+        if self.truncated {
+            page.line("there are more; raise --max, or use `override export`");
+        }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXPORT_HELP)]
+pub(super) struct ExportArgs {
+    /// File to write; `-` is stdout
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+impl ExportArgs {
+    pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<(), CliError> {
+        let path = self.file.as_path();
+        if path == Path::new("-") {
+            let write_error = |error| CliError::from(StdoutError(error));
+            self.write(connector, io::stdout(), write_error).await?;
+            return Ok(());
+        }
+        // Renaming over a device or a link would replace it instead of writing to it.
+        if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
+            let message = format!("{} is not a regular file", path.display());
+            return Err(CliError::message(Exit::Usage, message).hint("pass `-` to write to stdout"));
+        }
+        let write_error = |error: io::Error| {
+            let context = format!("cannot write {}", path.display());
+            CliError::usage(anyhow::Error::new(error).context(context))
+        };
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or_else(|| Path::new("."));
+        let file = NamedTempFile::new_in(dir).map_err(write_error)?;
+        let exported = self.write(connector, file.as_file(), write_error).await?;
+        file.as_file().sync_all().map_err(write_error)?;
+        file.persist(path).map_err(|it| write_error(it.error))?;
+        Ok(output.print(&ExportOutput { exported })?)
+    }
+
+    /// Returns the number of overrides written.
+    async fn write(
+        &self,
+        connector: &Connector,
+        writer: impl Write,
+        write_error: impl Fn(io::Error) -> CliError,
+    ) -> Result<u64, CliError> {
+        let (mut writer, mut count) = (BufWriter::new(writer), 0);
+        let visit = |object: OverrideObject| {
+            let line = serde_json::to_string(&object).map_err(CliError::internal)?;
+            writeln!(writer, "{line}").map_err(&write_error)?;
+            count += 1;
+            Ok(ControlFlow::Continue(()))
+        };
+        self.selection.scan(connector, visit).await?;
+        writer.flush().map_err(write_error)?;
+        Ok(count)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ExportOutput {
+    exported: u64,
+}
+
+impl Render for ExportOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&format!("exported {}", plural(self.exported, "override")));
+    }
+}

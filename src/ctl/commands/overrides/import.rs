@@ -1,0 +1,261 @@
+//! `override import`: validates a whole export, and then sets its overrides.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io::{
+    BufRead, {self},
+};
+use std::path::PathBuf;
+
+use futures_util::{StreamExt as _, stream};
+use ratelimit_client::Client;
+use ratelimit_core::api::Error;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::types::MAX_KEY_BYTES;
+use ratelimit_engine::config::PolicyFile;
+use serde::Serialize;
+
+use super::{OverrideObject, retry};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{escape, number, plural};
+use crate::lines::{
+    Line, LineReader, MAX_LINE_BYTES, {self},
+};
+use crate::output::{
+    Output, Page, Render, {self},
+};
+
+const HELP: &str = "\
+The whole file is checked against the active policies first, and nothing is set if a line is invalid.
+Overrides of keys that are not in the file stay as they are. An expiry starts again at the import.
+
+Requests are retried during an outage. If the import fails all the same, it is safe to repeat it. Do
+not change the same keys meanwhile: the import may undo that.";
+
+/// Each request waits for a sync, which concurrent requests share.
+const MAX_IN_FLIGHT: usize = 256;
+
+/// The file is held in memory. This many lines take about 3 GiB.
+const MAX_LINES: u64 = 1 << 24;
+
+/// Further invalid lines are only counted.
+const MAX_REPORTED_LINES: usize = 20;
+
+/// A few keys can be unavailable on their own. This many failures mean that the cluster is.
+const MAX_FAILURES: usize = 100;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(super) struct ImportArgs {
+    /// File with one override per line, plain or gzip; `-` reads stdin
+    file: PathBuf,
+    /// Import the valid lines even if others are invalid, for example for a removed policy
+    #[arg(long)]
+    skip_invalid: bool,
+}
+
+impl ImportArgs {
+    pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<(), CliError> {
+        let reader = lines::open(&self.file).map_err(CliError::usage)?;
+        let active = connector
+            .with_admin(async |admin| admin.policy_file().await)
+            .await?;
+        let policies = PolicyFile::parse("the active policies", &active.text);
+        let policies = policies.map_err(CliError::internal)?.value;
+        let file = ImportFile::read(reader, &policies).map_err(|error| {
+            let context = format!("cannot read {}", self.file.display());
+            CliError::usage(anyhow::Error::new(error).context(context))
+        })?;
+        for error in &file.errors {
+            output::eprint_line(error);
+        }
+        if file.invalid > 0 && !self.skip_invalid {
+            let lines = plural(file.invalid, "invalid line");
+            let message = format!("the file has {lines}; nothing was imported");
+            let hint = "correct the file or the policies, or pass --skip-invalid";
+            return Err(CliError::message(Exit::Negative, message).hint(hint));
+        }
+        connector
+            .with_admin_client(async |client| set_all(client, &file.valid).await)
+            .await?;
+        Ok(output.print(&ImportOutput {
+            imported: file.valid.len() as u64,
+            skipped: file.invalid,
+        })?)
+    }
+}
+
+/// A line that has been validated. It is kept as text, which is a fraction of its parsed size.
+#[derive(Debug)]
+struct ValidLine {
+    number: u64,
+    json: Box<[u8]>,
+}
+
+impl ValidLine {
+    async fn set(&self, client: &Client) -> Result<(), Error> {
+        let object = parse(&self.json).expect("the line was validated");
+        let value = object.value().expect("the line was validated");
+        let OverrideObject { policy, key, .. } = &object;
+        retry(async || client.set_override(policy, key, value.clone()).await).await
+    }
+}
+
+#[derive(Debug, Default)]
+struct ImportFile {
+    valid: Vec<ValidLine>,
+    invalid: u64,
+    /// The messages for the first invalid lines.
+    errors: Vec<String>,
+}
+
+impl ImportFile {
+    fn read(mut reader: LineReader<impl BufRead>, policies: &PolicySet) -> io::Result<Self> {
+        let mut file = Self::default();
+        // Lines are set concurrently, so it would be undefined which of two for one key wins.
+        let mut line_of_key = HashMap::new();
+        let mut number = 0;
+        while let Some(line) = reader.next()? {
+            number += 1;
+            if number > MAX_LINES {
+                let message = format!("it has more than {MAX_LINES} lines; import it in parts");
+                return Err(io::Error::other(message));
+            }
+            let Line::Text(json) = line else {
+                file.reject(number, &format!("longer than {MAX_LINE_BYTES} bytes"));
+                continue;
+            };
+            if json.trim_ascii().is_empty() {
+                continue;
+            }
+            match validate(json, policies).map(|key| line_of_key.entry(key)) {
+                Ok(Entry::Vacant(entry)) => {
+                    entry.insert(number);
+                    let json = json.into();
+                    file.valid.push(ValidLine { number, json });
+                }
+                Ok(Entry::Occupied(first)) => {
+                    let first = first.get();
+                    file.reject(number, &format!("line {first} is for the same key"));
+                }
+                Err(reason) => file.reject(number, &reason),
+            }
+        }
+        Ok(file)
+    }
+
+    fn reject(&mut self, number: u64, reason: &str) {
+        self.invalid += 1;
+        if self.errors.len() < MAX_REPORTED_LINES {
+            (self.errors).push(format!("line {number}: {}", escape(reason)));
+        }
+    }
+}
+
+fn parse(json: &[u8]) -> Result<OverrideObject, String> {
+    serde_json::from_slice(json)
+        .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))
+}
+
+/// Checks a line as the key's owner would. Returns a string that identifies its policy and key.
+fn validate(json: &[u8], policies: &PolicySet) -> Result<String, String> {
+    let object = parse(json)?;
+    let OverrideObject { policy, key, .. } = &object;
+    if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
+        return Err(format!("`key` must have 1 to {MAX_KEY_BYTES} bytes"));
+    }
+    let Some(configured) = policies.policies.get(policy) else {
+        return Err(format!("no policy is named `{policy}`"));
+    };
+    configured.validate_override(&object.value()?)?;
+    Ok(format!("{policy} {}", policies.ipv6_prefix.group(key)))
+}
+
+async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
+    let mut results = stream::iter(lines)
+        .map(|line| async move { (line.number, line.set(client).await) })
+        .buffer_unordered(MAX_IN_FLIGHT);
+    let total = plural(lines.len() as u64, "override");
+    let progress = |done: u64| format!("imported {} of {total}", number(done));
+    let (mut done, mut failures) = (0_u64, Vec::new());
+    while failures.len() < MAX_FAILURES
+        && let Some((line, result)) = results.next().await
+    {
+        match result {
+            Ok(()) => done += 1,
+            Err(error) => failures.push((line, error)),
+        }
+        if done.is_multiple_of(1000) {
+            output::eprint_status(&progress(done));
+        }
+    }
+    output::eprint_status("");
+    failures.sort_by_key(|&(line, _)| line);
+    for (line, error) in &failures {
+        output::eprint_line(&format!("line {line}: {error}"));
+    }
+    match failures.into_iter().next() {
+        None => Ok(()),
+        Some((_, error)) => {
+            let hint = format!("{}; it is safe to repeat the import", progress(done));
+            Err(CliError::from(error).hint(hint))
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ImportOutput {
+    imported: u64,
+    /// The number of invalid lines.
+    skipped: u64,
+}
+
+impl Render for ImportOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&format!("imported {}", plural(self.imported, "override")));
+        if self.skipped > 0 {
+            page.line(&format!("skipped {}", plural(self.skipped, "invalid line")));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> ImportFile {
+        let policies = "policy.api = { limit = '1/s', tier.pro = '9/s' }";
+        let policies = PolicyFile::parse("f", policies).unwrap().value;
+        ImportFile::read(LineReader::new(text.as_bytes()), &policies).unwrap()
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn an_invalid_line_is_reported_with_its_number() {
+        let valid = r#"{"policy":"api","key":"2001:db8::1","limits":"5/s"}"#;
+        for (line, expected) in [
+            (r#"{"policy":"api""#, "EOF while parsing an object at column"),
+            (r#"{"policy":"api","key":"k","teir":"pro"}"#, "unknown field `teir`"),
+            (r#"{"policy":"api","key":"k"}"#, "an override must have either"),
+            (r#"{"policy":"api","key":"k","tier":"pro","limits":"1/s"}"#, "an override must have either"),
+            (r#"{"policy":"api","key":"k","limits":5}"#, "`limits` must be a string or an array"),
+            (r#"{"policy":"api","key":"k","limits":["1/month"]}"#, "`month` has no fixed length"),
+            (r#"{"policy":"api","key":"","tier":"pro"}"#, "`key` must have 1 to 256 bytes"),
+            (r#"{"policy":"a\u001b","key":"k","tier":"pro"}"#, r"no policy is named `a\u{1b}`"),
+            (r#"{"policy":"api","key":"k","tier":"gold"}"#, "the policy has no tier named `gold`"),
+            (r#"{"policy":"api","key":"k","tier":"pro","reset_day":3}"#, "reset_day applies only"),
+            (r#"{"policy":"api","key":"2001:db8::2","tier":"pro"}"#, "line 1 is for the same key"),
+        ] {
+            let file = read(&format!("{valid}\n\n{line}\n"));
+            assert_eq!((file.valid.len(), file.invalid), (1, 1), "{line}");
+            assert!(file.errors[0].starts_with(&format!("line 3: {expected}")), "{:?}", file.errors);
+        }
+    }
+
+    #[test]
+    fn all_invalid_lines_are_counted_but_only_the_first_are_reported() {
+        let file = read(&"x\n".repeat(500));
+        assert_eq!((file.invalid, file.errors.len()), (500, MAX_REPORTED_LINES));
+    }
+}

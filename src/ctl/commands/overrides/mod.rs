@@ -1,0 +1,219 @@
+//! `override`, `block` and `unblock`: the overrides that are stored with their keys.
+
+pub(crate) mod block;
+mod export;
+mod import;
+mod object;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+pub(super) use object::OverrideObject;
+use ratelimit_core::api::Error;
+use ratelimit_core::policy::{KeyOverride, Limits};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::config::parse_duration;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use super::check::limits_from_flags;
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{escape, millis};
+use crate::output::{Output, Page, Render};
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl override set api user-7 --tier pro --reset-day 15
+  ratelimitctl override set api user-8 --limit 5000/min --limit '20 concurrent' --for 7day
+  ratelimitctl override list --policy api
+  ratelimitctl override export overrides.jsonl
+  ratelimitctl override import overrides.jsonl
+
+An override is stored with its key, and takes precedence over everything in limits.toml. The key
+keeps its usage. Setting or deleting an override also lifts a block by the policy's `block_for`.
+
+Requires an admin certificate.";
+
+/// With these, a request is retried for about half a minute, which outlasts a failover.
+const MAX_RETRIES: usize = 20;
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// An outage that the node expects to last longer, such as a quarantine, is not waited for.
+const MAX_OUTAGE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct OverrideArgs {
+    #[command(subcommand)]
+    command: OverrideCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum OverrideCommand {
+    /// Give a key its own limits, or put it in a tier
+    Set(SetArgs),
+    /// Show a key's override; exits with 1 if it has none
+    Get(Target),
+    /// Delete a key's override, if it has one
+    Delete(Target),
+    /// List stored overrides
+    List(export::ListArgs),
+    /// Write all overrides as JSON Lines
+    Export(export::ExportArgs),
+    /// Set the overrides in a file that `export` wrote
+    Import(import::ImportArgs),
+}
+
+// The arguments that name a key.
+#[derive(Debug, clap::Args, Serialize)]
+struct Target {
+    /// Policy name
+    policy: String,
+    /// Key, such as a user ID
+    key: String,
+}
+
+impl Target {
+    fn describe(&self) -> String {
+        format!("key {} under policy {}", escape(&self.key), self.policy)
+    }
+}
+
+#[derive(Debug, clap::Args)]
+struct SetArgs {
+    #[command(flatten)]
+    target: Target,
+    /// A limit such as 600/min, or `unlimited`; may be repeated
+    #[arg(short, long, value_name = "LIMIT", required_unless_present = "tier")]
+    limit: Vec<Limits>,
+    /// Use the limits of this tier of the policy
+    #[arg(long, value_name = "NAME", conflicts_with = "limit")]
+    tier: Option<String>,
+    /// Remove the override after this time, such as 30day [default: never]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_expiry)]
+    expires_in: Option<Duration>,
+    /// Day on which calendar-month quotas reset [default: 1]
+    #[arg(long, value_name = "DAY", value_parser = clap::value_parser!(u8).range(1..=31))]
+    reset_day: Option<u8>,
+}
+
+impl SetArgs {
+    fn value(&self) -> Result<KeyOverride, CliError> {
+        let mut value = match (&self.tier, self.limit.as_slice()) {
+            (Some(tier), _) => KeyOverride::tier(tier),
+            (None, [limits]) => KeyOverride::limits(limits.clone()),
+            (None, flags) => KeyOverride::limits(limits_from_flags(flags)?),
+        };
+        value.expires_in_ms = self.expires_in.map(millis);
+        value.reset_day = self.reset_day;
+        Ok(value)
+    }
+}
+
+fn parse_expiry(text: &str) -> Result<Duration, String> {
+    match parse_duration(text) {
+        Ok(Duration::ZERO) => Err("must be at least 1ms; omit --for to never expire".to_owned()),
+        result => result.map_err(|error| error.to_string()),
+    }
+}
+
+impl OverrideArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        match self.command {
+            OverrideCommand::Set(args) => {
+                let (Target { policy, key }, value) = (&args.target, args.value()?);
+                connector
+                    .with_admin_client(async |client| {
+                        client.set_override(policy, key, value.clone()).await
+                    })
+                    .await?;
+                output.print(&OverrideObject::new(policy, key, &value))?;
+            }
+            OverrideCommand::Get(target) => {
+                let Target { policy, key } = &target;
+                let value = connector
+                    .with_admin_client(async |client| client.get_override(policy, key).await)
+                    .await?;
+                let value = value.ok_or_else(|| {
+                    let message = format!("{} has no stored override", target.describe());
+                    CliError::message(Exit::Negative, message)
+                })?;
+                output.print(&OverrideObject::new(policy, key, &value))?;
+            }
+            OverrideCommand::Delete(target) => {
+                let Target { policy, key } = &target;
+                connector
+                    .with_admin_client(async |client| client.delete_override(policy, key).await)
+                    .await?;
+                output.print(&DeleteOutput(target))?;
+            }
+            OverrideCommand::List(args) => args.run(connector, output).await?,
+            OverrideCommand::Export(args) => args.run(connector, output).await?,
+            OverrideCommand::Import(args) => args.run(connector, output).await?,
+        }
+        Ok(Exit::Success)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct DeleteOutput(Target);
+
+impl Render for DeleteOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&format!("{} now has no stored override", self.0.describe()));
+    }
+}
+
+/// Repeats an idempotent request while the cluster is unavailable, so that a failover does not end
+/// a long export or import.
+async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    let is_brief_outage = |error: &Error| {
+        let wait_ms = error.refusal().and_then(WireError::retry_after_ms);
+        error.is_unavailable() && wait_ms.unwrap_or(0) <= millis(MAX_OUTAGE)
+    };
+    let mut delay = FIRST_RETRY_DELAY;
+    for _ in 0..MAX_RETRIES {
+        match request().await {
+            Err(error) if is_brief_outage(&error) => sleep(delay).await,
+            result => return result,
+        }
+        delay = MAX_RETRY_DELAY.min(delay * 2);
+    }
+    request().await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use ratelimit_core::protocol::error::Outage;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_brief_outages_are_retried_and_not_forever() {
+        let quarantine = WireError::CountsUnavailable {
+            cause: Outage::Quarantine,
+            retry_ms: 3_600_000,
+        };
+        for (error, failures, expected) in [
+            (Error::ConnectionLost, 3, (true, 4)),
+            (Error::ConnectionLost, 99, (false, MAX_RETRIES + 1)),
+            (Error::Refused(WireError::KeyEmpty), 3, (false, 1)),
+            (Error::Refused(quarantine), 3, (false, 1)),
+        ] {
+            let attempts = Cell::new(0);
+            let result = retry(async || {
+                attempts.set(attempts.get() + 1);
+                if attempts.get() > failures {
+                    Ok(())
+                } else {
+                    Err(error.clone())
+                }
+            });
+            assert_eq!((result.await.is_ok(), attempts.get()), expected, "{error}");
+        }
+    }
+}

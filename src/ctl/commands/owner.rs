@@ -1,0 +1,195 @@
+//! `owner`: shows which node owns a key, and its replicas.
+
+use std::time::Duration;
+
+use ratelimit_client::{Admin, KeyOwner, RingStatus};
+use serde::Serialize;
+
+use crate::cluster::find_member;
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, escape};
+use crate::output::{Output, Page, RED, Render};
+use crate::watch::WatchArgs;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl owner user-7
+  ratelimitctl owner user-7 -o json | jq -r '.owner_address'
+
+A key has the same owner under all policies. The target is the node that the hash ring selects; if
+it differs from the owner, the key is about to move. A replica that is not in sync is still catching
+up with the owner. For more detail, use `slot --key KEY`.
+
+Requires an admin certificate.";
+
+const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct OwnerArgs {
+    /// Key to look up
+    key: String,
+    #[command(flatten)]
+    watch: WatchArgs,
+}
+
+impl OwnerArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let fetch = async || {
+            let lookup = async |admin: &Admin| lookup(connector, admin, &self.key).await;
+            connector.with_admin(lookup).await
+        };
+        self.watch.print(output, fetch).await
+    }
+}
+
+async fn lookup(connector: &Connector, admin: &Admin, key: &str) -> Result<OwnerOutput, CliError> {
+    let mut owner = admin.owner(key).await?;
+    // Only the owner knows which replicas are in sync, so prefer its response.
+    if !owner.served && !owner.owner_address.is_empty() {
+        let query = async |admin: &Admin| admin.owner(key).await;
+        let response = connector.with_admin_at(&owner.owner_address, OWNER_TIMEOUT, query);
+        if let Ok(response) = response.await
+            && response.served
+        {
+            owner = response;
+        }
+    }
+    // The ring only adds the replicas' addresses.
+    let ring = admin.ring().await.unwrap_or_default();
+    Ok(OwnerOutput::new(key, &owner, &ring))
+}
+
+/// Fields are null if unknown.
+#[derive(Debug, Serialize)]
+struct OwnerOutput {
+    key: String,
+    slot: u16,
+    owner: Option<NodeId>,
+    owner_address: Option<String>,
+    epoch: u64,
+    version: u64,
+    target: Option<NodeId>,
+    /// Includes the owner.
+    replicas: Vec<ReplicaOutput>,
+}
+
+#[derive(Debug, Serialize)]
+struct ReplicaOutput {
+    node: NodeId,
+    address: Option<String>,
+    owner: bool,
+    /// Null if the owner did not respond.
+    in_sync: Option<bool>,
+}
+
+impl OwnerOutput {
+    fn new(key: &str, owner: &KeyOwner, ring: &RingStatus) -> Self {
+        let known = |node| (node != 0).then_some(NodeId(node));
+        let replica = |&node: &u128| ReplicaOutput {
+            node: NodeId(node),
+            address: find_member(ring, NodeId(node)).map(|member| escape(&member.address)),
+            owner: node == owner.owner,
+            in_sync: owner
+                .served
+                .then(|| node == owner.owner || owner.in_sync.contains(&node)),
+        };
+        Self {
+            key: key.to_owned(),
+            slot: owner.slot,
+            owner: known(owner.owner),
+            owner_address: Some(escape(&owner.owner_address)).filter(|a| !a.is_empty()),
+            epoch: owner.epoch,
+            version: owner.version,
+            target: known(owner.target),
+            replicas: owner.replicas.iter().map(replica).collect(),
+        }
+    }
+}
+
+impl Render for OwnerOutput {
+    fn render(&self, page: &mut Page) {
+        let describe = |node: NodeId, address: &Option<String>| match address {
+            Some(address) => format!("{} at {address}", node.uuid()),
+            None => node.uuid(),
+        };
+        let owner = match self.owner {
+            Some(owner) => describe(owner, &self.owner_address),
+            None => page.paint(RED, "unknown"),
+        };
+        let target = match self.target {
+            None => "unknown".to_owned(),
+            target if target == self.owner => "same as owner".to_owned(),
+            Some(target) => format!("{} (the slot is about to move)", target.uuid()),
+        };
+        let mut fields = vec![
+            ("key", escape(&self.key)),
+            ("slot", self.slot.to_string()),
+            ("owner", owner),
+            ("epoch", self.epoch.to_string()),
+            ("version", self.version.to_string()),
+            ("target", target),
+        ];
+        for replica in self.replicas.iter().filter(|replica| !replica.owner) {
+            let state = match replica.in_sync {
+                Some(true) => "in sync".to_owned(),
+                Some(false) => page.paint(RED, "not in sync"),
+                None => "sync state unknown (the owner did not respond)".to_owned(),
+            };
+            let node = describe(replica.node, &replica.address);
+            fields.push(("replica", format!("{node}, {state}")));
+        }
+        page.fields(&fields);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixtures::{node_id, ring};
+
+    #[test]
+    fn shows_unknown_owners_and_pending_moves() {
+        #[rustfmt::skip]
+        let cases = [
+            (1, 1, "owner    00000001-0000-0000-0000-000000000000 at a:1\nepoch    5\n"),
+            (1, 1, "target   same as owner\n"),
+            (1, 2, "target   00000002-0000-0000-0000-000000000000 (the slot is about to move)\n"),
+            (0, 2, "owner    unknown\n"),
+            (0, 0, "target   unknown\n"),
+        ];
+        for (node, target, expected) in cases {
+            let mut owner = KeyOwner::default();
+            (owner.epoch, owner.owner, owner.target) = (5, node_id(node), node_id(target));
+            owner.owner_address = "a:1".into();
+            let output = OwnerOutput::new("user-7", &owner, &RingStatus::default());
+            let text = output.to_plain_text(None);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn shows_whether_replicas_are_in_sync() {
+        let mut owner = KeyOwner::default();
+        (owner.owner, owner.target) = (node_id(1), node_id(1));
+        owner.replicas = [1, 2, 3].map(node_id).to_vec();
+        owner.in_sync = vec![node_id(3)];
+        for (served, expected) in [
+            (
+                true,
+                "replica  00000002-0000-0000-0000-000000000000 at 10.0.0.2:7400, not in sync\n\
+                 replica  00000003-0000-0000-0000-000000000000, in sync\n",
+            ),
+            (false, "10.0.0.2:7400, sync state unknown"),
+        ] {
+            owner.served = served;
+            let output = OwnerOutput::new("user-7", &owner, &ring(1, &[1, 2], &[]));
+            let text = output.to_plain_text(None);
+            assert!(text.contains(expected), "{text}");
+            let json = serde_json::to_value(&output).unwrap();
+            let in_sync = json["replicas"][1]["in_sync"].as_bool();
+            assert_eq!(in_sync, served.then_some(false));
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! `policies`: lists a node's active policies.
+
+use ratelimit_client::PolicySummary;
+use serde::Serialize;
+
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{duration, join, number};
+use crate::output::{Column, Output, Page, Render};
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl policies
+  ratelimitctl policies -o json | jq -r '.policies[].name'
+
+OVERRIDES counts those in limits.toml; `override list` shows the stored ones.
+
+Requires an admin certificate.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct PoliciesArgs {}
+
+impl PoliciesArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let policies = connector
+            .with_admin(async |admin| admin.policies().await)
+            .await?;
+        output.print(&PoliciesOutput { policies })?;
+        Ok(Exit::Success)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct PoliciesOutput {
+    policies: Vec<PolicySummary>,
+}
+
+impl Render for PoliciesOutput {
+    fn render(&self, page: &mut Page) {
+        if self.policies.is_empty() {
+            page.line("no policies");
+            return;
+        }
+        let columns = [
+            Column::left("POLICY"),
+            Column::left("LIMITS"),
+            Column::left("DURABILITY"),
+            Column::left("ON FAILURE"),
+            Column::right("OVERRIDES"),
+            Column::left("TIERS").optional(1),
+            Column::left(""),
+        ];
+        let rows = self.policies.iter().map(|policy| {
+            vec![
+                policy.name.clone(),
+                policy.limits.join(", "),
+                policy.durability.clone(),
+                policy.on_failure.clone(),
+                number(policy.overrides),
+                policy.tiers.join(", "),
+                notes(policy),
+            ]
+        });
+        page.table(&columns, rows);
+    }
+}
+
+/// Lists the settings that most policies do not have.
+fn notes(policy: &PolicySummary) -> String {
+    let notes = [
+        policy.shadow.then(|| "shadow".to_owned()),
+        (policy.timezone != "UTC").then(|| policy.timezone.clone()),
+        (policy.block_for_ms).map(|ms| format!("block_for {}", duration(ms))),
+        (policy.max_ttl_ms).map(|ms| format!("max_ttl {}", duration(ms))),
+    ];
+    join(notes.into_iter().flatten(), ", ")
+}

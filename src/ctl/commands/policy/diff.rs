@@ -1,0 +1,405 @@
+//! Describes the differences between two policy sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::time::Duration;
+
+use ratelimit_core::policy::descriptors::{
+    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, RuleAction, ValueMatch,
+};
+use ratelimit_core::policy::{
+    Durability, LimitKind, Limits, OnFailure, Policy, PolicySet, TimeZone,
+};
+use ratelimit_engine::config::format_duration;
+use serde::Serialize;
+
+use crate::format::{descriptor_entries, escape_truncated, plural};
+
+const MAX_KEY_CHARS: usize = 60;
+const MAX_ENTRIES_CHARS: usize = 120;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ChangeKind {
+    Added,
+    Removed,
+    Changed,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(super) struct PolicyChange {
+    /// `None` for the global settings and the Envoy rules.
+    pub(super) policy: Option<String>,
+    pub(super) change: ChangeKind,
+    pub(super) details: Vec<String>,
+}
+
+/// Returns the changes to the global settings, then those to each policy by name.
+pub(super) fn diff(old: &PolicySet, new: &PolicySet) -> Vec<PolicyChange> {
+    let mut changes = Vec::new();
+    let details = diff_settings(old, new);
+    if !details.is_empty() {
+        changes.push(PolicyChange {
+            policy: None,
+            change: ChangeKind::Changed,
+            details,
+        });
+    }
+    let names: BTreeSet<&String> = old.policies.keys().chain(new.policies.keys()).collect();
+    for name in names {
+        let (change, details) = match (old.policies.get(name), new.policies.get(name)) {
+            (None, Some(new)) => (ChangeKind::Added, describe_policy(new)),
+            (Some(old), None) => {
+                let mut details = describe_policy(old);
+                details.push("checks against it will fail; its counts expire normally".to_owned());
+                (ChangeKind::Removed, details)
+            }
+            (Some(old), Some(new)) if old != new => (ChangeKind::Changed, diff_policy(old, new)),
+            _ => continue,
+        };
+        changes.push(PolicyChange {
+            policy: Some(name.clone()),
+            change,
+            details,
+        });
+    }
+    changes
+}
+
+fn diff_settings(old: &PolicySet, new: &PolicySet) -> Vec<String> {
+    let mut details = Vec::new();
+    details.extend(diff_value(
+        "max_policies",
+        &old.max_policies,
+        &new.max_policies,
+    ));
+    details.extend(diff_value(
+        "allow_request_limits",
+        &old.allow_request_limits,
+        &new.allow_request_limits,
+    ));
+    if let Some(change) = diff_value("ipv6_prefix", &old.ipv6_prefix, &new.ipv6_prefix) {
+        details.push(format!("{change}: IPv6 clients start with a fresh budget"));
+    }
+    details.extend(diff_domains(&old.descriptors, &new.descriptors));
+    details
+}
+
+fn diff_domains(old: &DescriptorRules, new: &DescriptorRules) -> Vec<String> {
+    let domains = old.domains().chain(new.domains());
+    let names: BTreeSet<&str> = domains.map(|(name, _)| name).collect();
+    let count = |domain: &DomainRules| plural(domain.rules().len() as u64, "rule");
+    let mut details = Vec::new();
+    for name in names {
+        let label = format!("envoy \"{}\"", escape_truncated(name, MAX_KEY_CHARS));
+        match (old.domain(name), new.domain(name)) {
+            (None, Some(new)) => details.push(format!("{label} added: {}", count(new))),
+            (Some(old), None) => details.push(format!("{label} removed: {}", count(old))),
+            (Some(old), Some(new)) if old != new => details.extend(diff_rules(&label, old, new)),
+            _ => {}
+        }
+    }
+    details
+}
+
+fn diff_rules(domain: &str, old: &DomainRules, new: &DomainRules) -> Vec<String> {
+    let mut details = Vec::from_iter(diff_value(
+        &format!("{domain} headers"),
+        old.headers().as_str(),
+        new.headers().as_str(),
+    ));
+    details.extend(diff_map(&actions(old), &actions(new), |entries| {
+        let entries = escape_truncated(&descriptor_entries(entries), MAX_ENTRIES_CHARS);
+        format!("{domain} ({entries})")
+    }));
+    if wildcard_order(old, new) != wildcard_order(new, old) {
+        details.push(format!(
+            "{domain} rules with wildcards reordered; the first match wins"
+        ));
+    } else if details.is_empty() {
+        details.push(format!("{domain} rules reordered, which has no effect"));
+    }
+    details
+}
+
+/// Lists, in order, the entries of the rules with a wildcard that `other` has too.
+fn wildcard_order<'a>(domain: &'a DomainRules, other: &DomainRules) -> Vec<&'a Vec<EntryMatch>> {
+    let common: BTreeSet<_> = other.rules().iter().map(|rule| &rule.entries).collect();
+    let is_wildcard = |entry: &EntryMatch| matches!(entry.value, ValueMatch::Wildcard(_));
+    let rules = domain.rules().iter().map(|rule| &rule.entries);
+    rules
+        .filter(|entries| entries.iter().any(is_wildcard) && common.contains(entries))
+        .collect()
+}
+
+/// Describes each rule, by the entries that it matches.
+fn actions(domain: &DomainRules) -> BTreeMap<&[EntryMatch], String> {
+    let rules = domain.rules().iter();
+    rules
+        .map(|rule| (rule.entries.as_slice(), describe_rule(rule)))
+        .collect()
+}
+
+fn describe_rule(rule: &DescriptorRule) -> String {
+    let escape = |text: &str| escape_truncated(text, MAX_KEY_CHARS);
+    let mut parts = vec![match &rule.action {
+        RuleAction::Limit { policy, key } => match key {
+            Some(key) => format!("policy {policy} by {}", escape(key.as_str())),
+            None => format!("policy {policy}"),
+        },
+        RuleAction::Unlimited => "unlimited".to_owned(),
+        RuleAction::Blocked => "blocked".to_owned(),
+    }];
+    parts.extend(rule.name.iter().map(|n| format!("named {}", escape(n))));
+    parts.extend(
+        rule.replaces
+            .iter()
+            .map(|n| format!("replaces {}", escape(n))),
+    );
+    parts.extend(rule.allow_refunds.then(|| "allows refunds".to_owned()));
+    parts.join(", ")
+}
+
+/// Lists the limits of a policy and the settings that differ from their defaults.
+fn describe_policy(policy: &Policy) -> Vec<String> {
+    let mut details = vec![format!("limit {}", policy.limits)];
+    if policy.on_failure != OnFailure::default() {
+        details.push(format!("on_failure {}", policy.on_failure.as_str()));
+    }
+    if policy.durability != Durability::default() {
+        details.push(format!("durability {}", policy.durability.as_str()));
+    }
+    if policy.shadow {
+        details.push(format!("shadow {}", describe_shadow(policy)));
+    }
+    if policy.timezone != TimeZone::UTC {
+        details.push(format!("timezone {}", policy.timezone));
+    }
+    for (name, value) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
+        details.extend(value.map(|value| format!("{name} {}", format_duration(value))));
+    }
+    details.extend(policy.max_keys.map(|max| format!("max_keys {max}")));
+    let tiers = policy.tiers.iter();
+    details.extend(tiers.map(|(name, limits)| format!("tier {name}: {limits}")));
+    let overrides = policy.overrides().count();
+    if overrides > 0 {
+        details.push(plural(overrides as u64, "override"));
+    }
+    details
+}
+
+const fn describe_shadow(policy: &Policy) -> &'static str {
+    if policy.shadow {
+        "true (never denies)"
+    } else {
+        "false"
+    }
+}
+
+fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
+    let mut details = Vec::from_iter(diff_value("limit", &old.limits, &new.limits));
+    details.extend(consequences(&old.limits, &new.limits));
+    let diff_duration = |label: &str, old: Option<Duration>, new: Option<Duration>| {
+        let [old, new] = [old, new].map(|it| it.map_or_else(|| "none".to_owned(), format_duration));
+        diff_value(label, &old, &new)
+    };
+    let max_keys = |policy: &Policy| {
+        policy
+            .max_keys
+            .map_or_else(|| "none".into(), |max| max.to_string())
+    };
+    let settings = [
+        diff_value(
+            "on_failure",
+            old.on_failure.as_str(),
+            new.on_failure.as_str(),
+        ),
+        diff_value(
+            "durability",
+            old.durability.as_str(),
+            new.durability.as_str(),
+        ),
+        diff_value("shadow", describe_shadow(old), describe_shadow(new)),
+        diff_value("timezone", &old.timezone, &new.timezone),
+        diff_duration("block_for", old.block_for, new.block_for),
+        diff_duration("max_ttl", old.max_ttl, new.max_ttl),
+        diff_value("max_keys", &max_keys(old), &max_keys(new)),
+    ];
+    details.extend(settings.into_iter().flatten());
+    details.extend(diff_map(&old.tiers, &new.tiers, |name| {
+        format!("tier {name}")
+    }));
+    for (name, old_limits) in &old.tiers {
+        match new.tiers.get(name) {
+            Some(limits) => details.extend(
+                consequences(old_limits, limits).map(|note| format!("tier {name}: {note}")),
+            ),
+            None => details.push(format!(
+                "warning: keys in tier {name} fall back to the limits in this file; \
+                 `override export` shows them"
+            )),
+        }
+    }
+    details.extend(diff_map(&old.exact, &new.exact, |key| {
+        format!("override \"{}\"", escape_truncated(key, MAX_KEY_CHARS))
+    }));
+    details.extend(diff_map(&old.ranges, &new.ranges, |range| {
+        format!("override \"{range}\"")
+    }));
+    details.extend(diff_map(&old.prefixes, &new.prefixes, |prefix| {
+        format!("override \"{}*\"", escape_truncated(prefix, MAX_KEY_CHARS))
+    }));
+    details
+}
+
+/// Describes the effects of a change of limits that are easy to overlook.
+fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
+    let longest_ms = |limits: &Limits| {
+        let kinds = [LimitKind::SlidingWindow, LimitKind::CalendarQuota];
+        let windows = (limits.as_slice().iter()).filter(|limit| kinds.contains(&limit.kind()));
+        windows.map(|limit| limit.window_ms()).max()
+    };
+    let is_longer = longest_ms(old).is_some() && longest_ms(new) > longest_ms(old);
+    let must_reserve =
+        new.contains(LimitKind::Concurrency) && !old.contains(LimitKind::Concurrency);
+    let notes = [
+        is_longer.then_some(
+            "warning: the longer window starts with only the shorter window's counts, and forgets \
+             keys that stay idle for the shorter one",
+        ),
+        must_reserve.then_some("warning: plain checks will fail, because callers must now reserve"),
+    ];
+    notes.into_iter().flatten().map(str::to_owned)
+}
+
+fn diff_value<T: PartialEq + Display + ?Sized>(label: &str, old: &T, new: &T) -> Option<String> {
+    (old != new).then(|| format!("{label} {old} → {new}"))
+}
+
+/// Returns one line for each key that was added, removed or changed.
+fn diff_map<K: Ord, V: PartialEq + Display>(
+    old: &BTreeMap<K, V>,
+    new: &BTreeMap<K, V>,
+    label: impl Fn(&K) -> String,
+) -> Vec<String> {
+    let keys: BTreeSet<&K> = old.keys().chain(new.keys()).collect();
+    keys.into_iter()
+        .filter_map(|key| match (old.get(key), new.get(key)) {
+            (Some(old), Some(new)) => diff_value(&label(key), old, new),
+            (Some(old), None) => Some(format!("{} removed: was {old}", label(key))),
+            (None, new) => Some(format!("{} added: {}", label(key), new?)),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_engine::config::PolicyFile;
+
+    use super::*;
+
+    /// Formats each change as `kind name: detail; detail`.
+    fn changes(old: &str, new: &str) -> Vec<String> {
+        let [old, new] = [old, new].map(|text| PolicyFile::parse("f", text).unwrap().value);
+        let format = |change: PolicyChange| {
+            let policy = change.policy.as_deref().unwrap_or("-");
+            format!(
+                "{:?} {policy}: {}",
+                change.change,
+                change.details.join("; ")
+            )
+        };
+        diff(&old, &new).into_iter().map(format).collect()
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_per_policy() {
+        let api = "[policy.api]\nlimit = \"100/min\"\n";
+        assert!(changes(api, "# reformatted\npolicy.api.limits = [\"100/60s\"]").is_empty());
+        assert_eq!(changes("", api), ["Added api: limit 100/min"]);
+        assert_eq!(
+            changes("", "[policy.b]\nlimit = \"1/s\"\ndurability = \"fsync\"\nshadow = true\noverride.x = \"2/s\""),
+            ["Added b: limit 1/s; durability fsync; shadow true (never denies); 1 override"]
+        );
+        assert_eq!(
+            changes(api, ""),
+            ["Removed api: limit 100/min; checks against it will fail; its counts expire normally"]
+        );
+        assert_eq!(
+            changes(api, "[policy.api]\nlimits = [\"50/min\", \"900/hour\"]\non_failure = \"allow\""),
+            ["Changed api: limit 100/min → 50/min, 900/hour; warning: the longer window starts with \
+              only the shorter window's counts, and forgets keys that stay idle for the shorter one; \
+              on_failure deny → allow"]
+        );
+        let policy = "[policy.a]\nlimit = \"1/s\"\n[policy.a.override]";
+        assert_eq!(
+            changes(
+                &format!("max_policies = 5\n{policy}\nx = \"2/s\"\ny = \"3/s\"\n\"ip:*\" = \"4/s\""),
+                &format!("allow_request_limits = true\n{policy}\nx = \"5/s\"\nz = \"6/s\""),
+            ),
+            [
+                "Changed -: max_policies 5 → 1024; allow_request_limits false → true",
+                "Changed a: override \"x\" 2/s → 5/s; override \"y\" removed: was 3/s; \
+                 override \"z\" added: 6/s; override \"ip:*\" removed: was 4/s",
+            ]
+        );
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_of_tiers_and_of_the_settings_for_other_limit_types() {
+        let old = "[policy.a]\nlimit = '1/s'\nblock_for = '60s'\ntier.free = '2/s'\ntier.pro = '9/s'";
+        let new = "[policy.a]\nlimit = '1/s burst 9'\ntimezone = 'Asia/Tokyo'\nmax_ttl = '5min'\n\
+                   tier.pro = ['9/s', '4 concurrent']";
+        assert_eq!(changes(old, new), [
+            "Changed a: limit 1/s → 1/s burst 9; timezone UTC → Asia/Tokyo; block_for 1min → none; \
+             max_ttl none → 5min; tier free removed: was 2/s; tier pro 9/s → 9/s, 4 concurrent; \
+             warning: keys in tier free fall back to the limits in this file; `override export` \
+             shows them; tier pro: warning: plain checks will fail, because callers must now reserve",
+        ]);
+        assert_eq!(changes("", new), [
+            "Added a: limit 1/s burst 9; timezone Asia/Tokyo; max_ttl 5min; tier pro: 9/s, 4 concurrent",
+        ]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_of_ranges_blocks_and_the_ipv6_prefix() {
+        let old = "[policy.a]\nlimit = \"blocked\"\noverride.'10.0.0.0/8' = \"1/s\"";
+        let new = "ipv6_prefix = 56\n[policy.a]\nlimit = \"1/s\"\noverride.'10.0.0.0/8' = \"unlimited\"";
+        assert_eq!(changes(old, new), [
+            "Changed -: ipv6_prefix 64 → 56: IPv6 clients start with a fresh budget",
+            "Changed a: limit blocked → 1/s; override \"10.0.0.0/8\" 1/s → unlimited",
+        ]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_per_envoy_rule() {
+        let domain = "policy.a.limit = \"1/s\"\n[[envoy]]\ndomain = \"edge\"\n";
+        let ip_rule = "[[envoy.rule]]\nmatch = [{ key = \"ip\" }]\npolicy = \"a\"\n";
+        let path_rule = "[[envoy.rule]]\nmatch = [{ key = \"path\", value = \"/x*\" }]\nblocked = true\n";
+        let new_rule = "[[envoy.rule]]\nmatch = [{ key = \"b\", value = \"1\" }, { key = \"ip\" }]\nunlimited = true\n";
+        let old = [domain, ip_rule, path_rule].concat();
+        let new = [domain, "headers = \"both\"\n", ip_rule, "key = \"{ip}\"\n", new_rule].concat();
+        assert_eq!(
+            changes(&old, &new),
+            ["Changed -: envoy \"edge\" headers none → both; envoy \"edge\" (b=1, ip) added: unlimited; \
+              envoy \"edge\" (ip) policy a → policy a by {ip}; envoy \"edge\" (path=/x*) removed: was blocked"]
+        );
+        assert_eq!(
+            changes(&old, &[domain, path_rule, ip_rule].concat()),
+            ["Changed -: envoy \"edge\" rules reordered, which has no effect"]
+        );
+        let other_path = path_rule.replace("/x*", "*y");
+        assert_eq!(
+            changes(
+                &[domain, ip_rule, path_rule, &other_path].concat(),
+                &[domain, ip_rule, "allow_refunds = true\n", &other_path, path_rule].concat(),
+            ),
+            ["Changed -: envoy \"edge\" (ip) policy a → policy a, allows refunds; \
+              envoy \"edge\" rules with wildcards reordered; the first match wins"]
+        );
+    }
+}

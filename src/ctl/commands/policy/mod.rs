@@ -1,0 +1,455 @@
+//! `policy`: exports, compares and applies the cluster's policy set.
+
+mod diff;
+mod version_line;
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use diff::{ChangeKind, PolicyChange};
+use ratelimit_client::{ActivePolicies, Admin};
+use ratelimit_core::policy::PolicySet;
+use ratelimit_engine::config::PolicyFile;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, has_departed};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, PolicyHash, join};
+use crate::output::{
+    BOLD, GREEN, Output, Page, RED, Render, {self},
+};
+use crate::prompt::confirm;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl policy show >limits.toml
+  ratelimitctl policy diff limits.toml
+  ratelimitctl policy apply limits.toml
+  ratelimitctl policy apply limits.toml --yes
+  ratelimitctl policy apply before.toml --force
+
+The first line from `show` records the active version. `apply` refuses a file with that line if the
+policies have changed since, and updates the line after it has applied the file.
+
+In a cluster of several nodes, applied policies take precedence over each node's own policy file. On
+a single node, they last until the node restarts or its policy file changes. For a short list of
+the active policies, use `policies`.
+
+Requires an admin certificate.";
+
+/// An admin request is limited to 1 MiB, including its envelope.
+const MAX_FILE_BYTES: usize = 1024 * 1024 - 1024;
+
+const PROPAGATION_POLLS: usize = 10;
+const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The text output lists at most this many details per policy.
+const MAX_DETAILS: usize = 20;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct PolicyArgs {
+    #[command(subcommand)]
+    command: PolicyCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum PolicyCommand {
+    /// Print the active policies as a limits.toml
+    Show,
+    /// Compare a file with the active policies; exits with 1 if they differ
+    Diff {
+        /// Policy file (limits.toml)
+        file: PathBuf,
+    },
+    /// Replace the policies of the whole cluster with those in a file
+    Apply {
+        /// Policy file (limits.toml)
+        file: PathBuf,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+        /// Apply a file from `policy show` even if the policies have changed since, to roll back
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+impl PolicyArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let fetch_active = async |admin: &Admin| admin.policy_file().await;
+        match self.command {
+            PolicyCommand::Show => {
+                let active = connector.with_admin(fetch_active).await?;
+                output.print(&ShowOutput {
+                    version: active.version,
+                    policies: PolicyHash(active.hash),
+                    text: version_line::remove(&active.text),
+                    file: version_line::insert(&active, &active.text),
+                })?;
+                Ok(Exit::Success)
+            }
+            PolicyCommand::Diff { file } => {
+                let file = LocalPolicies::read(&file)?;
+                let diff = file.diff(&connector.with_admin(fetch_active).await?)?;
+                output.print(&diff)?;
+                Ok(Exit::success_if(diff.changes.is_empty()))
+            }
+            PolicyCommand::Apply { file, yes, force } => {
+                let file = LocalPolicies::read(&file)?;
+                let apply = async |admin: &Admin| apply(connector, admin, &file, yes, force).await;
+                output.print(&connector.with_admin(apply).await?)?;
+                Ok(Exit::Success)
+            }
+        }
+    }
+}
+
+async fn apply(
+    connector: &Connector,
+    admin: &Admin,
+    file: &LocalPolicies,
+    yes: bool,
+    force: bool,
+) -> Result<DiffOutput, CliError> {
+    let active = admin.policy_file().await?;
+    let diff = file.diff(&active)?;
+    if diff.changes.is_empty() {
+        return Ok(diff);
+    }
+    if !force {
+        file.check_not_stale(&active)?;
+    }
+    if !yes {
+        output::eprint_line(diff.to_plain_text(None).trim_end());
+    }
+    confirm("Apply these changes to the whole cluster?", yes).await?;
+    // Compare-and-swap: someone else may have applied a set during the prompt.
+    let text = version_line::remove(&file.text);
+    let applied = admin.replace_policies(&active, &text).await?;
+
+    // The set is applied, so a failure to query a node no longer fails the command.
+    let wait = async |cluster: &mut ClusterClient<'_>| {
+        wait_for_propagation(cluster, PolicyHash(applied.hash)).await
+    };
+    let outdated = ClusterClient::scope(connector, wait).await;
+    if let Ok(active) = admin.policy_file().await {
+        check_not_superseded(&applied, &active)?;
+    }
+    file.record_version(&applied);
+    if !outdated.is_empty() {
+        let names = outdated.iter().map(|node| {
+            let suffix = if node.reachable { "" } else { " (unreachable)" };
+            format!("{}{suffix}", node.id)
+        });
+        output::eprint_line(&format!(
+            "note: not yet active on {}; the change reaches them by gossip",
+            join(names, ", ")
+        ));
+    }
+    if will_revert_to_own_file(admin).await {
+        output::eprint_line(
+            "note: this is a single node and its own policy file differs; it reverts to that file \
+             when it restarts or the file changes, so update the file too",
+        );
+    }
+    Ok(DiffOutput {
+        version: applied.version,
+        policies: PolicyHash(applied.hash),
+        applied: true,
+        changes: diff.changes,
+        changes_already_shown: !yes,
+    })
+}
+
+/// Two sets that are applied concurrently on different nodes both succeed at first, and one then
+/// wins everywhere. Fails if ours has lost.
+fn check_not_superseded(applied: &ActivePolicies, active: &ActivePolicies) -> Result<(), CliError> {
+    if (active.version, active.hash) == (applied.version, applied.hash) {
+        return Ok(());
+    }
+    let version = active.version;
+    let message =
+        format!("another policy set was applied concurrently and won (version {version})");
+    Err(CliError::message(Exit::Rejected, message)
+        .hint("compare it with yours using `policy diff`"))
+}
+
+async fn will_revert_to_own_file(admin: &Admin) -> bool {
+    let (Ok(status), Ok(ring)) = (admin.status().await, admin.ring().await) else {
+        return false;
+    };
+    let members = ring.nodes.iter().filter(|node| !has_departed(node.state));
+    status.policy_file_differs && members.count() == 1
+}
+
+/// A node that does not have the applied policies yet.
+#[derive(Debug, PartialEq, Eq)]
+struct OutdatedNode {
+    id: NodeId,
+    reachable: bool,
+}
+
+/// Waits briefly until all reachable nodes have the policies, and returns the nodes that do not.
+async fn wait_for_propagation(
+    cluster: &mut ClusterClient<'_>,
+    hash: PolicyHash,
+) -> Vec<OutdatedNode> {
+    let mut outdated = Vec::new();
+    for _ in 0..PROPAGATION_POLLS {
+        outdated = outdated_nodes(&cluster.poll().await.unwrap_or_default(), hash);
+        if !outdated.iter().any(|node| node.reachable) {
+            break;
+        }
+        sleep(PROPAGATION_POLL_INTERVAL).await;
+    }
+    outdated
+}
+
+fn outdated_nodes(replies: &[NodeReply], hash: PolicyHash) -> Vec<OutdatedNode> {
+    let nodes = ClusterSnapshot::new(replies).nodes.into_iter();
+    nodes
+        .filter(|node| node.policies != hash)
+        .map(|node| OutdatedNode {
+            id: node.id,
+            reachable: node.report.is_some(),
+        })
+        .collect()
+}
+
+/// The policy file named on the command line.
+#[derive(Debug)]
+struct LocalPolicies {
+    path: PathBuf,
+    text: String,
+    set: PolicySet,
+}
+
+impl LocalPolicies {
+    /// Reads and parses the file, and prints its warnings.
+    fn read(path: &Path) -> Result<Self, CliError> {
+        let name = path.display().to_string();
+        let mut text = String::new();
+        File::open(path)
+            .and_then(|file| {
+                file.take(MAX_FILE_BYTES as u64 + 1)
+                    .read_to_string(&mut text)
+            })
+            .with_context(|| format!("cannot read {name}"))
+            .map_err(CliError::usage)?;
+        if text.len() > MAX_FILE_BYTES {
+            let message = format!("{name} exceeds the cluster's limit of {MAX_FILE_BYTES} bytes");
+            return Err(CliError::message(Exit::Usage, message));
+        }
+        let parsed = PolicyFile::parse(&name, &text).map_err(CliError::usage)?;
+        for warning in &parsed.warnings {
+            output::eprint_line(&warning.to_string());
+        }
+        let set = parsed.value;
+        let path = path.to_owned();
+        Ok(Self { path, text, set })
+    }
+
+    /// Fails if the file was edited from other policies than the active ones. Only their content
+    /// matters: a change that has been reverted cannot be lost.
+    fn check_not_stale(&self, active: &ActivePolicies) -> Result<(), CliError> {
+        let Some(tag) = version_line::find(&self.text) else {
+            return Ok(());
+        };
+        let (name, active_version) = (self.path.display(), active.version);
+        let message = match ActivePolicies::parse_tag(tag) {
+            Some((_, hash)) if hash == active.hash => return Ok(()),
+            Some((version, _)) => format!(
+                "{name} was edited from version {version} of the policies, but version \
+                 {active_version} is active; applying it would undo the changes in between"
+            ),
+            None => format!("the `policy-version` line of {name} is malformed"),
+        };
+        Err(CliError::message(Exit::Rejected, message).hint(
+            "make your changes in the output of a new `policy show`, or review them with `policy \
+             diff` and pass --force",
+        ))
+    }
+
+    /// Updates the file's version line, if it has one, so that it can be edited and applied again.
+    fn record_version(&self, applied: &ActivePolicies) {
+        if version_line::find(&self.text).is_none() {
+            return;
+        }
+        let name = self.path.display();
+        output::eprint_line(&match version_line::update_file(&self.path, applied) {
+            Ok(()) => format!("note: updated the `policy-version` line of {name}"),
+            Err(error) => format!(
+                "note: cannot update the `policy-version` line of {name}: {error}; set it to {} \
+                 before you apply this file again",
+                applied.tag()
+            ),
+        });
+    }
+
+    fn diff(&self, active: &ActivePolicies) -> Result<DiffOutput, CliError> {
+        let current = PolicyFile::parse("active policies", &active.text).map_err(|error| {
+            CliError::internal(error).hint("the node may run a newer version than ratelimitctl")
+        })?;
+        Ok(DiffOutput {
+            version: active.version,
+            policies: PolicyHash(active.hash),
+            applied: false,
+            changes: diff::diff(&current.value, &self.set),
+            changes_already_shown: false,
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ShowOutput {
+    version: u64,
+    policies: PolicyHash,
+    /// A `limits.toml`.
+    text: String,
+    /// `text` with its version line.
+    #[serde(skip)]
+    file: String,
+}
+
+impl Render for ShowOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&self.file);
+    }
+}
+
+/// The output of `diff` and `apply`. `version` and `policies` identify the set that is now active.
+#[derive(Debug, Serialize)]
+struct DiffOutput {
+    version: u64,
+    policies: PolicyHash,
+    applied: bool,
+    changes: Vec<PolicyChange>,
+    /// The confirmation prompt has listed the changes, so the text output omits them.
+    #[serde(skip)]
+    changes_already_shown: bool,
+}
+
+impl Render for DiffOutput {
+    fn render(&self, page: &mut Page) {
+        let version = format!("{} ({})", self.version, self.policies);
+        if self.changes.is_empty() {
+            page.line(&format!("no difference from the active version {version}"));
+        }
+        if !self.changes_already_shown {
+            for change in &self.changes {
+                render_change(change, page);
+            }
+        }
+        if self.applied {
+            page.line(&format!("applied as version {version}"));
+        }
+    }
+}
+
+fn render_change(change: &PolicyChange, page: &mut Page) {
+    let (style, sign) = match change.change {
+        ChangeKind::Added => (GREEN, '+'),
+        ChangeKind::Removed => (RED, '-'),
+        ChangeKind::Changed => (BOLD, '~'),
+    };
+    let name = change.policy.as_deref().unwrap_or("global settings");
+    page.styled_line(style, &format!("{sign} {name}"));
+    for detail in change.details.iter().take(MAX_DETAILS) {
+        page.line(&format!("    {detail}"));
+    }
+    let omitted = change.details.len().saturating_sub(MAX_DETAILS);
+    if omitted > 0 {
+        page.line(&format!(
+            "    … and {omitted} more; `policy diff -o json` lists all"
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixtures::{healthy, node_id, ring_mut};
+
+    #[test]
+    fn outdated_nodes_include_unreachable_ones() {
+        let outdated = |node, reachable| OutdatedNode {
+            id: NodeId(node_id(node)),
+            reachable,
+        };
+        let mut replies = healthy(3);
+        replies[2].result = Err("timeout".into());
+        ring_mut(&mut replies[0]).nodes[0].policies = 7;
+        assert_eq!(
+            outdated_nodes(&replies, PolicyHash(7)),
+            [outdated(2, true), outdated(3, false)]
+        );
+        ring_mut(&mut replies[1]).nodes[1].policies = 7;
+        assert_eq!(
+            outdated_nodes(&replies, PolicyHash(7)),
+            [outdated(3, false)]
+        );
+    }
+
+    #[test]
+    fn losing_to_a_concurrent_apply_is_an_error() {
+        let set = |version, hash| {
+            let mut set = ActivePolicies::default();
+            (set.version, set.hash) = (version, hash);
+            set
+        };
+        assert!(check_not_superseded(&set(5, 7), &set(5, 7)).is_ok());
+        for winner in [set(5, 8), set(6, 1)] {
+            let error = check_not_superseded(&set(5, 7), &winner).unwrap_err();
+            assert!(error.to_string().contains("concurrently"), "{error}");
+        }
+    }
+
+    #[test]
+    fn changes_are_listed_under_their_policies() {
+        let change = |policy: Option<&str>, change, detail: &str| PolicyChange {
+            policy: policy.map(str::to_owned),
+            change,
+            details: vec![detail.to_owned()],
+        };
+        let mut diff = DiffOutput {
+            version: 4,
+            policies: PolicyHash(0xabcd << 48),
+            applied: false,
+            changes: vec![
+                change(None, ChangeKind::Changed, "max_policies 1 → 2"),
+                change(Some("a"), ChangeKind::Added, "limit 1/s"),
+                change(Some("b"), ChangeKind::Removed, "limit 2/s"),
+            ],
+            changes_already_shown: false,
+        };
+        let changes =
+            "~ global settings\n    max_policies 1 → 2\n+ a\n    limit 1/s\n- b\n    limit 2/s\n";
+        let applied = "applied as version 4 (abcd0000)\n";
+        assert_eq!(diff.to_plain_text(None), changes);
+        diff.applied = true;
+        assert_eq!(diff.to_plain_text(None), format!("{changes}{applied}"));
+        diff.changes_already_shown = true;
+        assert_eq!(diff.to_plain_text(None), applied);
+        let json = serde_json::to_value(&diff).unwrap();
+        assert_eq!(json["changes"][1]["change"], "added");
+
+        (diff.changes_already_shown, diff.applied) = (false, false);
+        diff.changes[2].details = vec!["one".to_owned(); MAX_DETAILS + 3];
+        let text = diff.to_plain_text(None);
+        let truncated = "    one\n    … and 3 more; `policy diff -o json` lists all\n";
+        assert!(text.ends_with(truncated), "{text}");
+
+        diff.changes.clear();
+        assert_eq!(
+            diff.to_plain_text(None),
+            "no difference from the active version 4 (abcd0000)\n"
+        );
+    }
+}

@@ -1,0 +1,66 @@
+//! The comment in which a policy file records the version that it was edited from.
+
+use std::io::{
+    Write as _, {self},
+};
+use std::path::Path;
+
+use ratelimit_client::ActivePolicies;
+
+const PREFIX: &str = "# policy-version: ";
+
+/// Returns `text` with the version of `active` as its first line, in place of any earlier one.
+pub(super) fn insert(active: &ActivePolicies, text: &str) -> String {
+    let tag = active.tag();
+    let purpose = "keep this line, so that `policy apply` cannot undo someone else's change";
+    format!("{PREFIX}{tag} ({purpose})\n{}", remove(text))
+}
+
+pub(super) fn remove(text: &str) -> String {
+    let lines = text.trim_start_matches('\u{feff}').split_inclusive('\n');
+    lines.filter(|line| !line.starts_with(PREFIX)).collect()
+}
+
+/// Returns the tag that `text` records, which may be malformed.
+pub(super) fn find(text: &str) -> Option<&str> {
+    let mut lines = text.trim_start_matches('\u{feff}').lines();
+    let rest = lines.find_map(|line| line.strip_prefix(PREFIX))?;
+    rest.split(' ').next()
+}
+
+/// Records the version of `active` in the file at `path`, which is replaced atomically.
+pub(super) fn update_file(path: &Path, active: &ActivePolicies) -> io::Result<()> {
+    let path = path.canonicalize()?;
+    let metadata = path.metadata()?;
+    let is_writable = metadata.is_file() && !metadata.permissions().readonly();
+    let Some(directory) = path.parent().filter(|_| is_writable) else {
+        return Err(io::Error::other("it is not a writable file"));
+    };
+    // Read again, because the file may have been edited during the prompt.
+    let text = insert(active, &std::fs::read_to_string(&path)?);
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().set_permissions(metadata.permissions())?;
+    file.persist(&path)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_records_exactly_one_version() {
+        let mut active = ActivePolicies::default();
+        (active.version, active.hash) = (7, 0xab);
+        let edited = "\u{feff}# Ours\r\n# policy-version: 6-01\r\nmax_policies = 9\r\n";
+        assert_eq!(find(edited), Some("6-01"));
+        let text = insert(&active, edited);
+        assert_eq!(
+            find(&text).and_then(ActivePolicies::parse_tag),
+            Some((7, 0xab))
+        );
+        assert_eq!(remove(&text), "# Ours\r\nmax_policies = 9\r\n");
+        assert_eq!(find(&remove(&text)), None);
+    }
+}

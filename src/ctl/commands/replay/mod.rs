@@ -1,0 +1,315 @@
+//! `replay`: shows what a limit would have done to the traffic in an access log.
+//!
+//! The requests are decided offline by the server's own algorithm, using the log's timestamps.
+
+mod access_log;
+mod formats;
+mod timestamp;
+mod traffic;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use access_log::{LineParser, LogOptions};
+use ratelimit_core::policy::{LimitKind, Limits, TimeZone};
+use ratelimit_core::types::SlotTime;
+use ratelimit_engine::algorithm::{Context, KeyState};
+use serde::Serialize;
+use time::OffsetDateTime;
+use traffic::Traffic;
+
+use super::check::limits_from_flags;
+use crate::error::{CliError, Exit};
+use crate::format::{escape_truncated, number, with_percent};
+use crate::output::{Column, GREEN, Output, Page, RED, Render};
+
+const HELP: &str = r#"Examples:
+  ratelimitctl replay access.log.gz --limit 30/hour
+  ratelimitctl replay access.log --limit 10/s --limit 1000/hour --by user
+  ratelimitctl replay access.log --limit 5000/calendar-day --timezone Europe/Berlin
+  zcat *.gz | ratelimitctl replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
+  kubectl logs deploy/caddy | ratelimitctl replay - --limit 100/min --by field:request.host
+  ratelimitctl replay app.log --limit 100/min --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
+
+Recognized formats: the common and combined formats of Apache and nginx; the defaults of Envoy, Istio,
+HAProxy, AWS load balancers and CloudFront; and JSON lines with the usual field names. A line may have
+a prefix (syslog, Docker Compose, Kubernetes) or be wrapped in a JSON field (Docker, journald).
+
+Other lines, and those without the selected key, are skipped and reported. If all are, the exit code
+is 2. The log is held in memory and may have up to 134 million requests.
+
+As in a policy, a request must pass all limits, and a denied request counts against none. The result
+is an estimate: a real client might have backed off after its first denial. If the timestamps are
+whole seconds, short windows appear stricter than they are: a one-second limit up to twice as strict."#;
+
+/// Longer keys are truncated in the table, but not in JSON.
+const MAX_KEY_CHARS: usize = 60;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ReplayArgs {
+    /// Access log, plain or gzip; `-` reads stdin
+    log: PathBuf,
+    /// Limit to evaluate, such as 30/hour, "10/s burst 50" or 5000/calendar-day; may be repeated
+    #[arg(short, long, required = true, value_name = "LIMIT")]
+    limit: Vec<Limits>,
+    /// IANA time zone in which the periods of calendar quotas start
+    #[arg(long, default_value = "UTC", value_name = "ZONE")]
+    timezone: TimeZone,
+    #[command(flatten)]
+    log_options: LogOptions,
+    /// Number of most denied keys to list
+    #[arg(long, default_value_t = 10, value_name = "N")]
+    top: usize,
+}
+
+impl ReplayArgs {
+    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+        let limits = limits_from_flags(&self.limit)?;
+        if limits.contains(LimitKind::Concurrency) {
+            let message = "cannot replay a concurrency limit, because only the time of each \
+                           request is read from the log, not its duration";
+            return Err(CliError::message(Exit::Usage, message).hint("omit that limit"));
+        }
+        let traffic = Traffic::read(&self.log, &LineParser::new(self.log_options.clone()))?;
+        traffic.report_skipped_lines();
+        if traffic.requests().is_empty() {
+            let message = format!("no requests could be read from {}", self.log.display());
+            let hint =
+                "check --by, or describe the format with --pattern, --time-field or --time-format";
+            return Err(CliError::message(Exit::Usage, message).hint(hint));
+        }
+        let counts = replay(&limits, &self.timezone, &traffic)?;
+        output.print(&ReplayOutput::new(&self, &limits, &traffic, &counts))?;
+        Ok(Exit::Success)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+struct RequestCounts {
+    requests: u64,
+    allowed: u64,
+    denied: u64,
+}
+
+impl RequestCounts {
+    fn record(&mut self, allowed: bool) {
+        self.requests += 1;
+        self.allowed += u64::from(allowed);
+        self.denied += u64::from(!allowed);
+    }
+}
+
+/// Decides all requests in order, and returns the counts of each key in [`Traffic::keys`].
+fn replay(
+    limits: &Limits,
+    zone: &TimeZone,
+    traffic: &Traffic,
+) -> Result<Vec<RequestCounts>, CliError> {
+    let mut states = vec![KeyState::new(); traffic.keys().len()];
+    let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
+    let first_ms = traffic.requests().first().map_or(0, |r| r.unix_ms);
+    // Start one window after zero, so that no bucket is clamped to the start of the clock.
+    let start = SlotTime::from_ms(limits.longest_window_ms());
+    for request in traffic.requests() {
+        let now = start.plus_ms(request.unix_ms - first_ms);
+        let key = request.key_index as usize;
+        let verdict = states[key]
+            .check(
+                limits,
+                1,
+                Context::with_wall_time(now, request.unix_ms, zone),
+            )
+            .map_err(CliError::internal)?;
+        counts[key].record(verdict.granted);
+    }
+    Ok(counts)
+}
+
+#[derive(Debug, Serialize)]
+struct ReplayOutput {
+    /// The limits and the key source.
+    #[serde(skip)]
+    description: String,
+    /// The first and last timestamp of the log.
+    #[serde(skip)]
+    period: Option<(u64, u64)>,
+    /// The number of requests in each log format.
+    formats: BTreeMap<&'static str, u64>,
+    requests: u64,
+    keys: u64,
+    allowed: u64,
+    denied: u64,
+    skipped_lines: u64,
+    /// The keys with the most denied requests.
+    top: Vec<DeniedKey>,
+}
+
+#[derive(Debug, Serialize)]
+struct DeniedKey {
+    key: String,
+    #[serde(flatten)]
+    counts: RequestCounts,
+}
+
+impl ReplayOutput {
+    fn new(
+        args: &ReplayArgs,
+        limits: &Limits,
+        traffic: &Traffic,
+        counts: &[RequestCounts],
+    ) -> Self {
+        let keys = traffic.keys().iter().zip(counts);
+        let mut denied_keys: Vec<_> = keys.filter(|(_, counts)| counts.denied > 0).collect();
+        denied_keys.sort_by_key(|&(key, counts)| (Reverse((counts.denied, counts.requests)), key));
+        let top = denied_keys.into_iter().take(args.top);
+        let requests = traffic.requests();
+        let ends = requests.first().zip(requests.last());
+        Self {
+            description: format!("{limits} by {}", args.log_options.by),
+            period: ends.map(|(first, last)| (first.unix_ms, last.unix_ms)),
+            formats: traffic.formats().clone(),
+            requests: requests.len() as u64,
+            keys: traffic.keys().len() as u64,
+            allowed: counts.iter().map(|counts| counts.allowed).sum(),
+            denied: counts.iter().map(|counts| counts.denied).sum(),
+            skipped_lines: traffic.skipped_lines(),
+            top: top
+                .map(|(key, &counts)| DeniedKey {
+                    key: key.to_string(),
+                    counts,
+                })
+                .collect(),
+        }
+    }
+}
+
+impl Render for ReplayOutput {
+    fn render(&self, page: &mut Page) {
+        let share = |count| with_percent(&number(count), count, self.requests);
+        let formats = self.formats.iter();
+        let formats: Vec<_> = formats
+            .map(|(name, &count)| format!("{name} ({})", number(count)))
+            .collect();
+        let mut fields = vec![
+            ("limit", self.description.clone()),
+            ("log format", formats.join(", ")),
+        ];
+        if let Some((first, last)) = self.period {
+            fields.extend([("from", format_utc(first)), ("to", format_utc(last))]);
+        }
+        fields.extend([
+            ("requests", number(self.requests)),
+            ("keys", number(self.keys)),
+            ("allowed", page.paint(GREEN, &share(self.allowed))),
+            ("denied", page.paint(RED, &share(self.denied))),
+            ("skipped lines", number(self.skipped_lines)),
+        ]);
+        page.fields(&fields);
+        if self.top.is_empty() {
+            return;
+        }
+        page.heading("most denied keys");
+        let columns = [
+            Column::left("KEY"),
+            Column::right("REQUESTS"),
+            Column::right("ALLOWED"),
+            Column::right("DENIED"),
+        ];
+        let rows = self.top.iter().map(|DeniedKey { key, counts }| {
+            vec![
+                escape_truncated(key, MAX_KEY_CHARS),
+                number(counts.requests),
+                number(counts.allowed),
+                number(counts.denied),
+            ]
+        });
+        page.table(&columns, rows);
+    }
+}
+
+/// Formats a Unix time as `2015-05-17 10:05:03 UTC`.
+fn format_utc(unix_ms: u64) -> String {
+    let time = OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_millis(unix_ms);
+    let (hour, minute, second) = time.to_hms();
+    format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use ratelimit_core::policy::Limit;
+
+    use super::*;
+
+    /// Replays `(timestamp, key)` pairs, and returns the allowed and denied counts of each key.
+    /// The time zone is nine hours ahead of UTC.
+    fn allowed_and_denied(limits: &[&str], requests: &[(u32, &str)]) -> Vec<(u64, u64)> {
+        let (limits, zone) = (
+            limits.join(",").parse().unwrap(),
+            "Asia/Tokyo".parse().unwrap(),
+        );
+        let counts = replay(&limits, &zone, &Traffic::from_requests(requests)).unwrap();
+        counts.iter().map(|c| (c.allowed, c.denied)).collect()
+    }
+
+    /// The reference model: keeps the time of every grant.
+    fn replay_with_exact_log(limits: &Limits, traffic: &Traffic) -> Vec<RequestCounts> {
+        let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
+        let mut grants: Vec<Vec<u64>> = vec![Vec::new(); traffic.keys().len()];
+        for request in traffic.requests() {
+            let (key, now) = (request.key_index as usize, request.unix_ms);
+            let allowed = limits.as_slice().iter().all(|limit| {
+                let in_window = grants[key]
+                    .iter()
+                    .filter(|&at| at + limit.window_ms() >= now);
+                (in_window.count() as u64) < limit.permits()
+            });
+            grants[key].extend(allowed.then_some(now));
+            counts[key].record(allowed);
+        }
+        counts
+    }
+
+    #[test]
+    fn a_request_exactly_one_window_old_still_counts() {
+        let requests = [(0, "a"), (60, "a"), (61, "a"), (60, "b")];
+        assert_eq!(allowed_and_denied(&["1/min"], &requests), [(2, 1), (1, 0)]);
+    }
+
+    #[test]
+    fn a_request_denied_by_one_limit_does_not_count_against_the_others() {
+        let requests = [0, 0, 0, 2, 4, 6].map(|second| (second, "a"));
+        assert_eq!(allowed_and_denied(&["1/s", "3/min"], &requests), [(3, 3)]);
+    }
+
+    #[test]
+    fn a_token_bucket_allows_a_burst_and_then_its_rate() {
+        let requests = [0, 0, 0, 0, 11, 11].map(|second| (second, "a"));
+        assert_eq!(allowed_and_denied(&["1/10s burst 3"], &requests), [(4, 2)]);
+    }
+
+    #[test]
+    fn a_calendar_quota_resets_at_local_midnight() {
+        let midnight = 10 * 86_400 + 15 * 3600;
+        let requests = [midnight - 2, midnight - 1, midnight + 1].map(|second| (second, "a"));
+        assert_eq!(allowed_and_denied(&["1/calendar-day"], &requests), [(2, 1)]);
+    }
+
+    proptest! {
+        #[test]
+        fn small_limits_agree_with_an_exact_log(
+            requests in prop::collection::vec(
+                (1_000_000_u32..1_000_200, prop::sample::select(&["a", "b", "c"][..])),
+                0..300,
+            ),
+            limits in prop::collection::vec((1_u64..20, 1_u64..90), 1..4),
+        ) {
+            let limit = |(permits, seconds): (u64, u64)| format!("{permits}/{seconds}s").parse::<Limit>().unwrap();
+            let limits = Limits::new(limits.into_iter().map(limit).collect()).unwrap();
+            let traffic = Traffic::from_requests(&requests);
+            prop_assert_eq!(replay(&limits, &TimeZone::UTC, &traffic).unwrap(), replay_with_exact_log(&limits, &traffic));
+        }
+    }
+}

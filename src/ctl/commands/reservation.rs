@@ -1,0 +1,151 @@
+//! `reserve`, `settle`, `renew` and `cancel`: permits for work whose cost is known only afterwards.
+
+use std::time::Duration;
+
+use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, Error, Reservation};
+use ratelimit_engine::config::parse_duration;
+use serde::Serialize;
+
+use super::check::{CheckList, GroupOutput};
+use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::output::{Output, Page, Render};
+
+const RESERVE_HELP: &str = "\
+Examples:
+  token=$(ratelimitctl reserve tokens team-3 --cost 4000) && ratelimitctl settle \"$token\" 2750
+  ratelimitctl reserve requests user-7 tokens team-3 --cost 1,4000 --ttl 10min --id job-17
+
+Prints a token for `settle`, `renew` and `cancel`, which the HTTP API accepts too. A reservation
+that expires stays counted in full. Exits with 0 if allowed and 1 if denied.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = RESERVE_HELP)]
+pub(crate) struct ReserveArgs {
+    #[command(flatten)]
+    checks: CheckList,
+    /// How long the reservation stays open unless it is renewed; at most a day, or the policy's
+    /// `max_ttl` [default: 1min]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    /// Make the command idempotent: while the reservation is open, a repeat prints the same token
+    /// and counts nothing more
+    #[arg(long)]
+    id: Option<String>,
+}
+
+impl ReserveArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let checks = self.checks.parse()?;
+        let (decision, reservation) = connector
+            .with_client(REQUEST_TIMEOUT, async |client| {
+                let ttl = self.ttl.unwrap_or(DEFAULT_RESERVATION_TTL);
+                let mut call = client.reserve_all(checks.clone()).ttl(ttl);
+                if let Some(id) = &self.id {
+                    call = call.id(id);
+                }
+                let reserved = call.await?;
+                let token = (reserved.reservation).and_then(|open| client.reservation_token(open));
+                Ok::<_, Error>((reserved.decision, token))
+            })
+            .await?;
+        let group = GroupOutput::new(&checks, &decision);
+        output.print(&ReserveOutput { reservation, group })?;
+        Ok(Exit::success_if(decision.allowed))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ReserveOutput {
+    reservation: Option<String>,
+    #[serde(flatten)]
+    group: GroupOutput,
+}
+
+impl Render for ReserveOutput {
+    /// The token stands alone, so that a shell can capture it.
+    fn render(&self, page: &mut Page) {
+        match &self.reservation {
+            Some(token) => page.line(token),
+            None => self.group.render(page),
+        }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TokenArgs {
+    /// The token that `reserve` printed
+    #[arg(allow_hyphen_values = true)]
+    token: String,
+}
+
+impl TokenArgs {
+    pub(crate) async fn renew(
+        self,
+        connector: &Connector,
+        output: Output,
+    ) -> Result<Exit, CliError> {
+        let renew = async |reservation: Reservation| reservation.renew().await;
+        self.run(connector, output, "renewed", renew).await
+    }
+
+    pub(crate) async fn cancel(
+        self,
+        connector: &Connector,
+        output: Output,
+    ) -> Result<Exit, CliError> {
+        let cancel =
+            async |reservation: Reservation| reservation.cancel().await.map_err(Error::from);
+        self.run(connector, output, "cancelled", cancel).await
+    }
+
+    async fn run(
+        self,
+        connector: &Connector,
+        output: Output,
+        status: &'static str,
+        operation: impl AsyncFnOnce(Reservation) -> Result<(), Error>,
+    ) -> Result<Exit, CliError> {
+        connector
+            .with_client(REQUEST_TIMEOUT, async |client| {
+                let reservation = client.reservation_from_token(&self.token).ok_or_else(|| {
+                    CliError::message(Exit::Usage, "not a reservation token of this cluster")
+                        .hint("pass the whole token that `ratelimitctl reserve` printed")
+                })?;
+                Ok::<_, CliError>(operation(reservation).await?)
+            })
+            .await?;
+        output.print(&StatusOutput { status })?;
+        Ok(Exit::Success)
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SettleArgs {
+    #[command(flatten)]
+    token: TokenArgs,
+    /// The actual cost of each reserved key, in order; it may exceed the estimate
+    #[arg(required = true, value_name = "COST", value_delimiter = ',')]
+    costs: Vec<u64>,
+}
+
+impl SettleArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let Self { token, costs } = self;
+        let settle = async |reservation: Reservation| {
+            reservation.settle_all(costs).await.map_err(Error::from)
+        };
+        token.run(connector, output, "settled", settle).await
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct StatusOutput {
+    status: &'static str,
+}
+
+impl Render for StatusOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&format!("{} the reservation", self.status));
+    }
+}

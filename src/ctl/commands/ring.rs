@@ -1,0 +1,531 @@
+//! `ring`: shows slot ownership and load, merged from the views of all nodes.
+
+use ratelimit_client::HandOff;
+use serde::Serialize;
+
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeSummary, SlotMove, SlotRange, warnings};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, PolicyHash, bar, bytes, escape, escape_truncated, number, percent};
+use crate::output::{Column, Output, Page, RED, Render};
+use crate::watch::WatchArgs;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl ring
+  ratelimitctl ring --watch
+  ratelimitctl ring --diff
+  ratelimitctl ring -o json | jq -e '.agreed'
+
+Queries the endpoints and every node that they know. For each slot, the table uses the owner that
+most nodes report. Disagreements are listed below it.
+
+Columns:
+  OWNS      the node's share of the slots; the bar is relative to the largest share
+  REPLICAS  slots that the node replicates for other owners
+  BEHIND    replicated slots that have not caught up
+  PROXIED   share of the node's checks that it forwarded to their owners
+  UNSYNCED  commits that are not yet fsynced, which a power loss would lose
+
+Requires an admin certificate.";
+
+const WIDE_BAR: u16 = 20;
+const NARROW_BAR: u16 = 8;
+const MAX_ADDRESS_CHARS: usize = 40;
+const MAX_LISTED_HAND_OFFS: usize = 20;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct RingArgs {
+    /// List the slot ranges and their owners
+    #[arg(long, conflicts_with = "diff")]
+    slots: bool,
+    /// Show how many slots still have to move between each pair of nodes
+    #[arg(long)]
+    diff: bool,
+    #[command(flatten)]
+    watch: WatchArgs,
+}
+
+impl RingArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        if self.slots {
+            self.print(connector, output, RangesOutput::new).await
+        } else if self.diff {
+            self.print(connector, output, MovesOutput::new).await
+        } else {
+            self.print(connector, output, RingOutput::new).await
+        }
+    }
+
+    async fn print<R: Render>(
+        &self,
+        connector: &Connector,
+        output: Output,
+        view: fn(&ClusterSnapshot<'_>) -> R,
+    ) -> Result<Exit, CliError> {
+        ClusterClient::scope(connector, async |cluster| {
+            let fetch = async || {
+                Ok(view(&ClusterSnapshot::new(
+                    &cluster.poll_with_rates().await?,
+                )))
+            };
+            self.watch.print(output, fetch).await
+        })
+        .await
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct RingOutput {
+    slot_count: u64,
+    unowned: u64,
+    /// Whether all nodes responded and agree on every slot's owner.
+    agreed: bool,
+    replicas_wanted: u8,
+    under_replicated: u64,
+    nodes: Vec<NodeRow>,
+    hand_offs: Vec<HandOffRow>,
+    warnings: Vec<String>,
+}
+
+/// The optional fields are null if the node is unreachable.
+#[derive(Debug, Serialize)]
+struct NodeRow {
+    node: NodeId,
+    address: String,
+    state: &'static str,
+    reachable: bool,
+    boots: u64,
+    weight: u32,
+    policies: PolicyHash,
+    slots: u64,
+    target_slots: u64,
+    replica_slots: Option<u32>,
+    behind: Option<u32>,
+    keys: Option<u64>,
+    checks_per_second: Option<u64>,
+    proxied_per_second: Option<u64>,
+    degraded_per_second: Option<u64>,
+    unsynced_commits: Option<u64>,
+    round_trip_us: Option<u64>,
+}
+
+impl NodeRow {
+    fn new(node: &NodeSummary<'_>) -> Self {
+        let report = node.report;
+        Self {
+            node: node.id,
+            address: node.address.clone(),
+            state: node.state_name(),
+            reachable: report.is_some(),
+            boots: node.boots,
+            weight: node.weight,
+            policies: node.policies,
+            slots: node.slots,
+            target_slots: node.target_slots,
+            replica_slots: report.map(|r| r.ring.replicas.held),
+            behind: report.map(|r| r.ring.replicas.behind),
+            keys: report.map(|r| r.ring.load.keys),
+            checks_per_second: report.map(|r| r.rates.checks),
+            proxied_per_second: report.map(|r| r.rates.proxied),
+            degraded_per_second: report.map(|r| r.rates.degraded),
+            unsynced_commits: report.map(|r| r.ring.load.unsynced_commits),
+            round_trip_us: report.map(|r| r.round_trip_us),
+        }
+    }
+
+    fn proxied_share(&self) -> Option<String> {
+        let proxied = self.proxied_per_second?;
+        Some(match self.checks_per_second?.saturating_add(proxied) {
+            0 => "-".to_owned(),
+            total => percent(proxied, total),
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct HandOffRow {
+    from: NodeId,
+    to: NodeId,
+    slots: u32,
+    step: String,
+    bytes: u64,
+}
+
+impl HandOffRow {
+    fn new(hand_off: &HandOff) -> Self {
+        Self {
+            from: NodeId(hand_off.from),
+            to: NodeId(hand_off.to),
+            slots: hand_off.slots,
+            step: escape(&hand_off.step),
+            bytes: hand_off.bytes,
+        }
+    }
+}
+
+impl RingOutput {
+    fn new(cluster: &ClusterSnapshot<'_>) -> Self {
+        let hand_offs = cluster.hand_offs.iter().copied();
+        Self {
+            slot_count: cluster.slots.slot_count(),
+            unowned: cluster.slots.unowned(),
+            agreed: cluster.is_consistent(),
+            replicas_wanted: cluster.redundancy.wanted,
+            under_replicated: cluster.redundancy.under_replicated,
+            nodes: cluster.nodes.iter().map(NodeRow::new).collect(),
+            hand_offs: hand_offs.map(HandOffRow::new).collect(),
+            warnings: warnings(cluster),
+        }
+    }
+
+    fn has_replicas(&self) -> bool {
+        let expects_replicas = self.replicas_wanted > 1 && self.nodes.len() > 1;
+        expects_replicas || self.nodes.iter().any(|node| node.replica_slots > Some(0))
+    }
+
+    fn columns(&self) -> Vec<Column<'static>> {
+        let mut columns = vec![
+            Column::left("NODE"),
+            Column::left("ADDRESS"),
+            Column::left("STATE"),
+            Column::right("OWNS"),
+            Column::left("").optional(3),
+            Column::right("SLOTS").optional(4),
+        ];
+        if self.has_replicas() {
+            columns.extend(["REPLICAS", "BEHIND"].map(|name| Column::right(name).optional(4)));
+        }
+        columns.extend([
+            Column::right("KEYS").optional(5),
+            Column::right("CHECKS/S").optional(1),
+            Column::right("PROXIED").optional(2),
+            Column::right("UNSYNCED").optional(7),
+            Column::right("ROUND TRIP").optional(6),
+        ]);
+        columns
+    }
+
+    fn rows(&self, bar_width: u16) -> Vec<Vec<String>> {
+        let max_slots = self.nodes.iter().map(|node| node.slots).max().unwrap_or(0);
+        let has_replicas = self.has_replicas();
+        let or_unknown = |cell: Option<String>| cell.unwrap_or_else(|| "?".to_owned());
+        let row = |node: &NodeRow| {
+            let suffix = if node.reachable { "" } else { ", unreachable" };
+            let mut row = vec![
+                node.node.to_string(),
+                escape_truncated(&node.address, MAX_ADDRESS_CHARS),
+                format!("{}{suffix}", node.state),
+                percent(node.slots, self.slot_count),
+                bar(node.slots, max_slots, bar_width),
+                number(node.slots),
+            ];
+            if has_replicas {
+                row.extend([node.replica_slots, node.behind].map(|n| or_unknown(n.map(number))));
+            }
+            let load = [
+                node.keys.map(number),
+                node.checks_per_second.map(number),
+                node.proxied_share(),
+                node.unsynced_commits.map(number),
+                node.round_trip_us.map(format_round_trip),
+            ];
+            row.extend(load.map(or_unknown));
+            row
+        };
+        self.nodes.iter().map(row).collect()
+    }
+
+    fn render_hand_offs(&self, page: &mut Page) {
+        page.heading("hand-offs");
+        let columns = [
+            Column::left("FROM"),
+            Column::left("TO"),
+            Column::right("SLOTS"),
+            Column::left("STEP"),
+            Column::right("MOVED").optional(1),
+        ];
+        let row = |hand_off: &HandOffRow| {
+            vec![
+                hand_off.from.to_string(),
+                hand_off.to.to_string(),
+                number(hand_off.slots),
+                hand_off.step.clone(),
+                bytes(hand_off.bytes),
+            ]
+        };
+        let listed = self.hand_offs.iter().take(MAX_LISTED_HAND_OFFS);
+        page.table(&columns, listed.map(row));
+        let omitted = self.hand_offs.len().saturating_sub(MAX_LISTED_HAND_OFFS);
+        if omitted > 0 {
+            page.line(&format!("… and {omitted} more"));
+        }
+    }
+}
+
+impl Render for RingOutput {
+    fn render(&self, page: &mut Page) {
+        let columns = self.columns();
+        let mut rows = self.rows(WIDE_BAR);
+        if page.visible_columns(&columns, &rows).len() < columns.len() {
+            rows = self.rows(NARROW_BAR);
+        }
+        page.table(&columns, rows);
+        if !self.hand_offs.is_empty() {
+            self.render_hand_offs(page);
+        }
+        if !self.warnings.is_empty() {
+            page.heading(if self.hand_offs.is_empty() {
+                "warnings"
+            } else {
+                "warnings (may be temporary while slots are moving)"
+            });
+        }
+        for warning in &self.warnings {
+            page.styled_line(RED, warning);
+        }
+    }
+}
+
+fn format_round_trip(us: u64) -> String {
+    if us < 1000 {
+        format!("{us} µs")
+    } else {
+        format!("{}.{} ms", us / 1000, us % 1000 / 100)
+    }
+}
+
+/// The output of `ring --slots`.
+#[derive(Debug, Serialize)]
+struct RangesOutput {
+    ranges: Vec<SlotRange>,
+}
+
+impl RangesOutput {
+    fn new(cluster: &ClusterSnapshot<'_>) -> Self {
+        Self {
+            ranges: cluster.slots.ranges(),
+        }
+    }
+}
+
+impl Render for RangesOutput {
+    fn render(&self, page: &mut Page) {
+        let columns = [
+            Column::right("SLOTS"),
+            Column::right("COUNT"),
+            Column::left("OWNER"),
+            Column::left("TARGET"),
+        ];
+        let rows = self.ranges.iter().map(|range| {
+            let SlotRange { first, last, .. } = range;
+            let slots = if first == last {
+                first.to_string()
+            } else {
+                format!("{first}-{last}")
+            };
+            let target = (range.target != range.owner).then(|| id_or_none(range.target));
+            vec![
+                slots,
+                number((last - first + 1) as u64),
+                id_or_none(range.owner),
+                target.unwrap_or_default(),
+            ]
+        });
+        page.table(&columns, rows);
+    }
+}
+
+/// The output of `ring --diff`.
+#[derive(Debug, Serialize)]
+struct MovesOutput {
+    slot_count: u64,
+    to_move: u64,
+    moves: Vec<SlotMove>,
+}
+
+impl MovesOutput {
+    fn new(cluster: &ClusterSnapshot<'_>) -> Self {
+        let moves = cluster.slots.moves();
+        Self {
+            slot_count: cluster.slots.slot_count(),
+            to_move: moves.iter().map(|m| m.slots).sum(),
+            moves,
+        }
+    }
+}
+
+impl Render for MovesOutput {
+    fn render(&self, page: &mut Page) {
+        if self.moves.is_empty() {
+            page.line("every slot is on its target node");
+            return;
+        }
+        let columns = [
+            Column::left("FROM"),
+            Column::left("TO"),
+            Column::right("SLOTS"),
+        ];
+        let row = |m: &SlotMove| vec![id_or_none(m.from), m.to.to_string(), number(m.slots)];
+        page.table(&columns, self.moves.iter().map(row));
+        let (to_move, total) = (number(self.to_move), number(self.slot_count));
+        page.line(&format!("{to_move} of {total} slots have to move"));
+    }
+}
+
+fn id_or_none(node: Option<NodeId>) -> String {
+    node.map_or_else(|| "none".to_owned(), |node| node.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, to_value};
+
+    use super::*;
+    use crate::cluster::NodeReply;
+    use crate::cluster::fixtures::{NONE, hand_off, healthy, replicated, ring_mut};
+
+    fn ring_output(replies: &[NodeReply]) -> RingOutput {
+        RingOutput::new(&ClusterSnapshot::new(replies))
+    }
+
+    #[test]
+    fn a_healthy_cluster_is_a_single_table() {
+        let header = "NODE      ADDRESS        STATE    OWNS                        SLOTS    KEYS  \
+                      CHECKS/S  PROXIED  UNSYNCED  ROUND TRIP\n";
+        let row = |n: u8, bar: &str, slots: &str| {
+            format!(
+                "0000000{n}  10.0.0.{n}:7400  alive  33.3 %  {bar}  {slots}  12,345     9,000   \
+                 10.0 %         3      500 µs\n"
+            )
+        };
+        let (full, almost_full) = ("█".repeat(20), "█".repeat(19) + "▉");
+        let expected = [
+            header.to_owned(),
+            row(1, &full, "1,366"),
+            row(2, &almost_full, "1,365"),
+            row(3, &almost_full, "1,365"),
+        ];
+        assert_eq!(
+            ring_output(&healthy(3)).to_plain_text(None),
+            expected.concat()
+        );
+
+        let text = ring_output(&healthy(1)).to_plain_text(None);
+        assert_eq!(text.lines().count(), 2, "{text}");
+        assert!(text.contains("100.0 %") && text.contains("4,096"), "{text}");
+    }
+
+    #[test]
+    fn the_table_fits_a_narrow_terminal_and_lists_hidden_columns() {
+        for count in [1, 3, 30] {
+            for width in [60, 80, 100, 120, 200] {
+                let text = ring_output(&healthy(count)).to_plain_text(Some(width));
+                let fits = |line: &str| line.chars().count() <= width;
+                assert!(text.lines().all(fits), "{width}:\n{text}");
+                assert!(text.contains("OWNS") && text.contains("alive"), "{text}");
+                if width != 100 {
+                    assert_eq!(text.contains("(hidden: "), width < 100, "{text}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn hand_offs_and_warnings_follow_the_table() {
+        let mut replies = healthy(3);
+        replies[2].result = Err("timeout".into());
+        let mut transfer = hand_off(1, 2, 341);
+        transfer.bytes = 3 << 20;
+        ring_mut(&mut replies[0]).hand_offs = vec![transfer; 21];
+        let text = ring_output(&replies).to_plain_text(None);
+        for expected in [
+            "alive, unreachable",
+            "hand-offs\nFROM      TO        SLOTS  STEP       MOVED\n\
+             00000001  00000002    341  install  3.0 MiB\n",
+            "… and 1 more\n",
+            "warnings (may be temporary while slots are moving)\n\
+             00000003 at 10.0.0.99:7400 is unreachable: timeout\n",
+        ] {
+            assert!(text.contains(expected), "{expected}\nis not in\n{text}");
+        }
+    }
+
+    #[test]
+    fn a_replicated_cluster_has_replica_columns() {
+        let mut replies = replicated(4);
+        assert!(ring_output(&replies).warnings.is_empty());
+        let replicas = &mut ring_mut(&mut replies[1]).replicas;
+        replicas.behind = 17;
+        replicas.sets[0].in_sync = 0b101;
+        let output = ring_output(&replies);
+        let text = output.to_plain_text(None);
+        let lines = text.lines().map(|line| line.split_whitespace().collect());
+        let cells: Vec<Vec<&str>> = lines.collect();
+        assert_eq!(
+            cells[0][3..8],
+            ["OWNS", "SLOTS", "REPLICAS", "BEHIND", "KEYS"]
+        );
+        assert_eq!(cells[2][6..9], ["1,024", "2,048", "17"]);
+        assert!(text.contains("1,024 slots under-replicated"), "{text}");
+        let json = to_value(output).unwrap();
+        assert_eq!(json["under_replicated"], 1024);
+        assert_eq!(json["nodes"][1]["behind"], 17);
+    }
+
+    #[test]
+    fn json_has_full_ids_and_addresses() {
+        let mut replies = healthy(2);
+        replies[1].result = Err("timeout".into());
+        let host = "n".repeat(MAX_ADDRESS_CHARS);
+        ring_mut(&mut replies[0]).nodes[0].address = format!("{host}.example:7400");
+        let output = ring_output(&replies);
+        assert!(output.to_plain_text(None).contains(&format!("{host}…  ")));
+        let json = to_value(output).unwrap();
+        assert_eq!(json["slot_count"], 4096);
+        assert_eq!(json["agreed"], false);
+        assert_eq!(json["warnings"].as_array().unwrap().len(), 1);
+        let node = &json["nodes"][0];
+        assert_eq!(node["node"], "00000001-0000-0000-0000-000000000000");
+        assert_eq!(node["address"], format!("{host}.example:7400"));
+        assert_eq!(node["checks_per_second"], 9000);
+        assert_eq!(node["proxied_per_second"], 1000);
+        assert_eq!(node["target_slots"], 2048);
+        assert_eq!(json["nodes"][1]["keys"], Value::Null);
+    }
+
+    #[test]
+    fn ranges_and_moves_show_owners_and_targets() {
+        let mut replies = healthy(3);
+        assert_eq!(
+            MovesOutput::new(&ClusterSnapshot::new(&replies)).to_plain_text(None),
+            "every slot is on its target node\n"
+        );
+        for reply in &mut replies {
+            ring_mut(reply).runs = vec![(1, 0, 0), (1999, 0, 1), (96, NONE, 1), (2000, 2, 2)];
+        }
+        let cluster = ClusterSnapshot::new(&replies);
+        assert_eq!(
+            RangesOutput::new(&cluster).to_plain_text(None),
+            concat!(
+                "    SLOTS  COUNT  OWNER     TARGET\n",
+                "        0      1  00000001\n",
+                "   1-1999  1,999  00000001  00000002\n",
+                "2000-2095     96  none      00000002\n",
+                "2096-4095  2,000  00000003\n",
+            )
+        );
+        let moves = MovesOutput::new(&cluster);
+        assert_eq!(
+            moves.to_plain_text(None),
+            "FROM      TO        SLOTS\n\
+             00000001  00000002  1,999\n\
+             none      00000002     96\n\
+             2,095 of 4,096 slots have to move\n"
+        );
+        let json = to_value(moves).unwrap();
+        assert_eq!(json["to_move"], 2095);
+        assert_eq!(json["moves"][1]["from"], Value::Null);
+    }
+}

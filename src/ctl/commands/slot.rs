@@ -1,0 +1,372 @@
+//! `slot`: compares the consensus and replication state of one slot across nodes.
+
+use std::fmt::{
+    Display, {self},
+};
+
+use ratelimit_client::{SlotConfiguration, SlotEpoch, SlotView};
+use serde::Serialize;
+
+use crate::cluster::{ClusterClient, NodeReply, UnreachableNode};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, escape, join, number};
+use crate::output::{Column, Output, Page, RED, Render};
+use crate::watch::WatchArgs;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl slot 1234
+  ratelimitctl slot --key user-7
+  ratelimitctl slot 1234 --all
+  ratelimitctl slot 1234 -o json | jq '.nodes[] | {node, n, followed}'
+
+Queries every node and shows one column for each node that holds the slot or is about to. A slot's
+owner and replicas are chosen by Paxos. Epochs are written as COUNTER/NODE.
+
+Rows:
+  promised  the node rejects anything from a lower epoch
+  chosen    the newest configuration that the node knows to be chosen, and its owner and replicas
+  accepted  a configuration that the node has accepted, but does not know to be chosen
+  complete  \"no\" if the node has lost unsynced commits and has not been repaired yet
+  position  the number of commits that the node has from the given epoch
+  clock     the slot clock
+  follows   the epoch whose commits the node is replicating
+  in sync   the replicas that have caught up; only the owner knows this
+
+Requires an admin certificate.";
+
+/// Further nodes continue in another table.
+const MAX_COLUMNS: usize = 5;
+
+const ROW_LABELS: [&str; 12] = [
+    "address", "role", "promised", "chosen", "owner", "replicas", "accepted", "complete",
+    "position", "clock", "follows", "in sync",
+];
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct SlotArgs {
+    /// Slot number, 0 to 4095
+    #[arg(value_parser = clap::value_parser!(u16).range(0..4096), required_unless_present = "key")]
+    slot: Option<u16>,
+    /// Show the slot of this key
+    #[arg(long, conflicts_with = "slot")]
+    key: Option<String>,
+    /// Include nodes that do not hold the slot
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    watch: WatchArgs,
+}
+
+impl SlotArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let slot = match &self.key {
+            Some(key) => {
+                let owner = connector.with_admin(async |admin| admin.owner(key).await);
+                owner.await?.slot
+            }
+            None => self.slot.expect("clap requires a slot or --key"),
+        };
+        ClusterClient::scope(connector, async |cluster| {
+            let fetch = async || {
+                let replies = cluster.broadcast(async |admin| admin.slot(slot).await);
+                Ok(SlotOutput::new(slot, &replies.await?, self.all))
+            };
+            self.watch.print(output, fetch).await
+        })
+        .await
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct SlotOutput {
+    slot: u16,
+    nodes: Vec<NodeColumn>,
+    unreachable: Vec<UnreachableNode>,
+}
+
+impl SlotOutput {
+    fn new(slot: u16, replies: &[NodeReply<SlotView>], include_all: bool) -> Self {
+        let views = || replies.iter().filter_map(NodeReply::response);
+        let newest = views()
+            .filter_map(|view| view.chosen.as_ref())
+            .max_by_key(|config| config.version);
+        let column = |reply: &NodeReply<SlotView>| {
+            let view = reply.response()?;
+            let role = match newest {
+                Some(config) if config.owner == view.node => SlotRole::Owner,
+                Some(config) if config.replicas.contains(&view.node) => SlotRole::Replica,
+                _ if views().any(|other| other.targets.contains(&view.node)) => SlotRole::Target,
+                _ => SlotRole::None,
+            };
+            let is_involved = role != SlotRole::None || view.holds || view.accepted.is_some();
+            (include_all || is_involved).then(|| NodeColumn::new(view, &reply.address, role))
+        };
+        let mut nodes: Vec<_> = replies.iter().filter_map(column).collect();
+        nodes.sort_by_key(|node| (node.role, node.node));
+        Self {
+            slot,
+            nodes,
+            unreachable: replies.iter().filter_map(NodeReply::unreachable).collect(),
+        }
+    }
+}
+
+impl Render for SlotOutput {
+    fn render(&self, page: &mut Page) {
+        page.line(&format!("slot {}", self.slot));
+        for nodes in self.nodes.chunks(MAX_COLUMNS) {
+            let ids: Vec<String> = nodes.iter().map(|node| node.node.to_string()).collect();
+            let mut columns = vec![Column::left("")];
+            columns.extend(ids.iter().map(|id| Column::left(id)));
+            let mut rows = ROW_LABELS.map(|label| vec![label.to_owned()]);
+            for node in nodes {
+                for (row, cell) in rows.iter_mut().zip(node.cells(page)) {
+                    row.push(cell);
+                }
+            }
+            page.line("");
+            page.table(&columns, rows);
+        }
+        for node in &self.unreachable {
+            page.styled_line(RED, &node.to_string());
+        }
+    }
+}
+
+/// A node's role in the newest chosen configuration, in display order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum SlotRole {
+    Owner,
+    Replica,
+    /// Not a replica yet, but selected by the hash ring.
+    Target,
+    None,
+}
+
+/// The JSON form of a [`SlotView`].
+#[expect(clippy::struct_excessive_bools, reason = "independent JSON fields")]
+#[derive(Debug, Serialize)]
+struct NodeColumn {
+    node: NodeId,
+    address: String,
+    role: SlotRole,
+    promised: Option<EpochOutput>,
+    chosen: Option<ConfigOutput>,
+    accepted: Option<ConfigOutput>,
+    /// The ballot of `accepted`.
+    accepted_under: Option<EpochOutput>,
+    complete: bool,
+    holds: bool,
+    serves: bool,
+    /// The node's position is `n` commits into the epoch `at`.
+    at: Option<EpochOutput>,
+    n: u64,
+    clock_ms: u64,
+    followed: Option<EpochOutput>,
+    in_sync: Vec<NodeId>,
+    without_majority: bool,
+}
+
+impl NodeColumn {
+    fn new(view: &SlotView, address: &str, role: SlotRole) -> Self {
+        let accepted = view.accepted.as_ref();
+        Self {
+            node: NodeId(view.node),
+            address: escape(address),
+            role,
+            promised: EpochOutput::new(view.promised),
+            chosen: view.chosen.as_ref().map(ConfigOutput::new),
+            accepted: accepted.map(|(_, config)| ConfigOutput::new(config)),
+            accepted_under: accepted.and_then(|(ballot, _)| EpochOutput::new(*ballot)),
+            complete: view.complete,
+            holds: view.holds,
+            serves: view.serves,
+            at: EpochOutput::new(view.at),
+            n: view.n,
+            clock_ms: view.clock_ms,
+            followed: view.followed.and_then(EpochOutput::new),
+            in_sync: view.in_sync.iter().copied().map(NodeId).collect(),
+            without_majority: view.without_majority,
+        }
+    }
+
+    fn cells(&self, page: &Page) -> [String; ROW_LABELS.len()] {
+        let role = match self.role {
+            _ if self.serves && self.without_majority => page.paint(RED, "owner, no quorum"),
+            SlotRole::Owner if !self.serves => page.paint(RED, "owner, not serving"),
+            SlotRole::Owner => "owner".to_owned(),
+            SlotRole::Replica => "replica".to_owned(),
+            SlotRole::Target => "target".to_owned(),
+            SlotRole::None => "none".to_owned(),
+        };
+        let chosen = self.chosen.as_ref();
+        let accepted = self.accepted.as_ref().map(|config| {
+            let (version, ballot) = (config.version, or_dash(self.accepted_under));
+            let (owner, replicas) = (config.owner, id_list(&config.replicas));
+            format!("v{version} at {ballot}: owner {owner}, replicas {replicas}")
+        });
+        let complete = if self.complete {
+            or_dash(self.holds.then_some("yes"))
+        } else {
+            page.paint(RED, "no")
+        };
+        let epoch = self.at.filter(|_| self.holds);
+        [
+            self.address.clone(),
+            role,
+            or_dash(self.promised),
+            or_dash(chosen.map(|c| format!("v{} at {}", c.version, or_dash(c.epoch)))),
+            or_dash(chosen.map(|config| config.owner)),
+            or_dash(chosen.map(|config| id_list(&config.replicas))),
+            or_dash(accepted),
+            complete,
+            or_dash(epoch.map(|epoch| format!("{} at {epoch}", number(self.n)))),
+            or_dash(self.holds.then(|| format!("{} ms", number(self.clock_ms)))),
+            or_dash(self.followed),
+            id_list(&self.in_sync),
+        ]
+    }
+}
+
+#[derive(Debug, Clone, Copy, Serialize)]
+struct EpochOutput {
+    counter: u64,
+    node: NodeId,
+}
+
+impl EpochOutput {
+    /// Returns `None` for the counter 0, which stands for no epoch.
+    fn new(epoch: SlotEpoch) -> Option<Self> {
+        (epoch.counter > 0).then_some(Self {
+            counter: epoch.counter,
+            node: NodeId(epoch.node),
+        })
+    }
+}
+
+impl Display for EpochOutput {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.counter, self.node)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ConfigOutput {
+    version: u64,
+    epoch: Option<EpochOutput>,
+    owner: NodeId,
+    replicas: Vec<NodeId>,
+}
+
+impl ConfigOutput {
+    fn new(config: &SlotConfiguration) -> Self {
+        Self {
+            version: config.version,
+            epoch: EpochOutput::new(config.epoch),
+            owner: NodeId(config.owner),
+            replicas: config.replicas.iter().copied().map(NodeId).collect(),
+        }
+    }
+}
+
+fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+fn id_list(nodes: &[NodeId]) -> String {
+    or_dash((!nodes.is_empty()).then(|| join(nodes, " ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixtures::node_id;
+
+    fn epoch(counter: u64, node: u16) -> SlotEpoch {
+        let mut epoch = SlotEpoch::default();
+        (epoch.counter, epoch.node) = (counter, node_id(node));
+        epoch
+    }
+
+    /// Node 2 owns the slot, node 1 is in sync, node 3 lags, and node 4 is not a replica.
+    fn replies() -> Vec<NodeReply<SlotView>> {
+        let current = epoch(12, 2);
+        let mut chosen = SlotConfiguration::default();
+        (chosen.version, chosen.epoch, chosen.owner) = (7, current, node_id(2));
+        chosen.replicas = [1, 2, 3].map(node_id).to_vec();
+        let reply = |node: u16| {
+            let mut view = SlotView::default();
+            (view.node, view.slot) = (node_id(node), 5);
+            (view.promised, view.chosen) = (current, Some(chosen.clone()));
+            (view.holds, view.serves, view.complete) = (node != 4, node == 2, node != 3);
+            (view.at, view.n) = (current, if node == 3 { 30 } else { 1234 });
+            view.clock_ms = 60_000;
+            view.followed = (node == 1).then_some(current);
+            view.in_sync.extend(view.serves.then_some(node_id(1)));
+            NodeReply {
+                node: NodeId(view.node),
+                address: format!("10.0.0.{node}:7400"),
+                result: Ok(view),
+            }
+        };
+        (1..=4).map(reply).collect()
+    }
+
+    #[test]
+    fn replicas_are_shown_side_by_side_with_the_owner_first() {
+        let expected = "\
+slot 5
+
+          00000002                    00000001                    00000003
+address   10.0.0.2:7400               10.0.0.1:7400               10.0.0.3:7400
+role      owner                       replica                     replica
+promised  12/00000002                 12/00000002                 12/00000002
+chosen    v7 at 12/00000002           v7 at 12/00000002           v7 at 12/00000002
+owner     00000002                    00000002                    00000002
+replicas  00000001 00000002 00000003  00000001 00000002 00000003  00000001 00000002 00000003
+accepted  -                           -                           -
+complete  yes                         yes                         no
+position  1,234 at 12/00000002        1,234 at 12/00000002        30 at 12/00000002
+clock     60,000 ms                   60,000 ms                   60,000 ms
+follows   -                           12/00000002                 -
+in sync   00000001                    -                           -
+";
+        let output = SlotOutput::new(5, &replies(), false);
+        assert_eq!(output.to_plain_text(None), expected);
+    }
+
+    #[test]
+    fn shows_proposals_unreachable_nodes_and_a_lost_quorum() {
+        let mut replies = replies();
+        let proposer = replies[3].result.as_mut().unwrap();
+        let mut proposal = proposer.chosen.clone().unwrap();
+        (proposal.version, proposal.owner) = (8, node_id(4));
+        proposer.accepted = Some((epoch(13, 4), proposal));
+        replies[1].result.as_mut().unwrap().without_majority = true;
+        replies[2].result = Err("timeout".into());
+        let text = SlotOutput::new(5, &replies, false).to_plain_text(None);
+        for expected in [
+            "owner, no quorum",
+            "v8 at 13/00000004: owner 00000004, replicas 00000001 00000002 00000003",
+            "00000003 at 10.0.0.3:7400 is unreachable: timeout\n",
+        ] {
+            assert!(text.contains(expected), "{expected}\nis not in\n{text}");
+        }
+    }
+
+    #[test]
+    fn json_has_full_ids_and_all_nodes_on_request() {
+        let json = serde_json::to_value(SlotOutput::new(5, &replies(), false)).unwrap();
+        assert_eq!(json["nodes"].as_array().unwrap().len(), 3);
+        let owner = &json["nodes"][0];
+        assert_eq!(owner["chosen"]["epoch"]["counter"], 12);
+        assert_eq!(owner["in_sync"][0], "00000001-0000-0000-0000-000000000000");
+        let json = serde_json::to_value(SlotOutput::new(5, &replies(), true)).unwrap();
+        assert_eq!(json["nodes"][3]["role"], "none");
+        assert_eq!(json["nodes"][3]["holds"], false);
+    }
+}

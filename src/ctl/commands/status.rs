@@ -1,0 +1,473 @@
+//! `status`: shows the health and counters of one node.
+
+use std::collections::BTreeMap;
+
+use ratelimit_client::{Admin, Error, NodeStatus, RingReplicas, RingStatus, StorageHealth};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cluster::{SlotAssignment, find_member, has_departed, lost_slots_warning};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{
+    NodeId, PolicyHash, bytes, duration, escape, join, number, plural, with_percent,
+};
+use crate::output::{GREEN, Output, Page, RED, Render};
+use crate::watch::WatchArgs;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl status
+  ratelimitctl status --watch
+  ratelimitctl status -o json | jq '.denials'
+  ratelimitctl status -o json | jq -e '.storage == \"ok\"'
+
+Shows the first endpoint that responds. To see all nodes, use `ring`. Counters start at zero when
+the node starts.
+
+Requires an admin certificate.";
+
+/// Explains a quarantine, whose remaining time is only an upper bound.
+const QUARANTINE_HINT: &str = "each for one window, concurrency limits for max_ttl, and calendar \
+    quotas until their period ends, unless `usage` sets a key's usage";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    watch: WatchArgs,
+}
+
+impl StatusArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let fetch = async || connector.with_admin(StatusOutput::fetch).await;
+        self.watch.print(output, fetch).await
+    }
+}
+
+#[derive(Debug)]
+struct StatusOutput {
+    address: String,
+    status: NodeStatus,
+    /// `None` for a single node.
+    cluster: Option<ClusterSection>,
+}
+
+impl StatusOutput {
+    async fn fetch(admin: &Admin) -> Result<Self, Error> {
+        let status = admin.status().await?;
+        // The status is useful even if the ring is unavailable.
+        let ring = admin.ring().await.ok().filter(|ring| ring.nodes.len() > 1);
+        Ok(Self {
+            address: admin.address().to_string(),
+            status,
+            cluster: ring.as_ref().map(ClusterSection::new),
+        })
+    }
+
+    fn health_fields(&self, page: &Page) -> Vec<(&'static str, String)> {
+        let status = &self.status;
+        let red = |text: &str| page.paint(RED, text);
+        let storage = match &status.storage {
+            StorageHealth::Failed(reason) => red(reason),
+            StorageHealth::Ok if status.disk_is_slow => {
+                red("the disk is slow; requests that wait for it may fail")
+            }
+            StorageHealth::Ok => page.paint(GREEN, "ok"),
+        };
+        let quarantine = match (status.quarantine_ms, status.quarantined_keys) {
+            (0, 0) => "none".to_owned(),
+            (0, keys) => red(&format!(
+                "{} keys or slots: {QUARANTINE_HINT}",
+                number(keys)
+            )),
+            (ms, _) => red(&format!(
+                "all keys, for up to {}: {QUARANTINE_HINT}",
+                duration(ms)
+            )),
+        };
+        let policy_file = if !status.policy_file_error.is_empty() {
+            let error = status.policy_file_error.replace('\n', " ");
+            red(&format!(
+                "invalid, the previous policies remain active: {error}"
+            ))
+        } else if status.policy_file_differs {
+            red("differs from the active policies; see `policy diff`")
+        } else {
+            "active".to_owned()
+        };
+        let mut fields = vec![("storage", storage)];
+        if !status.replacement_blocked.is_empty() {
+            fields.push(("replacement", red(&status.replacement_blocked)));
+        }
+        if !status.evicted_from_cluster.is_empty() {
+            fields.push(("evicted", red(&status.evicted_from_cluster)));
+        }
+        fields.extend(
+            status
+                .clock
+                .problem()
+                .map(|problem| ("clock", red(problem))),
+        );
+        let lost_slots = lost_slots_warning(status.lost_slots);
+        fields.extend(lost_slots.map(|warning| ("data loss", red(&warning))));
+        fields.extend([("quarantine", quarantine), ("policy file", policy_file)]);
+        fields
+    }
+}
+
+/// The fields of [`NodeStatus`], with tuples turned into objects and node IDs into UUIDs.
+impl Serialize for StatusOutput {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut status = self.status.clone();
+        // A JSON number cannot hold a 128-bit ID.
+        let links = status.replica_links.drain(..).map(|link| {
+            json!({
+                "node": NodeId(link.node),
+                "linked": link.linked,
+                "unacked": link.unacked,
+                "unsynced": link.unsynced,
+            })
+        });
+        let links: Value = links.collect();
+        let [none, process, fsync] = status.durability;
+        let mut json = serde_json::to_value(&status).map_err(serde::ser::Error::custom)?;
+        json["address"] = json!(self.address);
+        json["cluster"] = json!(self.cluster);
+        json["durability"] = json!({ "none": none, "process": process, "fsync": fsync });
+        json["replica_links"] = links;
+        json["acknowledgements_refused"] = status.acknowledgements_refused.into_iter().collect();
+        json.serialize(serializer)
+    }
+}
+
+impl Render for StatusOutput {
+    fn render(&self, page: &mut Page) {
+        let status = &self.status;
+        let mut fields = vec![("node", format!("{} at {}", status.node, self.address))];
+        // Health comes first, because `--watch` shows only the top in a small terminal.
+        fields.extend(self.health_fields(page));
+        let uptime = duration(status.uptime_ms);
+        fields.extend([
+            ("version", status.version.clone()),
+            ("uptime", format!("{uptime} (boot {})", status.boot_counter)),
+            ("connections", number(status.connections)),
+        ]);
+        page.fields(&fields);
+
+        page.heading("checks");
+        page.fields(&[
+            ("checks", number(status.checks)),
+            ("granted", number(status.grants)),
+            ("denied", number(status.denials)),
+            ("degraded", number(status.degraded)),
+            ("errors", number(status.errors)),
+            ("overloaded", number(status.overloaded)),
+            ("wrong owner", number(status.not_owner)),
+            ("hand-off timeouts", number(status.handoff_timeouts)),
+            ("peer rejections", number(status.peers_refused)),
+        ]);
+
+        if let Some(cluster) = &self.cluster {
+            cluster.render(status, page);
+        }
+
+        page.heading("memory");
+        let table = usage(status.table_bytes, status.table_bytes_max, bytes);
+        page.fields(&[
+            ("keys", usage(status.keys, status.keys_max, number)),
+            ("key table", table),
+            ("evictions", number(status.evictions)),
+            ("resident", bytes(status.resident_bytes)),
+        ]);
+
+        page.heading("storage");
+        let (policies, max_policies) = (number(status.policies), number(status.policies_max));
+        let [none, process, fsync] = status.durability;
+        let durability = format!("none {none}, process {process}, fsync {fsync}");
+        page.fields(&[
+            ("data directory", status.data_dir.clone()),
+            ("commits", number(status.commits)),
+            ("last commit", number(status.committed)),
+            ("last synced", number(status.synced)),
+            ("policies", format!("{policies} of {max_policies}")),
+            ("by durability", durability),
+        ]);
+    }
+}
+
+/// Formats `1,024 of 4,096  (25.0 %)`.
+fn usage(used: u64, max: u64, format: fn(u64) -> String) -> String {
+    with_percent(&format!("{} of {}", format(used), format(max)), used, max)
+}
+
+/// The node's view of its cluster.
+#[derive(Debug, Serialize)]
+struct ClusterSection {
+    nodes: usize,
+    /// The number of members in each state.
+    states: BTreeMap<&'static str, usize>,
+    slots: u64,
+    slot_count: u64,
+    proxied: u64,
+    hand_offs: usize,
+    policies: PolicyHash,
+    /// The members whose policies differ from this node's.
+    other_policies: Vec<NodeId>,
+    replicas: ReplicaSection,
+}
+
+impl ClusterSection {
+    fn new(ring: &RingStatus) -> Self {
+        let members = || ring.nodes.iter().filter(|m| !has_departed(m.state));
+        let mut states = BTreeMap::new();
+        for member in members() {
+            *states.entry(member.state.as_str()).or_default() += 1;
+        }
+        let own = find_member(ring, NodeId(ring.node));
+        let policies = PolicyHash(own.map_or(0, |own| own.policies));
+        let differs = |hash: PolicyHash| policies.is_known() && hash.is_known() && hash != policies;
+        Self {
+            nodes: members().count(),
+            states,
+            slots: ring.load.slots.into(),
+            slot_count: SlotAssignment::from_ring(ring).slot_count(),
+            proxied: ring.load.proxied,
+            hand_offs: ring.hand_offs.len(),
+            policies,
+            other_policies: members()
+                .filter(|member| differs(PolicyHash(member.policies)))
+                .map(|member| NodeId(member.node))
+                .collect(),
+            replicas: ReplicaSection::new(&ring.replicas),
+        }
+    }
+
+    fn render(&self, status: &NodeStatus, page: &mut Page) {
+        let states = self.states.iter().map(|(state, n)| format!("{n} {state}"));
+        let freezes = match status.freezes {
+            0 => "none".to_owned(),
+            slots => {
+                let (slots, longest) = (plural(slots, "slot"), number(status.longest_freeze_ms));
+                format!("{slots}, longest {longest} ms")
+            }
+        };
+        let policies = if self.other_policies.is_empty() {
+            format!("{}, same on all nodes", self.policies)
+        } else {
+            let others = join(&self.other_policies, ", ");
+            page.paint(RED, &format!("{}, different on {others}", self.policies))
+        };
+        page.heading("cluster");
+        page.fields(&[
+            ("nodes", join(states, ", ")),
+            ("slots", usage(self.slots, self.slot_count, number)),
+            ("proxied", number(self.proxied)),
+            ("hand-offs", self.hand_offs.to_string()),
+            ("hand-off pauses", freezes),
+            ("policies", policies),
+        ]);
+        let replicas = &self.replicas;
+        let expects_replicas = replicas.wanted > 1 && self.nodes > 1;
+        if expects_replicas || replicas.held > 0 || !status.replica_links.is_empty() {
+            replicas.render(status, page);
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ReplicaSection {
+    /// The configured number of replicas, or 0 if unknown.
+    wanted: u8,
+    /// The number of replicas that the current members allow.
+    possible: u8,
+    /// Slots served here that have fewer in-sync replicas than `possible`.
+    under_replicated: u64,
+    /// Slots that this node replicates for other owners.
+    held: u32,
+    /// Those of `held` that lag.
+    behind: u32,
+}
+
+impl ReplicaSection {
+    fn new(replicas: &RingReplicas) -> Self {
+        Self {
+            wanted: replicas.wanted,
+            possible: replicas.possible,
+            under_replicated: replicas.under_replicated_slots(),
+            held: replicas.held,
+            behind: replicas.behind,
+        }
+    }
+
+    fn render(&self, status: &NodeStatus, page: &mut Page) {
+        let (wanted, possible) = (self.wanted, self.possible);
+        let configured = if possible < wanted {
+            let text = format!("{wanted} per slot, but only enough nodes for {possible}");
+            page.paint(RED, &text)
+        } else {
+            format!("{wanted} per slot")
+        };
+        let problem_slots = |count: u64| match count {
+            0 => "none".to_owned(),
+            count => page.paint(RED, &plural(count, "slot")),
+        };
+        let rejected = match status.acknowledgements_refused.as_slice() {
+            [] => "none".to_owned(),
+            reasons => {
+                let describe =
+                    |(reason, n): &(String, u64)| format!("{} ({})", number(*n), escape(reason));
+                join(reasons.iter().map(describe), ", ")
+            }
+        };
+        let mut fields = vec![
+            ("configured", configured),
+            ("under-replicated", problem_slots(self.under_replicated)),
+            ("without quorum", problem_slots(status.without_majority)),
+            ("held as replica", plural(self.held, "slot")),
+            ("lagging", problem_slots(self.behind.into())),
+            ("rejected acks", rejected),
+        ];
+        for link in &status.replica_links {
+            let state = if link.linked {
+                let (unacked, unsynced) = (plural(link.unacked, "commit"), number(link.unsynced));
+                format!("{unacked} unacknowledged, {unsynced} waiting for fsync")
+            } else {
+                page.paint(RED, "disconnected")
+            };
+            fields.push(("stream to", format!("{}: {state}", NodeId(link.node))));
+        }
+        page.heading("replicas");
+        page.fields(&fields);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_client::{ClockHealth, NodeState, ReplicaGroup, ReplicaLink};
+
+    use super::*;
+    use crate::cluster::fixtures::{node_id, ring};
+    use crate::output::fit_to_screen;
+
+    fn output(status: NodeStatus, ring: Option<&RingStatus>) -> StatusOutput {
+        StatusOutput {
+            address: "a:1".to_owned(),
+            status,
+            cluster: ring.map(ClusterSection::new),
+        }
+    }
+
+    /// Returns the lines under `heading`.
+    fn section(output: &StatusOutput, heading: &str) -> String {
+        let text = output.to_plain_text(None);
+        let (_, rest) = text.split_once(&format!("\n\n{heading}\n")).unwrap();
+        rest.split("\n\n").next().unwrap().to_owned()
+    }
+
+    #[test]
+    fn health_problems_fit_in_a_small_terminal() {
+        let mut status = NodeStatus::default();
+        status.storage = StorageHealth::Failed("the disk hangs".to_owned());
+        status.quarantined_keys = 7;
+        status.policy_file_error = "x".repeat(1000);
+        let text = output(status, Some(&ring(1, &[1, 2], &[(4096, 0, 0)]))).to_plain_text(None);
+        let screen = fit_to_screen(&text, Some(80), 24);
+        for expected in ["the disk hangs", "7 keys", "policy file  invalid"] {
+            assert!(screen.contains(expected), "{expected} is not in {screen}");
+        }
+    }
+
+    #[test]
+    fn an_untrusted_clock_and_lost_slots_are_shown() {
+        let mut status = NodeStatus::default();
+        (status.clock, status.lost_slots) = (ClockHealth::Skewed, 2);
+        let text = output(status, None).to_plain_text(None);
+        for expected in ["calendar quotas are unavailable", "2 slots lost data"] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_slow_disk_is_shown_unless_storage_has_failed() {
+        let slow = "the disk is slow; requests that wait for it may fail";
+        for (storage, disk_is_slow, expected) in [
+            (StorageHealth::Ok, false, "ok"),
+            (StorageHealth::Ok, true, slow),
+            (StorageHealth::Failed("I/O error".into()), true, "I/O error"),
+        ] {
+            let mut status = NodeStatus::default();
+            (status.storage, status.disk_is_slow) = (storage, disk_is_slow);
+            let text = output(status, None).to_plain_text(None);
+            let expected = format!("storage      {expected}");
+            assert_eq!(text.lines().nth(1), Some(expected.as_str()));
+        }
+    }
+
+    #[test]
+    fn the_cluster_section_ignores_departed_nodes() {
+        let mut ring = ring(1, &[1, 2, 3, 4], &[(1024, 0, 0), (3072, 1, 1)]);
+        ring.nodes[1].policies = 5;
+        ring.nodes[2].state = NodeState::Down;
+        ring.nodes[3].state = NodeState::Removed;
+        ring.nodes[3].policies = 6;
+        assert_eq!(
+            section(&output(NodeStatus::default(), Some(&ring)), "cluster"),
+            "nodes            2 alive, 1 down\n\
+             slots            1,024 of 4,096  (25.0 %)\n\
+             proxied          0\n\
+             hand-offs        0\n\
+             hand-off pauses  none\n\
+             policies         abcd0000, different on 00000002"
+        );
+    }
+
+    #[test]
+    fn too_few_nodes_for_replication_are_mentioned_unless_there_is_only_one() {
+        for (members, is_mentioned) in [(&[1][..], false), (&[1, 2], true)] {
+            let mut ring = ring(1, members, &[(4096, 0, 0)]);
+            (ring.replicas.wanted, ring.replicas.possible) = (3, 1);
+            let text = output(NodeStatus::default(), Some(&ring)).to_plain_text(None);
+            let expected = "3 per slot, but only enough nodes for 1";
+            assert_eq!(text.contains(expected), is_mentioned, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_replicated_cluster_has_a_replica_section() {
+        let mut ring = ring(1, &[1, 2], &[(4096, 0, 0)]);
+        let groups = [0b001, 0b111].map(|in_sync| {
+            let mut group = ReplicaGroup::default();
+            (group.replicas, group.in_sync) = ([1, 2, 3].map(node_id).to_vec(), in_sync);
+            group
+        });
+        ring.replicas.sets = groups.to_vec();
+        ring.replicas.runs = vec![(1000, 0), (3096, 1)];
+        (ring.replicas.wanted, ring.replicas.possible) = (3, 3);
+        (ring.replicas.held, ring.replicas.behind) = (7, 2);
+        let mut status = NodeStatus::default();
+        status.without_majority = 5;
+        status.acknowledgements_refused = vec![("stale epoch".to_owned(), 4)];
+        let mut link = ReplicaLink::default();
+        (link.node, link.linked, link.unacked, link.unsynced) = (node_id(2), true, 8, 9);
+        status.replica_links = vec![link, ReplicaLink::default()];
+        let output = output(status, Some(&ring));
+        assert_eq!(
+            section(&output, "replicas"),
+            "configured        3 per slot\n\
+             under-replicated  1,000 slots\n\
+             without quorum    5 slots\n\
+             held as replica   7 slots\n\
+             lagging           2 slots\n\
+             rejected acks     4 (stale epoch)\n\
+             stream to         00000002: 8 commits unacknowledged, 9 waiting for fsync\n\
+             stream to         00000000: disconnected"
+        );
+        let json = serde_json::to_value(&output).unwrap();
+        assert_eq!(json["storage"], "ok");
+        assert_eq!(json["cluster"]["replicas"]["under_replicated"], 1000);
+        assert_eq!(json["acknowledgements_refused"]["stale epoch"], 4);
+        let node = "00000002-0000-0000-0000-000000000000";
+        assert_eq!(json["replica_links"][0]["node"], node);
+    }
+}

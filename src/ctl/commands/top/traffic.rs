@@ -1,0 +1,173 @@
+//! The lower part of the dashboard: latency, the busiest policies and the hot keys.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::Line;
+use ratatui::widgets::{Row, Table};
+use ratelimit_client::{CheckCounts, HotKey, HotKeys, NodeActivity};
+
+use super::ellipsize;
+use crate::format::{duration, number};
+
+/// The lines that are not a policy or a key: the latency, two blank lines, two headers and the
+/// total.
+const FIXED_LINES: u16 = 6;
+
+/// The most policies and keys that are shown, however tall the terminal is.
+const MAX_ROWS: usize = 20;
+
+/// The cluster's recent traffic.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    total: Rates,
+    /// The busiest first.
+    policies: Vec<(String, Rates)>,
+    /// Requests by the upper bound of their latency in µs.
+    latencies: BTreeMap<u64, u64>,
+    hot: HotKeys,
+}
+
+/// Allowed, denied and unavailable checks per 1,000 seconds, so that rare ones do not round to 0.
+#[derive(Debug, Clone, Copy, Default)]
+struct Rates([u64; 3]);
+
+impl Rates {
+    fn add(&mut self, checks: CheckCounts, span_ms: u64) {
+        let counts = [checks.allowed, checks.denied, checks.unavailable];
+        for (rate, count) in self.0.iter_mut().zip(counts) {
+            *rate = rate.saturating_add(count.saturating_mul(1_000_000) / span_ms.max(1));
+        }
+    }
+
+    fn row(self, name: &str, name_width: u16) -> Row<'static> {
+        let rates = self.0.map(|rate| match rate {
+            1..1000 => "<1".to_owned(),
+            _ => number(rate.saturating_add(500) / 1000),
+        });
+        let name = Line::from(ellipsize(name, name_width));
+        let rates = rates.map(|rate| Line::from(rate).right_aligned());
+        let row = Row::new([name].into_iter().chain(rates));
+        if self.0[2] > 0 { row.red() } else { row }
+    }
+}
+
+impl Traffic {
+    /// Sums the latest sample and the hot keys of each node.
+    pub(super) fn new(nodes: &[(NodeActivity, HotKeys)]) -> Self {
+        let mut traffic = Self::default();
+        let mut policies: BTreeMap<String, Rates> = BTreeMap::new();
+        for (activity, _) in nodes {
+            let Some(sample) = activity.samples.last() else {
+                continue;
+            };
+            traffic.total.add(sample.checks, sample.span_ms);
+            for policy in &activity.policies {
+                let rates = policies.entry(policy.policy.clone()).or_default();
+                rates.add(policy.checks, sample.span_ms);
+            }
+            for &(bound, requests) in &sample.latencies {
+                let sum = traffic.latencies.entry(bound).or_default();
+                *sum = sum.saturating_add(requests);
+            }
+        }
+        traffic.policies.extend(policies);
+        let checks = |rates: &Rates| rates.0.into_iter().fold(0, u64::saturating_add);
+        (traffic.policies).sort_by_key(|(_, rates)| Reverse(checks(rates)));
+        traffic.policies.truncate(MAX_ROWS);
+        traffic.hot = HotKeys::merge(nodes.iter().map(|(_, hot)| hot), MAX_ROWS);
+        traffic
+    }
+
+    /// The number of lines that show everything.
+    pub(super) fn height(&self) -> u16 {
+        FIXED_LINES + line_count(self.policies.len()) + self.key_lines()
+    }
+
+    fn key_lines(&self) -> u16 {
+        line_count(self.hot.denied.len().max(self.hot.requested.len()))
+    }
+
+    /// Draws as many policies and keys as fit. Each list gets at least half of the lines.
+    pub(super) fn draw(&self, frame: &mut Frame<'_>, area: Rect) {
+        let lines = area.height.saturating_sub(FIXED_LINES);
+        let policy_lines = (lines / 2)
+            .max(lines.saturating_sub(self.key_lines()))
+            .min(line_count(self.policies.len()));
+        let key_lines = lines - policy_lines;
+        let [_, latency, policies, _, keys] =
+            Layout::vertical([1, 1, 2 + policy_lines, 1, 1 + key_lines]).areas(area);
+        frame.render_widget(Line::from(self.latency_line()).bold(), latency);
+        self.draw_policies(frame, policies);
+
+        // Merged again, so that the policies share the lines that are visible.
+        let hot = HotKeys::merge([&self.hot], usize::from(key_lines));
+        let [left, right] = Layout::horizontal([Constraint::Fill(1); 2])
+            .spacing(2)
+            .areas(keys);
+        let span = format!("LAST {} s", hot.span_ms / 1000);
+        draw_keys(frame, left, ["MOST DENIED", &span], &hot.denied);
+        draw_keys(frame, right, ["MOST REQUESTED", &span], &hot.requested);
+    }
+
+    fn latency_line(&self) -> String {
+        match (self.percentile(50), self.percentile(99)) {
+            (Some(p50), Some(p99)) => format!("latency   p50 ≤ {p50}   p99 ≤ {p99}"),
+            _ => "latency   no requests".to_owned(),
+        }
+    }
+
+    /// The upper bound of the bucket that holds the percentile.
+    fn percentile(&self, percent: u128) -> Option<String> {
+        let total: u128 = self.latencies.values().map(|&n| u128::from(n)).sum();
+        let mut seen = 0;
+        let (&us, _) = self.latencies.iter().find(|&(_, &requests)| {
+            seen += u128::from(requests);
+            seen * 100 >= total * percent
+        })?;
+        Some(if us < 1000 {
+            format!("{us} µs")
+        } else {
+            duration(us / 1000)
+        })
+    }
+
+    fn draw_policies(&self, frame: &mut Frame<'_>, area: Rect) {
+        let name_width = area.width.saturating_sub(3 * 14).clamp(8, 64);
+        let headers = ["ALLOWED/S", "DENIED/S", "UNAVAILABLE/S"];
+        let headers = headers.map(|header| Line::from(header).right_aligned());
+        let header = Row::new([Line::from("POLICY")].into_iter().chain(headers));
+        let policies = self.policies.iter();
+        let policies = policies.map(|(name, rates)| rates.row(name, name_width));
+        let total = self.total.row("(all)", name_width);
+        let rows = [total].into_iter().chain(policies);
+        let table = Table::new(rows, [name_width, 13, 13, 13]).header(header.dim());
+        frame.render_widget(table, area);
+    }
+}
+
+/// Draws a list of keys. The header of the counts is the period that they cover.
+fn draw_keys(frame: &mut Frame<'_>, area: Rect, [title, span]: [&str; 2], keys: &[HotKey]) {
+    const COUNT_WIDTH: u16 = 11;
+    let names_width = area.width.saturating_sub(COUNT_WIDTH + 2);
+    let policy_width = names_width / 3;
+    let key_width = names_width - policy_width;
+    let row = |key: &str, policy: &str, count: &str| {
+        Row::new([
+            Line::from(ellipsize(key, key_width)),
+            Line::from(ellipsize(policy, policy_width)),
+            Line::from(ellipsize(count, COUNT_WIDTH)).right_aligned(),
+        ])
+    };
+    let rows = keys.iter();
+    let rows = rows.map(|hot| row(&hot.key, &hot.policy, &number(hot.checks)));
+    let table = Table::new(rows, [key_width, policy_width, COUNT_WIDTH]);
+    frame.render_widget(table.header(row(title, "POLICY", span).dim()), area);
+}
+
+fn line_count(rows: usize) -> u16 {
+    u16::try_from(rows).expect("there are at most MAX_ROWS")
+}

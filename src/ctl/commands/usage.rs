@@ -1,0 +1,228 @@
+//! `usage`: shows or sets how much of each limit a key has used.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use ratelimit_core::api::Usage;
+use ratelimit_core::policy::{CalendarPeriod, Limit, LimitKind};
+use serde::Serialize;
+
+use super::check::InlineLimits;
+use super::inspect::{KeyExceptions, inspect_key};
+use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::format::{duration, millis, number};
+use crate::output::{
+    Column, Output, Page, Render, {self},
+};
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl usage api user-7
+  ratelimitctl usage signup user-7 --limit 5/min -o json
+  ratelimitctl usage llm team-3 --set 2000000/calendar-month=1200000
+  ratelimitctl usage llm team-3 --set 1=0 --set 2=1200000
+
+Counts nothing. Unlike `inspect`, it needs only a client certificate. With an admin certificate it
+also shows the key's override, and a block by the policy's `block_for`.
+
+--set requires an admin certificate. It also ends the quarantine of the limits that you set; the
+key is available again once no limit is quarantined.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct UsageArgs {
+    /// Policy name
+    policy: String,
+    /// Key to show
+    key: String,
+    #[command(flatten)]
+    inline: InlineLimits,
+    /// First set the usage of a limit, named by its text or by its position from 1; may be repeated
+    #[arg(long, value_name = "LIMIT=USED", conflicts_with = "limit")]
+    set: Vec<Assignment>,
+}
+
+/// The value of `--set`.
+#[derive(Debug, Clone)]
+struct Assignment {
+    /// A position, or a limit in its canonical spelling.
+    limit: String,
+    used: u64,
+}
+
+impl FromStr for Assignment {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        const SYNTAX: &str = "expected LIMIT=USED, such as 1000/calendar-month=250 or 2=250";
+        let (limit, used) = text.split_once('=').ok_or(SYNTAX)?;
+        let used = used.trim().replace('_', "").parse().map_err(|_| SYNTAX)?;
+        let limit = match (limit.trim().parse::<usize>(), limit.parse::<Limit>()) {
+            (Ok(position), _) => position.to_string(),
+            (_, Ok(limit)) => limit.to_string(),
+            (_, Err(error)) => return Err(error.to_string()),
+        };
+        Ok(Self { limit, used })
+    }
+}
+
+/// Returns the new usage of each of a key's `limits`.
+fn assign(assignments: &[Assignment], limits: &[&str]) -> Result<Vec<Option<u64>>, CliError> {
+    let invalid = |message: String| {
+        CliError::message(Exit::Usage, message).hint(match limits {
+            [] => "the key is unlimited or blocked, so nothing is counted".to_owned(),
+            _ => format!("the key's limits are {}", limits.join(", ")),
+        })
+    };
+    let mut values = vec![None; limits.len()];
+    for Assignment { limit, used } in assignments {
+        let index = (0..limits.len())
+            .find(|&index| limits[index] == limit.as_str() || limit.parse() == Ok(index + 1))
+            .ok_or_else(|| invalid(format!("the key has no limit `{limit}`")))?;
+        if values[index].replace(*used).is_some() {
+            return Err(invalid(format!("--set names `{}` twice", limits[index])));
+        }
+    }
+    Ok(values)
+}
+
+impl UsageArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let inline = self.inline.parse()?;
+        if !self.set.is_empty() {
+            self.set_usage(connector).await?;
+        }
+        let is_configured = inline.is_none();
+        let usage = connector
+            .with_client(REQUEST_TIMEOUT, async |client| {
+                let call = client.usage(&self.policy, &self.key);
+                match inline {
+                    Some(limits) => call.limits(limits).await,
+                    None => call.await,
+                }
+            })
+            .await?;
+        let limits = usage.into_iter().map(LimitUsage::from).collect();
+        let mut exceptions = None;
+        if is_configured && connector.admin_credentials().is_ok() {
+            match inspect_key(connector, &self.policy, &self.key, None).await {
+                Ok(state) => exceptions = Some(KeyExceptions::new(&self.policy, &state)),
+                Err(error) => {
+                    output::eprint_line(&format!("note: cannot read the key's override: {error}"));
+                }
+            }
+        }
+        output.print(&UsageOutput { limits, exceptions })?;
+        Ok(Exit::Success)
+    }
+
+    async fn set_usage(&self, connector: &Connector) -> Result<(), CliError> {
+        let Self { policy, key, .. } = self;
+        let state = inspect_key(connector, policy, key, None).await?;
+        let limits: Vec<_> = state.limits.iter().map(|it| it.limit.as_str()).collect();
+        let used = assign(&self.set, &limits)?;
+        connector
+            .with_admin_client(async |client| client.set_usage(policy, key, &used).await)
+            .await
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct UsageOutput {
+    limits: Vec<LimitUsage>,
+    /// Only an admin can read these.
+    #[serde(flatten)]
+    exceptions: Option<KeyExceptions>,
+}
+
+#[derive(Debug, Serialize)]
+struct LimitUsage {
+    #[serde(rename = "type")]
+    kind: LimitKind,
+    limit: u64,
+    window_ms: u64,
+    used: u64,
+    remaining: u64,
+    reset_after_ms: u64,
+}
+
+impl LimitUsage {
+    fn describe_window(&self) -> String {
+        let window = Duration::from_millis(self.window_ms);
+        let has_window = |&period: &CalendarPeriod| {
+            Limit::calendar(1, period).is_ok_and(|limit| limit.window() == window)
+        };
+        let period = CalendarPeriod::ALL.into_iter().find(has_window);
+        match (self.kind, period) {
+            (LimitKind::Concurrency, _) => String::new(),
+            (LimitKind::CalendarQuota, Some(period)) => period.as_str().to_owned(),
+            _ => duration(self.window_ms),
+        }
+    }
+}
+
+impl From<Usage> for LimitUsage {
+    fn from(usage: Usage) -> Self {
+        Self {
+            kind: usage.kind,
+            limit: usage.limit,
+            window_ms: millis(usage.window),
+            used: usage.used,
+            remaining: usage.remaining,
+            reset_after_ms: millis(usage.reset_after),
+        }
+    }
+}
+
+impl Render for UsageOutput {
+    fn render(&self, page: &mut Page) {
+        if let Some(exceptions) = &self.exceptions {
+            exceptions.render(page);
+        }
+        match self.limits.first() {
+            None => return page.line("unlimited: nothing is counted"),
+            Some(usage) if usage.limit == 0 => {
+                return page.line("blocked: every request is denied");
+            }
+            Some(_) => {}
+        }
+        let mut columns = vec![Column::left("TYPE")];
+        columns.extend(["LIMIT", "WINDOW", "USED", "REMAINING", "RESET AFTER"].map(Column::right));
+        let rows = self.limits.iter().map(|usage| {
+            vec![
+                usage.kind.as_str().replace('_', " "),
+                number(usage.limit),
+                usage.describe_window(),
+                number(usage.used),
+                number(usage.remaining),
+                duration(usage.reset_after_ms),
+            ]
+        });
+        page.table(&columns, rows);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_is_named_by_any_spelling_or_by_its_position() {
+        let assign = |flags: &[&str]| {
+            let flags: Vec<Assignment> = flags.iter().map(|it| it.parse().unwrap()).collect();
+            assign(&flags, &["10/min", "1000/calendar-month"]).ok()
+        };
+        assert_eq!(assign(&["2=1_000"]), Some(vec![None, Some(1000)]));
+        assert_eq!(
+            assign(&["1_000/calendar-month=7", "10 per 60s=0"]),
+            Some(vec![Some(0), Some(7)])
+        );
+        for invalid in [&["0=1"][..], &["3=1"], &["11/min=1"], &["1=1", "10/min=2"]] {
+            assert_eq!(assign(invalid), None, "{invalid:?}");
+        }
+        for malformed in ["5", "1=", "1=-1", "x=1"] {
+            assert!(malformed.parse::<Assignment>().is_err(), "{malformed}");
+        }
+    }
+}

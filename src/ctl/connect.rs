@@ -1,0 +1,171 @@
+//! Connections to nodes, as configured by `--endpoint` and `--certs`.
+//!
+//! Close a connection before its runtime shuts down, or the node keeps it until its idle timeout.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ratelimit_client::{Admin, CertError, Client, ClientBuilder, Credentials, Role};
+use tokio::runtime::Runtime;
+
+use crate::error::{CliError, Exit};
+
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The global connection flags.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Connection")]
+pub(crate) struct Connector {
+    /// Nodes to connect to, as host:port; the first that responds is used
+    #[arg(
+        long,
+        global = true,
+        env = "RATELIMIT_ENDPOINT",
+        hide_env_values = true,
+        value_name = "ADDR,…",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:7400"
+    )]
+    endpoint: Vec<String>,
+    /// Directory containing ca.pem and an admin or client certificate with its key
+    #[arg(
+        long,
+        global = true,
+        env = "RATELIMIT_CERTS",
+        hide_env_values = true,
+        value_name = "DIR"
+    )]
+    certs: Option<PathBuf>,
+}
+
+impl Connector {
+    pub(crate) fn endpoints(&self) -> &[String] {
+        &self.endpoint
+    }
+
+    /// Returns a builder for a client with one connection per node.
+    pub(crate) fn client_builder(&self, timeout: Duration) -> Result<ClientBuilder, CliError> {
+        Ok(self.builder_with(self.client_credentials()?, timeout))
+    }
+
+    fn builder_with(&self, credentials: Credentials, timeout: Duration) -> ClientBuilder {
+        Client::builder()
+            .seeds(&self.endpoint)
+            .tls(credentials)
+            .timeout(timeout)
+            .connections(1)
+    }
+
+    /// Runs `f` with a new client, then closes it.
+    pub(crate) async fn with_client<T, E: Into<CliError>>(
+        &self,
+        timeout: Duration,
+        f: impl AsyncFnOnce(&Client) -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        connect_and_close(self.client_builder(timeout)?, f).await
+    }
+
+    /// Like [`Self::with_client`], with the admin certificate.
+    pub(crate) async fn with_admin_client<T, E: Into<CliError>>(
+        &self,
+        f: impl AsyncFnOnce(&Client) -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let credentials = self.admin_credentials()?;
+        connect_and_close(self.builder_with(credentials, REQUEST_TIMEOUT), f).await
+    }
+
+    /// Runs `f` with a new admin connection to one of the endpoints, then closes it.
+    pub(crate) async fn with_admin<T, E: Into<CliError>>(
+        &self,
+        f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let admin = self.connect_admin(&self.endpoint, REQUEST_TIMEOUT).await?;
+        use_and_close(admin, f).await
+    }
+
+    /// Like [`Self::with_admin`], for the node at `address`.
+    pub(crate) async fn with_admin_at<T, E: Into<CliError>>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let admin = self.connect_admin(&[address.to_owned()], timeout).await?;
+        use_and_close(admin, f).await
+    }
+
+    /// Opens an admin connection to the first of `seeds` that responds. The caller must close it.
+    pub(crate) async fn connect_admin(
+        &self,
+        seeds: &[String],
+        timeout: Duration,
+    ) -> Result<Admin, CliError> {
+        let builder = Client::builder()
+            .seeds(seeds)
+            .tls(self.admin_credentials()?)
+            .timeout(timeout);
+        Ok(builder.connect_admin().await?)
+    }
+
+    pub(crate) fn admin_credentials(&self) -> Result<Credentials, CliError> {
+        Credentials::load(self.certs_dir()?, Role::Admin).map_err(CliError::usage)
+    }
+
+    /// Loads the client certificate, or else the admin certificate, which also permits checks.
+    fn client_credentials(&self) -> Result<Credentials, CliError> {
+        let dir = self.certs_dir()?;
+        let credentials = match Credentials::load(dir, Role::Client) {
+            Err(client_missing @ CertError::Missing { .. }) => {
+                match Credentials::load(dir, Role::Admin) {
+                    // If both are missing, suggest the less privileged one.
+                    Err(CertError::Missing { .. }) => Err(client_missing),
+                    admin => admin,
+                }
+            }
+            client => client,
+        };
+        credentials.map_err(CliError::usage)
+    }
+
+    fn certs_dir(&self) -> Result<&Path, CliError> {
+        self.certs.as_deref().ok_or_else(|| {
+            CliError::message(Exit::Usage, "no certificate directory specified").hint(
+                "pass --certs DIR or set RATELIMIT_CERTS; `ratelimitd dev` prints the value to use",
+            )
+        })
+    }
+}
+
+async fn connect_and_close<T, E: Into<CliError>>(
+    builder: ClientBuilder,
+    f: impl AsyncFnOnce(&Client) -> Result<T, E>,
+) -> Result<T, CliError> {
+    let client = builder.connect().await?;
+    let result = f(&client).await;
+    client.close().await.ok();
+    result.map_err(Into::into)
+}
+
+async fn use_and_close<T, E: Into<CliError>>(
+    admin: Admin,
+    f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
+) -> Result<T, CliError> {
+    let result = f(&admin).await;
+    admin.close().await;
+    result.map_err(Into::into)
+}
+
+/// Creates a single-threaded runtime.
+pub(crate) fn new_runtime() -> Result<Runtime, CliError> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(CliError::internal)
+}
+
+/// Runs `future` to completion on a new runtime.
+pub(crate) fn block_on<T>(
+    future: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
+    new_runtime()?.block_on(future)
+}

@@ -1,0 +1,138 @@
+//! Formats numbers, IDs and untrusted text for display.
+
+use std::time::Duration;
+
+use bytesize::ByteSize;
+pub(crate) use ratelimit_cluster::overview::format::{
+    NodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
+};
+use ratelimit_core::policy::descriptors::{EntryMatch, ValueMatch};
+
+/// Formats `part / total` with one decimal, or returns an empty string if `total` is zero.
+pub(crate) fn percent(part: u64, total: u64) -> String {
+    if total == 0 {
+        return String::new();
+    }
+    let tenths = (u128::from(part) * 1000 + u128::from(total) / 2) / u128::from(total);
+    format!("{}.{} %", tenths / 10, tenths % 10)
+}
+
+/// Appends `part / total` in parentheses to `text`, unless `total` is zero.
+pub(crate) fn with_percent(text: &str, part: u64, total: u64) -> String {
+    match total {
+        0 => text.to_owned(),
+        _ => format!("{text}  ({})", percent(part, total)),
+    }
+}
+
+/// Formats milliseconds in at most two units: `250 ms`, `12.5 s`, `1 min 30 s`, `2 d 3 h`.
+pub(crate) fn duration(ms: u64) -> String {
+    const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3600, "h"), (60, "min"), (1, "s")];
+    let seconds = ms / 1000;
+    for (&(major, major_unit), &(minor, minor_unit)) in UNITS.iter().zip(&UNITS[1..]) {
+        if seconds >= major {
+            return match seconds % major / minor {
+                0 => format!("{} {major_unit}", seconds / major),
+                rest => format!("{} {major_unit} {rest} {minor_unit}", seconds / major),
+            };
+        }
+    }
+    match (seconds, ms % 1000) {
+        (0, ms) => format!("{ms} ms"),
+        (seconds, 0) => format!("{seconds} s"),
+        (seconds, ms) => format!("{seconds}.{} s", format!("{ms:03}").trim_end_matches('0')),
+    }
+}
+
+/// Converts a duration to whole milliseconds, saturating.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Formats a size in binary units: `1.5 KiB`.
+pub(crate) fn bytes(count: u64) -> String {
+    ByteSize(count).display().iec().to_string()
+}
+
+/// Draws a bar that is `width` characters long at `max`. Any non-zero value is visible.
+pub(crate) fn bar(value: u64, max: u64, width: u16) -> String {
+    const PARTIAL_BLOCKS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
+    let eighths = u128::from(value.min(max)) * u128::from(width) * 8 / u128::from(max.max(1));
+    let eighths = usize::try_from(eighths).unwrap_or(0);
+    let eighths = eighths.max(usize::from(value > 0));
+    "█".repeat(eighths / 8) + PARTIAL_BLOCKS[eighths % 8]
+}
+
+/// Formats the entries that an Envoy rule matches: `generic_key=login, path=/api*, remote_address`.
+pub(crate) fn descriptor_entries(entries: &[EntryMatch]) -> String {
+    let format = |EntryMatch { key, value }: &EntryMatch| match value {
+        ValueMatch::Any => key.clone(),
+        _ if value.needs_quoting() => format!("{key}=\"{value}\""),
+        _ => format!("{key}={value}"),
+    };
+    join(entries.iter().map(format), ", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentages_round_to_one_decimal() {
+        for (part, total, expected) in [
+            (0, 0, ""),
+            (0, 5, "0.0 %"),
+            (1, 3, "33.3 %"),
+            (2, 3, "66.7 %"),
+            (u64::MAX, u64::MAX, "100.0 %"),
+        ] {
+            assert_eq!(percent(part, total), expected);
+        }
+    }
+
+    #[test]
+    fn durations_use_their_two_largest_units() {
+        for (ms, expected) in [
+            (0, "0 ms"),
+            (999, "999 ms"),
+            (1000, "1 s"),
+            (12_500, "12.5 s"),
+            (1001, "1.001 s"),
+            (60_000, "1 min"),
+            (90_999, "1 min 30 s"),
+            (3_600_000, "1 h"),
+            (3_725_000, "1 h 2 min"),
+            (2 * 86_400_000 + 3 * 3_600_000, "2 d 3 h"),
+        ] {
+            assert_eq!(duration(ms), expected, "{ms}");
+        }
+    }
+
+    #[test]
+    fn sizes_use_their_largest_binary_unit() {
+        for (count, expected) in [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (1024, "1.0 KiB"),
+            (1536, "1.5 KiB"),
+            (1 << 30, "1.0 GiB"),
+            (u64::MAX, "16.0 EiB"),
+        ] {
+            assert_eq!(bytes(count), expected, "{count}");
+        }
+    }
+
+    #[test]
+    fn bars_are_proportional_and_never_exceed_their_width() {
+        for (value, max, expected) in [
+            (0, 100, ""),
+            (1, 1_000_000, "▏"),
+            (50, 100, "██"),
+            (100, 100, "████"),
+            (300, 100, "████"),
+            (u64::MAX, u64::MAX, "████"),
+        ] {
+            assert_eq!(bar(value, max, 4), expected, "{value} of {max}");
+        }
+    }
+}

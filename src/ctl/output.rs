@@ -1,0 +1,369 @@
+//! Prints results to stdout, as text or JSON, and messages to stderr.
+
+use std::io::{
+    IsTerminal, Write as _, {self},
+};
+
+use anstream::adapter::strip_str;
+use anstream::{AutoStream, ColorChoice};
+use anstyle::{AnsiColor, Style};
+use comfy_table::{CellAlignment, Table, presets};
+use ratatui::crossterm::terminal;
+use serde::Serialize;
+
+pub(crate) const GREEN: Style = AnsiColor::Green.on_default();
+pub(crate) const RED: Style = AnsiColor::Red.on_default();
+pub(crate) const YELLOW: Style = AnsiColor::Yellow.on_default();
+pub(crate) const BOLD: Style = Style::new().bold();
+const DIM: Style = Style::new().dimmed();
+
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
+const CLEAR_LINE: &str = "\r\x1b[K";
+
+/// Spaces between table columns.
+const COLUMN_GAP: u16 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+pub(crate) enum OutputFormat {
+    /// Human-readable text
+    #[default]
+    Table,
+    /// One JSON object per line
+    Json,
+}
+
+/// The result of a command. Its serialized form is the JSON output, so scripts depend on the names
+/// of its fields.
+pub(crate) trait Render: Serialize {
+    /// Writes the human-readable form.
+    fn render(&self, page: &mut Page);
+
+    /// Returns the human-readable form without colors.
+    fn to_plain_text(&self, width: Option<usize>) -> String {
+        let mut page = Page::new(false, width);
+        self.render(&mut page);
+        page.text
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot write to stdout")]
+pub(crate) struct StdoutError(#[source] pub(crate) io::Error);
+
+impl StdoutError {
+    pub(crate) fn is_broken_pipe(&self) -> bool {
+        self.0.kind() == io::ErrorKind::BrokenPipe
+    }
+}
+
+/// Prints results in the format that the user selected.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Output {
+    format: OutputFormat,
+    color: bool,
+}
+
+impl Output {
+    /// Enables colors if stdout is a terminal, honoring `NO_COLOR` and `CLICOLOR_FORCE`.
+    pub(crate) fn new(format: OutputFormat) -> Self {
+        Self {
+            format,
+            color: AutoStream::choice(&io::stdout()) != ColorChoice::Never,
+        }
+    }
+
+    /// Returns whether the output is text on a terminal.
+    pub(crate) fn is_interactive(self) -> bool {
+        self.format == OutputFormat::Table && io::stdout().is_terminal()
+    }
+
+    /// Prints `value`. A broken pipe is ignored, so that the result still decides the exit code.
+    pub(crate) fn print(self, value: &impl Render) -> Result<(), StdoutError> {
+        match write_stdout(&self.format(value)?) {
+            Err(error) if error.is_broken_pipe() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Prints one update of `--watch`. On a terminal it replaces the previous one and is cut to
+    /// the terminal's height.
+    pub(crate) fn redraw(self, value: &impl Render) -> Result<(), StdoutError> {
+        let text = self.format(value)?;
+        write_stdout(&if self.is_interactive() {
+            let (width, height) = terminal_size();
+            let height = height.unwrap_or(usize::MAX);
+            format!("{CLEAR_SCREEN}{}", fit_to_screen(&text, width, height))
+        } else if self.format == OutputFormat::Table {
+            text + "\n"
+        } else {
+            text
+        })
+    }
+
+    fn format(self, value: &impl Render) -> Result<String, StdoutError> {
+        if self.format == OutputFormat::Json {
+            let json = serde_json::to_string(value).map_err(|error| StdoutError(error.into()))?;
+            return Ok(json + "\n");
+        }
+        let width = self.is_interactive().then(|| terminal_size().0).flatten();
+        let mut page = Page::new(self.color, width);
+        value.render(&mut page);
+        Ok(page.text)
+    }
+}
+
+/// Returns the terminal's width and height. Some terminals report 0 for unknown.
+fn terminal_size() -> (Option<usize>, Option<usize>) {
+    let (width, height) = terminal::size().unwrap_or_default();
+    let non_zero = |length: u16| (length > 0).then_some(usize::from(length));
+    (non_zero(width), non_zero(height))
+}
+
+/// Keeps the leading lines of `text` that fit on the screen, leaving the last row for the cursor.
+pub(crate) fn fit_to_screen(text: &str, width: Option<usize>, height: usize) -> String {
+    let available = height.saturating_sub(1);
+    let rows = |line: &str| width.map_or(1, |width| display_width(line).div_ceil(width).max(1));
+    if text.lines().map(rows).sum::<usize>() <= available {
+        return text.to_owned();
+    }
+    let mut used = 0;
+    let fits = |line: &&str| {
+        used += rows(line);
+        used < available
+    };
+    let kept = text.lines().take_while(fits).count();
+    let head: String = text.split_inclusive('\n').take(kept).collect();
+    format!("{head}… {} more lines\n", text.lines().count() - kept)
+}
+
+/// Counts the characters of `text`, ignoring color codes.
+fn display_width(text: &str) -> usize {
+    strip_str(text).map(|part| part.chars().count()).sum()
+}
+
+fn write_stdout(text: &str) -> Result<(), StdoutError> {
+    let mut stdout = io::stdout().lock();
+    stdout
+        .write_all(text.as_bytes())
+        .and_then(|()| stdout.flush())
+        .map_err(StdoutError)
+}
+
+/// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
+pub(crate) fn eprint_line(line: &str) {
+    writeln!(io::stderr(), "{line}").ok();
+}
+
+/// Overwrites the current line of stderr with `text`, if stderr is a terminal. An empty `text`
+/// clears the line.
+pub(crate) fn eprint_status(text: &str) {
+    if io::stderr().is_terminal() {
+        write!(io::stderr(), "{CLEAR_LINE}{text}").ok();
+    }
+}
+
+/// A column of a table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Column<'a> {
+    header: &'a str,
+    alignment: CellAlignment,
+    drop_priority: Option<u8>,
+}
+
+impl<'a> Column<'a> {
+    pub(crate) const fn left(header: &'a str) -> Self {
+        Self {
+            header,
+            alignment: CellAlignment::Left,
+            drop_priority: None,
+        }
+    }
+
+    pub(crate) const fn right(header: &'a str) -> Self {
+        Self {
+            alignment: CellAlignment::Right,
+            ..Self::left(header)
+        }
+    }
+
+    /// Lets a narrow terminal hide this column. Higher priorities are hidden first.
+    pub(crate) const fn optional(mut self, drop_priority: u8) -> Self {
+        self.drop_priority = Some(drop_priority);
+        self
+    }
+}
+
+/// Builds human-readable output line by line.
+#[derive(Debug)]
+pub(crate) struct Page {
+    text: String,
+    color: bool,
+    /// The terminal's width, if known.
+    width: Option<usize>,
+}
+
+impl Page {
+    const fn new(color: bool, width: Option<usize>) -> Self {
+        Self {
+            text: String::new(),
+            color,
+            width,
+        }
+    }
+
+    /// Applies `style` to `text` if colors are enabled.
+    pub(crate) fn paint(&self, style: Style, text: &str) -> String {
+        if self.color {
+            format!("{style}{text}{style:#}")
+        } else {
+            text.to_owned()
+        }
+    }
+
+    pub(crate) fn line(&mut self, text: &str) {
+        self.text.push_str(text.trim_end());
+        self.text.push('\n');
+    }
+
+    pub(crate) fn styled_line(&mut self, style: Style, text: &str) {
+        self.line(&self.paint(style, text));
+    }
+
+    /// Starts a section, separated from the previous one by a blank line.
+    pub(crate) fn heading(&mut self, text: &str) {
+        if !self.text.is_empty() {
+            self.text.push('\n');
+        }
+        self.styled_line(BOLD, text);
+    }
+
+    /// Writes one labeled value per line, with the values aligned.
+    pub(crate) fn fields(&mut self, fields: &[(&str, String)]) {
+        let widths = fields.iter().map(|(label, _)| label.len());
+        let width = widths.max().unwrap_or(0);
+        for (label, value) in fields {
+            let label = self.paint(DIM, &format!("{label:width$}"));
+            self.line(&format!("{label}  {value}"));
+        }
+    }
+
+    /// Writes a table. Optional columns that do not fit are hidden and listed below it.
+    pub(crate) fn table(
+        &mut self,
+        columns: &[Column<'_>],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) {
+        let rows: Vec<_> = rows.into_iter().collect();
+        let visible = self.visible_columns(columns, &rows);
+        let mut table = Table::new();
+        table.load_preset(presets::NOTHING);
+        table.set_header(visible.iter().map(|&index| columns[index].header));
+        for row in &rows {
+            table.add_row(visible.iter().map(|&index| &row[index]));
+        }
+        for (&index, column) in visible.iter().zip(table.column_iter_mut()) {
+            column
+                .set_padding((0, COLUMN_GAP))
+                .set_cell_alignment(columns[index].alignment);
+        }
+        for line in table.lines() {
+            self.line(&line);
+        }
+        let hidden: Vec<&str> = (0..columns.len())
+            .filter(|index| !visible.contains(index))
+            .map(|index| columns[index].header)
+            .filter(|header| !header.is_empty())
+            .collect();
+        if !hidden.is_empty() {
+            self.styled_line(DIM, &format!("(hidden: {})", hidden.join(", ")));
+        }
+    }
+
+    /// Returns the indices of the columns that [`Self::table`] would show.
+    pub(crate) fn visible_columns(
+        &self,
+        columns: &[Column<'_>],
+        rows: &[Vec<String>],
+    ) -> Vec<usize> {
+        let gap = usize::from(COLUMN_GAP);
+        let padded_width = |&index: &usize| {
+            let cells = rows.iter().map(|row| display_width(&row[index]));
+            cells.fold(display_width(columns[index].header), usize::max) + gap
+        };
+        let mut visible: Vec<usize> = (0..columns.len()).collect();
+        while let Some(width) = self.width
+            && visible.iter().map(padded_width).sum::<usize>() > width + gap
+            && let Some((_, dropped)) = visible
+                .iter()
+                .filter_map(|&index| Some((columns[index].drop_priority?, index)))
+                .max()
+        {
+            visible.retain(|&index| index != dropped);
+        }
+        visible
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_page_has_no_color_codes_or_trailing_spaces() {
+        let mut page = Page::new(false, None);
+        page.heading("keys");
+        page.fields(&[("a", "1".into()), ("bcd", "2".into())]);
+        page.table(
+            &[Column::left("KEY"), Column::right("N")],
+            [vec!["x".into(), "10".into()], vec!["yy".into(), "9".into()]],
+        );
+        assert_eq!(
+            page.text,
+            "keys\na    1\nbcd  2\nKEY   N\nx    10\nyy    9\n"
+        );
+    }
+
+    #[test]
+    fn optional_columns_are_hidden_until_the_table_fits() {
+        let columns = [
+            Column::left("AAAA"),
+            Column::left("B").optional(1),
+            Column::left("C").optional(2),
+            Column::left("D"),
+        ];
+        let rows = [vec!["a".into(), "bbbb".into(), "ccccc".into(), "d".into()]];
+        for (width, expected) in [
+            (None, &[0, 1, 2, 3][..]),
+            (Some(20), &[0, 1, 2, 3]),
+            (Some(19), &[0, 1, 3]),
+            (Some(12), &[0, 3]),
+            (Some(1), &[0, 3]),
+        ] {
+            let visible = Page::new(false, width).visible_columns(&columns, &rows);
+            assert_eq!(visible, expected, "{width:?}");
+        }
+    }
+
+    #[test]
+    fn text_taller_than_the_screen_is_cut_with_a_note() {
+        for (height, expected) in [
+            (usize::MAX, "a\nb\nc\nd\n"),
+            (5, "a\nb\nc\nd\n"),
+            (4, "a\nb\n… 2 more lines\n"),
+            (2, "… 4 more lines\n"),
+        ] {
+            assert_eq!(fit_to_screen("a\nb\nc\nd\n", None, height), expected);
+        }
+    }
+
+    #[test]
+    fn wrapped_lines_take_extra_rows_and_color_codes_do_not() {
+        let colored = "\x1b[31mabc\x1b[0m\n".repeat(2);
+        let text = format!("{colored}abcd\n\n");
+        assert_eq!(fit_to_screen(&text, Some(3), 6), text);
+        for height in [4, 5] {
+            let expected = format!("{colored}… 2 more lines\n");
+            assert_eq!(fit_to_screen(&text, Some(3), height), expected);
+        }
+    }
+}

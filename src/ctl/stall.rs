@@ -1,0 +1,39 @@
+//! Decides when a command stops waiting for the cluster.
+
+use std::time::Duration;
+
+use ratelimit_core::types::MonoTime;
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A healthy hand-off or catch-up pauses for seconds at most.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Notices when a measure of progress stops changing.
+#[derive(Debug, Default)]
+pub(crate) struct StallDetector<T> {
+    /// The latest value, and when it was first observed.
+    last_change: Option<(T, MonoTime)>,
+}
+
+impl<T: PartialEq> StallDetector<T> {
+    /// Returns whether `progress` has been the same for a minute.
+    pub(crate) fn is_stalled(&mut self, progress: T, now: MonoTime) -> bool {
+        self.last_change.take_if(|(last, _)| *last != progress);
+        let (_, since) = self.last_change.get_or_insert((progress, now));
+        now.since(*since) >= STALL_TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_restarts_the_timeout() {
+        let (mut detector, start) = (StallDetector::default(), MonoTime::from_ns(0));
+        let stalled = [(9, 0), (9, 59), (8, 60), (8, 119), (8, 120)]
+            .map(|(left, secs)| detector.is_stalled(left, start.plus(Duration::from_secs(secs))));
+        assert_eq!(stalled, [false, false, false, false, true]);
+    }
+}

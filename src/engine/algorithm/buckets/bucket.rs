@@ -1,0 +1,17 @@
+//! A single bucket.
+
+use ratelimit_core::types::SlotTime;
+
+/// The permits granted during one bucket width.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Bucket {
+    /// A multiple of the limit's bucket width.
+    pub(crate) start: SlotTime,
+    pub(crate) permits: u64,
+}
+
+/// Sums buckets. Saturates, because settling a reservation can add any amount.
+#[inline]
+pub(super) fn total_permits(buckets: impl Iterator<Item = Bucket>) -> u64 {
+    buckets.fold(0, |sum, bucket| sum.saturating_add(bucket.permits))
+}

@@ -1,0 +1,264 @@
+//! The calendar quota: a number of permits in each day, month or other period of a time zone.
+//!
+//! The slot clock loses 22 minutes a month, so periods go by the wall clock. That is known only to
+//! within an error `e`, so the true time lies in `[now - e, now + e]`. The state holds the end and
+//! the count of at most two periods. One is added when `now + e` reaches it, and dropped when
+//! `now - e` has passed its end. A grant must fit in every stored period, and counts in each.
+//!
+//! **Invariant**: if every owner's wall clock is within `e` of the true time, the permits granted
+//! in any period `P` are at most the limit. Proof: the first grant in `P` is counted in a stored
+//! period `Q` that contains `now + e`, and so ends no earlier than `P`. A stored end never moves
+//! earlier, so `Q` is dropped only once `P` has truly ended. Until then, every grant is counted in
+//! `Q` and must fit in it. The state expires by the slot clock, which never runs fast, and no
+//! earlier than `2e` after the end of `Q`.
+//!
+//! The price is that grants within `e` of a boundary count towards both periods.
+//!
+//! The one exception is an end that a wrong clock has stored, which a confirmed clock corrects.
+
+use jiff::civil::Date;
+use jiff::{Timestamp, ToSpan};
+use ratelimit_core::policy::CalendarPeriod;
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Grant, SlotTime};
+use serde::{Deserialize, Serialize};
+
+use super::context::{CalendarTime, Context};
+use super::counter::Counter;
+
+/// A smaller difference between two clocks may be due to rounding.
+const MIN_CORRECTION_MS: u64 = 1000;
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct CalendarQuota {
+    unit: CalendarPeriod,
+    /// The period before `current`, for as long as it may not have ended.
+    previous: Option<Period>,
+    current: Period,
+    last_grant: Option<LastGrant>,
+    /// A slot time at which `current` has ended by every correct clock.
+    ended_at: SlotTime,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Period {
+    /// In Unix time.
+    end_ms: u64,
+    used: u64,
+    /// All grants from this slot time on are counted in `used`. No others may be refunded from it.
+    since: SlotTime,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct LastGrant {
+    at: SlotTime,
+    /// The latest Unix time at which it can have happened.
+    latest_ms: u64,
+}
+
+impl CalendarQuota {
+    pub(super) const fn new(unit: CalendarPeriod) -> Self {
+        Self {
+            unit,
+            previous: None,
+            current: Period {
+                end_ms: 0,
+                used: 0,
+                since: SlotTime::MAX,
+            },
+            last_grant: None,
+            ended_at: SlotTime::ZERO,
+        }
+    }
+
+    pub(super) const fn unit(&self) -> CalendarPeriod {
+        self.unit
+    }
+
+    /// Returns the state with the periods that a grant would now be counted in.
+    fn advanced(mut self, context: &Context<'_>) -> Self {
+        let Some(time) = context.calendar.map(mutate_clock_error) else {
+            let is_live = context.now < self.ended_at;
+            return if is_live { self } else { Self::new(self.unit) };
+        };
+        if time.wall.is_confirmed {
+            self.correct_wrong_clock(&time, context.now);
+        }
+        let has_ended = |period: &Period| period.end_ms <= time.wall.earliest_ms();
+        self.previous.take_if(|period| has_ended(period));
+
+        let end_ms = period_end_ms(self.unit, &time, time.wall.latest_ms());
+        if end_ms <= self.current.end_ms {
+            self.current.end_ms =
+                Mutation::PeriodEndMovesEarlier.replace(self.current.end_ms, end_ms);
+            return self;
+        }
+        // After a change of the zone or the reset day, the new period can contain earlier grants.
+        let has_grants =
+            |last: LastGrant| period_end_ms(self.unit, &time, last.latest_ms) >= end_ms;
+        if self.previous.is_some() || self.last_grant.is_some_and(has_grants) {
+            self.current.end_ms = end_ms;
+            return self;
+        }
+        self.previous = Some(self.current).filter(|period| !has_ended(period));
+        let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(1));
+        self.current = Period {
+            end_ms,
+            used: 0,
+            since: context.now.max(after_last_grant.unwrap_or_default()),
+        };
+        self
+    }
+
+    /// Moves grants that were counted under a clock that was ahead to the latest period in which
+    /// they can really have happened.
+    ///
+    /// Suppose that the last grant is dated 9 February, and a minute later a confirmed clock shows
+    /// 10 January. The grants then count towards January, and February starts unused.
+    fn correct_wrong_clock(&mut self, time: &CalendarTime<'_>, now: SlotTime) {
+        let Some(last) = &mut self.last_grant else {
+            return;
+        };
+        // The slot clock never runs fast, so at least this much time has passed since the grant.
+        let age_ms = now.ms_since(last.at);
+        let latest_ms = time.wall.latest_ms().saturating_sub(age_ms);
+        // Two correct clocks differ by up to `2e`, and a confirmed one is within `2e` of those.
+        let tolerance_ms = time.wall.max_error_ms.saturating_mul(4) + MIN_CORRECTION_MS;
+        if last.latest_ms <= latest_ms.saturating_add(tolerance_ms) {
+            return;
+        }
+        last.latest_ms = latest_ms;
+        let end_ms = period_end_ms(self.unit, time, latest_ms).min(self.current.end_ms);
+        // While there is a previous period, every grant is counted in it too.
+        self.current = self.previous.take().unwrap_or(self.current);
+        self.current.end_ms = end_ms;
+    }
+
+    fn periods(self) -> impl Iterator<Item = Period> {
+        self.previous.into_iter().chain([self.current])
+    }
+
+    fn periods_mut(&mut self) -> impl Iterator<Item = &mut Period> {
+        self.previous.iter_mut().chain([&mut self.current])
+    }
+
+    /// The time until `period` has certainly ended.
+    fn ms_until_end(&self, period: Period, context: &Context<'_>) -> u64 {
+        match context.calendar {
+            Some(time) => period.end_ms.saturating_sub(time.wall.earliest_ms()),
+            None => self.ended_at.ms_since(context.now),
+        }
+    }
+}
+
+impl Counter for CalendarQuota {
+    fn used(&self, context: &Context<'_>) -> u64 {
+        let periods = self.advanced(context).periods();
+        periods.map(|period| period.used).max().unwrap_or(0)
+    }
+
+    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
+        let periods = self.advanced(context).periods();
+        let last_full = periods.filter(|period| period.used > max_used).last();
+        last_full.map_or(0, |period| self.ms_until_end(period, context))
+    }
+
+    /// The time until the period ends, even if nothing was used in it.
+    fn reset_after_ms(&self, context: &Context<'_>) -> u64 {
+        let state = self.advanced(context);
+        let previous = state.previous.filter(|_| state.current.used == 0);
+        self.ms_until_end(previous.unwrap_or(state.current), context)
+    }
+
+    fn count(&mut self, cost: u64, context: &Context<'_>) {
+        *self = self.advanced(context);
+        for period in self.periods_mut() {
+            period.used = period.used.saturating_add(cost);
+        }
+        let Some(CalendarTime { wall, .. }) = context.calendar else {
+            return;
+        };
+        let latest_ms = self.last_grant.map_or(0, |last| last.latest_ms);
+        self.last_grant = Some(LastGrant {
+            at: context.now,
+            latest_ms: latest_ms.max(wall.latest_ms()),
+        });
+        let left_ms = self.ms_until_end(self.current, context);
+        let keep_ms = left_ms.saturating_add(wall.max_error_ms.saturating_mul(2));
+        let keep_ms = Mutation::QuotaExpiresEarly.replace(keep_ms, left_ms / 2);
+        self.ended_at = self.ended_at.max(context.now.plus_ms(keep_ms));
+    }
+
+    fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
+        let mut state = self.advanced(context);
+        let mut max_refunded = 0;
+        for period in state.periods_mut().filter(|it| it.since <= grant.at) {
+            let refunded = grant.cost.min(period.used);
+            period.used -= refunded;
+            max_refunded = max_refunded.max(refunded);
+        }
+        if max_refunded > 0 {
+            *self = state;
+        }
+        max_refunded
+    }
+
+    /// The state outlives its last grant by a whole period, because a change of the zone or of the
+    /// reset day can put that grant in a period that ends later.
+    fn expires_at(&self) -> SlotTime {
+        let period_ms = self.unit.nominal_ms();
+        let keep_ms = Mutation::QuotaExpiresEarly.replace(period_ms + period_ms / 16, 0);
+        let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(keep_ms));
+        self.ended_at.max(after_last_grant.unwrap_or_default())
+    }
+}
+
+fn mutate_clock_error(mut time: CalendarTime<'_>) -> CalendarTime<'_> {
+    time.wall.max_error_ms = Mutation::ClockErrorIgnored.replace(time.wall.max_error_ms, 0);
+    time
+}
+
+/// Returns the time from `age_ms` ago until the period of that moment has certainly ended.
+pub(super) fn ms_to_period_end(unit: CalendarPeriod, time: &CalendarTime<'_>, age_ms: u64) -> u64 {
+    let end_ms = period_end_ms(unit, time, time.wall.latest_ms().saturating_sub(age_ms));
+    end_ms.saturating_sub(time.wall.earliest_ms().saturating_sub(age_ms))
+}
+
+/// Returns the end of the period that contains the Unix time `at_ms`. After the year 9999, periods
+/// do not end.
+fn period_end_ms(unit: CalendarPeriod, calendar: &CalendarTime<'_>, at_ms: u64) -> u64 {
+    let end_ms = try_period_end_ms(unit, calendar, at_ms);
+    end_ms.map_or(u64::MAX, |end_ms| end_ms.max(at_ms + 1))
+}
+
+fn try_period_end_ms(unit: CalendarPeriod, calendar: &CalendarTime<'_>, at_ms: u64) -> Option<u64> {
+    let zone = &calendar.zone.0;
+    let at = Timestamp::from_millisecond(at_ms.try_into().ok()?).ok()?;
+    let offset = zone.to_offset(at);
+    let today = || offset.to_datetime(at).date();
+    let first_day = match unit {
+        // By the current offset, so that a repeated hour is two periods.
+        CalendarPeriod::Minute | CalendarPeriod::Hour => {
+            let local_ms = at_ms.checked_add_signed(i64::from(offset.seconds()) * 1000)?;
+            return Some(at_ms + unit.nominal_ms() - local_ms % unit.nominal_ms());
+        }
+        CalendarPeriod::Day => today().tomorrow(),
+        CalendarPeriod::Week => today().nth_weekday(1, jiff::civil::Weekday::Monday),
+        CalendarPeriod::Month => next_reset_day(today(), calendar.reset_day),
+        CalendarPeriod::Year => today().last_of_year().tomorrow(),
+    };
+    // A midnight that daylight saving time skips resolves to the first moment of that day.
+    let end = zone.to_timestamp(first_day.ok()?.into()).ok()?;
+    end.as_millisecond().try_into().ok()
+}
+
+fn next_reset_day(today: Date, reset_day: u8) -> Result<Date, jiff::Error> {
+    let in_month_of = |date: Date| {
+        let day = reset_day.clamp(1, 31).cast_signed();
+        Date::new(date.year(), date.month(), day.min(date.days_in_month()))
+    };
+    match in_month_of(today)? {
+        date if date > today => Ok(date),
+        _ => in_month_of(today.checked_add(1.month())?),
+    }
+}

@@ -1,0 +1,98 @@
+//! What a decision depends on besides the key's counts.
+
+use std::fmt::Debug;
+
+use ratelimit_core::policy::TimeZone;
+use ratelimit_core::types::SlotTime;
+
+/// The circumstances of one operation on a key. A [`SlotTime`] converts into a context that
+/// suffices for sliding windows and token buckets.
+#[derive(Debug, Clone, Copy)]
+pub struct Context<'a> {
+    pub(crate) now: SlotTime,
+    /// Required to decide a calendar quota. Without it, a quota stays in its stored period.
+    pub(crate) calendar: Option<CalendarTime<'a>>,
+    /// Required to decide a concurrency limit.
+    pub(crate) open: OpenReservations,
+}
+
+impl<'a> Context<'a> {
+    /// Creates a context for calendar quotas, in which it is exactly `unix_ms` by the wall clock.
+    pub const fn with_wall_time(now: SlotTime, unix_ms: u64, zone: &'a TimeZone) -> Self {
+        let wall = WallTime {
+            unix_ms,
+            max_error_ms: 0,
+            is_confirmed: false,
+        };
+        Self {
+            now,
+            calendar: Some(CalendarTime {
+                wall,
+                zone,
+                reset_day: 1,
+            }),
+            open: OpenReservations::NONE,
+        }
+    }
+}
+
+impl From<SlotTime> for Context<'_> {
+    #[inline]
+    fn from(now: SlotTime) -> Self {
+        Self {
+            now,
+            calendar: None,
+            open: OpenReservations::NONE,
+        }
+    }
+}
+
+/// A reading of the wall clock. The true time is within `max_error_ms` of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct WallTime {
+    pub(crate) unix_ms: u64,
+    pub(crate) max_error_ms: u64,
+    /// Whether a majority of the cluster, or the operator, has confirmed the clock.
+    pub(crate) is_confirmed: bool,
+}
+
+impl WallTime {
+    pub(super) const fn earliest_ms(self) -> u64 {
+        self.unix_ms.saturating_sub(self.max_error_ms)
+    }
+
+    pub(super) const fn latest_ms(self) -> u64 {
+        self.unix_ms.saturating_add(self.max_error_ms)
+    }
+}
+
+/// The source of [`WallTime`].
+pub(crate) trait WallClock: Debug + Send + Sync {
+    /// Returns `None` while the clock cannot be trusted. Must not block.
+    fn read(&self) -> Option<WallTime>;
+}
+
+/// The wall time, and the calendar of one key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CalendarTime<'a> {
+    pub(crate) wall: WallTime,
+    pub(crate) zone: &'a TimeZone,
+    /// The day on which months start, from 1 to 31.
+    pub(crate) reset_day: u8,
+}
+
+/// A summary of the reservations that a key has open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct OpenReservations {
+    pub(super) count: u64,
+    pub(super) first_expiry: SlotTime,
+    pub(super) last_expiry: SlotTime,
+}
+
+impl OpenReservations {
+    pub(super) const NONE: Self = Self {
+        count: 0,
+        first_expiry: SlotTime::ZERO,
+        last_expiry: SlotTime::ZERO,
+    };
+}

@@ -1,0 +1,66 @@
+//! The interface that every type of limit implements.
+
+use ratelimit_core::policy::Limit;
+use ratelimit_core::types::{Grant, SlotTime};
+
+use super::context::Context;
+use super::verdict::Verdict;
+
+/// One key's usage of one limit.
+///
+/// A counter knows how usage accrues and lapses, but not how much of it is allowed. The permits of
+/// a limit can therefore change without touching its counters.
+pub(super) trait Counter {
+    /// The permits in use. They exceed the limit if that was lowered, or if a reservation was
+    /// settled above its estimate.
+    fn used(&self, context: &Context<'_>) -> u64;
+
+    /// The time until at most `max_used` permits are in use, if nothing more is counted.
+    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64;
+
+    /// The time until the whole limit is available again.
+    fn reset_after_ms(&self, context: &Context<'_>) -> u64 {
+        self.expires_at().ms_since(context.now)
+    }
+
+    /// The permits that a request of this `cost` takes.
+    fn demand(&self, cost: u64) -> u64 {
+        cost
+    }
+
+    /// Counts a request, even beyond the limit.
+    fn count(&mut self, cost: u64, context: &Context<'_>);
+
+    /// Counts what a reservation has cost beyond its estimate.
+    fn count_overrun(&mut self, cost: u64, context: &Context<'_>) {
+        self.count(cost, context);
+    }
+
+    /// Takes back what is still counted of `grant`, and returns how many permits that is. A grant
+    /// time of [`SlotTime::MAX`] means "unknown".
+    fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64;
+
+    /// The time from which the counter is as good as new, and may be forgotten.
+    fn expires_at(&self) -> SlotTime;
+
+    /// Decides a request under `limit` alone, without counting it.
+    fn peek(&self, limit: Limit, cost: u64, context: &Context<'_>) -> Verdict {
+        let (demand, permits) = (self.demand(cost), limit.permits());
+        let remaining = permits.saturating_sub(self.used(context));
+        let granted = demand <= remaining;
+        Verdict {
+            granted,
+            limit: permits,
+            window_ms: limit.window_ms(),
+            kind: limit.kind(),
+            remaining,
+            reset_after_ms: self.reset_after_ms(context),
+            retry_after_ms: if granted {
+                0
+            } else {
+                self.wait_ms(permits - demand, context)
+            },
+            starts_block: false,
+        }
+    }
+}

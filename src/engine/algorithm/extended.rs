@@ -1,0 +1,644 @@
+//! The state of a key that has more than sliding windows: other types of limit, an override or a
+//! block. It describes itself, so it needs no [layout](super::layout), and is always committed
+//! whole.
+//!
+//! # Changing limits
+//!
+//! A new limit takes over the counter of an old one that counts in the same way. Otherwise it
+//! inherits from the old counter whose window is most like its own: a sliding window inherits
+//! another's buckets, and in every other case the permits in use count as granted just now.
+//!
+//! A counter that no limit takes over is *retired*. It keeps counting until its usage would have
+//! lapsed, so that a temporary override does not hand out a fresh budget when it ends.
+
+use std::cmp::Reverse;
+
+use ratelimit_core::policy::{
+    Algorithm, CalendarPeriod, KeyOverride, Limit, Limits, MAX_LIMITS, OverrideEntry,
+    OverrideLimits, RefillRate,
+};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{ByteReader, Grant, MalformedBytes, SlotTime};
+use serde::{Deserialize, Serialize};
+
+use super::block::Block;
+use super::calendar::CalendarQuota;
+use super::concurrency::Concurrency;
+use super::context::Context;
+use super::counter::Counter;
+use super::layout::{WindowLayout, WindowSpec};
+use super::token_bucket::TokenBucket;
+use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
+use super::window::{
+    Bucket, SlidingWindow, {self},
+};
+use super::window_counts::WindowCounts;
+
+/// The most retired counters, and the most exemptions, that a key keeps.
+const MAX_REMEMBERED: usize = 2 * MAX_LIMITS;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ExtendedState {
+    /// One per limit. They stay as they are while the key is unlimited or blocked.
+    counters: Vec<AnyCounter>,
+    retired: Vec<RetiredCounter>,
+    key_override: Option<Box<StoredOverride>>,
+    /// The block that the policy's `block_for` has imposed. It may have ended.
+    block: Option<Box<Block>>,
+    exemptions: Vec<Exemption>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct RetiredCounter {
+    counter: AnyCounter,
+    /// When the usage that it had at its retirement lapses.
+    until: SlotTime,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct StoredOverride {
+    /// Its `expires_in_ms` is not used.
+    entry: OverrideEntry,
+    /// [`SlotTime::MAX`] if it does not expire.
+    expires_at: SlotTime,
+}
+
+/// An admin has set the usage of one limit, which exempts it from the quarantines of that time.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Exemption {
+    spec: CounterSpec,
+    at: SlotTime,
+    /// When those quarantines end.
+    until: SlotTime,
+}
+
+impl ExtendedState {
+    /// Converts compact counts, which were taken under `layout`.
+    pub(super) fn from_windows(counts: &WindowCounts, layout: &WindowLayout) -> Self {
+        let counters = layout.specs().iter().enumerate().map(|(list, &spec)| {
+            let buckets: Vec<_> = counts.buckets(list).collect();
+            AnyCounter::Window(SlidingWindow::new(spec, &buckets))
+        });
+        Self {
+            counters: counters.collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Converts the counts to `layout`, and discards everything else.
+    pub(super) fn to_windows(&self, layout: &WindowLayout, now: SlotTime) -> WindowCounts {
+        let mut lists: [Vec<Bucket>; MAX_LIMITS] = Default::default();
+        for (list, &spec) in lists.iter_mut().zip(layout.specs()) {
+            let mut counter = AnyCounter::Window(SlidingWindow::new(spec, &[]));
+            counter.inherit(self.counters.iter(), u64::MAX, &now.into());
+            list.extend(counter.buckets());
+        }
+        WindowCounts::from_lists(lists.each_ref().map(Vec::as_slice))
+    }
+
+    /// Whether the state holds nothing but its counters.
+    pub(super) fn has_only_counters(&self, now: SlotTime) -> bool {
+        self.extras_expire_at() <= now
+    }
+
+    /// Whether a retired counter still counts.
+    pub(crate) fn has_retired_counters(&self, now: SlotTime) -> bool {
+        self.retired.iter().any(|retired| retired.until > now)
+    }
+
+    /// Whether there is the right counter for each limit.
+    pub(super) fn matches(&self, limits: &Limits) -> bool {
+        let limits = limits.as_slice();
+        self.counters.len() == limits.len()
+            && (self.counters.iter().zip(limits)).all(|(it, &limit)| it.spec() == limit.into())
+    }
+
+    /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
+    pub(super) fn adopt(&mut self, limits: &Limits, context: &Context<'_>) {
+        if self.matches(limits) {
+            return;
+        }
+        let new_limits = limits;
+        let limits = limits.as_slice();
+        let is_kept = |spec| limits.iter().any(|&limit| CounterSpec::from(limit) == spec);
+        let old = std::mem::replace(&mut self.counters, Vec::with_capacity(limits.len()));
+        self.retired.retain(|retired| retired.until > context.now);
+
+        for &limit in limits {
+            let spec = CounterSpec::from(limit);
+            // A counter that another limit keeps is not the predecessor of this one. Buckets are
+            // an exact history, though, which any window can use.
+            let sources = old.iter().filter(|source| match (source.spec(), spec) {
+                (CounterSpec::Window(_), CounterSpec::Window(_)) => true,
+                (other, _) => other == spec || !is_kept(other),
+            });
+            let retired = self.retired.iter().map(|retired| &retired.counter);
+            let sources = sources.chain(retired.filter(|counter| counter.spec() == spec));
+            let mut counter = AnyCounter::new(spec);
+            counter.inherit(sources, limit.permits(), context);
+            // What was used under other limits could take months to refill at this rate.
+            if let AnyCounter::TokenBucket(bucket) = &mut counter
+                && old.iter().all(|source| source.spec() != spec)
+            {
+                bucket.cap_usage(limit.permits(), context.now);
+            }
+            self.counters.push(counter);
+        }
+
+        self.retired.extend(old.into_iter().map(|counter| {
+            let until = counter.get().expires_at();
+            RetiredCounter { counter, until }
+        }));
+        (self.retired).retain(|it| it.until > context.now && !is_kept(it.counter.spec()));
+        self.retired.sort_by_key(|retired| Reverse(retired.until));
+        self.retired.truncate(MAX_REMEMBERED);
+        self.record_bursts(new_limits);
+    }
+
+    /// Tells the token buckets their bursts. The state must match the limits.
+    fn record_bursts(&mut self, limits: &Limits) {
+        for (counter, limit) in self.counters.iter_mut().zip(limits.as_slice()) {
+            if let AnyCounter::TokenBucket(bucket) = counter {
+                bucket.set_burst(limit.permits());
+            }
+        }
+    }
+
+    fn all_counters(&self) -> impl Iterator<Item = &AnyCounter> {
+        let retired = self.retired.iter().map(|retired| &retired.counter);
+        self.counters.iter().chain(retired)
+    }
+
+    // Decisions. The state must match the limits.
+
+    pub(super) fn check(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        context: &Context<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let (index, mut verdict) = self.strictest(limits, cost, context)?;
+        if verdict.granted {
+            self.record_bursts(limits);
+            self.count(cost, context, |counter, cost, context| {
+                counter.count(cost, context);
+            });
+            let counter = self.counters[index].get();
+            verdict.remaining -= counter.demand(cost);
+            verdict.reset_after_ms = counter.reset_after_ms(context);
+        }
+        Ok(verdict)
+    }
+
+    pub(super) fn peek(
+        &self,
+        limits: &Limits,
+        cost: u64,
+        context: &Context<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
+        Ok(self.strictest(limits, cost, context)?.1)
+    }
+
+    /// Returns the index and the verdict of the deciding limit.
+    fn strictest(
+        &self,
+        limits: &Limits,
+        cost: u64,
+        context: &Context<'_>,
+    ) -> Result<(usize, Verdict), CostAboveLimit> {
+        CostAboveLimit::check(limits, cost)?;
+        let verdicts = (self.counters.iter().zip(limits.as_slice()))
+            .map(|(counter, &limit)| counter.get().peek(limit, cost, context));
+        let strictest = verdicts.enumerate().min_by_key(|(_, it)| it.rank());
+        Ok(strictest.expect("there is at least one limit"))
+    }
+
+    pub(super) fn usage(&self, limits: &Limits, context: &Context<'_>) -> Vec<LimitUsage> {
+        let usage = |(counter, &limit): (&AnyCounter, _)| LimitUsage {
+            limit,
+            used: counter.get().used(context),
+            reset_after_ms: counter.get().reset_after_ms(context),
+        };
+        let pairs = self.counters.iter().zip(limits.as_slice());
+        pairs.map(usage).collect()
+    }
+
+    /// The buckets of the limit with this index. Empty unless it is a sliding window.
+    pub(super) fn buckets(&self, index: usize) -> Vec<Bucket> {
+        self.counters[index].buckets().collect()
+    }
+
+    // Changes to the counts, under whichever limits the state was last used with.
+
+    /// Counts what a reservation has cost beyond its estimate.
+    pub(super) fn count_overrun(&mut self, limits: &Limits, cost: u64, context: &Context<'_>) {
+        if self.matches(limits) {
+            self.record_bursts(limits);
+        }
+        self.count(cost, context, |counter, cost, context| {
+            counter.count_overrun(cost, context);
+        });
+    }
+
+    /// See [`LowWaterMarks::track_reservations`](super::low_water::LowWaterMarks::track_reservations).
+    pub(super) fn track_reservations(
+        &mut self,
+        first_open_since: impl Fn(SlotTime) -> Option<SlotTime>,
+    ) {
+        let retired = self.retired.iter_mut().map(|retired| &mut retired.counter);
+        for counter in self.counters.iter_mut().chain(retired) {
+            if let AnyCounter::TokenBucket(bucket) = counter {
+                bucket.marks_mut().track_reservations(&first_open_since);
+            }
+        }
+    }
+
+    /// Calls `add` for every counter, including the retired ones.
+    fn count(
+        &mut self,
+        cost: u64,
+        context: &Context<'_>,
+        add: impl Fn(&mut dyn Counter, u64, &Context<'_>),
+    ) {
+        if cost == 0 {
+            return;
+        }
+        let counted = Mutation::OnlyFirstLimitCounts.replace(MAX_LIMITS, 1);
+        for counter in self.counters.iter_mut().take(counted) {
+            add(counter.get_mut(), cost, context);
+        }
+        self.retired.retain(|retired| retired.until > context.now);
+        for retired in &mut self.retired {
+            add(retired.counter.get_mut(), cost, &context.now.into());
+        }
+    }
+
+    /// Returns the most permits refunded under any limit.
+    pub(super) fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
+        let max_used = self.max_used(context);
+        let refunds = self.counters.iter_mut().map(|counter| {
+            let mut grant = grant;
+            if grant.at == SlotTime::MAX {
+                // The grant may be among those that only the other limits still count.
+                let lapsed = max_used.saturating_sub(counter.get().used(context));
+                grant.cost = grant.cost.saturating_sub(lapsed);
+            }
+            counter.get_mut().refund(grant, context)
+        });
+        let mut refunded = refunds.max().unwrap_or(0);
+        if grant.at != SlotTime::MAX {
+            for RetiredCounter { counter, .. } in &mut self.retired {
+                refunded = refunded.max(counter.get_mut().refund(grant, &context.now.into()));
+            }
+        }
+        refunded
+    }
+
+    /// The most permits that any limit still counts, other than a concurrency limit.
+    pub(super) fn max_used(&self, context: &Context<'_>) -> u64 {
+        let counters = self.counters.iter();
+        let counters = counters.filter(|counter| counter.spec() != CounterSpec::Concurrency);
+        counters.map(|it| it.get().used(context)).max().unwrap_or(0)
+    }
+
+    /// Clears the counts and the block, but keeps the override.
+    pub(super) fn reset(&mut self) {
+        let key_override = self.key_override.take();
+        *self = Self {
+            key_override: Mutation::ResetClearsOverride.replace(key_override, None),
+            exemptions: std::mem::take(&mut self.exemptions),
+            ..Self::default()
+        };
+    }
+
+    /// Replaces the usage of the limit with this index.
+    pub(crate) fn set_used(&mut self, index: usize, used: u64, context: &Context<'_>) {
+        let counter = &mut self.counters[index];
+        *counter = AnyCounter::new(counter.spec());
+        if used > 0 {
+            counter.get_mut().count(used, context);
+        }
+    }
+
+    /// Exempts `limit` from the quarantines that began before `now`, and last until `until`.
+    pub(crate) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
+        let spec = limit.into();
+        (self.exemptions).retain(|it| it.spec != spec && it.until >= now);
+        let at = now;
+        self.exemptions.insert(0, Exemption { spec, at, until });
+        self.exemptions.truncate(MAX_REMEMBERED);
+    }
+
+    /// Whether the usage of `limit` was set after the loss of counts at `lost_at`.
+    pub(crate) fn is_exempt(&self, limit: Limit, lost_at: SlotTime) -> bool {
+        let applies = |it: &Exemption| {
+            it.spec == limit.into() || Mutation::SetUsageFreesOtherLimits.is_active()
+        };
+        (self.exemptions.iter()).any(|it| it.at > lost_at && applies(it))
+    }
+
+    /// When an admin last set the usage of the key while it was quarantined.
+    pub(crate) fn exempted_at(&self) -> Option<SlotTime> {
+        self.exemptions.first().map(|exemption| exemption.at)
+    }
+
+    // Overrides and blocks
+
+    /// The key's override, unless it has expired. Its `expires_in_ms` is not meaningful.
+    pub(crate) fn key_override(&self, now: SlotTime) -> Option<&KeyOverride> {
+        self.live_override(now).map(|stored| &stored.entry.value)
+    }
+
+    /// The time until the override expires, if there is one that does.
+    pub(crate) fn override_left_ms(&self, now: SlotTime) -> Option<u64> {
+        let expires_at = self.live_override(now)?.expires_at;
+        (expires_at != SlotTime::MAX).then(|| expires_at.ms_since(now))
+    }
+
+    /// The override as it is listed and exported.
+    pub(crate) fn override_entry(&self, now: SlotTime) -> Option<OverrideEntry> {
+        let mut entry = self.live_override(now)?.entry.clone();
+        entry.value.expires_in_ms = self.override_left_ms(now);
+        Some(entry)
+    }
+
+    fn live_override(&self, now: SlotTime) -> Option<&StoredOverride> {
+        let stored = self.key_override.as_deref();
+        stored.filter(|stored| now < stored.expires_at)
+    }
+
+    /// Replaces or removes the override, and lifts any block that `block_for` has imposed.
+    pub(crate) fn set_override(&mut self, entry: Option<OverrideEntry>, now: SlotTime) {
+        self.block = None;
+        self.key_override = entry.map(|mut entry| {
+            let expires_in_ms = entry.value.expires_in_ms.take();
+            let expires_in_ms = Mutation::OverrideNeverExpires.replace(expires_in_ms, None);
+            let expires_at = expires_in_ms.map_or(SlotTime::MAX, |ms| now.plus_ms(ms));
+            Box::new(StoredOverride { entry, expires_at })
+        });
+        if Mutation::OverrideResetsUsage.is_active() {
+            self.counters.clear();
+        }
+    }
+
+    pub(crate) const fn stores_override(&self) -> bool {
+        self.key_override.is_some()
+    }
+
+    /// How long a grant counts under the state's sliding windows or its override's own limits, or 0.
+    pub(crate) fn longest_window_ms(&self) -> u64 {
+        let override_ms = match self.key_override.as_ref().map(|it| &it.entry.value.limits) {
+            Some(OverrideLimits::Limits(limits)) => limits.longest_window_ms(),
+            Some(OverrideLimits::Tier(_)) | None => 0,
+        };
+        let windows = self.counters.iter().filter_map(|counter| match counter {
+            AnyCounter::Window(window) => Some(window.spec().window_ms),
+            _ => None,
+        });
+        windows.fold(override_ms, u64::max)
+    }
+
+    pub(crate) fn blocked_until(&self) -> SlotTime {
+        self.block
+            .as_ref()
+            .map_or(SlotTime::ZERO, |block| block.until)
+    }
+
+    pub(crate) fn set_block(&mut self, block: Block) {
+        self.block = Some(Box::new(block));
+    }
+
+    /// Takes a `grant` that was rolled back out of the cause of the [`Block`], and lifts the block
+    /// if no cause is left. Returns whether the state has changed.
+    pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+        let Some(block) = self
+            .block
+            .as_mut()
+            .filter(|block| block.is_due_to(grant, now))
+        else {
+            return false;
+        };
+        block.excess = block.excess.saturating_sub(grant.cost);
+        self.block.take_if(|block| block.excess == 0);
+        true
+    }
+
+    // Storage
+
+    /// When the last count expires, ignoring the override and the block.
+    pub(super) fn counts_expire_at(&self) -> SlotTime {
+        let expiries = self.counters.iter().map(|it| it.get().expires_at());
+        expiries.max().unwrap_or_default()
+    }
+
+    fn extras_expire_at(&self) -> SlotTime {
+        (self.retired.iter().map(|retired| retired.until))
+            .chain(self.key_override.as_ref().map(|stored| stored.expires_at))
+            .chain(self.exemptions.iter().map(|exemption| exemption.until))
+            .fold(self.blocked_until(), SlotTime::max)
+    }
+
+    pub(super) fn expires_at(&self) -> SlotTime {
+        self.counts_expire_at().max(self.extras_expire_at())
+    }
+
+    /// The approximate memory of the state, including the state itself.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let counters = self.all_counters().map(|counter| match counter {
+            AnyCounter::Window(window) => window.heap_bytes(),
+            AnyCounter::TokenBucket(bucket) => bucket.marks().heap_bytes(),
+            _ => 0,
+        });
+        let key_override = self.key_override.as_ref().map_or(0, |stored| {
+            let OverrideEntry { policy, key, value } = &stored.entry;
+            let limits = match &value.limits {
+                OverrideLimits::Limits(_) => size_of::<Limits>(),
+                OverrideLimits::Tier(name) => name.len(),
+            };
+            size_of::<StoredOverride>() + policy.len() + key.len() + limits
+        });
+        size_of::<Self>()
+            + self.counters.capacity() * size_of::<AnyCounter>()
+            + self.retired.capacity() * size_of::<RetiredCounter>()
+            + self.exemptions.capacity() * size_of::<Exemption>()
+            + counters.sum::<usize>()
+            + self.block.as_ref().map_or(0, |_| size_of::<Block>())
+            + key_override
+    }
+
+    /// Appends the state in postcard's encoding.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        *out = postcard::to_extend(self, std::mem::take(out)).expect("a vector grows as needed");
+    }
+
+    pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MalformedBytes> {
+        let bytes = reader.remaining();
+        let (mut state, rest) =
+            postcard::take_from_bytes::<Self>(bytes).map_err(|_| MalformedBytes)?;
+        reader.bytes(bytes.len() - rest.len())?;
+        state.counters.shrink_to_fit();
+        state
+            .is_within_bounds()
+            .then_some(state)
+            .ok_or(MalformedBytes)
+    }
+
+    fn is_within_bounds(&self) -> bool {
+        let has_few_marks = |counter: &AnyCounter| match counter {
+            AnyCounter::TokenBucket(bucket) => bucket.marks().is_within_bounds(),
+            _ => true,
+        };
+        self.counters.len() <= MAX_LIMITS
+            && self.all_counters().all(has_few_marks)
+            && self.retired.len().max(self.exemptions.len()) <= MAX_REMEMBERED
+            && (self.key_override.iter()).all(|stored| stored.entry.is_storable())
+    }
+}
+
+/// The variants are stored by position: append, never reorder.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+enum AnyCounter {
+    Window(SlidingWindow),
+    TokenBucket(TokenBucket),
+    Calendar(CalendarQuota),
+    Concurrency(Concurrency),
+}
+
+/// How a limit counts. Limits of the same spec differ only in their permits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum CounterSpec {
+    Window(WindowSpec),
+    TokenBucket(RefillRate),
+    Calendar(CalendarPeriod),
+    Concurrency,
+}
+
+impl From<Limit> for CounterSpec {
+    fn from(limit: Limit) -> Self {
+        match limit.algorithm() {
+            Algorithm::SlidingWindow => Self::Window(limit.into()),
+            Algorithm::TokenBucket(rate) => Self::TokenBucket(rate),
+            Algorithm::CalendarQuota(unit) => Self::Calendar(unit),
+            Algorithm::Concurrency => Self::Concurrency,
+        }
+    }
+}
+
+impl CounterSpec {
+    /// The length of the window, refill period or calendar period.
+    const fn span_ms(self) -> u64 {
+        match self {
+            Self::Window(spec) => spec.window_ms,
+            Self::TokenBucket(rate) => rate.period_ms.get(),
+            Self::Calendar(unit) => unit.nominal_ms(),
+            Self::Concurrency => 0,
+        }
+    }
+
+    /// The factor by which the span of `old` differs from this one's. A longer sliding window has
+    /// all that a shorter one needs.
+    fn distance_from(self, old: Self) -> u64 {
+        let (new_ms, old_ms) = (self.span_ms().max(1), old.span_ms().max(1));
+        match (old, self) {
+            (Self::Window(_), Self::Window(_)) => new_ms.div_ceil(old_ms),
+            _ => new_ms.max(old_ms).div_ceil(new_ms.min(old_ms)),
+        }
+    }
+
+    fn is_same_type(self, other: Self) -> bool {
+        std::mem::discriminant(&self) == std::mem::discriminant(&other)
+    }
+}
+
+impl AnyCounter {
+    fn new(spec: CounterSpec) -> Self {
+        match spec {
+            CounterSpec::Window(spec) => Self::Window(SlidingWindow::new(spec, &[])),
+            CounterSpec::TokenBucket(rate) => Self::TokenBucket(TokenBucket::new(rate)),
+            CounterSpec::Calendar(unit) => Self::Calendar(CalendarQuota::new(unit)),
+            CounterSpec::Concurrency => Self::Concurrency(Concurrency),
+        }
+    }
+
+    const fn spec(&self) -> CounterSpec {
+        match self {
+            Self::Window(window) => CounterSpec::Window(window.spec()),
+            Self::TokenBucket(bucket) => CounterSpec::TokenBucket(bucket.rate()),
+            Self::Calendar(quota) => CounterSpec::Calendar(quota.unit()),
+            Self::Concurrency(_) => CounterSpec::Concurrency,
+        }
+    }
+
+    fn get(&self) -> &dyn Counter {
+        match self {
+            Self::Window(counter) => counter,
+            Self::TokenBucket(counter) => counter,
+            Self::Calendar(counter) => counter,
+            Self::Concurrency(counter) => counter,
+        }
+    }
+
+    fn get_mut(&mut self) -> &mut dyn Counter {
+        match self {
+            Self::Window(counter) => counter,
+            Self::TokenBucket(counter) => counter,
+            Self::Calendar(counter) => counter,
+            Self::Concurrency(counter) => counter,
+        }
+    }
+
+    fn buckets(&self) -> impl Iterator<Item = Bucket> {
+        let window = match self {
+            Self::Window(window) => Some(window),
+            _ => None,
+        };
+        window.into_iter().flat_map(SlidingWindow::buckets)
+    }
+
+    /// Fills a new counter from the most suitable of `sources`. From a counter of another type it
+    /// takes at most `permits`, which already leaves nothing.
+    fn inherit<'a>(
+        &mut self,
+        sources: impl Iterator<Item = &'a Self>,
+        permits: u64,
+        context: &Context<'_>,
+    ) {
+        let new = self.spec();
+        let sources = sources.filter(|source| source.spec() != CounterSpec::Concurrency);
+        let best = sources.max_by_key(|source| {
+            let old = source.spec();
+            let closeness = Reverse(new.distance_from(old));
+            let coverage_ms = old.span_ms().min(new.span_ms());
+            let shortest = Reverse(old.span_ms());
+            (
+                old == new,
+                closeness,
+                old.is_same_type(new),
+                coverage_ms,
+                shortest,
+            )
+        });
+        let Some(source) = best else { return };
+        match (source, new) {
+            _ if source.spec() == new => *self = source.clone(),
+            (Self::Window(old), CounterSpec::Window(new)) => {
+                let buckets = window::rebucket(old.buckets(), old.spec(), new, context.now);
+                *self = Self::Window(SlidingWindow::new(new, &buckets));
+            }
+            (Self::TokenBucket(old), CounterSpec::TokenBucket(rate)) => {
+                let bucket = old.with_rate(rate, context.now);
+                let full = TokenBucket::new(rate);
+                *self = Self::TokenBucket(Mutation::RateChangeResetsUsage.replace(bucket, full));
+            }
+            _ => {
+                let mut used = source.get().used(context);
+                if !source.spec().is_same_type(new) {
+                    used = Mutation::TypeChangeResetsUsage.replace(used.min(permits), 0);
+                }
+                if used > 0 {
+                    self.get_mut().count(used, context);
+                }
+            }
+        }
+    }
+}

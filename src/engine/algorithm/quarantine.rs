@@ -1,0 +1,102 @@
+//! How long a key gets no grants after its counts were lost.
+
+use ratelimit_core::policy::{
+    Algorithm, Limit, MAX_LEASE_MS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy,
+};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::SlotTime;
+
+use super::calendar;
+use super::context::Context;
+
+/// A loss of counts. An affected key may already have used its whole limit, so it gets no grants
+/// until everything that it can have been granted before the loss has lapsed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quarantine {
+    /// When the counts were lost.
+    pub(crate) since: SlotTime,
+    /// When all of them would have expired. The quarantine ends then, even for a longer window.
+    pub(crate) until: SlotTime,
+    /// Whether a slot may have lost its stored overrides too, and no operator has acknowledged
+    /// that. Overrides do not heal, so this outlasts `until`. It affects no decision.
+    pub(crate) overrides_lost: bool,
+}
+
+impl Quarantine {
+    /// A loss of counts whose windows are unknown.
+    pub(crate) const fn new(since: SlotTime) -> Self {
+        Self::with_window(since, MAX_WINDOW_MS)
+    }
+
+    /// A loss of counts whose windows were at most `window_ms` long. Leased permits may still be
+    /// spent after the loss.
+    pub(crate) const fn with_window(since: SlotTime, window_ms: u64) -> Self {
+        let until = since.plus_ms(window_ms).plus_ms(MAX_LEASE_MS + 1);
+        Self {
+            since,
+            until,
+            overrides_lost: false,
+        }
+    }
+
+    /// See [`Self::overrides_lost`].
+    pub(crate) const fn with_overrides_lost(mut self, overrides_lost: bool) -> Self {
+        self.overrides_lost = overrides_lost;
+        self
+    }
+
+    /// When the loss can be forgotten.
+    pub(crate) const fn expires_at(self) -> SlotTime {
+        if self.overrides_lost {
+            SlotTime::MAX
+        } else {
+            self.until
+        }
+    }
+
+    /// The time left, or 0, for a key whose longest sliding window is `window_ms`. That includes
+    /// the longest lease even if the key's limits allow none, because earlier limits may have.
+    pub(crate) fn left_ms(self, window_ms: u64, now: SlotTime) -> u64 {
+        let lease_ms = Mutation::QuarantineIgnoresLeases.replace(MAX_LEASE_MS, 0);
+        self.left_of(window_ms.saturating_add(lease_ms), now)
+    }
+
+    /// The time left, or 0, until `window_ms` have passed since the loss.
+    fn left_of(self, window_ms: u64, now: SlotTime) -> u64 {
+        let window_end = self.since.plus_ms(window_ms).plus_ms(1);
+        window_end.min(self.until).ms_since(now)
+    }
+
+    /// The time left, or 0, under one limit of `policy`. Depending on the limit's type, a
+    /// quarantine lasts one window plus the longest lease, the time to refill an empty bucket, the
+    /// rest of the calendar period, or the longest time to live.
+    pub(crate) fn left_for(self, limit: Limit, policy: &Policy, context: &Context<'_>) -> u64 {
+        let window_ms = match (limit.algorithm(), &context.calendar) {
+            (Algorithm::SlidingWindow, _) => return self.left_ms(limit.window_ms(), context.now),
+            (Algorithm::TokenBucket(_), _) => {
+                Mutation::BucketNotQuarantined.replace(limit.window_ms(), 0)
+            }
+            (Algorithm::CalendarQuota(unit), Some(time)) => {
+                let age_ms = context.now.ms_since(self.since);
+                let window_ms = calendar::ms_to_period_end(unit, time, age_ms);
+                Mutation::QuotaNotQuarantined.replace(window_ms, 0)
+            }
+            (Algorithm::CalendarQuota(_), None) => MAX_WINDOW_MS,
+            (Algorithm::Concurrency, _) => {
+                let ttl = policy.max_ttl.unwrap_or(MAX_RESERVATION_TTL);
+                let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+                Mutation::ConcurrencyNotQuarantined.replace(ttl_ms, 0)
+            }
+        };
+        self.left_of(window_ms, context.now)
+    }
+
+    /// A quarantine that lasts at least as long as both, for every window.
+    pub(crate) fn merge(self, other: Self) -> Self {
+        Self {
+            since: self.since.max(other.since),
+            until: self.until.max(other.until),
+            overrides_lost: self.overrides_lost || other.overrides_lost,
+        }
+    }
+}

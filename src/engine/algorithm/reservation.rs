@@ -1,0 +1,413 @@
+//! Reservations: permits counted up front for work whose real cost is known only afterwards.
+//!
+//! A reservation is an entry stored next to the key's buckets. Settling or cancelling removes the
+//! entry, so a retry cannot apply twice. A reservation that is never settled stays counted in full.
+//!
+//! Resetting a key leaves a *reset marker*, which is stored and replicated with the reservations. A
+//! refund identifies its grant only by time; without the marker, refunding a grant from before the
+//! reset would remove permits granted after it.
+//!
+//! # Commits
+//!
+//! A key can have thousands of reservations, so a commit normally carries only a
+//! [`ReservationPatch`], together with all of the key's buckets. Patches hold whole entries and are
+//! applied in order, so the last one that mentions a reservation decides, and replay is idempotent.
+//!
+//! A patch may be replayed onto a row that is newer than the log, and then rewinds its buckets.
+//! **Invariant**: an open reservation is counted in the buckets, or else cancelling it would refund
+//! other grants. So a patch also rewinds the reservations: it lists all that were made at or after
+//! its own time, and applying it drops any others from that time on. A settlement
+//! that only the row recorded was never acknowledged; it is rewound to the estimate, which then
+//! stays counted as if the reservation had expired.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ratelimit_core::policy::{Limit, Limits, MAX_CONCURRENT};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Grant, ReservationId, SlotTime};
+
+use super::context::{Context, OpenReservations};
+use super::key_state::KeyState;
+use super::layout::WindowLayout;
+
+/// Maximum number of open reservations per key. Their row must fit in one frame.
+#[expect(clippy::cast_possible_truncation, reason = "a small constant")]
+pub(crate) const MAX_RESERVATIONS: usize = MAX_CONCURRENT as usize;
+
+/// Approximate memory of a key that has reservations: its map entry and one node of each tree.
+const BASE_BYTES: usize = 1600;
+
+/// Approximate memory of one reservation, in half-full tree nodes.
+const ENTRY_BYTES: usize = 224;
+
+const FIRST_ID: ReservationId = ReservationId(0);
+
+/// The parameters of a new reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReservationRequest {
+    /// Chosen at random for each attempt, and kept if the attempt's request is resent.
+    pub(crate) id: ReservationId,
+    /// Shared by all attempts to make the same reservation.
+    pub(crate) idempotency_key: Option<u64>,
+    /// How long it stays open unless it is renewed.
+    pub(crate) ttl_ms: u64,
+}
+
+/// A reservation that has not been settled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReservationEntry {
+    pub(crate) id: ReservationId,
+    pub(crate) idempotency_key: Option<u64>,
+    /// Another attempt relies on it, so the attempt that made it must not roll it back.
+    pub(crate) shared: bool,
+    /// The estimate, and when it was counted.
+    pub(crate) grant: Grant,
+    pub(crate) ttl_ms: u64,
+    /// The first time at which it is no longer open.
+    pub(crate) expires_at: SlotTime,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ResetMarker {
+    pub(crate) at: SlotTime,
+    /// When the cleared data would have expired.
+    pub(crate) expires_at: SlotTime,
+}
+
+/// How a key's reservations have changed since its previous commit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ReservationPatch {
+    /// The slot time of the commit.
+    pub(crate) at: SlotTime,
+    pub(crate) reset_marker: Option<ResetMarker>,
+    /// The reservations that have changed, and all that were made at or after `at`.
+    pub(crate) open: Vec<ReservationEntry>,
+    pub(crate) closed: Vec<ReservationId>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("no open reservation has this id; it was settled, cancelled or has expired")]
+pub(crate) struct UnknownReservation;
+
+/// The reservations of one key. An operation on one of them takes amortized logarithmic time.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Reservations {
+    /// Includes expired entries until the next insertion.
+    entries: BTreeMap<ReservationId, ReservationEntry>,
+    by_grant_time: BTreeSet<(SlotTime, ReservationId)>,
+    by_expiry: BTreeSet<(SlotTime, ReservationId)>,
+    by_idempotency_key: BTreeSet<(u64, ReservationId)>,
+    reset_marker: Option<ResetMarker>,
+    /// The reservations that have changed since the last commit. `None` if the next commit must
+    /// contain all of them: because that is shorter, or because they came from a row, which may
+    /// have changes that the WAL and the replicas never saw.
+    changed: Option<BTreeSet<ReservationId>>,
+}
+
+impl Reservations {
+    pub(crate) const fn new() -> Self {
+        Self {
+            entries: BTreeMap::new(),
+            by_grant_time: BTreeSet::new(),
+            by_expiry: BTreeSet::new(),
+            by_idempotency_key: BTreeSet::new(),
+            reset_marker: None,
+            changed: None,
+        }
+    }
+
+    pub(crate) fn from_parts(
+        reset_marker: Option<ResetMarker>,
+        entries: impl IntoIterator<Item = ReservationEntry>,
+    ) -> Self {
+        let mut reservations = Self {
+            reset_marker,
+            ..Self::new()
+        };
+        for entry in entries {
+            reservations.put(entry);
+        }
+        reservations
+    }
+
+    /// The reservations that can still be settled at `now`.
+    pub(crate) fn open_at(&self, now: SlotTime) -> impl Iterator<Item = &ReservationEntry> {
+        self.entries().filter(move |entry| entry.expires_at > now)
+    }
+
+    /// What a concurrency limit needs to know about the reservations that are open at `now`.
+    pub(crate) fn summary(&self, now: SlotTime) -> OpenReservations {
+        let first_open = (now.plus_ms(1), FIRST_ID);
+        let Some(&(first_expiry, _)) = self.by_expiry.range(first_open..).next() else {
+            return OpenReservations::NONE;
+        };
+        let expired = self.by_expiry.range(..first_open).count();
+        OpenReservations {
+            count: (self.entries.len() - expired) as u64,
+            first_expiry,
+            last_expiry: self.by_expiry.last().map_or(first_expiry, |last| last.0),
+        }
+    }
+
+    /// All entries, including expired ones, ordered by id.
+    pub(crate) fn entries(&self) -> impl ExactSizeIterator<Item = &ReservationEntry> {
+        self.entries.values()
+    }
+
+    pub(crate) const fn reset_marker(&self) -> Option<ResetMarker> {
+        self.reset_marker
+    }
+
+    /// Approximate heap usage, including the key's entry in its stripe's map.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match self.entries.len() {
+            0 => self.reset_marker.map_or(0, |_| 2 * size_of::<Self>()),
+            len => BASE_BYTES + len * ENTRY_BYTES,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty() && self.reset_marker.is_none()
+    }
+
+    /// The time at which the last entry and the reset marker have expired.
+    pub(crate) fn expires_at(&self) -> SlotTime {
+        let last = self.by_expiry.last().map(|&(expires_at, _)| expires_at);
+        let marker = self.reset_marker.map(|marker| marker.expires_at);
+        last.max(marker).unwrap_or_default()
+    }
+
+    pub(crate) fn is_full(&self, now: SlotTime) -> bool {
+        self.entries.len() >= MAX_RESERVATIONS && self.first_expired(now).is_none()
+    }
+
+    /// Opens a reservation for a `grant` that has just been counted, and drops expired entries.
+    pub(crate) fn open(&mut self, state: &mut KeyState, request: ReservationRequest, grant: Grant) {
+        self.drop_expired(Mutation::ExpiredReservationRenewed.replace(grant.at, SlotTime::ZERO));
+        self.put(ReservationEntry {
+            id: request.id,
+            idempotency_key: request.idempotency_key,
+            shared: false,
+            grant,
+            ttl_ms: request.ttl_ms,
+            expires_at: grant.at.plus_ms(request.ttl_ms),
+        });
+        self.mark_changed(request.id);
+        state.track_reservations(|time| self.first_grant_since(time));
+    }
+
+    /// Returns the open reservation that `request` repeats, if any. Renews it, because the caller
+    /// measures the time to live from its own request.
+    pub(crate) fn repeat(
+        &mut self,
+        request: ReservationRequest,
+        now: SlotTime,
+    ) -> Option<ReservationEntry> {
+        let same_key = request.idempotency_key.into_iter().flat_map(|key| {
+            let ids = (key, FIRST_ID)..=(key, ReservationId(u64::MAX));
+            self.by_idempotency_key.range(ids).map(|&(_, id)| id)
+        });
+        let mut candidates = std::iter::once(request.id).chain(same_key);
+        let mut entry = candidates.find_map(|id| self.get(id, now).ok())?;
+        entry.shared |= entry.id != request.id;
+        entry.ttl_ms = entry.ttl_ms.max(request.ttl_ms);
+        self.restart(entry, now);
+        Some(entry)
+    }
+
+    /// Restarts a reservation's time to live.
+    pub(crate) fn renew(
+        &mut self,
+        id: ReservationId,
+        now: SlotTime,
+    ) -> Result<(), UnknownReservation> {
+        if Mutation::RenewalExtendsOthers.is_active() {
+            for entry in self.open_at(now).copied().collect::<Vec<_>>() {
+                self.restart(entry, now);
+            }
+        }
+        let open_at = Mutation::ExpiredReservationRenewed.replace(now, SlotTime::ZERO);
+        self.get(id, open_at).map(|entry| self.restart(entry, now))
+    }
+
+    /// Replaces a reservation's estimate with the `actual` cost.
+    ///
+    /// Unused permits are refunded from the bucket they were counted in. Additional permits are
+    /// counted now, even beyond the limit, because they have already been used.
+    pub(crate) fn settle(
+        &mut self,
+        state: &mut KeyState,
+        limits: &Limits,
+        id: ReservationId,
+        actual: u64,
+        context: Context<'_>,
+    ) -> Result<(), UnknownReservation> {
+        let estimate = self.get(id, context.now)?.grant;
+        self.remove(id);
+        self.mark_changed(id);
+        if actual < estimate.cost {
+            let cost = estimate.cost - actual;
+            state.refund(limits, Grant { cost, ..estimate }, context);
+        } else if actual > estimate.cost {
+            state.count(limits, actual - estimate.cost, context);
+        }
+        state.track_reservations(|time| self.first_grant_since(time));
+        Ok(())
+    }
+
+    /// Cancels a reservation, unless it is [shared](ReservationEntry::shared).
+    pub(crate) fn roll_back(
+        &mut self,
+        state: &mut KeyState,
+        limits: &Limits,
+        id: ReservationId,
+        context: Context<'_>,
+    ) -> Result<(), UnknownReservation> {
+        let entry = self.get(id, context.now)?;
+        if entry.shared {
+            return Ok(());
+        }
+        state.excuse(entry.grant, context.now);
+        self.settle(state, limits, id, 0, context)
+    }
+
+    /// Clears `state` and all reservations. Leaves a reset marker until the cleared data would have
+    /// expired, or until `lost_until` if counts that were lost could last longer.
+    pub(crate) fn reset(
+        &mut self,
+        state: &mut KeyState,
+        layout: &WindowLayout,
+        now: SlotTime,
+        lost_until: SlotTime,
+    ) {
+        let expires_at = (state.counts_expire_at(layout).max(self.expires_at())).max(lost_until);
+        state.reset();
+        let marker = ResetMarker {
+            at: now,
+            expires_at,
+        };
+        *self = Self::from_parts((expires_at > now).then_some(marker), []);
+    }
+
+    /// Keeps the reset marker until the cleared grants would have expired under the key's new
+    /// `limits` too, since a refund of them could find a live bucket until then.
+    pub(crate) fn extend_reset_marker(&mut self, limits: &Limits) {
+        let lifetime_ms = |limit: &Limit| limit.window_ms() + limit.bucket_ms();
+        let longest_ms = limits.as_slice().iter().map(lifetime_ms).max().unwrap_or(0);
+        if let Some(marker) = &mut self.reset_marker {
+            marker.expires_at = marker.expires_at.max(marker.at.plus_ms(longest_ms));
+        }
+    }
+
+    /// Returns `true` if the key was reset after `time`, or within the same millisecond.
+    pub(crate) fn was_reset_after(&self, time: SlotTime, now: SlotTime) -> bool {
+        self.reset_marker
+            .is_some_and(|marker| marker.expires_at > now && time <= marker.at)
+    }
+
+    /// Returns the changes for a commit at `now`, or `None` if it must contain all reservations.
+    pub(crate) fn take_patch(&mut self, now: SlotTime) -> Option<ReservationPatch> {
+        let mut ids = self.changed.replace(BTreeSet::new())?;
+        ids.extend(self.made_since(now));
+        if ids.len() >= self.entries.len() {
+            return None;
+        }
+        let open = ids.iter().filter_map(|id| self.entries.get(id));
+        let closed = ids.iter().filter(|id| !self.entries.contains_key(id));
+        Some(ReservationPatch {
+            at: now,
+            reset_marker: self.reset_marker,
+            open: open.copied().collect(),
+            closed: closed.copied().collect(),
+        })
+    }
+
+    /// Applies a patch from the WAL or from the slot's owner.
+    pub(crate) fn apply(&mut self, patch: &ReservationPatch) {
+        let rewound: Vec<_> = self.made_since(patch.at).collect();
+        for &id in rewound.iter().chain(&patch.closed) {
+            self.remove(id);
+        }
+        self.drop_expired(patch.at);
+        for &entry in &patch.open {
+            self.put(entry);
+        }
+        self.reset_marker = patch.reset_marker;
+        self.changed = None;
+    }
+
+    fn get(
+        &self,
+        id: ReservationId,
+        now: SlotTime,
+    ) -> Result<ReservationEntry, UnknownReservation> {
+        let entry = self.entries.get(&id).filter(|entry| entry.expires_at > now);
+        entry.copied().ok_or(UnknownReservation)
+    }
+
+    fn made_since(&self, time: SlotTime) -> impl Iterator<Item = ReservationId> {
+        let entries = self.by_grant_time.range((time, FIRST_ID)..);
+        entries.map(|&(_, id)| id)
+    }
+
+    fn first_grant_since(&self, time: SlotTime) -> Option<SlotTime> {
+        let first = self.by_grant_time.range((time, FIRST_ID)..).next();
+        first.map(|&(granted_at, _)| granted_at)
+    }
+
+    fn first_expired(&self, now: SlotTime) -> Option<ReservationId> {
+        let &(expires_at, id) = self.by_expiry.first()?;
+        (expires_at <= now).then_some(id)
+    }
+
+    /// Not committed as a change: every replica drops expired entries by itself.
+    fn drop_expired(&mut self, now: SlotTime) {
+        while let Some(id) = self.first_expired(now) {
+            self.remove(id);
+        }
+        self.reset_marker.take_if(|marker| marker.expires_at <= now);
+    }
+
+    fn restart(&mut self, mut entry: ReservationEntry, now: SlotTime) {
+        entry.expires_at = now.plus_ms(entry.ttl_ms);
+        self.put(entry);
+        self.mark_changed(entry.id);
+    }
+
+    fn mark_changed(&mut self, id: ReservationId) {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(id);
+            // This also bounds the set of a key that is never committed.
+            if changed.len() > self.entries.len() {
+                self.changed = None;
+            }
+        }
+    }
+
+    /// Inserts or replaces an entry. One beyond the maximum, which only a faulty peer can send, is
+    /// ignored so that the key's row stays valid.
+    fn put(&mut self, entry: ReservationEntry) {
+        let id = entry.id;
+        self.remove(id);
+        if self.entries.len() >= MAX_RESERVATIONS {
+            return;
+        }
+        self.entries.insert(id, entry);
+        self.by_grant_time.insert((entry.grant.at, id));
+        self.by_expiry.insert((entry.expires_at, id));
+        if let Some(key) = entry.idempotency_key {
+            self.by_idempotency_key.insert((key, id));
+        }
+    }
+
+    fn remove(&mut self, id: ReservationId) {
+        let Some(entry) = self.entries.remove(&id) else {
+            return;
+        };
+        self.by_grant_time.remove(&(entry.grant.at, id));
+        self.by_expiry.remove(&(entry.expires_at, id));
+        if let Some(key) = entry.idempotency_key {
+            self.by_idempotency_key.remove(&(key, id));
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Mixed policies, changes of limits, and the encoding.
+
+use proptest::prelude::*;
+use proptest::sample::Index;
+use ratelimit_core::policy::{KeyOverride, OverrideEntry};
+use ratelimit_core::types::{Grant, SlotTime};
+
+use super::{DAY, GrantLog, HOUR, Key, MINUTE, Step, any_step};
+use crate::algorithm::layout::WindowLayout;
+
+const ALL_KINDS: &str = "20/min, 1/s burst 30, 40/calendar-day, 5 concurrent";
+
+#[test]
+fn a_request_that_one_limit_denies_is_counted_under_none() {
+    for (limits, deciding_limit) in [
+        ("7/min, 1/s burst 30, 40/calendar-day, 5 concurrent", 7),
+        ("20/min, 1/s burst 8, 40/calendar-day, 5 concurrent", 8),
+        ("20/min, 1/s burst 30, 9/calendar-day, 5 concurrent", 9),
+        ("20/min, 1/s burst 30, 40/calendar-day, 1 concurrent", 1),
+    ] {
+        let mut key = Key::new(limits);
+        assert!(key.reserve(1, 5, DAY).granted);
+        let verdict = key.reserve(2, 5, DAY);
+        assert_eq!((verdict.granted, verdict.limit), (false, deciding_limit));
+        assert_eq!(key.used(), [5, 5, 5, 1], "{limits}");
+        key.settle(1, 2);
+        assert_eq!(key.used(), [2, 2, 2, 0], "{limits}");
+    }
+}
+
+#[test]
+fn a_denial_names_the_longest_wait() {
+    let mut key = Key::new("5/min, 1/s burst 5, 5/calendar-day");
+    key.check(5);
+    key.assert_denied_for(1, 12 * HOUR);
+}
+
+#[test]
+fn changing_limits_keeps_the_usage() {
+    let cases: [(&str, &str, &[u64]); 14] = [
+        // Other numbers.
+        ("1/s burst 10", "1/s burst 5", &[8]),
+        ("1/s burst 10", "7/min burst 50", &[8]),
+        ("10/calendar-day", "5/calendar-day", &[8]),
+        ("10/calendar-day", "90/calendar-month", &[8]),
+        ("10/min, 2 concurrent", "1 concurrent, 99/hour", &[1, 8]),
+        // Another type, which takes over at most its own limit.
+        ("10/min", "1/s burst 10", &[8]),
+        ("10/min", "10/calendar-day", &[8]),
+        ("1/s burst 10", "10/min", &[8]),
+        ("1/s burst 10", "10/calendar-day", &[8]),
+        ("10/calendar-day", "10/min", &[8]),
+        ("10/calendar-day", "1/s burst 3", &[3]),
+        // An added limit starts empty, unless a window has the history.
+        ("10/min", "10/min, 10/calendar-day", &[8, 0]),
+        ("10/min", "10/min, 10/hour, 2 concurrent", &[8, 8, 1]),
+        ("2 concurrent", "10/min", &[0]),
+    ];
+    for (from, to, used) in cases {
+        let mut key = Key::new(from);
+        key.reserve(1, 8, DAY);
+        key.wait(1);
+        key.change_limits(to);
+        assert_eq!(key.used(), used, "{from} to {to}");
+    }
+}
+
+#[test]
+fn a_displaced_quota_keeps_counting_until_its_period_ends() {
+    for interim in ["1000/min", "100/s burst 1000", "1000/calendar-hour"] {
+        let mut key = Key::new("100/calendar-month");
+        key.check(40);
+        key.change_limits(interim);
+        key.wait(DAY);
+        key.reserve(1, 50, DAY);
+        key.settle(1, 20);
+        key.wait(DAY);
+        key.change_limits("100/calendar-month");
+        assert_eq!(key.used(), [60], "{interim}");
+    }
+}
+
+#[test]
+fn temporary_limits_hand_out_no_fresh_budget() {
+    for limits in ["1/hour burst 5", "5/day, 9 concurrent"] {
+        for interim in ["100/s", "100/s burst 100", "8 concurrent"] {
+            let mut key = Key::new(limits);
+            key.check(5);
+            key.change_limits(interim);
+            key.wait(2000);
+            key.check(1);
+            key.change_limits(limits);
+            assert!(!key.peek(1).granted, "{limits} after {interim}");
+        }
+    }
+}
+
+#[test]
+fn a_bucket_refills_while_its_rate_keeps_changing() {
+    let mut key = Key::new("10/s burst 2");
+    key.check(2);
+    for rate in 11..=20 {
+        key.wait(10);
+        key.change_limits(&format!("{rate}/s burst 2"));
+    }
+    assert_eq!(key.used(), [1]);
+}
+
+#[test]
+fn a_new_limit_is_not_exhausted_for_longer_than_its_own_window() {
+    let mut key = Key::new("1000/s burst 100000");
+    key.check(90_000);
+    key.change_limits("1/min burst 5");
+    key.assert_denied_for(1, MINUTE);
+
+    let mut key = Key::new("10000/min, 100000/calendar-month");
+    key.check(5000);
+    key.wait(DAY);
+    key.change_limits("1000/hour");
+    assert_eq!(key.used(), [0]);
+}
+
+#[test]
+fn an_idle_key_keeps_its_usage_when_its_period_becomes_longer() {
+    let mut key = Key::new("5/calendar-month");
+    key.clocks.reset_day = 15;
+    key.check(5);
+    key.clocks.reset_day = 1;
+    key.wait_until("2024-01-20T00:00Z");
+    key.assert_denied_for(1, 12 * DAY);
+}
+
+#[test]
+fn a_state_becomes_compact_again_once_it_has_only_windows() {
+    let mut key = Key::new("10/min, 1/s burst 10");
+    key.check(4);
+    key.wait(4000);
+    key.change_limits("10/min");
+    assert!(key.state.extended().is_none());
+    key.assert_denied_for(7, MINUTE + 1 - 4000);
+}
+
+/// A key whose state has every field set.
+fn sample() -> Key {
+    let mut key = Key::at("1970-01-01T00:00:01Z", "9/calendar-minute");
+    key.check(1);
+    key.change_limits(ALL_KINDS);
+    key.check(2);
+    let now = key.clocks.now;
+    let state = key.state.extend(&WindowLayout::default());
+    let entry = OverrideEntry {
+        policy: "p".to_owned(),
+        key: "k".to_owned(),
+        value: KeyOverride::limits("1/s".parse().unwrap()).reset_day(15),
+    };
+    state.set_override(Some(entry), now);
+    state.set_block(crate::algorithm::Block {
+        until: SlotTime::from_ms(5),
+        excess: 2,
+        counted_since: SlotTime::from_ms(3),
+    });
+    state.exempt(
+        "1/calendar-day".parse().unwrap(),
+        SlotTime::from_ms(6),
+        SlotTime::from_ms(7),
+    );
+    key
+}
+
+#[test]
+fn the_encoding_is_stable() {
+    let bytes = sample().encode();
+    let hex = (bytes.iter()).fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
+    let expected = [
+        "04",                                         // counters
+        "00e0d4030101e80703",                         // sliding window
+        "0101e807a01fe8071e01e807b81700",             // token bucket
+        "02020080b8992903e80701e807e80780b89929",     // calendar quota
+        "03",                                         // concurrency
+        "01020000e0d40303e80701e807e807e0d403eef903", // retired counters
+        "010170016b0003312f7300010f",                 // override
+        "ffffffffffffffffff01",                       // its expiry
+        "01050203",                                   // block
+        "0102020607",                                 // exemption from quarantine
+    ];
+    assert_eq!(hex, expected.concat());
+    for length in 0..bytes.len() {
+        assert!(!sample().load(&bytes[..length]), "{length} bytes");
+    }
+}
+
+/// Runs every operation on the key's state.
+fn exercise(key: &Key) {
+    for limits in [ALL_KINDS, "9/calendar-minute, 3/s burst 9", "99/hour"] {
+        let mut key = key.clone();
+        key.change_limits(limits);
+        key.reserve(1, 2, DAY);
+        key.settle(1, u64::MAX);
+        for at in [key.clocks.now, SlotTime::MAX] {
+            let context = key.clocks.context(&key.limits, &key.open);
+            key.state
+                .refund(&key.limits, Grant { at, cost: 3 }, context);
+        }
+        key.wait(MINUTE);
+        key.used();
+        key.check(1);
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_decoded_state_equals_the_encoded_one(
+        steps in prop::collection::vec((0..20_000u64, any_step()), 1..30),
+    ) {
+        let mut key = Key::new("20/min, 1/s burst 30, 40/calendar-minute");
+        let mut log = GrantLog::default();
+        for (wait_ms, step) in steps {
+            key.wait(wait_ms);
+            key.check(0);
+            match step {
+                Step::Reserve(cost) => drop(log.reserve(&mut key, cost, 0)),
+                Step::Settle(which, actual) => log.settle(&mut key, which, actual, 0),
+            }
+            let (bytes, mut copy) = (key.encode(), key.clone());
+            prop_assert!(copy.load(&bytes));
+            prop_assert_eq!((copy.used(), copy.peek(9)), (key.used(), key.peek(9)));
+            prop_assert_eq!(copy.encode(), bytes);
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2000))]
+
+    #[test]
+    fn no_bytes_cause_a_panic_when_decoded_and_used(
+        garbage in prop::collection::vec(any::<u8>(), 0..60),
+        edits in prop::collection::vec(
+            (any::<Index>(), prop_oneof![0..8u8, any::<u8>()], prop_oneof![Just(0), 0..10usize]),
+            1..3,
+        ),
+    ) {
+        let mut key = sample();
+        let mut mutated = key.encode();
+        for (at, byte, width) in edits {
+            // Leading `0xff` bytes make a varint huge.
+            let at = at.index(mutated.len());
+            mutated.splice(at..=at, std::iter::repeat_n(0xff, width).chain([byte]));
+        }
+        for bytes in [garbage, mutated] {
+            if key.load(&bytes) {
+                exercise(&key);
+            }
+        }
+    }
+}

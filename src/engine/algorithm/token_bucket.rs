@@ -1,0 +1,197 @@
+//! The token bucket, implemented as the generic cell rate algorithm (GCRA, ITU-T I.371).
+//!
+//! The state is the *theoretical arrival time* (TAT): when the bucket will be full again. A grant
+//! moves it to `max(TAT, now) + cost / rate`, and is allowed only if the result is at most
+//! `now + burst / rate`. Times are counted in ticks so small that a millisecond and a permit are
+//! both whole numbers of them, so nothing is rounded.
+//!
+//! **Invariant**: the permits granted in any interval of length `d` are at most
+//! `burst + rate × (d + 1 ms)`. Proof: let the first and last of these grants happen at slot times
+//! `s` and `t`. Together they move the TAT from at least `s` to at most `t + burst / rate`, so they
+//! add up to at most `burst + rate × (t - s)`. The slot clock never runs fast and is rounded to
+//! milliseconds, so `t - s <= d + 1 ms`.
+//!
+//! A refund leaves the bucket as it would be if the permits had never been granted, so the
+//! invariant also holds for grants at their settled cost. It returns at most the bucket's lowest
+//! usage since the grant; see [`super::low_water`].
+
+use ratelimit_core::policy::{MAX_WINDOW_MS, RefillRate};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Grant, SlotTime};
+use serde::{Deserialize, Serialize};
+
+use super::context::Context;
+use super::counter::Counter;
+use super::low_water::LowWaterMarks;
+
+/// A settlement above its estimate leaves a bucket at most this many refill times from full.
+const MAX_DEBT_REFILLS: u64 = 4;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct TokenBucket {
+    /// A millisecond has `rate.permits` ticks, and a permit has `rate.period_ms` ticks.
+    rate: RefillRate,
+    /// The theoretical arrival time, in ticks.
+    full_at: u128,
+    /// Since when the bucket has been refilling at this rate, without being full or forgiven any
+    /// usage.
+    since: SlotTime,
+    /// The burst that last applied. It only caps debt, which a settlement can cause even while the
+    /// key has other limits, or is blocked.
+    burst: u64,
+    marks: LowWaterMarks,
+}
+
+impl TokenBucket {
+    /// Creates a full bucket.
+    pub(super) const fn new(rate: RefillRate) -> Self {
+        Self {
+            rate,
+            full_at: 0,
+            since: SlotTime::ZERO,
+            burst: 0,
+            marks: LowWaterMarks::new(),
+        }
+    }
+
+    pub(super) const fn rate(&self) -> RefillRate {
+        self.rate
+    }
+
+    /// The same usage, fractions of a permit included, at another rate.
+    pub(super) fn with_rate(&self, rate: RefillRate, now: SlotTime) -> Self {
+        let mut bucket = Self::new(rate);
+        let scaled = (self.ticks_until_full(now)).saturating_mul(bucket.ticks_per_permit());
+        let ticks = scaled.div_ceil(self.ticks_per_permit());
+        bucket.full_at = bucket.ticks_at(now).saturating_add(ticks);
+        bucket.since = self.since.max(now);
+        bucket.marks = self.marks.clone();
+        bucket.marks.record_usage(self.ticks_until_full(now));
+        bucket
+            .marks
+            .rescale(self.ticks_per_permit(), bucket.ticks_per_permit());
+        bucket
+    }
+
+    pub(super) const fn set_burst(&mut self, burst: u64) {
+        self.burst = burst;
+    }
+
+    pub(super) const fn marks(&self) -> &LowWaterMarks {
+        &self.marks
+    }
+
+    pub(super) const fn marks_mut(&mut self) -> &mut LowWaterMarks {
+        &mut self.marks
+    }
+
+    /// Forgives any usage beyond `permits`.
+    pub(super) fn cap_usage(&mut self, permits: u64, now: SlotTime) {
+        self.cap_ticks(self.ticks_for(permits), now);
+    }
+
+    /// Forgives any usage beyond `ticks`. That may include any of the grants so far, so none of them
+    /// can be refunded afterwards.
+    fn cap_ticks(&mut self, ticks: u128, now: SlotTime) {
+        let latest = self.ticks_at(now).saturating_add(ticks);
+        if self.full_at > latest {
+            self.full_at = latest;
+            self.since = now.plus_ms(1);
+            self.marks = LowWaterMarks::new();
+        }
+    }
+
+    fn ticks_per_ms(&self) -> u128 {
+        self.rate.permits.get().into()
+    }
+
+    fn ticks_per_permit(&self) -> u128 {
+        self.rate.period_ms.get().into()
+    }
+
+    fn ticks_at(&self, time: SlotTime) -> u128 {
+        u128::from(time.as_ms()) * self.ticks_per_ms()
+    }
+
+    fn ticks_for(&self, permits: u64) -> u128 {
+        u128::from(permits) * self.ticks_per_permit()
+    }
+
+    /// The ticks until the bucket is full.
+    fn ticks_until_full(&self, now: SlotTime) -> u128 {
+        self.full_at.saturating_sub(self.ticks_at(now))
+    }
+}
+
+impl Counter for TokenBucket {
+    fn used(&self, context: &Context<'_>) -> u64 {
+        div_ceil(self.ticks_until_full(context.now), self.ticks_per_permit())
+    }
+
+    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
+        let excess = (self.ticks_until_full(context.now)).saturating_sub(self.ticks_for(max_used));
+        div_ceil(excess, self.ticks_per_ms())
+    }
+
+    fn count(&mut self, cost: u64, &Context { now, .. }: &Context<'_>) {
+        self.marks.record_usage(self.ticks_until_full(now));
+        if self.ticks_until_full(now) == 0 {
+            self.full_at = self.ticks_at(now);
+            self.since = now;
+        }
+        self.full_at = self.full_at.saturating_add(self.ticks_for(cost));
+        // No state may be kept for ever.
+        self.cap_ticks(u128::from(MAX_WINDOW_MS) * self.ticks_per_ms(), now);
+        if Mutation::ArrivalTimeRounded.is_active() {
+            self.full_at -= self.full_at % self.ticks_per_ms();
+        }
+        if now >= self.since {
+            self.marks.record_grant(now, self.ticks_until_full(now));
+        }
+    }
+
+    fn count_overrun(&mut self, cost: u64, context: &Context<'_>) {
+        let max_debt = self.ticks_for(self.burst.saturating_mul(MAX_DEBT_REFILLS));
+        // The usage can be higher already, if the burst has been lowered.
+        let most = max_debt.max(self.ticks_until_full(context.now));
+        self.count(cost, context);
+        self.cap_ticks(most, context.now);
+    }
+
+    /// A grant of unknown time is taken to have just been made.
+    fn refund(&mut self, grant: Grant, &Context { now, .. }: &Context<'_>) -> u64 {
+        let usage = self.ticks_until_full(now);
+        let wanted = self.ticks_for(grant.cost).min(usage);
+        self.marks.record_usage(usage);
+
+        // What cannot have refilled yet needs no mark, and leaves those of earlier grants alone.
+        let mut ticks = 0;
+        if grant.at >= self.since {
+            let age_ms = Mutation::RefillRefunded.replace(now.ms_since(grant.at), 0);
+            let refilled = u128::from(age_ms) * self.ticks_per_ms();
+            ticks = self
+                .ticks_for(grant.cost)
+                .saturating_sub(refilled)
+                .min(wanted);
+        }
+        if grant.at == SlotTime::MAX {
+            // The grant may precede every mark.
+            self.marks.lower_since(SlotTime::ZERO, ticks);
+        } else {
+            self.marks.lower_since(grant.at, ticks);
+            ticks += self.marks.take(grant.at, wanted - ticks);
+        }
+
+        self.full_at -= ticks;
+        self.marks.record_usage(usage - ticks);
+        div_ceil(ticks, self.ticks_per_permit())
+    }
+
+    fn expires_at(&self) -> SlotTime {
+        SlotTime::from_ms(div_ceil(self.full_at, self.ticks_per_ms()))
+    }
+}
+
+fn div_ceil(ticks: u128, unit: u128) -> u64 {
+    u64::try_from(ticks.div_ceil(unit)).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,97 @@
+//! The results of operations on a key's state.
+
+use std::cmp::Reverse;
+
+use ratelimit_core::policy::{Limit, LimitKind, Limits};
+
+use super::slot_clock::slot_to_real_ms;
+
+/// The result of a check or peek on a [`KeyState`](super::KeyState).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Verdict {
+    /// Whether every limit has enough permits left for the cost.
+    pub granted: bool,
+    /// The permits of the deciding limit: the one with the longest wait if the request was denied,
+    /// otherwise the one with the fewest permits left. A tie goes to the longest window. A
+    /// grant reports a concurrency limit only if there is no other limit.
+    pub limit: u64,
+    /// The [window](Limit::window) of the deciding limit, in milliseconds.
+    pub window_ms: u64,
+    /// The type of the deciding limit.
+    pub kind: LimitKind,
+    /// Permits left under the deciding limit, after the cost if it was counted.
+    pub remaining: u64,
+    /// Milliseconds until everything counted under the deciding limit has expired.
+    pub reset_after_ms: u64,
+    /// Milliseconds until the same request would be granted, assuming no other grants. Zero if it
+    /// was granted.
+    pub retry_after_ms: u64,
+    /// Whether this denial has blocked the key, because its policy has `block_for`.
+    pub starts_block: bool,
+}
+
+impl Verdict {
+    /// Orders the verdicts of a key's limits, so that the least is that of the deciding limit.
+    #[inline]
+    pub(super) fn rank(&self) -> impl Ord + use<> {
+        let is_concurrency = self.kind == LimitKind::Concurrency;
+        (
+            self.granted,
+            Reverse(self.retry_after_ms),
+            is_concurrency,
+            self.remaining,
+            Reverse(self.window_ms),
+        )
+    }
+
+    /// Turns the verdict into a denial for a key that is blocked for `blocked_ms`.
+    pub(crate) fn blocked_for(self, blocked_ms: u64) -> Self {
+        Self {
+            granted: false,
+            remaining: 0,
+            reset_after_ms: self.reset_after_ms.max(blocked_ms),
+            retry_after_ms: self.retry_after_ms.max(blocked_ms),
+            ..self
+        }
+    }
+}
+
+/// Converts a duration in a [`Verdict`] or [`LimitUsage`] to real time. Those of a calendar quota
+/// are in wall time already, and those of a concurrency limit are only hints.
+#[inline]
+pub(crate) const fn to_real_ms(kind: LimitKind, ms: u64) -> u64 {
+    match kind {
+        LimitKind::SlidingWindow | LimitKind::TokenBucket => slot_to_real_ms(ms),
+        LimitKind::CalendarQuota | LimitKind::Concurrency => ms,
+    }
+}
+
+/// How much of one limit a key has used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LimitUsage {
+    pub(crate) limit: Limit,
+    pub(crate) used: u64,
+    /// Milliseconds until everything counted under the limit has expired.
+    pub(crate) reset_after_ms: u64,
+}
+
+/// The cost exceeds one of the limits, so the request can never be granted. Nothing was counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("cost {cost} exceeds the limit of {limit} and can never be granted; use a smaller cost")]
+pub struct CostAboveLimit {
+    /// The requested cost.
+    pub cost: u64,
+    /// The smallest of the key's limits, other than concurrency limits.
+    pub limit: u64,
+}
+
+impl CostAboveLimit {
+    /// Fails if `cost` can never be granted under `limits`.
+    #[inline]
+    pub(crate) fn check(limits: &Limits, cost: u64) -> Result<(), Self> {
+        match limits.min_permits() {
+            limit if cost > limit => Err(Self { cost, limit }),
+            _ => Ok(()),
+        }
+    }
+}

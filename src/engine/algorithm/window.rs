@@ -1,0 +1,202 @@
+//! The conservative sliding window.
+//!
+//! A limit's window is divided into buckets of [`Limit::bucket_ms`]. At time `t`, a bucket is
+//! *live* if it starts at or after `floor((t - window) / bucket) * bucket`. A request is granted if
+//! its cost plus the sum of the live buckets is at most the limit. The oldest live bucket counts in
+//! full, even though part of it may have left the window.
+//!
+//! **Invariant**: the permits granted in any interval `(s, s + window]` are at most the limit.
+//! Proof: let `t` be the time of the last grant in the interval. Every other grant in it happened
+//! after `s >= t - window`, so its bucket was part of the sum when the grant at `t` was decided.
+
+use ratelimit_core::policy::{Limit, MAX_LEASE_MS};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Grant, SlotTime};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use super::buckets::Bucket;
+use super::buckets::BucketLists;
+use super::context::Context;
+use super::counter::Counter;
+use super::layout::WindowSpec;
+
+/// The buckets of one sliding window.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(into = "StoredWindow", try_from = "StoredWindow")]
+pub(super) struct SlidingWindow {
+    spec: WindowSpec,
+    /// Only the first list is used.
+    lists: BucketLists,
+}
+
+impl SlidingWindow {
+    /// `buckets` must be sorted by start time.
+    pub(super) fn new(spec: WindowSpec, buckets: &[Bucket]) -> Self {
+        let lists = BucketLists::from_lists([buckets, &[], &[], &[]]);
+        Self { spec, lists }
+    }
+
+    pub(super) const fn spec(&self) -> WindowSpec {
+        self.spec
+    }
+
+    /// All buckets, oldest first. Some may have expired.
+    pub(super) fn buckets(&self) -> impl DoubleEndedIterator<Item = Bucket> {
+        self.lists.iter(0)
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.lists.heap_bytes()
+    }
+}
+
+impl Counter for SlidingWindow {
+    fn used(&self, context: &Context<'_>) -> u64 {
+        let oldest = self.spec.oldest_live_start(context.now);
+        self.lists.sum_since(0, oldest)
+    }
+
+    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
+        let excess = self.used(context).saturating_sub(max_used);
+        retry_after_ms(self.spec, self.buckets(), excess, context.now)
+    }
+
+    fn count(&mut self, cost: u64, &Context { now, .. }: &Context<'_>) {
+        self.lists.drop_before(0, self.spec.oldest_live_start(now));
+        self.lists.add(0, bucket_start(self.spec, now), cost);
+    }
+
+    fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
+        let oldest = self.spec.oldest_live_start(context.now);
+        match bucket_start(self.spec, grant.at) {
+            _ if grant.at == SlotTime::MAX => self.lists.subtract_oldest(0, oldest, grant.cost),
+            start if start >= oldest => self.lists.subtract(0, start, grant.cost),
+            _ => 0,
+        }
+    }
+
+    fn expires_at(&self) -> SlotTime {
+        let newest = self.buckets().next_back();
+        newest.map_or(SlotTime::ZERO, |it| self.spec.bucket_expiry(it.start))
+    }
+}
+
+/// The serialized form of a [`SlidingWindow`].
+#[derive(Serialize, Deserialize)]
+struct StoredWindow {
+    window_ms: u64,
+    bucket_ms: u64,
+    /// Each bucket's start divided by `bucket_ms`, and its permits.
+    buckets: Vec<(u64, u64)>,
+}
+
+impl From<SlidingWindow> for StoredWindow {
+    fn from(window: SlidingWindow) -> Self {
+        let WindowSpec {
+            window_ms,
+            bucket_ms,
+        } = window.spec;
+        let stored = |bucket: Bucket| (bucket.start.as_ms() / bucket_ms, bucket.permits);
+        Self {
+            window_ms,
+            bucket_ms,
+            buckets: window.buckets().map(stored).collect(),
+        }
+    }
+}
+
+impl TryFrom<StoredWindow> for SlidingWindow {
+    type Error = &'static str;
+
+    fn try_from(stored: StoredWindow) -> Result<Self, Self::Error> {
+        let spec = WindowSpec::new(stored.window_ms, stored.bucket_ms).ok_or("invalid window")?;
+        let buckets = stored.buckets.into_iter().map(|(number, permits)| {
+            let start = SlotTime::from_ms(number.checked_mul(spec.bucket_ms)?);
+            Some(Bucket { start, permits })
+        });
+        let buckets = buckets.collect::<Option<Vec<_>>>().filter(|buckets| {
+            u8::try_from(buckets.len()).is_ok() && buckets.is_sorted_by(|a, b| a.start < b.start)
+        });
+        Ok(Self::new(spec, &buckets.ok_or("invalid buckets")?))
+    }
+}
+
+/// Returns the start of the bucket that contains `now`.
+pub(crate) fn bucket_start(spec: impl Into<WindowSpec>, now: SlotTime) -> SlotTime {
+    now.minus_ms(now.as_ms() % spec.into().bucket_ms)
+}
+
+/// Moves `buckets` to the bucket width of `new`. Each goes to the bucket that contains the last
+/// millisecond in which its permits can be spent, so that none expires early. For a
+/// [leased](super::lease) permit, that can be after `now`.
+pub(super) fn rebucket(
+    buckets: impl Iterator<Item = Bucket>,
+    old: WindowSpec,
+    new: WindowSpec,
+    now: SlotTime,
+) -> Vec<Bucket> {
+    let spent_by = now.plus_ms(Mutation::RebucketClipsAtNow.replace(MAX_LEASE_MS, 0));
+    let mut moved: Vec<Bucket> = Vec::new();
+    for bucket in buckets {
+        let last_ms = spent_by.clamp(bucket.start, bucket.start.plus_ms(old.bucket_ms - 1));
+        let start = bucket_start(new, last_ms);
+        match moved.last_mut() {
+            Some(last) if last.start == start => {
+                last.permits = last.permits.saturating_add(bucket.permits);
+            }
+            _ => moved.push(Bucket { start, ..bucket }),
+        }
+    }
+    moved
+}
+
+/// Returns the number of whole bucket widths between `earlier` and `now`.
+#[inline]
+pub(super) const fn widths_between(limit: Limit, earlier: SlotTime, now: SlotTime) -> u64 {
+    let elapsed_ms = now.ms_since(earlier);
+    // Avoids the division for busy keys.
+    if elapsed_ms < limit.bucket_ms() {
+        return 0;
+    }
+    elapsed_ms / limit.bucket_ms()
+}
+
+/// [`WindowSpec::oldest_live_start`] for a limit.
+#[inline]
+pub(crate) fn oldest_live_start(limit: Limit, now: SlotTime) -> SlotTime {
+    WindowSpec::from(limit).oldest_live_start(now)
+}
+
+/// [`WindowSpec::bucket_expiry`] for a limit.
+#[inline]
+pub(crate) fn bucket_expiry(limit: Limit, start: SlotTime) -> SlotTime {
+    WindowSpec::from(limit).bucket_expiry(start)
+}
+
+/// Returns the time from `now` until at least `excess` permits have expired.
+pub(super) fn retry_after_ms(
+    spec: impl Into<WindowSpec>,
+    buckets: impl Iterator<Item = Bucket>,
+    mut excess: u64,
+    now: SlotTime,
+) -> u64 {
+    let (spec, mut retry_at) = (spec.into(), now);
+    for bucket in live_buckets(spec, buckets, now) {
+        if excess == 0 {
+            break;
+        }
+        excess = excess.saturating_sub(bucket.permits);
+        retry_at = spec.bucket_expiry(bucket.start);
+    }
+    retry_at.ms_since(now)
+}
+
+/// Skips the buckets that have expired at `now`. `buckets` must be sorted by start time.
+pub(crate) fn live_buckets(
+    spec: impl Into<WindowSpec>,
+    buckets: impl Iterator<Item = Bucket>,
+    now: SlotTime,
+) -> impl Iterator<Item = Bucket> {
+    let oldest = spec.into().oldest_live_start(now);
+    buckets.skip_while(move |bucket| bucket.start < oldest)
+}

@@ -1,0 +1,339 @@
+//! The compact state of a key that has only sliding windows. Most checks take this path.
+
+use std::cmp::Reverse;
+
+use ratelimit_core::policy::{Limit, LimitKind, Limits, MAX_LIMITS};
+use ratelimit_core::types::{Grant, SlotTime};
+
+use super::buckets::{BucketLists, CompactBuckets};
+use super::layout::{WindowLayout, WindowSpec};
+use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
+use super::window::{
+    Bucket, {self},
+};
+
+/// The sliding-window buckets of one key, with one list per limit.
+///
+/// The state does not store its limits; callers pass them to every operation. A request is counted
+/// under all limits or under none, and denied requests are never counted.
+#[derive(Debug, Clone)]
+pub(super) struct WindowCounts {
+    lists: BucketLists,
+}
+
+impl WindowCounts {
+    /// Creates an empty state.
+    pub(super) const fn new() -> Self {
+        Self {
+            lists: BucketLists::new(),
+        }
+    }
+
+    /// See [`KeyState::check`](super::KeyState::check).
+    #[inline]
+    pub(super) fn check(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Result<Verdict, CostAboveLimit> {
+        match self.grant_fast_path(limits, cost, now) {
+            Some(verdict) => Ok(verdict),
+            None => self.check_slow_path(limits, cost, now),
+        }
+    }
+
+    /// Handles the common case of [`Self::check`]: a grant under a single limit whose buckets are
+    /// in the compact representation. Returns `None`, counting nothing, in every other case.
+    #[inline]
+    pub(super) fn grant_fast_path(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Option<Verdict> {
+        let (&[limit], Some(buckets)) = (limits.as_slice(), self.lists.as_compact_mut()) else {
+            return None;
+        };
+        // Just after a change of window, the newest bucket may not have begun yet.
+        if cost == 0 || buckets.newest_start() > now {
+            return None;
+        }
+        let oldest = window::oldest_live_start(limit, now);
+        let used = buckets.sum_since(oldest);
+        let remaining = limit.permits().checked_sub(used)?.checked_sub(cost)?;
+
+        let widths = window::widths_between(limit, buckets.newest_start(), now);
+        let start = buckets.newest_start().plus_ms(widths * limit.bucket_ms());
+        if !buckets.try_drop_before(oldest) {
+            *buckets = CompactBuckets::new(Bucket {
+                start,
+                permits: cost,
+            })?;
+        } else if !buckets.try_add(widths, limit.bucket_ms(), cost) {
+            return None;
+        }
+        Some(Verdict {
+            granted: true,
+            limit: limit.permits(),
+            window_ms: limit.window_ms(),
+            kind: LimitKind::SlidingWindow,
+            remaining,
+            reset_after_ms: window::bucket_expiry(limit, start).ms_since(now),
+            retry_after_ms: 0,
+            starts_block: false,
+        })
+    }
+
+    /// The general case of [`Self::check`].
+    pub(super) fn check_slow_path(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let mut verdict = self.peek(limits, cost, now)?;
+        if !verdict.granted || cost == 0 {
+            return Ok(verdict);
+        }
+        self.count(limits, cost, now);
+        verdict.remaining -= cost;
+        for (list, &limit) in limits.as_slice().iter().enumerate() {
+            assert!(
+                self.used(list, limit, now) <= limit.permits(),
+                "a grant exceeded the limit {limit}"
+            );
+            if (limit.permits(), limit.window_ms()) == (verdict.limit, verdict.window_ms) {
+                verdict.reset_after_ms = self.reset_after_ms(list, limit, now);
+            }
+        }
+        Ok(verdict)
+    }
+
+    /// Returns what [`Self::check`] would decide, without counting anything.
+    pub(super) fn peek(
+        &self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Result<Verdict, CostAboveLimit> {
+        CostAboveLimit::check(limits, cost)?;
+        let strictest = (limits.as_slice().iter().enumerate())
+            .map(|(list, &limit)| self.peek_limit(list, limit, cost, now))
+            .min_by_key(Verdict::rank);
+        Ok(strictest.expect("there is at least one limit"))
+    }
+
+    /// Returns the usage of each limit at `now`.
+    pub(super) fn usage(&self, limits: &Limits, now: SlotTime) -> Vec<LimitUsage> {
+        let usage = |(list, &limit)| LimitUsage {
+            limit,
+            used: self.used(list, limit, now),
+            reset_after_ms: self.reset_after_ms(list, limit, now),
+        };
+        limits.as_slice().iter().enumerate().map(usage).collect()
+    }
+
+    fn peek_limit(&self, list: usize, limit: Limit, cost: u64, now: SlotTime) -> Verdict {
+        // `used` exceeds the limit if the limit was lowered or a reservation was settled above its
+        // estimate.
+        let used = self.used(list, limit, now);
+        let remaining = limit.permits().saturating_sub(used);
+        let granted = cost <= remaining;
+        let retry_after_ms = if granted {
+            0
+        } else {
+            let excess = used - (limit.permits() - cost);
+            window::retry_after_ms(limit, self.buckets(list), excess, now)
+        };
+        Verdict {
+            granted,
+            limit: limit.permits(),
+            window_ms: limit.window_ms(),
+            kind: LimitKind::SlidingWindow,
+            remaining,
+            reset_after_ms: self.reset_after_ms(list, limit, now),
+            retry_after_ms,
+            starts_block: false,
+        }
+    }
+
+    /// Milliseconds until the last of one limit's buckets expires.
+    fn reset_after_ms(&self, list: usize, limit: Limit, now: SlotTime) -> u64 {
+        let newest = self.buckets(list).next_back();
+        newest.map_or(0, |newest| {
+            window::bucket_expiry(limit, newest.start).ms_since(now)
+        })
+    }
+
+    /// The sum of one limit's live buckets.
+    fn used(&self, list: usize, limit: Limit, now: SlotTime) -> u64 {
+        let oldest = window::oldest_live_start(limit, now);
+        self.lists.sum_since(list, oldest)
+    }
+
+    /// Counts `cost` at `now` unconditionally, and drops expired buckets.
+    pub(super) fn count(&mut self, limits: &Limits, cost: u64, now: SlotTime) {
+        for (list, &limit) in limits.as_slice().iter().enumerate() {
+            let oldest = window::oldest_live_start(limit, now);
+            self.lists.drop_before(list, oldest);
+            self.lists.add(list, window::bucket_start(limit, now), cost);
+        }
+    }
+
+    /// Refunds up to `grant.cost` permits from the buckets that the grant was counted in, if they
+    /// are still live. Returns the largest number refunded under any limit.
+    ///
+    /// A grant time of [`SlotTime::MAX`] means "unknown". Such a grant is refunded from the oldest
+    /// buckets, so that the permits that stay counted expire no earlier than the real ones.
+    pub(super) fn refund(&mut self, limits: &Limits, grant: Grant, now: SlotTime) -> u64 {
+        if grant.at == SlotTime::MAX {
+            return self.refund_oldest(limits, grant.cost, now);
+        }
+        let mut refunded = 0;
+        for (list, &limit) in limits.as_slice().iter().enumerate() {
+            let start = window::bucket_start(limit, grant.at);
+            if start >= window::oldest_live_start(limit, now) {
+                refunded = refunded.max(self.lists.subtract(list, start, grant.cost));
+            }
+        }
+        refunded
+    }
+
+    fn refund_oldest(&mut self, limits: &Limits, permits: u64, now: SlotTime) -> u64 {
+        let limits = limits.as_slice().iter().copied().enumerate();
+        let usage = limits
+            .clone()
+            .map(|(list, limit)| self.used(list, limit, now));
+        let max_used = usage.max().unwrap_or(0);
+        let mut max_refunded = 0;
+        for (list, limit) in limits {
+            // All limits count the same grants, so what a longer window counts and this one does
+            // not has already expired here. The refunded grant may be part of that; refund only the
+            // rest.
+            let already_expired = max_used - self.used(list, limit, now);
+            let refundable = permits.saturating_sub(already_expired);
+            let oldest = window::oldest_live_start(limit, now);
+            let refunded = self.lists.subtract_oldest(list, oldest, refundable);
+            max_refunded = max_refunded.max(refunded);
+        }
+        max_refunded
+    }
+
+    /// Returns `true` if the state has no buckets, not even expired ones.
+    pub(super) fn is_empty(&self) -> bool {
+        self.lists.is_empty()
+    }
+
+    /// The buckets of the limit with index `list`, oldest first.
+    pub(super) fn buckets(&self, list: usize) -> impl DoubleEndedIterator<Item = Bucket> + Clone {
+        self.lists.iter(list)
+    }
+
+    /// Like [`Self::buckets`], but only those that start at or after `first`.
+    pub(super) fn buckets_since(
+        &self,
+        list: usize,
+        first: SlotTime,
+    ) -> impl ExactSizeIterator<Item = Bucket> + Clone {
+        self.lists.iter_since(list, first)
+    }
+
+    /// The most permits that any limit still counts. `layout` must be the state's own.
+    pub(super) fn live_permits(&self, layout: &WindowLayout, now: SlotTime) -> u64 {
+        let specs = layout.specs().iter().enumerate();
+        let sums =
+            specs.map(|(list, spec)| self.lists.sum_since(list, spec.oldest_live_start(now)));
+        sums.max().unwrap_or(0)
+    }
+
+    /// Returns the time at which the last bucket expires. `layout` must be the state's own.
+    pub(super) fn expires_at(&self, layout: &WindowLayout) -> SlotTime {
+        let expiries = layout
+            .specs()
+            .iter()
+            .enumerate()
+            .filter_map(|(list, spec)| {
+                let newest = self.buckets(list).next_back()?;
+                Some(spec.bucket_expiry(newest.start))
+            });
+        expiries.max().unwrap_or_default()
+    }
+
+    /// Moves the counts into the buckets of a new layout after a policy change.
+    ///
+    /// Permits are assumed to have been granted as late as possible, so they never expire early. A
+    /// longer window cannot recover counts that had already expired under the old one.
+    pub(super) fn change_layout(&mut self, from: &WindowLayout, to: &WindowLayout, now: SlotTime) {
+        let mut lists: [Vec<Bucket>; MAX_LIMITS] = Default::default();
+        for (buckets, &new_spec) in lists.iter_mut().zip(to.specs()) {
+            let Some((source, old_spec)) = best_source(from.specs(), new_spec) else {
+                continue;
+            };
+            *buckets = window::rebucket(self.buckets(source), old_spec, new_spec, now);
+        }
+        *self = Self::from_lists(lists.each_ref().map(Vec::as_slice));
+    }
+
+    /// Creates a state from each limit's buckets, which must be sorted by start time.
+    pub(super) fn from_lists(lists: [&[Bucket]; MAX_LIMITS]) -> Self {
+        Self {
+            lists: BucketLists::from_lists(lists),
+        }
+    }
+
+    /// Raises one bucket to at least the absolute count from a commit record.
+    ///
+    /// The count is never lowered: the state may come from a newer row, in which a layout change
+    /// has merged several of the commit's buckets. Commits that lower a count contain the full
+    /// state.
+    pub(super) fn raise(&mut self, list: usize, bucket: Bucket) {
+        if self.lists.get(list, bucket.start) < bucket.permits {
+            self.lists.set(list, bucket);
+        }
+    }
+
+    /// Applies one limit's buckets from a commit record, and drops those that have expired at
+    /// `now`. Replicas never call [`Self::count`], so this is what keeps their states from growing.
+    pub(super) fn merge(
+        &mut self,
+        list: usize,
+        spec: WindowSpec,
+        buckets: &[Bucket],
+        now: SlotTime,
+    ) {
+        let oldest = spec.oldest_live_start(now);
+        self.lists.drop_before(list, oldest);
+        for &bucket in buckets.iter().filter(|bucket| bucket.start >= oldest) {
+            self.raise(list, bucket);
+        }
+    }
+
+    /// Heap addresses that the next check is likely to read, or `None` if nothing is on the heap.
+    #[inline]
+    pub(super) fn prefetch_addresses(&self) -> Option<[usize; 2]> {
+        self.lists.prefetch_addresses()
+    }
+
+    #[inline]
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.lists.heap_bytes()
+    }
+}
+
+/// Picks the old limit from which a new limit takes its history; all limits count the same grants.
+///
+/// Prefers an identical spec, then the one that covers most of the new window, then the finest.
+fn best_source(old_specs: &[WindowSpec], new: WindowSpec) -> Option<(usize, WindowSpec)> {
+    old_specs
+        .iter()
+        .copied()
+        .enumerate()
+        .max_by_key(|&(_, old)| {
+            let coverage_ms = old.window_ms.min(new.window_ms);
+            (old == new, coverage_ms, Reverse(old.bucket_ms))
+        })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,95 @@
+//! Exposes internals to the benchmarks. Not a stable API.
+
+use std::sync::Arc;
+
+use ratelimit_core::policy::{Limit, Limits, Policy};
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotTime, StateId};
+
+use crate::algorithm::KeyState;
+use crate::algorithm::layout::{LayoutId, WindowLayout};
+use crate::algorithm::reservation::Reservations;
+use crate::table::codec::{decode_row, encode_row};
+use crate::table::slot_clocks::SlotClocks;
+use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity};
+
+/// An arbitrary state id for the benchmark rows.
+const ID: StateId = StateId(7);
+
+/// Encodes the row of a state that was counted under `limits`.
+pub fn encode(state: &KeyState, limits: &Limits) -> Vec<u8> {
+    encode_row(
+        ID,
+        state,
+        &WindowLayout::from_limits(limits),
+        &Reservations::default(),
+    )
+}
+
+/// Decodes a row from [`encode`] and returns the number of buckets of its first limit.
+pub fn decode(row: &[u8]) -> usize {
+    decode_row(ID, row)
+        .expect("a valid row")
+        .buckets
+        .list(0)
+        .len()
+}
+
+/// A table whose commit records are discarded.
+#[derive(Debug)]
+pub struct CommitBench {
+    table: Table,
+    policy: Policy,
+    layout: LayoutId,
+    record: Vec<u8>,
+}
+
+impl CommitBench {
+    /// Creates an empty table in which every key has `limit`.
+    pub fn new(limit: Limit) -> Self {
+        let capacity = TableCapacity {
+            max_keys: u64::MAX,
+            max_bytes: u64::MAX,
+            can_evict: false,
+        };
+        let limits = Limits::from(limit);
+        let clocks = Arc::new(SlotClocks::default());
+        let table = Table::new(capacity, 1, NodeId(1), clocks);
+        for slot in Slot::all() {
+            table.load_without_manifest(slot);
+            table.serve_standalone(slot, Epoch::ZERO);
+        }
+        let layout = table
+            .layouts
+            .intern(WindowLayout::from_limits(&limits))
+            .expect("the registry is empty");
+        Self {
+            table,
+            policy: Policy::new(limits),
+            layout,
+            record: Vec::new(),
+        }
+    }
+
+    /// Checks the key with this hash. Returns whether it was granted.
+    pub fn check(&self, hash: u128, now: SlotTime) -> bool {
+        let query = KeyQuery {
+            id: StateId(hash),
+            policy: &self.policy,
+            limits: &self.policy.limits,
+            layout: self.layout,
+            budget: &crate::table::KeyBudget::new(),
+            cost: 1,
+            journaled: true,
+            is_inline: false,
+            absent_at: None,
+        };
+        matches!(self.table.check(now, &query), CheckOutcome::Decided { verdict, .. } if verdict.granted)
+    }
+
+    /// Takes a commit and returns the size of its record in bytes.
+    pub fn commit(&mut self, now: SlotTime) -> usize {
+        self.record.clear();
+        self.table.take_commit(now, &mut self.record);
+        self.record.len()
+    }
+}

@@ -1,0 +1,43 @@
+//! The configuration files: `node.toml` ([`NodeConfig`]) and `limits.toml` ([`PolicyFile`]).
+//!
+//! A file with any error is rejected as a whole. [`ConfigError`] lists the errors as
+//! `file:line:column: error: …`, each with an excerpt and, where possible, a hint. The samples in
+//! the repository's `config/` directory document every key.
+
+mod diagnostic;
+mod log;
+mod node;
+mod policies;
+mod source;
+mod suggest;
+mod units;
+mod validate;
+mod watch;
+
+pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validated};
+pub use log::{LogError, LogFormat, parse_level};
+// Public only for `ratelimitd` and `ratelimitctl`.
+#[doc(hidden)]
+pub use node::NodeOverrides;
+pub use node::{
+    AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, Password,
+    PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig,
+};
+pub use policies::{PolicyFile, render_policies};
+pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};
+#[doc(hidden)]
+pub use units::UnitError;
+#[doc(hidden)]
+pub use units::format_bytes;
+#[doc(hidden)]
+pub use units::format_duration;
+#[doc(hidden)]
+pub use units::parse_bytes;
+#[doc(hidden)]
+pub use units::parse_duration;
+#[doc(hidden)]
+pub use validate::ConfigFileKind;
+#[doc(hidden)]
+pub use validate::validate;
+#[doc(hidden)]
+pub use watch::PolicyFileWatcher;

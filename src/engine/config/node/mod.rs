@@ -1,0 +1,446 @@
+//! `node.toml`: the settings of one node.
+//!
+//! Loading has three steps: serde deserializes the file and stops at the first invalid value, the
+//! [`environment`] and then the command-line flags are applied on top, and [`checks`] validates the
+//! result as a whole.
+
+mod checks;
+mod environment;
+mod overrides;
+mod sections;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use checks::{Origins, SettingProblem};
+use environment::Environment;
+pub use overrides::NodeOverrides;
+pub use sections::{
+    ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
+    ServerConfig, StorageConfig, TableConfig, TokenConfig,
+};
+use serde::{Deserialize, Deserializer};
+use toml::de::{DeTable, DeValue};
+
+use super::diagnostic::{ConfigError, Diagnostic, Validated};
+use super::source::{Reporter, SourceFile, Span, TableKeys};
+use crate::config::parse_level;
+
+#[rustfmt::skip]
+pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
+    "data_dir", "listen", "policies", "follow_policies", "certs", "insecure", "create", "workers",
+    "after_power_loss", "cluster", "table", "storage", "clock", "server", "log", "http", "resp",
+];
+
+/// The keys of each table, for suggestions and environment variables. A test compares them with
+/// `config/node.toml`.
+#[rustfmt::skip]
+const TABLES: &[TableKeys<'_>] = &[
+    ("", TOP_LEVEL_KEYS),
+    ("cluster", &[
+        "id", "join", "advertise", "weight", "replicas", "zone", "repair_after",
+        "hand_off_bytes_per_second",
+    ]),
+    ("table", &["max_keys", "max_memory"]),
+    ("storage", &["sync_interval", "checkpoint_interval", "checkpoint_bytes", "min_free_space"]),
+    ("clock", &["max_error"]),
+    ("server", &["max_connections", "max_in_flight", "drain_timeout"]),
+    ("log", &["format", "level", "otlp"]),
+    ("http", &[
+        "listen", "probe_listen", "headers", "deny_status", "key_from", "trusted_proxies",
+        "token_file", "timeout", "tls_cert", "tls_key", "tls_client_ca", "tokens",
+    ]),
+    ("resp", &["listen", "password", "password_file"]),
+];
+
+/// The settings of one node. Each field is the key of the same name in `node.toml`.
+///
+/// Relative paths in a file are resolved against the file's directory. Other relative paths are
+/// resolved against the working directory.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct NodeConfig {
+    /// The directory for the write-ahead log and the database. Default: `./data`.
+    #[serde(deserialize_with = "values::path")]
+    pub data_dir: PathBuf,
+    /// The UDP address for QUIC. Port 0 picks a free port. Default: `127.0.0.1:7400`.
+    #[serde(deserialize_with = "values::socket_address")]
+    pub listen: SocketAddr,
+    /// The policy file. Default: `limits.toml`.
+    #[serde(deserialize_with = "values::path")]
+    pub policies: PathBuf,
+    /// Apply changes of the policy file to the whole cluster. Default: `false`, with which only a
+    /// single node applies them.
+    pub follow_policies: bool,
+    /// The certificate directory. See [`Self::certs_dir`] for the default.
+    #[serde(deserialize_with = "values::path")]
+    pub certs: Option<PathBuf>,
+    /// Accept clients that have no certificate. Default: `false`.
+    pub insecure: bool,
+    /// Create a new cluster if `data_dir` is empty. Default: `false`, so that a wrong path or an
+    /// unmounted disk is an error instead of a node that has forgotten all counts.
+    pub create: bool,
+    /// The number of worker threads, 0 to 1024. Default: 0, the number of cores minus one.
+    #[serde(deserialize_with = "values::integer::<_, _, 0, 1024>")]
+    pub workers: usize,
+    /// What to do when a power loss may have lost grants. Default: `"accept"`.
+    pub after_power_loss: AfterPowerLoss,
+    /// Membership and replication.
+    pub cluster: ClusterConfig,
+    /// Limits of the in-memory key table.
+    pub table: TableConfig,
+    /// Syncs and checkpoints.
+    pub storage: StorageConfig,
+    /// Trust in the wall clock.
+    pub clock: ClockConfig,
+    /// Limits on connections and requests.
+    pub server: ServerConfig,
+    /// Logging and tracing.
+    pub log: LogConfig,
+    /// The HTTP API, gRPC and metrics. Disabled by default.
+    pub http: HttpConfig,
+    /// The Redis protocol. Disabled by default.
+    pub resp: RespConfig,
+}
+
+impl Default for NodeConfig {
+    fn default() -> Self {
+        Self {
+            data_dir: PathBuf::from("./data"),
+            listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 7400)),
+            policies: PathBuf::from("limits.toml"),
+            follow_policies: false,
+            certs: None,
+            insecure: false,
+            create: false,
+            workers: 0,
+            after_power_loss: AfterPowerLoss::default(),
+            cluster: ClusterConfig::default(),
+            table: TableConfig::default(),
+            storage: StorageConfig::default(),
+            clock: ClockConfig::default(),
+            server: ServerConfig::default(),
+            log: LogConfig::default(),
+            http: HttpConfig::default(),
+            resp: RespConfig::default(),
+        }
+    }
+}
+
+impl NodeConfig {
+    /// Like [`Self::load_with_env`], without environment variables.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError`] if the file is unreadable or the settings are invalid.
+    #[doc(hidden)]
+    pub fn load(overrides: NodeOverrides) -> Result<Validated<Self>, ConfigError> {
+        Self::load_with_env(overrides, &[])
+    }
+
+    /// Reads the file named by `overrides.config` or `RATELIMITD_CONFIG`, if any, applies the
+    /// `RATELIMITD_*` entries of `variables` and then the other overrides, and validates the
+    /// result.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError`] if the file is unreadable, a variable is unknown, or the settings
+    /// are invalid.
+    #[doc(hidden)]
+    pub fn load_with_env(
+        overrides: NodeOverrides,
+        variables: &[(OsString, OsString)],
+    ) -> Result<Validated<Self>, ConfigError> {
+        let environment = Environment::parse(variables)?;
+        let (source, base) = match (&overrides.config, environment.config_file()) {
+            (Some(path), _) => (SourceFile::read(path)?, path.parent()),
+            (None, Some(path)) => (environment::read_config_file(path)?, path.parent()),
+            (None, None) => (SourceFile::new("", ""), None),
+        };
+        // The file must be valid on its own.
+        let (_, mut origins) = parse(&source)?;
+        let mut config = environment.overlay(&source)?;
+        for key in environment.keys() {
+            origins.set_override(key, &environment::variable_name(key));
+        }
+        if let Some(base) = base {
+            config.resolve_paths(base, &environment);
+        }
+        config.apply(overrides, &mut origins);
+        let diagnostics = origins.diagnose(config.problems());
+        Validated::new(config, diagnostics)
+    }
+
+    /// Validates the settings as a whole and returns the errors and warnings. This also looks at
+    /// the data and certificate directories.
+    pub fn check(&self) -> Vec<Diagnostic> {
+        Origins::default().diagnose(self.problems())
+    }
+
+    /// Returns `certs`, or else the directory `certs` inside `data_dir`.
+    pub fn certs_dir(&self) -> PathBuf {
+        self.certs
+            .clone()
+            .unwrap_or_else(|| self.data_dir.join("certs"))
+    }
+
+    /// Returns whether `listen` may be reachable from other machines.
+    pub fn is_public(&self) -> bool {
+        !checks::is_loopback(self.listen)
+    }
+
+    /// Returns `cluster.advertise`, or else `listen` unless that is a wildcard address. With
+    /// `None`, no other node can join this one. Port 0 stands for the port that the node binds.
+    pub fn advertised_address(&self) -> Option<String> {
+        let listen = (!self.listen.ip().is_unspecified()).then(|| self.listen.to_string());
+        self.cluster.advertise.clone().or(listen)
+    }
+
+    /// Resolves the paths that `environment` has not set against `base`.
+    fn resolve_paths(&mut self, base: &Path, environment: &Environment<'_>) {
+        let paths = [
+            ("data_dir", Some(&mut self.data_dir)),
+            ("policies", Some(&mut self.policies)),
+            ("certs", self.certs.as_mut()),
+            ("http.token_file", self.http.token_file.as_mut()),
+            ("http.tls_cert", self.http.tls_cert.as_mut()),
+            ("http.tls_key", self.http.tls_key.as_mut()),
+            ("http.tls_client_ca", self.http.tls_client_ca.as_mut()),
+            ("resp.password_file", self.resp.password_file.as_mut()),
+        ];
+        let tokens = self.http.tokens.iter_mut();
+        let token_files = tokens.map(|token| ("http.tokens", Some(&mut token.file)));
+        for (key, path) in paths.into_iter().chain(token_files) {
+            if let Some(path) = path
+                && environment.keys().all(|set| set != key)
+            {
+                *path = base.join(&path);
+            }
+        }
+    }
+
+    fn apply(&mut self, flags: NodeOverrides, origins: &mut Origins) {
+        /// Overrides the setting at a dotted path if the flag was given.
+        macro_rules! set {
+            ($first:ident $(. $rest:ident)?, $flag:literal, $value:expr) => {
+                if let Some(value) = $value {
+                    self.$first $(. $rest)? = value.into();
+                    let key = concat!(stringify!($first) $(, ".", stringify!($rest))?);
+                    origins.set_override(key, $flag);
+                }
+            };
+        }
+        set!(data_dir, "--data-dir", flags.data_dir);
+        set!(listen, "--listen", flags.listen);
+        set!(policies, "--policies", flags.policies);
+        set!(
+            follow_policies,
+            "--follow-policies",
+            flags.follow_policies.then_some(true)
+        );
+        set!(certs, "--certs", flags.certs);
+        set!(create, "--create", flags.create.then_some(true));
+        set!(insecure, "--insecure", flags.insecure.then_some(true));
+        set!(workers, "--workers", flags.workers);
+        set!(cluster.join, "--join", flags.join);
+        set!(cluster.advertise, "--advertise", flags.advertise);
+        set!(cluster.weight, "--weight", flags.weight);
+        set!(cluster.replicas, "--replicas", flags.replicas);
+        set!(cluster.zone, "--zone", flags.zone);
+        set!(log.format, "--log-format", flags.log_format);
+        set!(log.level, "--log-level", flags.log_level);
+        set!(http.listen, "--http", flags.http);
+        set!(http.probe_listen, "--probes", flags.probes);
+        set!(http.tls_cert, "--http-cert", flags.http_cert);
+        set!(http.tls_key, "--http-key", flags.http_key);
+        set!(http.tls_client_ca, "--http-client-ca", flags.http_client_ca);
+        set!(resp.listen, "--resp", flags.resp);
+    }
+
+    fn problems(&self) -> Vec<SettingProblem> {
+        let mut problems = checks::check_cluster_values(&self.cluster);
+        if let Err(error) = parse_level(&self.log.level) {
+            problems.push(SettingProblem::error("log.level", error.to_string()));
+        }
+        problems.extend(self.check_first_start());
+        problems.extend(self.check_authentication());
+        problems.extend(self.check_frontends());
+        problems
+    }
+
+    fn check_first_start(&self) -> Vec<SettingProblem> {
+        // A node that has data already knows its cluster.
+        if self.cluster.join.is_empty() || checks::has_data(&self.data_dir) {
+            return Vec::new();
+        }
+        let mut problems = Vec::new();
+        if self.create {
+            let message = "`create` and `join` cannot be used together";
+            let hint = "--create is for a single node; for a cluster, pass only --join, and run `ratelimitctl cluster init` once";
+            let problem = SettingProblem::error("cluster.join", message).hint(hint);
+            problems.push(problem.conflicts_with("create"));
+        }
+        let advertised = self.advertised_address();
+        problems.extend(checks::check_join(
+            &self.cluster,
+            self.listen,
+            advertised.as_deref(),
+        ));
+        problems
+    }
+
+    fn check_authentication(&self) -> Option<SettingProblem> {
+        if !self.is_public() {
+            return None;
+        }
+        let (listen, certs) = (self.listen, self.certs_dir());
+        if self.insecure {
+            let message =
+                format!("`insecure` lets anyone who can reach {listen} consume and refund permits");
+            let hint = "issue client certificates with `ratelimitctl certs client`";
+            return Some(SettingProblem::warning("insecure", message).hint(hint));
+        }
+        if certs.read_dir().is_ok_and(|mut dir| dir.next().is_some()) {
+            return None;
+        }
+        let certs = certs.display();
+        let message = format!(
+            "`listen` ({listen}) is not a loopback address, but there are no certificates in {certs}"
+        );
+        let hint = if self.cluster.join.is_empty() {
+            format!(
+                "check that their disk is mounted, or create them with \
+                 `ratelimitctl certs init --dir {certs}` and \
+                 `ratelimitctl certs node NAME --host HOST --dir {certs}`; \
+                 alternatively, listen on 127.0.0.1 or set `insecure`"
+            )
+        } else {
+            "run `ratelimitctl certs node NAME --host HOST` on the machine that has the cluster's \
+             ca.key, and copy the files here"
+                .to_owned()
+        };
+        Some(SettingProblem::error("listen", message).hint(hint))
+    }
+
+    fn check_frontends(&self) -> Vec<SettingProblem> {
+        let mut problems = checks::check_http(&self.http);
+        problems.extend(checks::check_resp(&self.resp, self.insecure));
+        problems
+    }
+}
+
+/// What a node does after a power loss, which may have lost its most recent grants. Applies only to
+/// keys that cannot be restored from another replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[non_exhaustive]
+pub enum AfterPowerLoss {
+    /// Serve with the recovered counts and log a warning.
+    #[default]
+    Accept,
+    /// Deny each key, or apply its policy's `on_failure`, until the lost grants would have expired.
+    Quarantine,
+}
+
+impl AfterPowerLoss {
+    /// Returns the spelling in `node.toml`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Accept => "accept",
+            Self::Quarantine => "quarantine",
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for AfterPowerLoss {
+    fn deserialize<D: Deserializer<'de>>(de: D) -> Result<Self, D::Error> {
+        values::one_of(de, &[Self::Accept, Self::Quarantine], Self::as_str)
+    }
+}
+
+/// Runs the checks that do not depend on the machine, and returns the warnings.
+pub(super) fn validate(source: &SourceFile) -> Result<Vec<Diagnostic>, ConfigError> {
+    let (config, origins) = parse(source)?;
+    Ok(Validated::new((), origins.diagnose(config.check_frontends()))?.warnings)
+}
+
+/// Deserializes a `node.toml` and checks each value on its own. Paths are left unresolved.
+fn parse(source: &SourceFile) -> Result<(NodeConfig, Origins), ConfigError> {
+    let (root, mut reporter) = source.parse();
+    let spans = value_spans(root.get_ref());
+    // Serde would accept an array in place of a struct.
+    for (name, _) in TABLES {
+        if let Some(value) = root.get_ref().get(*name)
+            && !value.get_ref().is_table()
+        {
+            reporter.error(&value.span(), format!("`{name}` must be a table"), None);
+        }
+    }
+    let result = serde_ignored::deserialize(toml::de::Deserializer::from(root.clone()), |path| {
+        report_unknown_key(&mut reporter, root.get_ref(), &path);
+    });
+    let config = result.unwrap_or_else(|error| {
+        let span = error.span().unwrap_or(0..0);
+        // Keys sort before their array elements. There is no key if a table was rejected above.
+        match spans.iter().find(|(_, value)| value.contains(&span.start)) {
+            Some((key, _)) if !TABLES.iter().any(|(name, _)| name == key) => {
+                let message = format!("invalid value for `{key}`: {}", error.message());
+                reporter.error(&span, message, None);
+            }
+            _ if reporter.has_errors() => {}
+            _ => reporter.error(&span, error.message(), None),
+        }
+        NodeConfig::default()
+    });
+    let config = reporter.finish(config)?.value;
+    let origins = Origins::from_file(source.clone(), spans);
+    Validated::new(
+        (),
+        origins.diagnose(checks::check_cluster_values(&config.cluster)),
+    )?;
+    Ok((config, origins))
+}
+
+/// Returns the spans of all values other than tables, by dotted key.
+fn value_spans(table: &DeTable<'_>) -> BTreeMap<String, Span> {
+    let mut spans = BTreeMap::new();
+    for (key, value) in table {
+        let key = key.get_ref();
+        if let DeValue::Table(table) = value.get_ref() {
+            let nested = value_spans(table).into_iter();
+            spans.extend(nested.map(|(inner, span)| (format!("{key}.{inner}"), span)));
+            continue;
+        }
+        spans.insert(key.to_string(), value.span());
+        if let DeValue::Array(items) = value.get_ref() {
+            let items = items.iter().enumerate();
+            spans.extend(items.map(|(index, item)| (format!("{key}.{index}"), item.span())));
+        }
+    }
+    spans
+}
+
+fn report_unknown_key(
+    reporter: &mut Reporter<'_>,
+    root: &DeTable<'_>,
+    path: &serde_ignored::Path<'_>,
+) {
+    let serde_ignored::Path::Map { parent, key } = path else {
+        return;
+    };
+    let (name, table) = match parent {
+        serde_ignored::Path::Map { key: name, .. } => {
+            let section = root.get(name.as_str());
+            (name.as_str(), section.and_then(|s| s.get_ref().as_table()))
+        }
+        _ => ("", Some(root)),
+    };
+    if let Some((key, _)) = table.and_then(|table| table.get_key_value(key.as_str()))
+        && let Some(known) = TABLES.iter().find(|(table, _)| *table == name)
+    {
+        reporter.unknown_key(key, *known, TABLES, None);
+    }
+}

@@ -1,0 +1,397 @@
+//! The tables of `node.toml`.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytesize::{GIB, KIB, MIB, TIB};
+use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT, TokenRole};
+use serde::{Deserialize, Deserializer};
+
+use super::values::{
+    DAY, HOUR, MINUTE, SECOND, {self},
+};
+use crate::config::LogFormat;
+
+const MAX_PASSWORD_BYTES: usize = 512;
+
+/// `[cluster]`: how the node finds its peers and takes part in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ClusterConfig {
+    /// The id of the cluster to which this node must belong, as 32 hexadecimal digits. With it, the
+    /// node never creates a cluster, and joins no other. Default: none.
+    #[serde(deserialize_with = "values::cluster_id")]
+    pub id: Option<u128>,
+    /// Seed nodes as `host:port`, at most 32. One reachable seed is enough. A node that has already
+    /// joined uses them only while some peer is unreachable. Default: none.
+    pub join: Vec<String>,
+    /// The `host:port` at which clients and peers reach this node. Default: `listen`, unless that
+    /// is a wildcard address.
+    pub advertise: Option<String>,
+    /// The node's share of the slots relative to other nodes, 1 to 16. Default: 1.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, { MAX_WEIGHT as u64 }>")]
+    pub weight: u32,
+    /// Replicas per slot, 1 or 3. Used only when the cluster is created;
+    /// `ratelimitctl cluster set replicas` changes it later. With fewer than three nodes, each slot
+    /// has one replica. Default: 3.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, 3>")]
+    pub replicas: u8,
+    /// The node's failure domain, at most 64 bytes. A slot's replicas are spread across zones where
+    /// possible. Default: empty, which puts the node in a zone of its own.
+    pub zone: String,
+    /// How long a node may be down before its replicas are rebuilt elsewhere, 10 s to 30 days.
+    /// Default: 10 minutes, which is longer than a reboot takes.
+    #[serde(deserialize_with = "values::duration::<_, { 10 * SECOND }, { 30 * DAY }>")]
+    pub repair_after: Duration,
+    /// Bandwidth limit for slot transfers, 64 KiB to 16 GiB per second. Default: 64 MiB, which
+    /// leaves half of a gigabit link for checks. A slot that changes too fast to be copied at this
+    /// rate is copied without the limit.
+    #[serde(deserialize_with = "values::size::<_, _, { 64 * KIB }, { 16 * GIB }>")]
+    pub hand_off_bytes_per_second: u64,
+}
+
+impl Default for ClusterConfig {
+    fn default() -> Self {
+        Self {
+            id: None,
+            join: Vec::new(),
+            advertise: None,
+            weight: 1,
+            replicas: 3,
+            zone: String::new(),
+            repair_after: Duration::from_secs(600),
+            hand_off_bytes_per_second: 64 * MIB,
+        }
+    }
+}
+
+/// `[table]`: limits of the in-memory key table. At either limit, keys are evicted to disk; counts
+/// are never dropped.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct TableConfig {
+    /// Maximum number of keys in memory, 1 to 4,000,000,000. Default: 10,000,000.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, 4_000_000_000>")]
+    pub max_keys: u64,
+    /// The key `max_memory`: maximum memory used for keys, 1 MiB to 16 TiB. Default: `None`, which
+    /// means 2 GiB, or less if the process has a lower memory limit.
+    #[serde(rename = "max_memory")]
+    #[serde(deserialize_with = "values::size::<_, _, MIB, { 16 * TIB }>")]
+    pub max_memory_bytes: Option<u64>,
+}
+
+impl Default for TableConfig {
+    fn default() -> Self {
+        Self {
+            max_keys: 10_000_000,
+            max_memory_bytes: None,
+        }
+    }
+}
+
+/// `[storage]`: when the write-ahead log is synced and checkpointed.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StorageConfig {
+    /// Interval between background fsyncs, 10 ms to 1 min. A power loss can lose up to this much of
+    /// the grants with durability `process`. Default: 1 s.
+    #[serde(deserialize_with = "values::duration::<_, 10, MINUTE>")]
+    pub sync_interval: Duration,
+    /// Maximum interval between checkpoints, 100 ms to 1 hour. Only whole seconds count, and the
+    /// effective minimum is 1 s. Default: 5 s.
+    #[serde(deserialize_with = "values::duration::<_, 100, HOUR>")]
+    pub checkpoint_interval: Duration,
+    /// Log size that triggers a checkpoint early, 1 MiB to 16 GiB. It bounds the replay after a
+    /// crash. The log is also held in memory, and beyond 96 MiB it is written to disk a second
+    /// time. Default: 64 MiB.
+    #[serde(deserialize_with = "values::size::<_, _, MIB, { 16 * GIB }>")]
+    pub checkpoint_bytes: u64,
+    /// With less free disk space than this, or than a quarter of the disk if that is smaller, new
+    /// keys are refused. The policies with the most keys are refused from twice that. Up to 1 TiB;
+    /// 0 turns it off. Default: 1 GiB.
+    #[serde(deserialize_with = "values::size::<_, _, 0, { 1024 * GIB }>")]
+    pub min_free_space: u64,
+}
+
+impl StorageConfig {
+    pub(crate) const DEFAULT: Self = Self {
+        sync_interval: Duration::from_secs(1),
+        checkpoint_interval: Duration::from_secs(5),
+        checkpoint_bytes: 64 * MIB,
+        min_free_space: GIB,
+    };
+}
+
+impl Default for StorageConfig {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+/// `[clock]`: how far the wall clock is trusted, for calendar quotas and to measure downtime across
+/// a reboot.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ClockConfig {
+    /// Maximum error of the wall clock, 0 s to 1 day. After a reboot, counts age by the measured
+    /// downtime minus twice this. Calendar quotas are unavailable while the clock has stepped, or
+    /// differs from most peers, by more than twice this. With `None` (`"off"`) counts do not age
+    /// across a reboot, and calendar quotas are always unavailable. Default: 5 s.
+    #[serde(deserialize_with = "values::duration_or_off::<_, 0, DAY>")]
+    pub max_error: Option<Duration>,
+}
+
+impl Default for ClockConfig {
+    fn default() -> Self {
+        Self {
+            max_error: Some(Duration::from_secs(5)),
+        }
+    }
+}
+
+/// `[server]`: limits on connections and requests.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServerConfig {
+    /// Maximum number of client connections, 1 to 1,000,000. Applies separately to QUIC and to TCP.
+    /// Default: 20,000.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, 1_000_000>")]
+    pub max_connections: usize,
+    /// Maximum number of requests in flight, 1 to 10,000,000. Further requests are rejected with
+    /// `Overloaded`. At most half may wait for another node or a disk read, and at most an eighth
+    /// for any single node. Default: 65,536.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, 10_000_000>")]
+    pub max_in_flight: usize,
+    /// How long a node that is shutting down may spend handing off its slots and finishing
+    /// requests, 0 s to 1 hour. Default: 30 s.
+    #[serde(deserialize_with = "values::duration::<_, 0, HOUR>")]
+    pub drain_timeout: Duration,
+}
+
+impl Default for ServerConfig {
+    fn default() -> Self {
+        Self {
+            max_connections: 20_000,
+            max_in_flight: 65_536,
+            drain_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+/// `[log]`: logging and tracing.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LogConfig {
+    /// `"human"` or `"json"`. Default: `"human"`.
+    #[serde(deserialize_with = "values::log_format")]
+    pub format: LogFormat,
+    /// A level, or filter directives such as `"info,distributed_rate_limiter::storage=debug"`.
+    /// `RUST_LOG` takes precedence. Default: `"info"`.
+    #[serde(deserialize_with = "values::log_level")]
+    pub level: String,
+    /// The OpenTelemetry collector that receives traces of sampled requests. Default:
+    /// `OTEL_EXPORTER_OTLP_ENDPOINT` from the environment, otherwise no traces.
+    pub otlp: Option<String>,
+}
+
+impl Default for LogConfig {
+    fn default() -> Self {
+        Self {
+            format: LogFormat::Human,
+            level: "info".to_owned(),
+            otlp: None,
+        }
+    }
+}
+
+/// `[http]`: the HTTP API, gRPC and metrics.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct HttpConfig {
+    /// The TCP address to listen on. Default: `None`, which disables HTTP.
+    #[serde(deserialize_with = "values::socket_address")]
+    pub listen: Option<SocketAddr>,
+    /// A second TCP address that serves the probes, `/metrics` and the console over plain HTTP.
+    /// `listen` then serves no metrics, and its console needs a token. Default: `None`.
+    #[serde(deserialize_with = "values::socket_address")]
+    pub probe_listen: Option<SocketAddr>,
+    /// The rate limit headers in responses. Default: `"ietf"`.
+    #[serde(deserialize_with = "values::header_style")]
+    pub headers: HeaderStyle,
+    /// The status code with which `/v1/check/{policy}` denies, 400 to 599. nginx's `auth_request`
+    /// understands only 401 and 403. Default: 429.
+    #[serde(deserialize_with = "values::integer::<_, _, 400, 599>")]
+    pub deny_status: u16,
+    /// Where the key comes from if the request does not specify one. The first source that the
+    /// request has is used. Default: none (`"request"`), so every request must specify its key.
+    #[serde(deserialize_with = "values::key_from")]
+    pub key_from: Vec<KeyFrom>,
+    /// The number of reverse proxies whose `X-Forwarded-For` or `Forwarded` entries are trusted, 0
+    /// to 16. Default: 0, which uses the address of the connection.
+    #[serde(deserialize_with = "values::integer::<_, _, 0, 16>")]
+    pub trusted_proxies: usize,
+    /// An admin token for programs that embed a node. `node.toml` accepts tokens only in files.
+    #[serde(skip)]
+    pub token: Option<BearerToken>,
+    /// A file that contains an admin token: shorthand for one entry of `tokens`.
+    #[serde(deserialize_with = "values::path")]
+    pub token_file: Option<PathBuf>,
+    /// `[[http.tokens]]`. Once any is a client token, every check over HTTP and gRPC needs a token.
+    /// Without an admin token, the admin endpoints are disabled. Default: none.
+    pub tokens: Vec<TokenConfig>,
+    /// The timeout of requests that do not specify one, 1 ms to 1 min. Default: 1 s.
+    #[serde(deserialize_with = "values::duration::<_, 1, MINUTE>")]
+    pub timeout: Duration,
+    /// A PEM file with the certificate chain for HTTPS. Default: plain HTTP.
+    #[serde(deserialize_with = "values::path")]
+    pub tls_cert: Option<PathBuf>,
+    /// A PEM file with the private key of `tls_cert`.
+    #[serde(deserialize_with = "values::path")]
+    pub tls_key: Option<PathBuf>,
+    /// A PEM file with CA certificates. If set, every client must present a certificate signed by
+    /// one of them. Default: clients are not authenticated.
+    #[serde(deserialize_with = "values::path")]
+    pub tls_client_ca: Option<PathBuf>,
+}
+
+impl Default for HttpConfig {
+    fn default() -> Self {
+        Self {
+            listen: None,
+            probe_listen: None,
+            headers: HeaderStyle::Ietf,
+            deny_status: 429,
+            key_from: Vec::new(),
+            trusted_proxies: 0,
+            token: None,
+            token_file: None,
+            tokens: Vec::new(),
+            timeout: Duration::from_secs(1),
+            tls_cert: None,
+            tls_key: None,
+            tls_client_ca: None,
+        }
+    }
+}
+
+/// `[[http.tokens]]`: a bearer token and what it permits.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `file` and `role`")]
+#[non_exhaustive]
+pub struct TokenConfig {
+    /// A file that contains the token.
+    #[serde(deserialize_with = "values::path")]
+    pub file: PathBuf,
+    /// `"client"` or `"admin"`.
+    #[serde(deserialize_with = "values::token_role")]
+    pub role: TokenRole,
+    /// The names of the policies and inline limits that the token may use, in which `*` matches any
+    /// text. An admin token with this setting cannot read or replace the policy file. Default:
+    /// `None`, which permits all.
+    pub policies: Option<Vec<String>>,
+}
+
+impl TokenConfig {
+    /// Returns a token for all policies.
+    pub fn new(file: impl Into<PathBuf>, role: TokenRole) -> Self {
+        Self {
+            file: file.into(),
+            role,
+            policies: None,
+        }
+    }
+}
+
+/// `[resp]`: the Redis protocol.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RespConfig {
+    /// The TCP address to listen on. Default: `None`, which disables the protocol.
+    #[serde(deserialize_with = "values::socket_address")]
+    pub listen: Option<SocketAddr>,
+    /// The password that clients must send with `AUTH`, unencrypted. Required unless `listen` is a
+    /// loopback address or the node is `insecure`. Default: none.
+    pub password: Option<Password>,
+    /// A file whose first line is the password. Takes precedence over `password`.
+    #[serde(deserialize_with = "values::path")]
+    pub password_file: Option<PathBuf>,
+}
+
+impl RespConfig {
+    /// Returns the password, reading `password_file` if that is set.
+    ///
+    /// # Errors
+    /// Returns [`PasswordError`] if the file is unreadable or its first line is empty or too long.
+    pub fn load_password(&self) -> Result<Option<Password>, PasswordError> {
+        let Some(path) = &self.password_file else {
+            return Ok(self.password.clone());
+        };
+        let text = std::fs::read_to_string(path).map_err(|source| PasswordError::File {
+            path: path.clone(),
+            source,
+        })?;
+        Password::new(text.lines().next().unwrap_or_default()).map(Some)
+    }
+}
+
+/// A password of 1 to 512 bytes. Its `Debug` output is redacted.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Password(String);
+
+impl Password {
+    /// Creates a password.
+    ///
+    /// # Errors
+    /// Returns [`PasswordError::Length`] if `text` is empty or longer than 512 bytes.
+    pub fn new(text: &str) -> Result<Self, PasswordError> {
+        if (1..=MAX_PASSWORD_BYTES).contains(&text.len()) {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(PasswordError::Length)
+        }
+    }
+
+    /// Returns the password in plain text.
+    pub fn expose_secret(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Password")
+    }
+}
+
+impl<'de> Deserialize<'de> for Password {
+    fn deserialize<D: Deserializer<'de>>(de: D) -> Result<Self, D::Error> {
+        Self::new(&values::string(de, "a password")?).map_err(serde::de::Error::custom)
+    }
+}
+
+/// The password of the Redis protocol could not be loaded.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PasswordError {
+    /// The password file could not be read.
+    #[error("cannot read the [resp] password from {}", path.display())]
+    File {
+        /// The path of the file.
+        path: PathBuf,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The password is empty or too long.
+    #[error("the [resp] password must be 1 to {MAX_PASSWORD_BYTES} bytes long")]
+    Length,
+}

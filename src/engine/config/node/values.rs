@@ -1,0 +1,231 @@
+//! `deserialize_with` functions that parse and range-check the values of `node.toml`.
+//!
+//! Bounds are inclusive. Where the result is generic, the field may also be an `Option`.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ratelimit_core::types::{HeaderStyle, KeyFrom, TokenRole};
+use serde::de::{Deserialize, Deserializer, Error, Visitor};
+
+use crate::config::units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
+use crate::config::{LogFormat, parse_level, suggest};
+
+// Units for the bounds of `duration`, in milliseconds.
+pub(super) const SECOND: u64 = 1000;
+pub(super) const MINUTE: u64 = 60 * SECOND;
+pub(super) const HOUR: u64 = 60 * MINUTE;
+pub(super) const DAY: u64 = 24 * HOUR;
+
+pub(super) fn integer<'de, D, T, const MIN: u64, const MAX: u64>(de: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: TryFrom<u64>,
+{
+    struct IntegerVisitor(RangeInclusive<u64>);
+
+    impl Visitor<'_> for IntegerVisitor {
+        type Value = u64;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "an integer from {} to {}", self.0.start(), self.0.end())
+        }
+
+        fn visit_i64<E: Error>(self, value: i64) -> Result<u64, E> {
+            u64::try_from(value)
+                .ok()
+                .filter(|value| self.0.contains(value))
+                .ok_or_else(|| out_of_range(self.0.start(), self.0.end()))
+        }
+    }
+
+    let value = de.deserialize_i64(IntegerVisitor(MIN..=MAX))?;
+    T::try_from(value).map_err(|_| out_of_range(MIN, MAX))
+}
+
+pub(super) fn size<'de, D, T, const MIN: u64, const MAX: u64>(de: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: From<u64>,
+{
+    let expected = "a size such as \"64MiB\"";
+    let text = string(de, expected)?;
+    check_quantity(parse_bytes(&text), MIN..=MAX, format_bytes, expected).map(T::from)
+}
+
+pub(super) fn duration<'de, D, const MIN_MS: u64, const MAX_MS: u64>(
+    de: D,
+) -> Result<Duration, D::Error>
+where
+    D: Deserializer<'de>,
+{
+    let expected = "a duration such as \"30s\"";
+    check_duration(&string(de, expected)?, MIN_MS..=MAX_MS, expected)
+}
+
+/// Like [`duration`], but maps `"off"` to `None`.
+pub(super) fn duration_or_off<'de, D, const MIN_MS: u64, const MAX_MS: u64>(
+    de: D,
+) -> Result<Option<Duration>, D::Error>
+where
+    D: Deserializer<'de>,
+{
+    let expected = "\"off\" or a duration such as \"30s\"";
+    match string(de, expected)?.as_str() {
+        "off" => Ok(None),
+        text => check_duration(text, MIN_MS..=MAX_MS, expected).map(Some),
+    }
+}
+
+pub(super) fn path<'de, D: Deserializer<'de>, T: From<PathBuf>>(de: D) -> Result<T, D::Error> {
+    let text = string(de, "a path")?;
+    if text.is_empty() {
+        return Err(Error::custom("the path is empty"));
+    }
+    Ok(PathBuf::from(text).into())
+}
+
+pub(super) fn cluster_id<'de, D: Deserializer<'de>>(de: D) -> Result<Option<u128>, D::Error> {
+    let text = string(de, "a cluster id")?;
+    match u128::from_str_radix(&text, 16) {
+        Ok(id) if text.len() == 32 => Ok(Some(id)),
+        _ => Err(Error::custom(
+            "expected 32 hexadecimal digits, as in the node's log",
+        )),
+    }
+}
+
+pub(super) fn socket_address<'de, D, T>(de: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: From<SocketAddr>,
+{
+    let expected = "an IP address and port such as \"127.0.0.1:7400\" or \"[::1]:7400\"";
+    match string(de, expected)?.parse::<SocketAddr>() {
+        Ok(address) => Ok(address.into()),
+        Err(_) => Err(Error::custom(format!("expected {expected}"))),
+    }
+}
+
+/// Deserializes the variant whose `name` equals the string.
+pub(super) fn one_of<'de, D: Deserializer<'de>, T: Copy>(
+    de: D,
+    variants: &[T],
+    name: fn(T) -> &'static str,
+) -> Result<T, D::Error> {
+    let names = || variants.iter().copied().map(name);
+    let expected = suggest::alternatives(names());
+    let text = string(de, &expected)?;
+    let variant = variants.iter().find(|variant| name(**variant) == text);
+    variant.copied().ok_or_else(|| {
+        Error::custom(match suggest::did_you_mean(&text, names()) {
+            Some(suggestion) => format!("expected {expected}; {suggestion}"),
+            None => format!("expected {expected}"),
+        })
+    })
+}
+
+pub(super) fn header_style<'de, D: Deserializer<'de>>(de: D) -> Result<HeaderStyle, D::Error> {
+    one_of(de, &HeaderStyle::ALL, HeaderStyle::as_str)
+}
+
+pub(super) fn log_format<'de, D: Deserializer<'de>>(de: D) -> Result<LogFormat, D::Error> {
+    one_of(de, &[LogFormat::Human, LogFormat::Json], LogFormat::as_str)
+}
+
+pub(super) fn log_level<'de, D: Deserializer<'de>>(de: D) -> Result<String, D::Error> {
+    let level = String::deserialize(de)?;
+    parse_level(&level).map_err(Error::custom)?;
+    Ok(level)
+}
+
+pub(super) fn token_role<'de, D: Deserializer<'de>>(de: D) -> Result<TokenRole, D::Error> {
+    one_of(
+        de,
+        &[TokenRole::Client, TokenRole::Admin],
+        TokenRole::as_str,
+    )
+}
+
+/// Deserializes `"request"`, one source, or a list of sources.
+pub(super) fn key_from<'de, D: Deserializer<'de>>(de: D) -> Result<Vec<KeyFrom>, D::Error> {
+    #[derive(serde::Deserialize)]
+    #[serde(untagged)]
+    enum Sources {
+        One(String),
+        List(Vec<String>),
+    }
+
+    let sources = match Sources::deserialize(de) {
+        Ok(Sources::One(text)) if text == "request" => Some(Vec::new()),
+        Ok(Sources::One(text)) => key_source(&text).map(|source| vec![source]),
+        Ok(Sources::List(texts)) => texts.iter().map(|text| key_source(text)).collect(),
+        Err(_) => None,
+    };
+    sources.ok_or_else(|| {
+        Error::custom(
+            "expected \"request\", or one or a list of \"client-address\", \"forwarded\", \
+             \"header:NAME\" and \"address:NAME\"",
+        )
+    })
+}
+
+fn key_source(text: &str) -> Option<KeyFrom> {
+    let header = |name: &str| is_header_name(name.trim()).then(|| name.trim().to_ascii_lowercase());
+    match text.split_once(':') {
+        Some(("header", name)) => header(name).map(KeyFrom::Header),
+        Some(("address", name)) => header(name).map(KeyFrom::AddressHeader),
+        None if text == "client-address" => Some(KeyFrom::ClientAddress),
+        None if text == "forwarded" => Some(KeyFrom::Forwarded),
+        _ => None,
+    }
+}
+
+fn is_header_name(name: &str) -> bool {
+    let is_token_char = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
+    (1..=64).contains(&name.len()) && name.bytes().all(is_token_char)
+}
+
+/// Deserializes a string. Unlike serde's own error, this one never quotes the value.
+pub(super) fn string<'de, D: Deserializer<'de>>(de: D, expected: &str) -> Result<String, D::Error> {
+    String::deserialize(de).map_err(|_| Error::custom(format!("expected {expected}, in quotes")))
+}
+
+fn check_duration<E: Error>(
+    text: &str,
+    bounds_ms: RangeInclusive<u64>,
+    expected: &str,
+) -> Result<Duration, E> {
+    let (min, max) = bounds_ms.into_inner();
+    let bounds = Duration::from_millis(min)..=Duration::from_millis(max);
+    check_quantity(parse_duration(text), bounds, format_duration, expected)
+}
+
+fn check_quantity<T: PartialOrd, E: Error>(
+    parsed: Result<T, UnitError>,
+    bounds: RangeInclusive<T>,
+    format: fn(T) -> String,
+    expected: &str,
+) -> Result<T, E> {
+    match parsed {
+        Ok(value) if bounds.contains(&value) => Ok(value),
+        Ok(_) | Err(UnitError::TooLarge(_)) => {
+            let (min, max) = bounds.into_inner();
+            Err(out_of_range(format(min), format(max)))
+        }
+        Err(
+            error @ UnitError::UnknownUnit {
+                suggestion: Some(unit),
+                ..
+            },
+        ) => Err(E::custom(format!("{error}; did you mean `{unit}`?"))),
+        Err(error) => Err(E::custom(format!("{error}; expected {expected}"))),
+    }
+}
+
+fn out_of_range<E: Error>(min: impl fmt::Display, max: impl fmt::Display) -> E {
+    E::custom(format!("must be from {min} to {max}"))
+}

@@ -1,0 +1,91 @@
+//! The keys that an override applies to.
+
+use ratelimit_core::policy::address::{AddressRange, Ipv6Prefix, looks_like_ipv6};
+
+use super::pattern::KeyPattern;
+use crate::config::source::{Reporter, Span};
+
+/// The left side of an entry in `[policy.NAME.override]`, in canonical form.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum OverrideTarget {
+    Key(String),
+    Range(AddressRange),
+    Prefix(String),
+}
+
+impl OverrideTarget {
+    /// Parses `text`, and reports at `span` if it is invalid or unlikely to match what it means to.
+    /// Diagnostics are logged, so they do not quote the text.
+    pub(super) fn read(
+        text: &str,
+        ipv6_prefix: Ipv6Prefix,
+        span: &Span,
+        reporter: &mut Reporter<'_>,
+    ) -> Option<Self> {
+        let target = Self::parse(text, ipv6_prefix)
+            .inspect_err(|error| reporter.error(span, format!("invalid override: {error}"), None))
+            .ok()?;
+        if let Some((message, hint)) = target.likely_mistake(ipv6_prefix) {
+            reporter.warn(span, message, Some(hint));
+        }
+        Some(target)
+    }
+
+    fn parse(text: &str, ipv6_prefix: Ipv6Prefix) -> Result<Self, String> {
+        // A single address is a range too if it has several spellings.
+        if AddressRange::is_range_syntax(text) || is_groupable(text) {
+            let range: AddressRange = text.parse().map_err(|error| format!("{error}"))?;
+            if ipv6_prefix.widen(range) != range {
+                return Err(format!(
+                    "it can never match, because IPv6 addresses are grouped by /{ipv6_prefix}; \
+                     write the whole /{ipv6_prefix} network, or raise `ipv6_prefix`"
+                ));
+            }
+            let key = range.to_string();
+            let is_ipv4_address = !key.contains([':', '/']);
+            return Ok(if is_ipv4_address {
+                Self::Key(key)
+            } else {
+                Self::Range(range)
+            });
+        }
+        match KeyPattern::parse(text).map_err(|error| error.to_string())? {
+            KeyPattern::Exact(key) => Ok(Self::Key(key)),
+            KeyPattern::Prefix(prefix) => Ok(Self::Prefix(prefix)),
+        }
+    }
+
+    /// Returns a warning and its hint.
+    fn likely_mistake(&self, ipv6_prefix: Ipv6Prefix) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::Key(key) | Self::Prefix(key) if key.trim_end_matches('*').contains('*') => {
+                Some((
+                    "a `*` inside a pattern matches only a literal `*`",
+                    "only a final `*` is a wildcard",
+                ))
+            }
+            Self::Key(key) if ends_with_range(key, ipv6_prefix) => Some((
+                "a range after other text matches only that literal key",
+                "use the bare address as the key, and the bare range here",
+            )),
+            Self::Prefix(prefix) if looks_like_ipv6(prefix) => Some((
+                "a prefix is compared with the text of a grouped IPv6 address, and may miss it",
+                "write a range, such as \"2001:db8::/32\"",
+            )),
+            _ => None,
+        }
+    }
+}
+
+fn is_groupable(text: &str) -> bool {
+    Ipv6Prefix::MIN.group(text) != text
+}
+
+/// Whether `key` is like `ip:10.0.0.0/8`. A key that ends with a grouped address is not, because
+/// Envoy rules compose such keys.
+fn ends_with_range(key: &str, ipv6_prefix: Ipv6Prefix) -> bool {
+    let tails = key.match_indices([':', '=', '-', '_', '|']);
+    let mut tails = tails.map(|(at, _)| &key[at + 1..]);
+    let is_range = |tail: &str| tail.contains('/') && tail.parse::<AddressRange>().is_ok();
+    tails.any(is_range) && !key.ends_with(&format!("/{ipv6_prefix}"))
+}

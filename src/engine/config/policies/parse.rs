@@ -1,0 +1,631 @@
+//! Converts a `limits.toml` into a [`PolicySet`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+use std::time::Duration;
+
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::policy::descriptors::{
+    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, KeyTemplate, MAX_ENTRIES, RuleAction,
+    ValueMatch,
+};
+use ratelimit_core::policy::{
+    CalendarPeriod, Durability, Limit, LimitError, LimitKind, Limits, MAX_LIMITS,
+    MAX_POLICY_NAME_BYTES, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OnFailure, Policy, PolicySet,
+    TimeZone, UNITS, is_policy_name,
+};
+use ratelimit_core::types::HeaderStyle;
+use toml::de::DeValue;
+
+use super::overrides::OverrideTarget;
+use super::reader::{TomlField, TomlTable};
+use super::redundancy::redundant_limits;
+use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
+use crate::config::source::{Reporter, SourceFile, Span};
+
+/// The upper bound of `max_policies`. Each policy takes memory and has its own metrics.
+const MAX_POLICIES: usize = 65_536;
+
+/// Tiers are plans, which many keys share. A key with limits of its own needs only an override.
+const MAX_TIERS: usize = 256;
+
+/// The upper bound of `max_keys`: more than one node can hold.
+const MAX_KEYS: usize = 4_000_000_000;
+
+const MAX_BLOCK_FOR: Duration = Duration::from_millis(MAX_WINDOW_MS);
+
+pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] = &[
+    "max_policies",
+    "allow_request_limits",
+    "ipv6_prefix",
+    "policy",
+    "envoy",
+];
+const POLICY_KEYS: &[&str] = &[
+    "limit",
+    "limits",
+    "on_failure",
+    "durability",
+    "shadow",
+    "timezone",
+    "block_for",
+    "max_ttl",
+    "max_keys",
+    "tier",
+    "override",
+];
+const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
+const RULE_KEYS: &[&str] = &[
+    "match",
+    "policy",
+    "key",
+    "unlimited",
+    "blocked",
+    "name",
+    "replaces",
+    "allow_refunds",
+];
+const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
+
+pub(in crate::config) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigError> {
+    let (root, reporter) = source.parse();
+    let mut parser = PolicyParser {
+        reporter,
+        policy_names: BTreeSet::new(),
+        concurrency_policies: BTreeSet::new(),
+        ipv6_prefix: Ipv6Prefix::default(),
+    };
+    let set = parser.policy_set(&TomlTable::root(root.get_ref()));
+    let mut set = parser.reporter.finish(set)?;
+    if set.value.is_empty() {
+        set.warnings.push(Diagnostic::new(
+            Severity::Warning,
+            source.name(),
+            None,
+            "the file defines no policies, so every check will fail",
+            Some("add one, such as `policy.api.limit = \"100/min\"`"),
+        ));
+    }
+    Ok(set)
+}
+
+/// Each method reports the errors in its part of the file and returns what it could read.
+struct PolicyParser<'a> {
+    reporter: Reporter<'a>,
+    /// Includes invalid policies, so that rules which refer to them cause no further errors.
+    policy_names: BTreeSet<&'a str>,
+    /// The policies with a concurrency limit, also in a tier or an override.
+    concurrency_policies: BTreeSet<&'a str>,
+    ipv6_prefix: Ipv6Prefix,
+}
+
+impl<'a> PolicyParser<'a> {
+    fn policy_set(&mut self, root: &TomlTable<'a>) -> PolicySet {
+        let others = [("policy.NAME", POLICY_KEYS)];
+        root.deny_unknown_keys(&mut self.reporter, TOP_LEVEL_KEYS, &others);
+        let mut set = PolicySet::default();
+        if let Some(field) = root.get("max_policies")
+            && let Some(max) = field.integer(&mut self.reporter, 1..=MAX_POLICIES)
+        {
+            set.max_policies = max;
+        }
+        set.allow_request_limits = self.flag(root, "allow_request_limits");
+        if let Some(field) = root.get("ipv6_prefix") {
+            let bounds = Ipv6Prefix::MIN.bits().into()..=Ipv6Prefix::MAX.bits().into();
+            let bits = field.integer(&mut self.reporter, bounds);
+            let prefix = bits.and_then(|bits| Ipv6Prefix::new(bits.try_into().ok()?));
+            // After an error, the prefix that causes no further ones in overrides.
+            self.ipv6_prefix = prefix.unwrap_or(Ipv6Prefix::MAX);
+        }
+        set.ipv6_prefix = self.ipv6_prefix;
+        if let Some(policies) = self.subtable(root, "policy") {
+            self.add_policies(&policies, &mut set);
+        }
+        if let Some(field) = root.get("envoy") {
+            set.descriptors = self.descriptor_rules(root, &field);
+        }
+        set
+    }
+
+    fn add_policies(&mut self, policies: &TomlTable<'a>, set: &mut PolicySet) {
+        for (index, (key, field)) in policies.entries().into_iter().enumerate() {
+            let name = field.key;
+            self.policy_names.insert(name);
+            if index == set.max_policies {
+                let message = format!("policy `{name}` exceeds `max_policies` ({index})");
+                let hint = "raise `max_policies` at the top level";
+                self.reporter.error(&key.span(), message, Some(hint));
+            }
+            self.check_name("policy", name, &key.span());
+            if let Some(table) = field.table(&mut self.reporter, policies)
+                && let Some(policy) = self.policy(&table)
+            {
+                if (policy.all_limits()).any(|limits| limits.contains(LimitKind::Concurrency)) {
+                    self.concurrency_policies.insert(name);
+                }
+                set.policies.insert(name.to_owned(), policy);
+            }
+        }
+    }
+
+    /// Checks the name of a policy or a tier.
+    fn check_name(&mut self, noun: &str, name: &str, span: &Span) {
+        if !is_policy_name(name) {
+            let hint = format!(
+                "use 1 to {MAX_POLICY_NAME_BYTES} ASCII letters, digits, `-`, `_`, `.` or `:`"
+            );
+            let message = format!("invalid {noun} name `{}`", truncate(name));
+            self.reporter.error(span, message, Some(&hint));
+        }
+    }
+
+    fn policy(&mut self, table: &TomlTable<'a>) -> Option<Policy> {
+        table.deny_unknown_keys(&mut self.reporter, POLICY_KEYS, &[("", TOP_LEVEL_KEYS)]);
+        let limits = self.policy_limits(table);
+        let on_failure = table.get("on_failure").and_then(|field| {
+            let variants = [OnFailure::Deny, OnFailure::Allow];
+            field.one_of(&mut self.reporter, &variants, OnFailure::as_str)
+        });
+        let durability = table.get("durability").and_then(|field| {
+            let variants = [Durability::None, Durability::Process, Durability::Fsync];
+            field.one_of(&mut self.reporter, &variants, Durability::as_str)
+        });
+        let shadow = self.flag(table, "shadow");
+        let timezone = table
+            .get("timezone")
+            .and_then(|field| self.timezone(&field));
+        let mut duration = |key, max| table.get(key)?.duration(&mut self.reporter, max);
+        let block_for = duration("block_for", MAX_BLOCK_FOR);
+        let max_ttl = duration("max_ttl", MAX_RESERVATION_TTL);
+        let max_keys = table
+            .get("max_keys")
+            .and_then(|field| field.integer(&mut self.reporter, 1..=MAX_KEYS));
+        let tiers = self.subtable(table, "tier");
+        let tiers = tiers.map_or_else(BTreeMap::new, |table| self.tiers(&table));
+        let overrides = self.subtable(table, "override");
+        let overrides = overrides.map_or_else(BTreeMap::new, |table| self.overrides(&table));
+
+        let mut policy = Policy::new(limits?);
+        policy.on_failure = on_failure.unwrap_or_default();
+        policy.durability = durability.unwrap_or_default();
+        policy.shadow = shadow;
+        policy.timezone = timezone.unwrap_or_default();
+        policy.block_for = block_for;
+        policy.max_ttl = max_ttl;
+        policy.max_keys = max_keys.map(|max| max as u64);
+        policy.tiers = tiers;
+        for (target, limits) in overrides {
+            match target {
+                OverrideTarget::Key(key) => policy.exact.insert(key, limits),
+                OverrideTarget::Range(range) => policy.ranges.insert(range, limits),
+                OverrideTarget::Prefix(prefix) => policy.prefixes.insert(prefix, limits),
+            };
+        }
+        Some(policy)
+    }
+
+    /// Reads `limit` or `limits`. Exactly one of them must be present.
+    fn policy_limits(&mut self, table: &TomlTable<'a>) -> Option<Limits> {
+        let Some(list) = table.get("limits") else {
+            let single = table.require(&mut self.reporter, "limit", "\"100/min\"")?;
+            if single.value.is_array() {
+                let hint = "for several limits, write `limits = […]`";
+                single.wrong_type(&mut self.reporter, "a string", Some(hint));
+                return None;
+            }
+            return self.limits_in_string(&single, "a string");
+        };
+        if let Some(single) = table.get("limit") {
+            let later = std::cmp::max_by_key(&single.span, &list.span, |span| span.start);
+            let message = format!("[{}] has both `limit` and `limits`", table.name);
+            let hint = "move all limits into `limits`";
+            self.reporter.error(later, message, Some(hint));
+            self.limits_in_string(&single, "a string");
+        } else if list.value.is_str() {
+            let hint = "for a single limit, write `limit = \"…\"`";
+            list.wrong_type(&mut self.reporter, "an array of strings", Some(hint));
+            return None;
+        }
+        self.limits(&list)
+    }
+
+    fn timezone(&mut self, field: &TomlField<'a>) -> Option<TimeZone> {
+        let text = field.string(&mut self.reporter)?;
+        let error = match text.parse::<TimeZone>() {
+            Ok(zone) => return Some(zone),
+            Err(error) => error,
+        };
+        let names = TimeZone::names();
+        let city = format!("/{}", text.to_lowercase().replace(' ', "_"));
+        let hint = match names
+            .iter()
+            .find(|name| name.to_lowercase().ends_with(&city))
+        {
+            Some(name) => Some(format!("did you mean `{name}`?")),
+            None => (self.reporter).did_you_mean(text, names.iter().map(String::as_str)),
+        };
+        self.reporter.error(&field.span, error, hint.as_deref());
+        None
+    }
+
+    fn tiers(&mut self, table: &TomlTable<'a>) -> BTreeMap<String, Limits> {
+        let mut tiers = BTreeMap::new();
+        for (index, (key, field)) in table.entries().into_iter().enumerate() {
+            let name = field.key;
+            self.check_name("tier", name, &key.span());
+            if index == MAX_TIERS {
+                let message = format!("[{}] has more than {MAX_TIERS} tiers", table.name);
+                let hint = "for limits that only one key has, set an override instead";
+                self.reporter.error(&key.span(), message, Some(hint));
+            }
+            if field.value.is_table() {
+                let hint = "write `NAME = [\"600/min\", …]`, and quote a name that contains dots";
+                let expected = "a limit or an array of limits";
+                field.wrong_type(&mut self.reporter, expected, Some(hint));
+            } else if let Some(limits) = self.limits(&field) {
+                tiers.insert(name.to_owned(), limits);
+            }
+        }
+        tiers
+    }
+
+    fn overrides(&mut self, table: &TomlTable<'a>) -> BTreeMap<OverrideTarget, Limits> {
+        let mut overrides = BTreeMap::new();
+        for (key, mut field) in table.entries() {
+            let text = field.key;
+            // Diagnostics are logged, so they must not mention the rate limit key.
+            field.key = "override";
+            let target =
+                OverrideTarget::read(text, self.ipv6_prefix, &key.span(), &mut self.reporter);
+            let mistake_hint = match field.value {
+                DeValue::Integer(_) | DeValue::Boolean(_) if TOP_LEVEL_KEYS.contains(&text) => {
+                    Some(format!("`{text}` belongs at the top level"))
+                }
+                DeValue::Table(_) => Some("quote a key that contains dots: \"10.0.0.1\"".into()),
+                _ => None,
+            };
+            if let Some(hint) = mistake_hint {
+                let expected = "a limit or an array of limits";
+                field.wrong_type(&mut self.reporter, expected, Some(&hint));
+            } else if let (Some(target), Some(limits)) = (target, self.limits(&field))
+                && overrides.insert(target, limits).is_some()
+            {
+                let message = "an earlier override is for the same addresses";
+                let hint = "remove one of the two";
+                self.reporter.error(&key.span(), message, Some(hint));
+            }
+        }
+        overrides
+    }
+
+    /// Reads a string of limits, or an array with one limit per element.
+    fn limits(&mut self, field: &TomlField<'a>) -> Option<Limits> {
+        let Some(elements) = field.elements() else {
+            return self.limits_in_string(field, "a limit or an array of limits");
+        };
+        if let [only] = elements.as_slice() {
+            return self.limits_in_string(only, "an array of strings");
+        }
+        let limits: Vec<Limit> = elements
+            .iter()
+            .filter_map(|element| self.parse_limit(element, "an array of strings"))
+            .collect();
+        let count = elements.len();
+        if !(1..=MAX_LIMITS).contains(&count) {
+            let key = field.key;
+            let message = format!("`{key}` must have 1 to {MAX_LIMITS} limits, not {count}");
+            self.reporter.error(&field.span, message, None);
+        }
+        if limits.len() < count {
+            return None;
+        }
+        self.warn_about_redundant(&limits, |index| &elements[index].span);
+        Limits::new(limits)
+    }
+
+    fn limits_in_string(&mut self, field: &TomlField<'a>, expected: &str) -> Option<Limits> {
+        let limits: Limits = self.parse_limit(field, expected)?;
+        self.warn_about_redundant(limits.as_slice(), |_| &field.span);
+        Some(limits)
+    }
+
+    fn warn_about_redundant<'s>(&mut self, limits: &[Limit], span_of: impl Fn(usize) -> &'s Span) {
+        for (index, stricter) in redundant_limits(limits) {
+            let (limit, stricter) = (limits[index], limits[stricter]);
+            let message = if limit == stricter {
+                format!("duplicate limit `{limit}`")
+            } else {
+                format!("`{limit}` has no effect because `{stricter}` is always reached first")
+            };
+            let hint = "remove it, or check the numbers";
+            self.reporter.warn(span_of(index), message, Some(hint));
+        }
+    }
+
+    fn parse_limit<T: FromStr<Err = LimitError>>(
+        &mut self,
+        field: &TomlField<'a>,
+        expected: &str,
+    ) -> Option<T> {
+        let text = field.string_expecting(&mut self.reporter, expected)?;
+        let error = match text.parse() {
+            Ok(limit) => return Some(limit),
+            Err(error) => error,
+        };
+        let (part, hint) = match &error {
+            LimitError::Permits { text }
+            | LimitError::Window { text }
+            | LimitError::CalendarUnit { text, .. }
+            | LimitError::Burst { text }
+            | LimitError::NotAlone { text } => (text.as_str(), None),
+            LimitError::Unit { text } | LimitError::CalendarPeriod { text } => {
+                let periods = CalendarPeriod::ALL.map(|it| format!("calendar-{}", it.as_str()));
+                let units = UNITS.iter().map(|&(name, _)| name);
+                let known = units.chain(periods.iter().map(String::as_str));
+                (text.as_str(), self.reporter.did_you_mean(text, known))
+            }
+            LimitError::Syntax { text } => {
+                let number = text.split(' ').next().unwrap_or_default();
+                let concurrent = format!("{number} concurrent");
+                let known = ["unlimited", "blocked", concurrent.as_str()];
+                ("", self.reporter.did_you_mean(text, known))
+            }
+            LimitError::Count { .. }
+            | LimitError::Refill { .. }
+            | LimitError::Concurrency { .. } => ("", None),
+        };
+        let message = if part.is_empty() || part == text {
+            error.to_string()
+        } else {
+            format!("invalid limit `{}`: {error}", truncate(text))
+        };
+        let span = self.reporter.subspan(&field.span, part);
+        self.reporter.error(&span, message, hint.as_deref());
+        None
+    }
+
+    /// Reads the `[[envoy]]` tables.
+    fn descriptor_rules(&mut self, root: &TomlTable<'a>, field: &TomlField<'a>) -> DescriptorRules {
+        let mut domains = DescriptorRules::default();
+        for table in field.tables(&mut self.reporter, root, "an array of tables ([[envoy]])") {
+            let rules = self.domain_rules(&table);
+            if let Some(field) = table.require(&mut self.reporter, "domain", "\"…\"")
+                && let Some(name) = field.non_empty_string(&mut self.reporter)
+            {
+                if domains.domain(name).is_some() {
+                    let message = format!("duplicate domain `{}`", truncate(name));
+                    let hint = "move all its rules under one [[envoy]]";
+                    self.reporter.error(&field.span, message, Some(hint));
+                }
+                domains.insert(name.to_owned(), rules);
+            }
+        }
+        domains
+    }
+
+    fn domain_rules(&mut self, domain: &TomlTable<'a>) -> DomainRules {
+        let others = [("envoy.rule", RULE_KEYS), ("", TOP_LEVEL_KEYS)];
+        domain.deny_unknown_keys(&mut self.reporter, DOMAIN_KEYS, &others);
+        let headers = domain.get("headers").and_then(|field| {
+            field.one_of(&mut self.reporter, &HeaderStyle::ALL, HeaderStyle::as_str)
+        });
+        let tables = domain.get("rule").map_or_else(Vec::new, |field| {
+            let expected = "an array of tables ([[envoy.rule]])";
+            field.tables(&mut self.reporter, domain, expected)
+        });
+        let names = tables.iter().filter_map(|t| t.get("name")?.value.as_str());
+        let names: BTreeSet<&str> = names.collect();
+        let (mut rules, mut spans) = (Vec::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        for table in &tables {
+            let (Some(rule), Some(field)) = (self.rule(table, &names), table.get("match")) else {
+                continue;
+            };
+            if !seen.insert(rule.entries.clone()) {
+                let message = "an earlier rule of this domain matches the same entries";
+                let hint = "remove one of the two";
+                self.reporter.error(&field.span, message, Some(hint));
+            }
+            rules.push(rule);
+            spans.push(field.span);
+        }
+        let rules = DomainRules::new(headers.unwrap_or(HeaderStyle::None), rules);
+        for (rule, span) in rules.rules().iter().zip(&spans) {
+            if let Some(earlier) = rules.hiding_wildcard(rule) {
+                let message = format!("the earlier `{}` matches first", truncate(earlier));
+                let hint = "put the more specific rule first";
+                self.reporter.warn(span, message, Some(hint));
+            }
+        }
+        rules
+    }
+
+    /// `names` holds the names of all rules of the domain.
+    fn rule(&mut self, table: &TomlTable<'a>, names: &BTreeSet<&str>) -> Option<DescriptorRule> {
+        let others = [("envoy", DOMAIN_KEYS), ("", TOP_LEVEL_KEYS)];
+        table.deny_unknown_keys(&mut self.reporter, RULE_KEYS, &others);
+        let (entries, action) = (self.rule_entries(table), self.rule_action(table));
+        let name = table.get("name");
+        let name = name.and_then(|field| field.non_empty_string(&mut self.reporter));
+        let replaces = table.get("replaces");
+        let replaces = replaces.map_or_else(Vec::new, |field| self.replaces(&field, name, names));
+        let allow_refunds = self.flag(table, "allow_refunds");
+        let (entries, mut action) = (entries?, action?);
+        match (&mut action, table.get("key")) {
+            (_, None) => {}
+            (RuleAction::Limit { key, .. }, Some(field)) => {
+                *key = self.key_template(&field, &entries);
+            }
+            (_, Some(field)) => {
+                let message = "`key` is allowed only in a rule with `policy`";
+                self.reporter.error(&field.span, message, None);
+            }
+        }
+        Some(DescriptorRule {
+            entries,
+            action,
+            name: name.map(str::to_owned),
+            replaces,
+            allow_refunds,
+        })
+    }
+
+    fn replaces(
+        &mut self,
+        field: &TomlField<'a>,
+        own_name: Option<&str>,
+        names: &BTreeSet<&str>,
+    ) -> Vec<String> {
+        let expected = "an array of rule names";
+        let Some(elements) = field.elements() else {
+            field.wrong_type(&mut self.reporter, expected, None);
+            return Vec::new();
+        };
+        let read = |element: &TomlField<'a>| {
+            let name = element.string_expecting(&mut self.reporter, expected)?;
+            if own_name == Some(name) {
+                let message = "a rule cannot replace itself";
+                self.reporter.error(&element.span, message, None);
+            } else if !names.contains(name) {
+                let message = format!("no rule of this domain is named `{}`", truncate(name));
+                let hint = self.reporter.did_you_mean(name, names.iter().copied());
+                let hint = hint.as_deref().unwrap_or("give the replaced rule a `name`");
+                self.reporter.error(&element.span, message, Some(hint));
+            }
+            Some(name.to_owned())
+        };
+        elements.iter().filter_map(read).collect()
+    }
+
+    fn rule_action(&mut self, table: &TomlTable<'a>) -> Option<RuleAction> {
+        let policy = table.get("policy").map(|field| self.policy_name(&field));
+        let (unlimited, blocked) = (self.flag(table, "unlimited"), self.flag(table, "blocked"));
+        match (policy, unlimited, blocked) {
+            (Some(policy), false, false) => Some(RuleAction::Limit {
+                policy: policy?.to_owned(),
+                key: None,
+            }),
+            (None, true, false) => Some(RuleAction::Unlimited),
+            (None, false, true) => Some(RuleAction::Blocked),
+            (None, false, false) => {
+                table.require(&mut self.reporter, "policy", "\"…\"");
+                None
+            }
+            _ => {
+                let message = "a rule must have only one of `policy`, `unlimited` and `blocked`";
+                self.reporter.error(&table.span, message, None);
+                None
+            }
+        }
+    }
+
+    /// Reads a reference to a policy of this file.
+    fn policy_name(&mut self, field: &TomlField<'a>) -> Option<&'a str> {
+        let name = field.string(&mut self.reporter)?;
+        if !self.policy_names.contains(name) {
+            let message = format!("unknown policy `{}`", truncate(name));
+            let known = self.policy_names.iter().copied();
+            let suggestion = self.reporter.did_you_mean(name, known);
+            let hint = suggestion
+                .as_deref()
+                .unwrap_or("define it as [policy.NAME]");
+            self.reporter.error(&field.span, message, Some(hint));
+        } else if self.concurrency_policies.contains(name) {
+            let message = format!(
+                "policy `{name}` has a concurrency limit, which needs reservations, but Envoy \
+                 only checks"
+            );
+            let hint = "use a policy with no concurrency limit, also in its tiers and overrides";
+            self.reporter.error(&field.span, message, Some(hint));
+        }
+        Some(name)
+    }
+
+    fn key_template(
+        &mut self,
+        field: &TomlField<'a>,
+        entries: &[EntryMatch],
+    ) -> Option<KeyTemplate> {
+        let template = KeyTemplate::parse(field.string(&mut self.reporter)?)
+            .inspect_err(|error| self.reporter.error(&field.span, error, None))
+            .ok()?;
+        let names = entries.iter().map(|entry| entry.key.as_str());
+        if let Some(missing) = template.first_missing_entry(&names) {
+            let message = format!("`match` has no entry `{}`", truncate(&missing));
+            let span = self.reporter.subspan(&field.span, &missing);
+            let hint = self.reporter.did_you_mean(&missing, names);
+            self.reporter.error(&span, message, hint.as_deref());
+        }
+        Some(template)
+    }
+
+    fn rule_entries(&mut self, rule: &TomlTable<'a>) -> Option<Vec<EntryMatch>> {
+        let field = rule.require(&mut self.reporter, "match", "[{ key = \"…\" }]")?;
+        let expected = "an array of `{ key = \"…\", value = \"…\" }` entries";
+        let tables = field.tables(&mut self.reporter, rule, expected);
+        let count = field.value.as_array()?.len();
+        if !(1..=MAX_ENTRIES).contains(&count) {
+            let message = format!("`match` must have 1 to {MAX_ENTRIES} entries, not {count}");
+            self.reporter.error(&field.span, message, None);
+        }
+        let entries: Vec<_> = tables.iter().filter_map(|t| self.rule_entry(t)).collect();
+        (entries.len() == tables.len()).then_some(entries)
+    }
+
+    fn rule_entry(&mut self, table: &TomlTable<'a>) -> Option<EntryMatch> {
+        table.deny_unknown_keys(&mut self.reporter, ENTRY_KEYS, &[]);
+        let value = match (table.get("value"), table.get("exact")) {
+            (None, None) => Some(ValueMatch::Any),
+            (Some(field), None) => self.value_match(&field),
+            (None, Some(field)) => {
+                let text = field.string(&mut self.reporter);
+                text.map(|text| ValueMatch::Exact(text.to_owned()))
+            }
+            (Some(_), Some(field)) => {
+                let message = "an entry must have only one of `value` and `exact`";
+                self.reporter.error(&field.span, message, None);
+                None
+            }
+        };
+        let key = table.require(&mut self.reporter, "key", "\"…\"")?;
+        Some(EntryMatch {
+            key: key.non_empty_string(&mut self.reporter)?.to_owned(),
+            value: value?,
+        })
+    }
+
+    fn value_match(&mut self, field: &TomlField<'a>) -> Option<ValueMatch> {
+        let text = field.string(&mut self.reporter)?;
+        if text.is_empty() {
+            let hint = "omit `value` to match any value";
+            self.reporter
+                .error(&field.span, "`value` is empty", Some(hint));
+            return None;
+        }
+        let hint = "to match this text literally, write `exact` instead of `value`";
+        ValueMatch::parse(text)
+            .inspect_err(|error| self.reporter.error(&field.span, error, Some(hint)))
+            .ok()
+    }
+
+    /// Reads a boolean that defaults to `false`.
+    fn flag(&mut self, table: &TomlTable<'a>, key: &'static str) -> bool {
+        table
+            .get(key)
+            .and_then(|field| field.boolean(&mut self.reporter))
+            .unwrap_or(false)
+    }
+
+    fn subtable(&mut self, parent: &TomlTable<'a>, key: &'static str) -> Option<TomlTable<'a>> {
+        parent.get(key)?.table(&mut self.reporter, parent)
+    }
+}
+
+/// Shortens text from the file for use in a message.
+fn truncate(text: &str) -> String {
+    const MAX_CHARS: usize = 40;
+    match text.char_indices().nth(MAX_CHARS) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}

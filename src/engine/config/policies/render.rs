@@ -1,0 +1,139 @@
+//! Writes a [`PolicySet`] as a `limits.toml`.
+
+use std::fmt::{
+    Display, Formatter, {self},
+};
+
+use ratelimit_core::policy::descriptors::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
+use ratelimit_core::policy::{Limits, Policy, PolicySet, TimeZone};
+use toml_writer::{ToTomlKey, ToTomlValue, TomlStringBuilder};
+
+use super::pattern::KeyPattern;
+use crate::config::units::format_duration;
+
+/// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
+/// except those of `timezone`, `block_for`, `max_ttl` and `max_keys`, which most policies lack.
+pub fn render_policies(set: &PolicySet) -> String {
+    LimitsToml(set).to_string()
+}
+
+struct LimitsToml<'a>(&'a PolicySet);
+
+impl Display for LimitsToml<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let Self(set) = self;
+        writeln!(f, "max_policies = {}", set.max_policies)?;
+        writeln!(f, "allow_request_limits = {}", set.allow_request_limits)?;
+        writeln!(f, "ipv6_prefix = {}", set.ipv6_prefix)?;
+        for (name, policy) in &set.policies {
+            write_policy(f, &name.to_toml_key(), policy)?;
+        }
+        for (domain, rules) in set.descriptors.domains() {
+            writeln!(f, "\n[[envoy]]")?;
+            writeln!(f, "domain = {}", quote(domain))?;
+            writeln!(f, "headers = {}", quote(rules.headers().as_str()))?;
+            for rule in rules.rules() {
+                write_rule(f, rule)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Result {
+    writeln!(f, "\n[policy.{name}]")?;
+    let key = match policy.limits.as_slice() {
+        [] | [_] => "limit",
+        _ => "limits",
+    };
+    writeln!(f, "{key} = {}", limits_value(&policy.limits))?;
+    writeln!(f, "on_failure = {}", quote(policy.on_failure.as_str()))?;
+    writeln!(f, "durability = {}", quote(policy.durability.as_str()))?;
+    writeln!(f, "shadow = {}", policy.shadow)?;
+    if policy.timezone != TimeZone::UTC {
+        writeln!(f, "timezone = {}", quote(&policy.timezone))?;
+    }
+    for (key, duration) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
+        if let Some(duration) = duration {
+            writeln!(f, "{key} = {}", quote(format_duration(duration)))?;
+        }
+    }
+    if let Some(max_keys) = policy.max_keys {
+        writeln!(f, "max_keys = {max_keys}")?;
+    }
+    if !policy.tiers.is_empty() {
+        writeln!(f, "\n[policy.{name}.tier]")?;
+    }
+    for (tier, limits) in &policy.tiers {
+        writeln!(f, "{} = {}", tier.to_toml_key(), limits_value(limits))?;
+    }
+    if policy.overrides().next().is_some() {
+        writeln!(f, "\n[policy.{name}.override]")?;
+    }
+    for (key, limits) in &policy.exact {
+        let pattern = KeyPattern::Exact(key.clone());
+        writeln!(f, "{} = {}", quote(pattern), limits_value(limits))?;
+    }
+    for (range, limits) in &policy.ranges {
+        writeln!(f, "{} = {}", quote(range), limits_value(limits))?;
+    }
+    for (prefix, limits) in &policy.prefixes {
+        let pattern = KeyPattern::Prefix(prefix.clone());
+        writeln!(f, "{} = {}", quote(pattern), limits_value(limits))?;
+    }
+    Ok(())
+}
+
+fn write_rule(f: &mut Formatter<'_>, rule: &DescriptorRule) -> fmt::Result {
+    let entries: Vec<_> = rule.entries.iter().map(entry_value).collect();
+    writeln!(f, "\n[[envoy.rule]]")?;
+    writeln!(f, "match = [{}]", entries.join(", "))?;
+    match &rule.action {
+        RuleAction::Limit { policy, key } => {
+            writeln!(f, "policy = {}", quote(policy))?;
+            if let Some(key) = key {
+                writeln!(f, "key = {}", quote(key.as_str()))?;
+            }
+        }
+        RuleAction::Unlimited => writeln!(f, "unlimited = true")?,
+        RuleAction::Blocked => writeln!(f, "blocked = true")?,
+    }
+    if let Some(name) = &rule.name {
+        writeln!(f, "name = {}", quote(name))?;
+    }
+    if !rule.replaces.is_empty() {
+        let names: Vec<_> = rule.replaces.iter().map(quote).collect();
+        writeln!(f, "replaces = [{}]", names.join(", "))?;
+    }
+    if rule.allow_refunds {
+        writeln!(f, "allow_refunds = true")?;
+    }
+    Ok(())
+}
+
+fn entry_value(entry: &EntryMatch) -> String {
+    let key = quote(&entry.key);
+    let field = match &entry.value {
+        ValueMatch::Any => return format!("{{ key = {key} }}"),
+        value if value.needs_quoting() => "exact",
+        _ => "value",
+    };
+    format!("{{ key = {key}, {field} = {} }}", quote(&entry.value))
+}
+
+fn limits_value(limits: &Limits) -> String {
+    match limits.as_slice() {
+        [] | [_] => quote(limits),
+        limits => {
+            let quoted: Vec<_> = limits.iter().map(quote).collect();
+            format!("[{}]", quoted.join(", "))
+        }
+    }
+}
+
+/// Formats `value` as a single-line TOML string, which is also valid as a key.
+fn quote(value: impl Display) -> String {
+    TomlStringBuilder::new(&value.to_string())
+        .as_basic()
+        .to_toml_value()
+}

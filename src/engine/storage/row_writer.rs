@@ -1,0 +1,141 @@
+//! Writes rows for checkpoints, evictions and slot transfers, one writer at a time.
+//!
+//! A checkpoint reads rows from the table and writes them a moment later. If the slot were replaced
+//! or dropped in between, its old rows would reappear. So every writer holds the [`RowLock`]: a
+//! checkpoint from reading a chunk until it is written, and an installation from writing the store
+//! until the table matches it.
+
+use parking_lot::Mutex;
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Slot, SlotSet};
+
+use super::checkpoint::{CHUNK_ROWS, CheckpointSource, CheckpointStats, POSITIONS_KEY};
+use super::fail_stop::{FailStop, StorageFailed};
+use super::store::{SlotInstall, StateRow, Store, StoreError};
+
+/// Serializes the writers of rows.
+#[derive(Debug, Default)]
+pub(crate) struct RowLock(Mutex<()>);
+
+/// Writes rows to a store under the [`RowLock`].
+///
+/// All methods block. When one fails, either the fail-stop latch has tripped or the store is
+/// closed. An `update_table` callback is not called in that case.
+pub(crate) struct RowWriter<'a> {
+    pub(crate) store: &'a dyn Store,
+    pub(crate) lock: &'a RowLock,
+    pub(crate) fail_stop: &'a FailStop,
+}
+
+impl RowWriter<'_> {
+    /// Runs one [checkpoint](super::checkpoint). Commit `committed` must have been appended before
+    /// this call.
+    pub(crate) fn checkpoint(
+        &self,
+        source: &impl CheckpointSource,
+        committed: u64,
+    ) -> Result<CheckpointStats, StorageFailed> {
+        self.fail_stop.check()?;
+        // Read before the rows, so that the rows are at least as recent as the positions.
+        let positions = source.positions(committed);
+        let rows = self.save_all(source)?;
+        self.write(|store| {
+            if committed > store.journal_floor()? {
+                store.put_meta(POSITIONS_KEY, &positions)?;
+            }
+            store.drop_journal(committed)
+        })?;
+        Ok(CheckpointStats {
+            rows,
+            through: committed,
+        })
+    }
+
+    /// Writes every state that has changed since it was last saved. Returns the number of rows.
+    pub(crate) fn save_all(&self, source: &impl CheckpointSource) -> Result<u64, StorageFailed> {
+        let mut cursor = Default::default();
+        let mut has_more = true;
+        let mut saved = 0;
+        while has_more {
+            saved += self.save(source, |rows| {
+                has_more = source.next_unsaved(&mut cursor, rows);
+            })?;
+        }
+        Ok(saved)
+    }
+
+    /// Writes the rows that `collect` reads from `source`. Returns the number of rows.
+    pub(crate) fn save(
+        &self,
+        source: &impl CheckpointSource,
+        collect: impl FnOnce(&mut Vec<StateRow>),
+    ) -> Result<u64, StorageFailed> {
+        let mut rows = Vec::with_capacity(CHUNK_ROWS);
+        let _guard = self.lock.0.lock();
+        collect(&mut rows);
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        self.write(|store| store.put_states(&rows))?;
+        source.mark_saved(&rows);
+        Ok(rows.len() as u64)
+    }
+
+    /// Installs `slots` (see [`Store::install`]) and calls `update_table`.
+    pub(crate) fn install(
+        &self,
+        slots: &[SlotInstall],
+        update_table: impl FnOnce(),
+    ) -> Result<(), StorageFailed> {
+        if Mutation::FailedInstallIgnored.is_active() {
+            self.store.install(slots).map_err(|_| StorageFailed)?;
+        }
+        self.write_then(|store| store.install(slots), update_table)
+    }
+
+    /// Writes slot manifests and calls `update_table`. It writes no rows, but takes the lock so
+    /// that a checkpoint cannot read any between the two steps.
+    pub(crate) fn put_manifests(
+        &self,
+        manifests: &[(Slot, Vec<u8>)],
+        update_table: impl FnOnce(),
+    ) -> Result<(), StorageFailed> {
+        self.write_then(|store| store.put_slot_manifests(manifests), update_table)
+    }
+
+    /// Drops `slots` (see [`Store::drop_slots`]) and calls `update_table`.
+    pub(crate) fn drop_slots(
+        &self,
+        slots: &SlotSet,
+        manifest: &[u8],
+        update_table: impl FnOnce(),
+    ) -> Result<(), StorageFailed> {
+        self.write_then(|store| store.drop_slots(slots, manifest), update_table)
+    }
+
+    /// Runs `work` while no rows are being written.
+    pub(crate) fn exclusively<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _guard = self.lock.0.lock();
+        work()
+    }
+
+    /// Updates the store and then the table under one acquisition of the lock.
+    fn write_then(
+        &self,
+        write: impl FnOnce(&dyn Store) -> Result<(), StoreError>,
+        update_table: impl FnOnce(),
+    ) -> Result<(), StorageFailed> {
+        let _guard = self.lock.0.lock();
+        self.write(write)?;
+        update_table();
+        Ok(())
+    }
+
+    fn write(
+        &self,
+        write: impl FnOnce(&dyn Store) -> Result<(), StoreError>,
+    ) -> Result<(), StorageFailed> {
+        self.fail_stop.check()?;
+        write(self.store).map_err(|error| self.fail_stop.write_failed(error))
+    }
+}

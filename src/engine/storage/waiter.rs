@@ -1,0 +1,292 @@
+//! Waiting for a sequence number to reach a target.
+//!
+//! Group commit and replication both use this. Unlike a `tokio::sync::watch` channel it wakes only
+//! the tasks whose target has been reached. The mutex is a type parameter so that `shuttle` can
+//! test the code that ships.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::{fmt, mem};
+
+use parking_lot::Mutex;
+
+use crate::storage::mutex::GenericMutex;
+
+/// A sequence number that only rises, and the tasks that wait for it.
+///
+/// No wake-up is lost, because `current` and `closed` are written under the lock, and a task checks
+/// them again under the lock before it registers. Wakers are woken and dropped outside the lock,
+/// since they can run arbitrary code.
+pub struct SequenceWaiter<G = Mutex<WaitQueue>> {
+    current: AtomicU64,
+    closed: AtomicBool,
+    queue: G,
+}
+
+/// The wakers of pending waits, ordered by target.
+#[derive(Debug, Default)]
+pub struct WaitQueue {
+    wakers: BTreeMap<WaitKey, Waker>,
+    next_id: u64,
+}
+
+/// A wait's target, and an id that distinguishes waits with the same target.
+type WaitKey = (u64, u64);
+
+/// The [`SequenceWaiter`] was closed before it reached the target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Closed;
+
+impl<G: GenericMutex<WaitQueue>> SequenceWaiter<G> {
+    pub fn new(initial: u64) -> Self {
+        Self {
+            current: AtomicU64::new(initial),
+            closed: AtomicBool::new(false),
+            queue: G::new(WaitQueue::default()),
+        }
+    }
+
+    pub(crate) fn current(&self) -> u64 {
+        self.current.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    /// Waits until the sequence number is at least `target`. Cancel safe.
+    ///
+    /// Fails only after [`close`](Self::close), and only if `target` has not been reached.
+    pub fn wait(&self, target: u64) -> impl Future<Output = Result<(), Closed>> + Unpin {
+        WaitFuture {
+            waiter: self,
+            target,
+            key: None,
+        }
+    }
+
+    /// Raises the sequence number to `seq`, unless it is higher already, and wakes the waits that
+    /// this completes.
+    pub fn advance(&self, seq: u64) {
+        if seq <= self.current() {
+            return;
+        }
+        let ready = self.queue.with(|queue| {
+            self.current.fetch_max(seq, Ordering::AcqRel);
+            let pending = queue.wakers.split_off(&(seq, u64::MAX));
+            mem::replace(&mut queue.wakers, pending)
+        });
+        ready.into_values().for_each(Waker::wake);
+    }
+
+    /// Fails every current and future wait whose target has not been reached.
+    pub(crate) fn close(&self) {
+        let pending = self.queue.with(|queue| {
+            self.closed.store(true, Ordering::Release);
+            mem::take(&mut queue.wakers)
+        });
+        pending.into_values().for_each(Waker::wake);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.queue.with(|queue| !queue.wakers.is_empty())
+    }
+
+    /// The result of a wait for `target`, or `None` if it has to keep waiting.
+    fn outcome(&self, target: u64) -> Option<Result<(), Closed>> {
+        if self.current() >= target {
+            Some(Ok(()))
+        } else {
+            self.is_closed().then_some(Err(Closed))
+        }
+    }
+}
+
+impl<G> fmt::Debug for SequenceWaiter<G> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SequenceWaiter")
+            .field("current", &self.current)
+            .field("closed", &self.closed)
+            .finish_non_exhaustive()
+    }
+}
+
+struct WaitFuture<'a, G: GenericMutex<WaitQueue>> {
+    waiter: &'a SequenceWaiter<G>,
+    target: u64,
+    /// Set while a waker may be registered.
+    key: Option<WaitKey>,
+}
+
+impl<G: GenericMutex<WaitQueue>> Future for WaitFuture<'_, G> {
+    type Output = Result<(), Closed>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let (waiter, target) = (self.waiter, self.target);
+        let mut outcome = waiter.outcome(target);
+        if outcome.is_none() {
+            let _replaced_waker = waiter.queue.with(|queue| {
+                outcome = waiter.outcome(target);
+                if outcome.is_some() {
+                    return None;
+                }
+                let key = *self.key.get_or_insert_with(|| {
+                    queue.next_id += 1;
+                    (target, queue.next_id)
+                });
+                queue.wakers.insert(key, cx.waker().clone())
+            });
+        }
+        let Some(result) = outcome else {
+            return Poll::Pending;
+        };
+        // `advance` or `close` has removed the waker, or will before it releases the lock.
+        self.key = None;
+        Poll::Ready(result)
+    }
+}
+
+impl<G: GenericMutex<WaitQueue>> Drop for WaitFuture<'_, G> {
+    fn drop(&mut self) {
+        if let Some(key) = self.key {
+            let _waker = self.waiter.queue.with(|queue| queue.wakers.remove(&key));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::poll_fn;
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::task::Wake;
+
+    use shuttle::{future, thread};
+
+    use super::*;
+    use crate::storage::mutex::ShuttleMutex;
+
+    thread_local! {
+        /// How many times this thread has locked a [`CountingMutex`].
+        static LOCK_COUNT: Cell<usize> = const { Cell::new(0) };
+    }
+
+    /// Counts acquisitions, and panics where a real mutex would deadlock.
+    struct CountingMutex<T>(Mutex<T>);
+
+    impl<T: Send> GenericMutex<T> for CountingMutex<T> {
+        fn new(value: T) -> Self {
+            Self(Mutex::new(value))
+        }
+
+        fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R {
+            LOCK_COUNT.set(LOCK_COUNT.get() + 1);
+            f(&mut self.0.try_lock().unwrap())
+        }
+    }
+
+    type CountingWaiter = SequenceWaiter<CountingMutex<WaitQueue>>;
+
+    /// A waker that takes the waiter's lock when it is dropped.
+    struct LocksOnDrop(Arc<CountingWaiter>);
+
+    impl Wake for LocksOnDrop {
+        fn wake(self: Arc<Self>) {}
+    }
+
+    impl Drop for LocksOnDrop {
+        fn drop(&mut self) {
+            self.0.has_waiters();
+        }
+    }
+
+    fn poll<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
+        future.poll(&mut Context::from_waker(Waker::noop()))
+    }
+
+    #[test]
+    fn a_wait_takes_the_lock_once() {
+        let waiter = CountingWaiter::new(0);
+        {
+            let mut wait = pin!(waiter.wait(1));
+            assert!(poll(wait.as_mut()).is_pending());
+            assert_eq!(LOCK_COUNT.get(), 1);
+            waiter.advance(1);
+            LOCK_COUNT.set(0);
+            assert_eq!(poll(wait), Poll::Ready(Ok(())));
+        }
+        assert_eq!(LOCK_COUNT.get(), 0);
+    }
+
+    #[test]
+    fn wakers_are_dropped_outside_the_lock() {
+        let waiter = Arc::new(CountingWaiter::new(0));
+        let mut waits = [1, 2, 3].map(|target| Box::pin(waiter.wait(target)));
+        // The second round replaces the wakers of the first.
+        for _ in 0..2 {
+            for wait in &mut waits {
+                let waker = Waker::from(Arc::new(LocksOnDrop(Arc::clone(&waiter))));
+                let polled = wait.as_mut().poll(&mut Context::from_waker(&waker));
+                assert!(polled.is_pending());
+            }
+        }
+        let [_completed, cancelled, _failed] = waits;
+        waiter.advance(1);
+        drop(cancelled);
+        waiter.close();
+    }
+
+    #[test]
+    fn closing_fails_only_waits_whose_target_is_not_reached() {
+        let waiter: SequenceWaiter = SequenceWaiter::new(5);
+        let mut pending = pin!(waiter.wait(6));
+        assert!(poll(pending.as_mut()).is_pending());
+        waiter.close();
+        assert_eq!(poll(pending), Poll::Ready(Err(Closed)));
+        assert_eq!(poll(pin!(waiter.wait(5))), Poll::Ready(Ok(())));
+        assert_eq!(poll(pin!(waiter.wait(7))), Poll::Ready(Err(Closed)));
+    }
+
+    type ShuttleWaiter = Arc<SequenceWaiter<ShuttleMutex<WaitQueue>>>;
+
+    async fn cancel_after_two_polls(waiter: ShuttleWaiter, target: u64) {
+        let mut wait = pin!(waiter.wait(target));
+        for _ in 0..2 {
+            if poll_fn(|cx| Poll::Ready(wait.as_mut().poll(cx).is_ready())).await {
+                return;
+            }
+            future::yield_now().await;
+        }
+    }
+
+    #[test]
+    fn under_any_schedule_no_wait_ends_early_and_none_is_missed() {
+        let scenario = || {
+            let waiter: ShuttleWaiter = Arc::new(SequenceWaiter::new(0));
+            let waiting = [1, 2, 3, 3].map(|target| {
+                let waiter = Arc::clone(&waiter);
+                thread::spawn(move || {
+                    let other = future::spawn(cancel_after_two_polls(Arc::clone(&waiter), target));
+                    future::block_on(waiter.wait(target)).unwrap();
+                    assert!(waiter.current() >= target, "released too early");
+                    future::block_on(other).unwrap();
+                })
+            });
+            let advancing = [1, 3, 2].map(|seq| {
+                let waiter = Arc::clone(&waiter);
+                thread::spawn(move || waiter.advance(seq))
+            });
+            for thread in waiting.into_iter().chain(advancing) {
+                thread.join().unwrap();
+            }
+            assert_eq!(waiter.current(), 3);
+            assert!(!waiter.has_waiters());
+        };
+        shuttle::check_random(scenario, 3000);
+        shuttle::check_pct(scenario, 3000, 3);
+    }
+}

@@ -1,0 +1,359 @@
+//! Applies commit records to the table: those replicated by a slot's owner, and those replayed from
+//! the WAL at startup.
+//!
+//! A replica applies a group atomically, under its stripe's lock, and only if it is the next one of
+//! the epoch that the slot follows (rule R1). Applied states are marked unsaved but not dirty,
+//! because the caller appends the group itself to the WAL.
+//!
+//! The caller must apply a group *before* appending it. A checkpoint notes the last appended
+//! commit, saves the table, and then truncates the WAL up to that commit. It would lose a group
+//! that had been appended but not yet applied.
+
+use std::collections::BTreeMap;
+
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Position, SlotTime, StateId};
+
+use super::commit_record::{CommitEntry, SingleBucketUpdate, SlotGroup};
+use super::evictor::Evictor;
+use super::load::{LoadedRow, TableLoadError};
+use super::row_store::RowStore;
+use super::stripe::Stripe;
+use super::stripes::Stripes;
+use crate::algorithm::layout::{LayoutId, LayoutPins, WindowLayout};
+
+/// The number of groups that are decoded, and their keys prefetched, before the first is applied.
+const PREFETCH_GROUPS: usize = 64;
+
+/// The result of applying a replicated group. Only `Applied` changes the slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GroupOutcome {
+    Applied,
+    /// It had already been applied.
+    Duplicate,
+    /// Earlier groups are missing; the slot is at `position`.
+    Gap {
+        position: Position,
+    },
+    /// The slot is not following the group's epoch; it is at `position`.
+    NotFollowing {
+        position: Position,
+    },
+    /// The table is full until some states are saved and evicted. The group can be retried later.
+    Full,
+}
+
+/// An entry, and the interned id of its layout.
+type InternedEntry = (CommitEntry, LayoutId);
+
+enum DecodedGroup {
+    SingleBucket(SingleBucketUpdate, LayoutId),
+    /// The number of entries that it added to the batch's shared list.
+    Entries(usize),
+    Invalid(TableLoadError),
+}
+
+/// Applies replicated groups to followed slots.
+pub(super) struct ReplicaApplier<'a, S> {
+    stripes: &'a Stripes,
+    evictor: &'a Evictor,
+    store: &'a S,
+    /// Keeps the layout ids of decoded entries valid.
+    pins: LayoutPins,
+}
+
+impl<'a, S: RowStore> ReplicaApplier<'a, S> {
+    pub(super) fn new(stripes: &'a Stripes, evictor: &'a Evictor, store: &'a S) -> Self {
+        Self {
+            stripes,
+            evictor,
+            store,
+            pins: LayoutPins::default(),
+        }
+    }
+
+    pub(super) fn apply_groups<'g, 'b>(
+        &mut self,
+        groups: &'g [SlotGroup<'b>],
+        mut report: impl FnMut(&'g SlotGroup<'b>, Result<GroupOutcome, TableLoadError>),
+    ) {
+        let mut decoded = Vec::with_capacity(groups.len().min(PREFETCH_GROUPS));
+        let mut entries = Vec::new();
+        for batch in groups.chunks(PREFETCH_GROUPS) {
+            entries.clear();
+            decoded.extend(batch.iter().map(|group| self.decode(group, &mut entries)));
+            self.prefetch(batch, &decoded, &entries);
+
+            let mut remaining = entries.as_mut_slice();
+            for (group, decoded) in batch.iter().zip(decoded.drain(..)) {
+                let outcome = match decoded {
+                    DecodedGroup::SingleBucket(update, layout) => {
+                        self.apply_single_bucket(group, update, layout)
+                    }
+                    DecodedGroup::Entries(count) => {
+                        let (own, rest) = remaining.split_at_mut(count);
+                        remaining = rest;
+                        self.apply_entries(group, own)
+                    }
+                    DecodedGroup::Invalid(error) => {
+                        rejection(&self.stripes.lock(group.slot), group).ok_or(error)
+                    }
+                };
+                report(group, outcome);
+            }
+        }
+    }
+
+    fn decode(&mut self, group: &SlotGroup<'_>, entries: &mut Vec<InternedEntry>) -> DecodedGroup {
+        if let Some(update) = group.as_single_bucket()
+            && let Some((layout, id)) = self.pins.last()
+            && layout.specs() == [update.spec]
+        {
+            return DecodedGroup::SingleBucket(update, id);
+        }
+        let start = entries.len();
+        let result = group.entries().try_for_each(|entry| {
+            let entry = entry?;
+            let layouts = self.stripes.layouts();
+            let layout = layouts.intern_pinned(entry.state.layout, &mut self.pins)?;
+            entries.push((entry, layout));
+            Ok(())
+        });
+        match result {
+            Ok(()) => DecodedGroup::Entries(entries.len() - start),
+            Err(error) => {
+                entries.truncate(start);
+                DecodedGroup::Invalid(error)
+            }
+        }
+    }
+
+    fn prefetch(
+        &self,
+        batch: &[SlotGroup<'_>],
+        decoded: &[DecodedGroup],
+        entries: &[InternedEntry],
+    ) {
+        let single_bucket_ids = decoded.iter().filter_map(|group| match group {
+            DecodedGroup::SingleBucket(update, _) => Some(update.id),
+            DecodedGroup::Entries(_) | DecodedGroup::Invalid(_) => None,
+        });
+        let ids = single_bucket_ids.chain(entries.iter().map(|(entry, _)| entry.id));
+        for group in batch {
+            self.stripes.prefetch_slot(group.slot);
+        }
+        ids.clone().for_each(|id| self.stripes.prefetch_record(id));
+        ids.for_each(|id| self.stripes.prefetch_buckets(id));
+    }
+
+    fn apply_single_bucket(
+        &mut self,
+        group: &SlotGroup<'_>,
+        update: SingleBucketUpdate,
+        layout: LayoutId,
+    ) -> Result<GroupOutcome, TableLoadError> {
+        let mut stripe = self.stripes.lock(group.slot);
+        let Some(index) = stripe.records().find(update.id) else {
+            drop(stripe);
+            return self.apply_entries(group, &mut [(update.into(), layout)]);
+        };
+        if let Some(outcome) = rejection(&stripe, group) {
+            return Ok(outcome);
+        }
+        let slots = stripe.slots_mut();
+        slots.record_applied(group.slot, group.position, group.clock);
+        stripe.apply_single_bucket(index, update, layout);
+        Ok(GroupOutcome::Applied)
+    }
+
+    fn apply_entries(
+        &mut self,
+        group: &SlotGroup<'_>,
+        entries: &mut [InternedEntry],
+    ) -> Result<GroupOutcome, TableLoadError> {
+        let mut stripe = self.stripes.lock(group.slot);
+        if let Some(outcome) = rejection(&stripe, group) {
+            return Ok(outcome);
+        }
+        let mut all_entries = entries.iter().map(|(entry, _)| entry);
+        if let Some(entry) = all_entries.find(|entry| !can_apply(&stripe, entry, group.clock)) {
+            return Err(TableLoadError::Quarantined(entry.id));
+        }
+
+        // Free capacity and read evicted states. The lock is released for I/O, during which more
+        // states may be evicted, so repeat until nothing is missing. Only this caller changes a
+        // followed slot's states, so a fetched row cannot become stale.
+        let mut fetched = BTreeMap::new();
+        let mut may_save = true;
+        loop {
+            let blocked = self.evict_for(&mut stripe, entries);
+            let blocked = blocked.filter(|_| std::mem::take(&mut may_save));
+            let missing = ids_to_fetch(&stripe, entries, &fetched);
+            if blocked.is_none() && missing.is_empty() {
+                break;
+            }
+            let now = stripe.slot_time(group.slot);
+            drop(stripe);
+            if let Some(id) = blocked {
+                self.store.free_capacity_for(id);
+            }
+            for id in missing {
+                fetched.insert(id, self.fetch(id, now)?);
+            }
+            stripe = self.stripes.lock(group.slot);
+            if let Some(outcome) = rejection(&stripe, group) {
+                return Ok(outcome);
+            }
+        }
+        let new_keys = entries
+            .iter()
+            .filter(|(entry, _)| entry.is_for_key() && !stripe.records().contains(entry.id));
+        if self.evictor.would_overshoot(new_keys.count() as u64) {
+            return Ok(GroupOutcome::Full);
+        }
+
+        let slots = stripe.slots_mut();
+        slots.record_applied(group.slot, group.position, group.clock);
+        for (id, row) in fetched {
+            // A quarantine row is ignored: a quarantine that is not in memory has ended.
+            if let LoadedRow::Live(state) = row
+                && !stripe.records().contains(id)
+            {
+                state.insert_into(&mut stripe);
+            }
+        }
+        for (entry, layout) in entries {
+            stripe.apply_entry(entry, *layout);
+        }
+        Ok(GroupOutcome::Applied)
+    }
+
+    /// Evicts states in favour of the entries' new keys. Returns the first key for which that
+    /// fails.
+    fn evict_for(&self, stripe: &mut Stripe, entries: &[InternedEntry]) -> Option<StateId> {
+        let keys = entries.iter().filter(|(entry, _)| entry.is_for_key());
+        let mut ids = keys.map(|(entry, _)| entry.id);
+        ids.find(|&id| !stripe.records().contains(id) && !self.evictor.ensure_capacity(stripe, id))
+    }
+
+    fn fetch(&mut self, id: StateId, now: SlotTime) -> Result<LoadedRow, TableLoadError> {
+        match self.store.row(id) {
+            Ok(Some(row)) => {
+                LoadedRow::decode(id, &row, now, self.stripes.layouts(), &mut self.pins)
+            }
+            Ok(None) => Ok(LoadedRow::Expired),
+            Err(_) => Err(TableLoadError::Unreadable(id)),
+        }
+    }
+}
+
+/// Returns the reason why `group` is not the next one of a followed slot, if it is not.
+fn rejection(stripe: &Stripe, group: &SlotGroup<'_>) -> Option<GroupOutcome> {
+    let position = stripe.slots().position(group.slot);
+    if Mutation::ReplicateOntoOlderEpoch.is_active() && position.epoch < group.position.epoch {
+        None
+    } else if !stripe.slots().is_followed(group.slot) || position.epoch != group.position.epoch {
+        Some(GroupOutcome::NotFollowing { position })
+    } else if group.position.index <= position.index {
+        Some(GroupOutcome::Duplicate)
+    } else if group.position.index - position.index > 1 && !Mutation::GapsAccepted.is_active() {
+        Some(GroupOutcome::Gap { position })
+    } else {
+        None
+    }
+}
+
+/// The keys whose previous state is needed and may exist only in the store.
+fn ids_to_fetch(
+    stripe: &Stripe,
+    entries: &[InternedEntry],
+    fetched: &BTreeMap<StateId, LoadedRow>,
+) -> Vec<StateId> {
+    let deltas = entries.iter().filter(|(entry, _)| !entry.is_full());
+    deltas
+        .map(|(entry, _)| entry.id)
+        .filter(|&id| !stripe.records().contains(id) && stripe.has_evicted(id.slot()))
+        .filter(|id| !fetched.contains_key(id))
+        .collect()
+}
+
+/// Whether applying `entry`, committed at slot time `time`, yields the key's complete state.
+///
+/// For a quarantined key, that requires that the entry replaces the lost counts or that they have
+/// expired.
+fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
+    if !entry.is_for_key() {
+        return true;
+    }
+    let Some(quarantine) = stripe.quarantine().get(entry.id) else {
+        return true;
+    };
+    let is_newer_full_state = entry.is_full() && time > quarantine.since;
+    // A reset may itself have discovered the loss, in the same millisecond.
+    let is_reset = entry
+        .state
+        .reservations
+        .was_reset_after(quarantine.since, time);
+    let is_superseded = match &entry.state.extended {
+        Some(state) => entry.is_full() && state.exempted_at() >= Some(quarantine.since),
+        None => quarantine.left_ms(entry.state.layout.longest_window_ms(), time) == 0,
+    };
+    is_newer_full_state || is_reset || is_superseded
+}
+
+/// Replays one group from the WAL. See [`super::Table::replay`].
+pub(super) fn replay_group(
+    stripe: &mut Stripe,
+    group: &SlotGroup<'_>,
+    mut fetch_row: impl FnMut(StateId) -> Option<Vec<u8>>,
+) -> Result<(), TableLoadError> {
+    let slots = stripe.slots_mut();
+    slots.observe_epoch(group.position.epoch);
+    let replay_after = slots.replay_after(group.slot);
+    if replay_after.is_none_or(|position| group.position <= position) {
+        return Ok(());
+    }
+    slots.record_recovered(group.slot, group.position, group.clock);
+
+    if let Some(update) = group.as_single_bucket()
+        && let Some(index) = stripe.records().find(update.id)
+    {
+        let layout = stripe
+            .layouts()
+            .intern(WindowLayout::from_specs([update.spec]))?;
+        stripe.apply_single_bucket(index, update, layout);
+        return Ok(());
+    }
+
+    let has_evicted = stripe.slots().has_evicted(group.slot, SlotTime::ZERO);
+    let now = stripe.slot_time(group.slot);
+    let mut pins = LayoutPins::default();
+    let mut result = Ok(());
+    for entry in group.entries() {
+        let mut entry = entry?;
+        let layout = match stripe.layouts().intern(entry.state.layout) {
+            Ok(layout) => layout,
+            Err(error) => {
+                result = Err(error.into());
+                continue;
+            }
+        };
+        // An incomplete state would overwrite the quarantine row at the next checkpoint.
+        if !can_apply(stripe, &entry, group.clock) {
+            continue;
+        }
+        // Decoding errors can be ignored: loading the rows already found them, and quarantines the
+        // key.
+        if has_evicted
+            && !entry.is_full()
+            && !stripe.records().contains(entry.id)
+            && let Some(row) = fetch_row(entry.id)
+            && let Ok(LoadedRow::Live(state)) =
+                LoadedRow::decode(entry.id, &row, now, stripe.layouts(), &mut pins)
+        {
+            state.insert_into(stripe);
+        }
+        stripe.apply_entry(&mut entry, layout);
+    }
+    result
+}

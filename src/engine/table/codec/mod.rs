@@ -1,0 +1,381 @@
+//! The binary format of key states, shared by stored rows and commit records.
+//!
+//! Golden vectors pin it. Integers are little-endian, sizes are in bytes, and `varint` is LEB128.
+//!
+//! ```text
+//! row            = crc32 (4) version 1 (1) expires_at_ms (8) body reservations
+//! quarantine row = crc32 (4) version 2 (1) expires_at_ms (8) quarantine
+//! quarantine     = since_ms (8) until_ms (8) overrides lost (1)
+//! body           = limit count (1), then for each limit:
+//!                    window_ms (varint) bucket_ms (varint) bucket count (varint),
+//!                    then for each bucket: start_ms / bucket_ms (varint) permits (varint)
+//!                | 0 (1), then an extended state, which `algorithm` encodes
+//! reservations   = has reset marker (1) [reset_at_ms (varint) expires_at_ms (varint)]
+//!                  count (varint), then for each:
+//!                    id (8) flags (1: shared, 2: has key) [idempotency key (8)]
+//!                    granted_at_ms (varint) cost (varint) ttl_ms (varint) expires_at_ms (varint)
+//! patch          = at_ms (varint) reservations, count (varint), then each closed id (8)
+//! ```
+//!
+//! The checksum covers the state's id (16 bytes, big-endian) and the rest of the row.
+//!
+//! A quarantine row replaces the row of a key whose counts were lost. Stored under
+//! [`StateId::first_in_slot`], it applies to every key of that slot.
+
+use ratelimit_core::policy::MAX_LIMITS;
+use ratelimit_core::types::{
+    ByteReader, Grant, MalformedBytes, ReservationId, SlotTime, StateId, put_varint,
+};
+use smallvec::SmallVec;
+
+use crate::algorithm::layout::{WindowLayout, WindowSpec};
+use crate::algorithm::reservation::{
+    MAX_RESERVATIONS, ReservationEntry, ReservationPatch, Reservations, ResetMarker,
+};
+use crate::algorithm::window::Bucket;
+use crate::algorithm::{ExtendedState, KeyState, Quarantine};
+
+const ROW_VERSION: u8 = 1;
+const QUARANTINE_VERSION: u8 = 2;
+
+const CHECKSUM_BYTES: usize = 4;
+
+/// Maximum number of buckets per limit.
+const MAX_BUCKETS: u64 = 255;
+
+/// An upper bound on the size of a row or a commit entry: 255 buckets for each of 12 current and
+/// retired limits, an override and the most reservations, with the widest integers.
+pub const MAX_ROW_BYTES: usize = (64 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 * 10);
+
+/// The flags of a reservation.
+const SHARED: u8 = 1;
+const HAS_KEY: u8 = 2;
+
+/// A state's id and its encoded row.
+pub type Row = (StateId, Vec<u8>);
+
+/// Why bytes could not be decoded. No part of them may be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CodecError {
+    /// The bytes are corrupt, or belong to another state.
+    #[error("checksum mismatch")]
+    Checksum,
+    #[error("unknown format version {0}; the data may have been written by a newer release")]
+    Version(u8),
+    /// The bytes are truncated, have trailing data, or contain an out-of-range value.
+    #[error("malformed data")]
+    Malformed,
+}
+
+impl From<MalformedBytes> for CodecError {
+    fn from(MalformedBytes: MalformedBytes) -> Self {
+        Self::Malformed
+    }
+}
+
+/// The contents of a row or of a commit entry.
+#[derive(Debug, Default)]
+pub struct DecodedState {
+    pub(crate) layout: WindowLayout,
+    pub(crate) buckets: DecodedBuckets,
+    /// Set exactly if the layout of a key's state is empty.
+    pub(crate) extended: Option<Box<ExtendedState>>,
+    pub(crate) reservations: Reservations,
+    /// Set for a quarantine row, in which case the other fields are empty.
+    pub(crate) quarantine: Option<Quarantine>,
+}
+
+/// The buckets of all limits. A typical commit entry has one or two, which need no allocation.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DecodedBuckets {
+    buckets: SmallVec<[Bucket; 2]>,
+    lens: [u8; MAX_LIMITS],
+}
+
+impl DecodedBuckets {
+    /// Appends a bucket to `list`. All later lists must still be empty.
+    pub(super) fn push(&mut self, list: usize, bucket: Bucket) {
+        self.buckets.push(bucket);
+        self.lens[list] += 1;
+    }
+
+    /// The buckets of the limit with index `list`, oldest first.
+    pub(crate) fn list(&self, list: usize) -> &[Bucket] {
+        let start = self.lens[..list].iter().copied().map(usize::from).sum();
+        &self.buckets[start..start + usize::from(self.lens[list])]
+    }
+
+    pub(crate) fn lists(&self) -> [&[Bucket]; MAX_LIMITS] {
+        std::array::from_fn(|list| self.list(list))
+    }
+}
+
+/// Reads a row's expiry time without verifying its checksum. Returns `None` if it is too short.
+pub(crate) fn expires_at(row: &[u8]) -> Option<SlotTime> {
+    let mut reader = ByteReader::new(row.get(CHECKSUM_BYTES + 1..)?);
+    reader.u64().ok().map(SlotTime::from_ms)
+}
+
+/// Whether a row has not yet expired at slot time `now`.
+pub(crate) fn is_live_at(row: &[u8], now: SlotTime) -> bool {
+    expires_at(row).is_some_and(|expiry| expiry > now)
+}
+
+pub(crate) fn encode_row(
+    id: StateId,
+    state: &KeyState,
+    layout: &WindowLayout,
+    reservations: &Reservations,
+) -> Vec<u8> {
+    let expires_at = state.expires_at(layout).max(reservations.expires_at());
+    build_row(id, ROW_VERSION, expires_at, |row| {
+        put_body(row, state, layout, SlotTime::ZERO);
+        put_reservations(row, reservations);
+    })
+}
+
+/// Encodes the row which records that the counts of `id` were lost.
+pub fn quarantine_row(id: StateId, quarantine: Quarantine) -> Vec<u8> {
+    build_row(id, QUARANTINE_VERSION, quarantine.expires_at(), |row| {
+        put_quarantine(row, quarantine);
+    })
+}
+
+/// A valid row that expires at `expires_ms`.
+#[cfg(test)]
+pub(crate) fn row_expiring_at(id: StateId, expires_ms: u64) -> Vec<u8> {
+    let mut quarantine = Quarantine::new(SlotTime::ZERO);
+    quarantine.until = SlotTime::from_ms(expires_ms);
+    quarantine_row(id, quarantine)
+}
+
+pub(super) fn put_quarantine(out: &mut Vec<u8>, quarantine: Quarantine) {
+    out.extend_from_slice(&quarantine.since.as_ms().to_le_bytes());
+    out.extend_from_slice(&quarantine.until.as_ms().to_le_bytes());
+    out.push(quarantine.overrides_lost.into());
+}
+
+pub(super) fn read_quarantine(reader: &mut ByteReader<'_>) -> Result<Quarantine, MalformedBytes> {
+    Ok(Quarantine {
+        since: SlotTime::from_ms(reader.u64()?),
+        until: SlotTime::from_ms(reader.u64()?),
+        overrides_lost: reader.u8()? != 0,
+    })
+}
+
+pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
+    let mut reader = ByteReader::new(row);
+    if reader.u32().ok() != Some(row_checksum(id, reader.remaining())) {
+        return Err(CodecError::Checksum);
+    }
+    let version = reader.u8()?;
+    if version != ROW_VERSION && version != QUARANTINE_VERSION {
+        return Err(CodecError::Version(version));
+    }
+    let _expires_at_ms = reader.u64()?;
+    let mut decoded = DecodedState::default();
+    if version == QUARANTINE_VERSION {
+        decoded.quarantine = Some(read_quarantine(&mut reader)?);
+    } else {
+        decoded = read_body(&mut reader)?;
+        decoded.reservations = read_reservations(&mut reader)?;
+    }
+    reader.finish()?;
+    Ok(decoded)
+}
+
+fn build_row(
+    id: StateId,
+    version: u8,
+    expires_at: SlotTime,
+    put_payload: impl FnOnce(&mut Vec<u8>),
+) -> Vec<u8> {
+    let mut row = Vec::with_capacity(64);
+    row.extend_from_slice(&[0; CHECKSUM_BYTES]);
+    row.push(version);
+    row.extend_from_slice(&expires_at.as_ms().to_le_bytes());
+    put_payload(&mut row);
+    let (checksum, rest) = row.split_at_mut(CHECKSUM_BYTES);
+    checksum.copy_from_slice(&row_checksum(id, rest).to_le_bytes());
+    row
+}
+
+fn row_checksum(id: StateId, rest: &[u8]) -> u32 {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(&id.to_bytes());
+    crc.update(rest);
+    crc.finalize()
+}
+
+/// Appends a state's `body`, with only the buckets that contain or follow the time `since`.
+pub(super) fn put_body(
+    out: &mut Vec<u8>,
+    state: &KeyState,
+    layout: &WindowLayout,
+    since: SlotTime,
+) {
+    let specs = layout.specs();
+    out.push(u8::try_from(specs.len()).expect("a layout has at most four limits"));
+    if let Some(extended) = state.extended() {
+        extended.encode(out);
+    }
+    for (list, spec) in specs.iter().enumerate() {
+        let buckets = state.buckets_since(list, since.minus_ms(spec.bucket_ms - 1));
+        put_varint(out, spec.window_ms);
+        put_varint(out, spec.bucket_ms);
+        put_varint(out, buckets.len() as u64);
+        for bucket in buckets {
+            put_varint(out, bucket.start.as_ms() / spec.bucket_ms);
+            put_varint(out, bucket.permits);
+        }
+    }
+}
+
+pub(super) fn put_reservations(out: &mut Vec<u8>, reservations: &Reservations) {
+    put_entries(out, reservations.reset_marker(), reservations.entries());
+}
+
+pub(super) fn put_patch(out: &mut Vec<u8>, patch: &ReservationPatch) {
+    put_varint(out, patch.at.as_ms());
+    put_entries(out, patch.reset_marker, patch.open.iter());
+    put_varint(out, patch.closed.len() as u64);
+    for id in &patch.closed {
+        out.extend_from_slice(&id.0.to_le_bytes());
+    }
+}
+
+fn put_entries<'a>(
+    out: &mut Vec<u8>,
+    reset_marker: Option<ResetMarker>,
+    entries: impl ExactSizeIterator<Item = &'a ReservationEntry>,
+) {
+    out.push(reset_marker.is_some().into());
+    if let Some(marker) = reset_marker {
+        put_varint(out, marker.at.as_ms());
+        put_varint(out, marker.expires_at.as_ms());
+    }
+    put_varint(out, entries.len() as u64);
+    for entry in entries {
+        out.extend_from_slice(&entry.id.0.to_le_bytes());
+        let shared = if entry.shared { SHARED } else { 0 };
+        out.push(shared | entry.idempotency_key.map_or(0, |_| HAS_KEY));
+        if let Some(key) = entry.idempotency_key {
+            out.extend_from_slice(&key.to_le_bytes());
+        }
+        put_varint(out, entry.grant.at.as_ms());
+        put_varint(out, entry.grant.cost);
+        put_varint(out, entry.ttl_ms);
+        put_varint(out, entry.expires_at.as_ms());
+    }
+}
+
+pub(super) fn read_body(reader: &mut ByteReader<'_>) -> Result<DecodedState, MalformedBytes> {
+    let limit_count = usize::from(reader.u8()?);
+    if limit_count == 0 {
+        return Ok(DecodedState {
+            extended: Some(Box::new(ExtendedState::decode(reader)?)),
+            ..DecodedState::default()
+        });
+    }
+    if limit_count > MAX_LIMITS {
+        return Err(MalformedBytes);
+    }
+    let mut specs = [WindowSpec::default(); MAX_LIMITS];
+    let mut buckets = DecodedBuckets::default();
+    for (list, spec) in specs[..limit_count].iter_mut().enumerate() {
+        *spec = read_spec(reader)?;
+        let count = reader.varint()?;
+        if count > MAX_BUCKETS {
+            return Err(MalformedBytes);
+        }
+        let mut previous_start = None;
+        for _ in 0..count {
+            let bucket = read_bucket(reader, *spec)?;
+            if previous_start.replace(bucket.start) >= Some(bucket.start) {
+                return Err(MalformedBytes);
+            }
+            buckets.push(list, bucket);
+        }
+    }
+    Ok(DecodedState {
+        layout: WindowLayout::from_specs(specs),
+        buckets,
+        ..DecodedState::default()
+    })
+}
+
+pub(super) fn read_spec(reader: &mut ByteReader<'_>) -> Result<WindowSpec, MalformedBytes> {
+    WindowSpec::new(reader.varint()?, reader.varint()?).ok_or(MalformedBytes)
+}
+
+pub(super) fn read_bucket(
+    reader: &mut ByteReader<'_>,
+    spec: WindowSpec,
+) -> Result<Bucket, MalformedBytes> {
+    let start_ms = reader.varint()?.checked_mul(spec.bucket_ms);
+    Ok(Bucket {
+        start: SlotTime::from_ms(start_ms.ok_or(MalformedBytes)?),
+        permits: reader.varint()?,
+    })
+}
+
+pub(super) fn read_reservations(
+    reader: &mut ByteReader<'_>,
+) -> Result<Reservations, MalformedBytes> {
+    let reset_marker = read_reset_marker(reader)?;
+    let entries = read_list(reader, read_reservation)?;
+    Ok(Reservations::from_parts(reset_marker, entries))
+}
+
+pub(super) fn read_patch(reader: &mut ByteReader<'_>) -> Result<ReservationPatch, MalformedBytes> {
+    Ok(ReservationPatch {
+        at: SlotTime::from_ms(reader.varint()?),
+        reset_marker: read_reset_marker(reader)?,
+        open: read_list(reader, read_reservation)?,
+        closed: read_list(reader, |reader| reader.u64().map(ReservationId))?,
+    })
+}
+
+fn read_reset_marker(reader: &mut ByteReader<'_>) -> Result<Option<ResetMarker>, MalformedBytes> {
+    match reader.u8()? {
+        0 => Ok(None),
+        1 => Ok(Some(ResetMarker {
+            at: SlotTime::from_ms(reader.varint()?),
+            expires_at: SlotTime::from_ms(reader.varint()?),
+        })),
+        _ => Err(MalformedBytes),
+    }
+}
+
+/// Reads a list that has at most one item per reservation.
+fn read_list<T>(
+    reader: &mut ByteReader<'_>,
+    read_item: fn(&mut ByteReader<'_>) -> Result<T, MalformedBytes>,
+) -> Result<Vec<T>, MalformedBytes> {
+    let count = reader.varint()?;
+    if count > MAX_RESERVATIONS as u64 {
+        return Err(MalformedBytes);
+    }
+    (0..count).map(|_| read_item(reader)).collect()
+}
+
+fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, MalformedBytes> {
+    let (id, flags) = (ReservationId(reader.u64()?), reader.u8()?);
+    if flags & !(SHARED | HAS_KEY) != 0 {
+        return Err(MalformedBytes);
+    }
+    Ok(ReservationEntry {
+        id,
+        idempotency_key: (flags & HAS_KEY != 0).then(|| reader.u64()).transpose()?,
+        shared: flags & SHARED != 0,
+        grant: Grant {
+            at: SlotTime::from_ms(reader.varint()?),
+            cost: reader.varint()?,
+        },
+        ttl_ms: reader.varint()?,
+        expires_at: SlotTime::from_ms(reader.varint()?),
+    })
+}
+
+#[cfg(test)]
+mod tests;

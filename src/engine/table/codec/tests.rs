@@ -1,0 +1,283 @@
+//! Golden vectors, round trips and corrupt input, for rows and commit records.
+
+use proptest::prelude::*;
+use ratelimit_core::policy::{Limit, Limits, MAX_LEASE_MS, MAX_WINDOW_MS};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
+
+use super::*;
+use crate::table::commit_record;
+use crate::table::commit_record::{
+    CommitHeader, EntryKind, GroupWriter, SlotGroup, parse, split_groups, write_groups,
+};
+
+const OWNER: NodeId = NodeId(0x0102);
+const POSITION: Position = Position {
+    epoch: Epoch {
+        counter: 4,
+        node: OWNER,
+    },
+    index: 300,
+};
+
+const ID: StateId = StateId(0xabc0_0102_0304_0506_0708_090a_0b0c_0d0e);
+
+fn sample() -> (KeyState, WindowLayout, Reservations) {
+    let limits = Limits::new(vec!["5/s".parse().unwrap(), "100/min".parse().unwrap()]).unwrap();
+    let mut state = KeyState::new();
+    state.check(&limits, 2, SlotTime::from_ms(1999)).unwrap();
+    state.check(&limits, 3, SlotTime::from_ms(2000)).unwrap();
+    let reservation = ReservationEntry {
+        id: ReservationId(7),
+        idempotency_key: Some(8),
+        shared: true,
+        ttl_ms: 68_000,
+        grant: Grant {
+            at: SlotTime::from_ms(2000),
+            cost: 3,
+        },
+        expires_at: SlotTime::from_ms(70_000),
+    };
+    (
+        state,
+        WindowLayout::from_limits(&limits),
+        Reservations::from_parts(None, [reservation]),
+    )
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes
+        .iter()
+        .fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"))
+}
+
+#[test]
+fn row_format_is_stable() {
+    let (state, layout, reservations) = sample();
+    let row = encode_row(ID, &state, &layout, &reservations);
+    assert_eq!(
+        hex(&row),
+        "ea165872017011010000000000\
+         02e8070102cf0f02d00f03e0d403f4030203020403\
+         00010700000000000000030800000000000000d00f03a09304f0a204"
+    );
+    assert_eq!(expires_at(&row), Some(SlotTime::from_ms(70_000)));
+}
+
+#[test]
+fn quarantine_row_format_is_stable() {
+    let quarantine = Quarantine::new(SlotTime::from_ms(2000));
+    let row = quarantine_row(ID, quarantine);
+    assert_eq!(
+        hex(&row),
+        "771e1cc002b993d75c07000000d007000000000000b993d75c0700000000"
+    );
+    let decoded = decode_row(ID, &row).unwrap();
+    assert_eq!(decoded.quarantine, Some(quarantine));
+    let expiry = SlotTime::from_ms(2001).plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS);
+    assert_eq!(expires_at(&row), Some(expiry));
+    assert!(decode_row(StateId::first_in_slot(ID.slot()), &row).is_err());
+
+    let lost = quarantine.with_overrides_lost(true);
+    let row = quarantine_row(ID, lost);
+    assert_eq!(decode_row(ID, &row).unwrap().quarantine, Some(lost));
+    assert_eq!(expires_at(&row), Some(SlotTime::MAX));
+}
+
+const HEADER: CommitHeader = CommitHeader {
+    seq: 9,
+    stamp: SlotTime::from_ms(2000),
+    owner: OWNER,
+};
+
+fn record_of(groups: &[u8]) -> Vec<u8> {
+    let mut record = Vec::new();
+    write_groups(&mut record, HEADER, [groups].into_iter());
+    record
+}
+
+#[test]
+fn commit_record_format_is_stable() {
+    let (state, layout, reservations) = sample();
+    let mut groups = Vec::new();
+    let mut writer = GroupWriter::new(&mut groups);
+    writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
+    writer.write_delta(ID, &state, &layout, SlotTime::from_ms(2000));
+    writer.write_full(ID, &state, &layout, &reservations);
+    let patch = ReservationPatch {
+        at: SlotTime::from_ms(300),
+        reset_marker: Some(ResetMarker {
+            at: SlotTime::from_ms(5),
+            expires_at: SlotTime::from_ms(6),
+        }),
+        open: reservations.entries().copied().collect(),
+        closed: vec![ReservationId(9)],
+    };
+    writer.write_patch(ID, &state, &layout, &patch);
+    writer.finish();
+    let out = record_of(&groups);
+    assert_eq!(
+        hex(&out),
+        "8592f580030900000000000000d00700000000000002010000000000000000000000000000bc0a04ac02ac02b2000000\
+         abc00102030405060708090a0b0c0d0e0002e8070101d00f03e0d403f403010403\
+         abc00102030405060708090a0b0c0d0e0102e8070102cf0f02d00f03e0d403f4030203020403\
+         00010700000000000000030800000000000000d00f03a09304f0a204\
+         abc00102030405060708090a0b0c0d0e0202e8070102cf0f02d00f03e0d403f4030203020403\
+         ac02010506010700000000000000030800000000000000d00f03a09304f0a204010900000000000000"
+    );
+    let mut entries = Vec::new();
+    let header = commit_record::for_each_entry(&out, |entry| entries.push(entry)).unwrap();
+    assert_eq!((header.seq, header.stamp), (9, SlotTime::from_ms(2000)));
+    assert_eq!(header.owner, OWNER);
+    assert_eq!(
+        entries.iter().map(|e| (e.id, &e.kind)).collect::<Vec<_>>(),
+        [
+            (ID, &EntryKind::Delta),
+            (ID, &EntryKind::Full),
+            (ID, &EntryKind::Patch(patch.into()))
+        ]
+    );
+    assert_eq!(entries[1].state.reservations, reservations);
+}
+
+#[test]
+fn groups_can_be_split_out_and_copied_into_another_record() {
+    let (state, layout, reservations) = sample();
+    let mut groups = Vec::new();
+    let mut writer = GroupWriter::new(&mut groups);
+    for number in [ID.slot().number(), ID.slot().number() + 1] {
+        let slot = Slot::new(number).unwrap();
+        let id = StateId(StateId::first_in_slot(slot).0 | 5);
+        let clock = SlotTime::from_ms(u64::from(number));
+        writer.begin_slot(slot, POSITION, clock);
+        writer.write_delta(id, &state, &layout, SlotTime::from_ms(2000));
+        writer.write_full(id, &state, &layout, &reservations);
+    }
+    writer.finish();
+    let record = record_of(&groups);
+    let (_, parsed) = parse(&record).unwrap();
+    let parsed: Vec<_> = parsed.map(Result::unwrap).collect();
+    let raw: Vec<&[u8]> = parsed.iter().map(SlotGroup::raw).collect();
+    let clocks: Vec<_> = parsed.iter().map(|group| group.clock.as_ms()).collect();
+    assert_eq!(clocks, [0xabc, 0xabd]);
+
+    let frame = raw.concat();
+    let again: Vec<_> = split_groups(OWNER, &frame).map(Result::unwrap).collect();
+    assert_eq!(again.iter().map(SlotGroup::raw).collect::<Vec<_>>(), raw);
+    let other: Vec<_> = split_groups(NodeId(7), &frame)
+        .map(Result::unwrap)
+        .collect();
+    assert_eq!(
+        other[0].position.epoch.node,
+        NodeId(7),
+        "the epoch's node is the sender"
+    );
+
+    let mut copied = Vec::new();
+    write_groups(&mut copied, HEADER, raw.iter().copied());
+    assert_eq!(copied, record);
+    for length in 0..frame.len() {
+        let complete = split_groups(OWNER, &frame[..length]).flatten().count();
+        let is_truncated = split_groups(OWNER, &frame[..length]).any(|group| group.is_err());
+        assert_eq!(
+            complete,
+            usize::from(length >= raw[0].len()),
+            "{length} bytes"
+        );
+        assert_eq!(
+            is_truncated,
+            length != 0 && length != raw[0].len(),
+            "{length} bytes"
+        );
+    }
+}
+
+#[test]
+fn any_flipped_bit_fails_the_checksum() {
+    let (state, layout, reservations) = sample();
+    let row = encode_row(ID, &state, &layout, &reservations);
+    let mut groups = Vec::new();
+    let mut writer = GroupWriter::new(&mut groups);
+    writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
+    writer.write_full(ID, &state, &layout, &reservations);
+    writer.finish();
+    let record = record_of(&groups);
+    for bit in 0..row.len() * 8 {
+        let mut bad = row.clone();
+        bad[bit / 8] ^= 1 << (bit % 8);
+        assert_eq!(
+            decode_row(ID, &bad).unwrap_err(),
+            CodecError::Checksum,
+            "bit {bit}"
+        );
+    }
+    for bit in 0..record.len() * 8 {
+        let mut bad = record.clone();
+        bad[bit / 8] ^= 1 << (bit % 8);
+        let parsed = commit_record::for_each_entry(&bad, |_| {
+            panic!("an entry of a corrupt record was used")
+        });
+        assert_eq!(parsed.unwrap_err(), CodecError::Checksum, "bit {bit}");
+    }
+    assert_eq!(
+        decode_row(StateId(ID.0 ^ 1), &row).unwrap_err(),
+        CodecError::Checksum,
+        "other key"
+    );
+}
+
+#[test]
+fn an_unknown_version_is_reported() {
+    let (state, layout, reservations) = sample();
+    let mut row = encode_row(ID, &state, &layout, &reservations);
+    row[4] = 3;
+    let crc = row_checksum(ID, &row[4..]);
+    row[..4].copy_from_slice(&crc.to_le_bytes());
+    assert_eq!(decode_row(ID, &row).unwrap_err(), CodecError::Version(3));
+}
+
+proptest! {
+    #[test]
+    fn rows_round_trip(
+        checks in prop::collection::vec((0..500u64, 1..40u64), 0..80),
+        permits in 1..200u64,
+        window_ms in 1..100_000u64,
+    ) {
+        let limits = Limits::from(Limit::from_millis(permits, window_ms).unwrap());
+        let (mut state, mut now) = (KeyState::new(), SlotTime::ZERO);
+        for (wait, cost) in checks {
+            now = now.plus_ms(wait);
+            state.check(&limits, cost, now).ok();
+        }
+        let layout = WindowLayout::from_limits(&limits);
+        let row = encode_row(ID, &state, &layout, &Reservations::default());
+        let decoded = decode_row(ID, &row).unwrap();
+        prop_assert_eq!(decoded.layout, layout);
+        let buckets: Vec<_> = state.buckets_since(0, SlotTime::ZERO).collect();
+        prop_assert_eq!(decoded.buckets.list(0), &buckets[..]);
+        prop_assert_eq!(expires_at(&row).unwrap(), state.expires_at(&layout));
+    }
+
+    #[test]
+    fn arbitrary_bytes_never_panic(
+        bytes in prop::collection::vec(any::<u8>(), 0..300),
+        valid_checksum in any::<bool>(),
+    ) {
+        let mut bytes = bytes;
+        if valid_checksum && bytes.len() > 4 {
+            bytes[4] = 1;
+            let crc = row_checksum(ID, &bytes[4..]);
+            bytes[..4].copy_from_slice(&crc.to_le_bytes());
+            drop(decode_row(ID, &bytes));
+            bytes[4] = 3;
+            let crc = crc32fast::hash(&bytes[4..]);
+            bytes[..4].copy_from_slice(&crc.to_le_bytes());
+            commit_record::for_each_entry(&bytes, |_| {}).ok();
+            for group in split_groups(OWNER, &bytes[4..]).flatten() {
+                group.entries().for_each(drop);
+            }
+        } else {
+            prop_assert!(decode_row(ID, &bytes).is_err());
+            prop_assert!(commit_record::for_each_entry(&bytes, |_| ()).is_err());
+        }
+    }
+}

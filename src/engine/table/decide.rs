@@ -1,0 +1,927 @@
+//! Operations on one key: checks, peeks, reservations, refunds, resets, overrides and inspection.
+
+use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use ratelimit_core::policy::{Limit, Limits, OverrideEntry, OverrideLimits};
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
+
+use super::commit::CommitSequencer;
+use super::evictor::Evictor;
+use super::prefetch::prefetch;
+use super::query::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, UpdateError};
+use super::record_map::{RecordIndex, StateFlags, StateRecord};
+use super::stripes::{StripeGuard, Stripes};
+use crate::algorithm::layout::{LayoutId, WindowLayout};
+use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
+use crate::algorithm::{
+    Block, CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, LeaseTerms, Verdict,
+    WallClock,
+};
+
+static EMPTY_STATE: KeyState = KeyState::new();
+
+/// Why a key's counts cannot be used.
+enum Unusable {
+    /// The state is not in memory, but may be in the store.
+    NotLoaded {
+        evictions: u64,
+    },
+    Quarantined {
+        retry_after_ms: u64,
+    },
+    UntrustedClock,
+    Full,
+}
+
+impl From<Unusable> for CheckOutcome {
+    fn from(cause: Unusable) -> Self {
+        match cause {
+            Unusable::NotLoaded { evictions } => Self::NotLoaded { evictions },
+            Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
+            Unusable::UntrustedClock => Self::UntrustedClock,
+            Unusable::Full => Self::Full,
+        }
+    }
+}
+
+impl From<Unusable> for UpdateError {
+    fn from(cause: Unusable) -> Self {
+        match cause {
+            Unusable::NotLoaded { evictions } => Self::NotLoaded { evictions },
+            Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
+            Unusable::UntrustedClock => Self::UntrustedClock,
+            Unusable::Full => Self::Full,
+        }
+    }
+}
+
+/// The limits that apply to a key now, and what is needed to decide them.
+struct EffectiveLimits<'a> {
+    /// The limits from the policy file: those of the query, or of the key's tier.
+    policy_limits: &'a Limits,
+    override_limits: Option<Box<Limits>>,
+    context: Context<'a>,
+}
+
+impl EffectiveLimits<'_> {
+    #[inline]
+    fn limits(&self) -> &Limits {
+        self.override_limits
+            .as_deref()
+            .unwrap_or(self.policy_limits)
+    }
+
+    #[inline]
+    fn lacks_wall_time(&self) -> bool {
+        self.limits().needs_wall_time() && self.context.calendar.is_none()
+    }
+}
+
+/// Exclusive access to one key in a served slot. The slot cannot be frozen while this exists.
+pub(super) struct LockedKey<'a> {
+    stripe: StripeGuard<'a>,
+    query: &'a KeyQuery<'a>,
+    /// The slot's time.
+    now: SlotTime,
+    evictor: &'a Evictor,
+    commits: &'a CommitSequencer,
+    wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
+}
+
+impl<'a> LockedKey<'a> {
+    /// Locks the key's stripe. Returns `None` if its slot is not served.
+    #[inline]
+    pub(super) fn acquire(
+        stripes: &'a Stripes,
+        evictor: &'a Evictor,
+        commits: &'a CommitSequencer,
+        wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
+        query: &'a KeyQuery<'a>,
+        node_now: SlotTime,
+    ) -> Option<Self> {
+        let mut stripe = stripes.lock(query.id.slot());
+        let now = stripe.served_time(query.id.slot(), node_now)?;
+        Some(Self {
+            stripe,
+            query,
+            now,
+            evictor,
+            commits,
+            wall_clock,
+        })
+    }
+
+    // Decisions. Outcomes other than `Decided` may be returned as `Err`, so that `?` works.
+
+    pub(super) fn check(&mut self) -> Result<CheckOutcome, CheckOutcome> {
+        if self.query.is_inline && self.query.cost == 0 {
+            // It counts nothing, so it must not change the key's windows either.
+            return self.peek();
+        }
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        if effective.limits().needs_reservation() && !Mutation::CheckIgnoresConcurrency.is_active()
+        {
+            return match self.query.cost {
+                0 => self.peek(),
+                _ => Err(CheckOutcome::ReservationRequired),
+            };
+        }
+        let index = self.prepare_to_count(found, &effective)?;
+        Ok(self.check_record(index, effective.limits(), effective.context))
+    }
+
+    /// Decides the check if that touches only the key's home cell. Otherwise prefetches what
+    /// [`Self::check`] will need, and returns `None`.
+    #[inline]
+    pub(super) fn check_fast_path(&mut self, stripes: &Stripes) -> Option<CheckOutcome> {
+        let records = self.stripe.records();
+        let Some(index) = records.find_at_home(self.query.id) else {
+            stripes.prefetch_probes(self.query.id);
+            return None;
+        };
+        let record = &records[index];
+        // Every extended state is on the heap, so a key that gets past this has no override.
+        if let Some(addresses) = record.state.prefetch_addresses() {
+            addresses.into_iter().for_each(prefetch);
+            return None;
+        }
+        let (limits, context) = (self.query.limits, self.now.into());
+        if record.layout != self.query.layout
+            || (!self.stripe.quarantine().is_empty()
+                && self.quarantines_left_ms(None, limits.as_slice(), &context) != [0, 0])
+        {
+            return None;
+        }
+        Some(self.check_record(index, limits, context))
+    }
+
+    pub(super) fn peek(&mut self) -> Result<CheckOutcome, CheckOutcome> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        self.require_counted(found, &effective)?;
+        self.require_usable(found, &effective)?;
+        self.follow_policy_change(found, &effective);
+        let state = self.state(found, &effective);
+        let verdict = state.peek(effective.limits(), self.query.cost, effective.context);
+        let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
+        Ok(match self.blocked_ms(found) {
+            0 => self.decided_without_change(verdict),
+            blocked_ms => self.decided_without_change(verdict.blocked_for(blocked_ms)),
+        })
+    }
+
+    /// Decides a check and, if it is granted, counts up to `wanted` further permits.
+    pub(super) fn lease(
+        &mut self,
+        wanted: u64,
+    ) -> Result<(CheckOutcome, LeaseTerms), CheckOutcome> {
+        let outcome = self.check()?;
+        let CheckOutcome::Decided { verdict, .. } = outcome else {
+            return Err(outcome);
+        };
+        // A check without a cost may not have created the key's record.
+        let (true, 1.., Some(index)) = (verdict.granted, self.query.cost, self.find()?) else {
+            return Err(outcome);
+        };
+        // A retired counter may return with buckets that end before the lease. And with `block_for`,
+        // a denial that is due to unspent permits would block the key.
+        let extended = self.extended(Some(index));
+        if extended.is_some_and(|state| state.has_retired_counters(self.now))
+            || self.query.policy.block_for.is_some()
+        {
+            return Err(outcome);
+        }
+        let effective = self.effective_limits(Some(index));
+        let (limits, context) = (effective.limits(), effective.context);
+        let terms = LeaseTerms::new(limits, wanted, verdict.remaining, self.now);
+        if terms.extra == 0 {
+            return Err(outcome);
+        }
+        let counted =
+            (self.stripe).modify(index, |state| state.check(limits, terms.extra, context));
+        let verdict = counted.ok().filter(|verdict| verdict.granted);
+        let verdict = verdict.expect("a lease takes no more than every limit has left");
+        let commit_seq = self.record_change(index, StateFlags::NONE);
+        Ok((self.decided(verdict, commit_seq), terms))
+    }
+
+    /// Returns the reservation's id unless the request was denied.
+    pub(super) fn reserve(
+        &mut self,
+        request: ReservationRequest,
+    ) -> Result<(CheckOutcome, Option<ReservationId>), CheckOutcome> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        let index = self.prepare_to_count(found, &effective)?;
+        let (now, cost) = (self.now, self.query.cost);
+        let repeated = self
+            .stripe
+            .modify_with_reservations(index, |_, open| open.repeat(request, now));
+        if let Some(entry) = repeated {
+            let outcome = self.repeat_grant(index, &effective, entry.grant);
+            return Ok((outcome, Some(entry.id)));
+        }
+        // With a concurrency limit, a full list means that the limit is reached: a denial, not an
+        // error.
+        if self.stripe.reservations(self.query.id).is_full(now)
+            && !effective.limits().needs_reservation()
+        {
+            return Err(CheckOutcome::TooManyReservations);
+        }
+        let verdict = self.count_if_allowed(index, effective.limits(), effective.context);
+        let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
+        if !verdict.granted {
+            return Ok((
+                self.deny(index, verdict, effective.limits(), &effective.context),
+                None,
+            ));
+        }
+        let grant = Grant { at: now, cost };
+        self.stripe
+            .modify_with_reservations(index, |state, open| open.open(state, request, grant));
+        let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+        let commit_seq = Mutation::ReservationNotCommitted.replace(commit_seq, None);
+        Ok((self.decided(verdict, commit_seq), Some(request.id)))
+    }
+
+    /// Allows a repeated reservation without counting it again. It waits for a new commit, which
+    /// cannot become durable before the original's.
+    fn repeat_grant(
+        &mut self,
+        index: RecordIndex,
+        effective: &EffectiveLimits<'_>,
+        grant: Grant,
+    ) -> CheckOutcome {
+        self.stripe.count_decision(true);
+        self.stripe.mark_recent(index);
+        let state = &self.stripe.records()[index].state;
+        let peeked = state.peek(effective.limits(), 0, effective.context);
+        CheckOutcome::Decided {
+            verdict: Verdict {
+                granted: true,
+                retry_after_ms: 0,
+                ..peeked.expect("a cost of zero exceeds no limit")
+            },
+            at: grant.at,
+            commit_seq: self.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
+        }
+    }
+
+    #[inline]
+    fn check_record(
+        &mut self,
+        index: RecordIndex,
+        limits: &Limits,
+        context: Context<'_>,
+    ) -> CheckOutcome {
+        match self.count_if_allowed(index, limits, context) {
+            Ok(verdict) if self.query.cost == 0 => self.decided_without_change(verdict),
+            Ok(verdict) if verdict.granted => {
+                let commit_seq = self.record_change(index, StateFlags::NONE);
+                self.decided(verdict, commit_seq)
+            }
+            Ok(verdict) => self.deny(index, verdict, limits, &context),
+            Err(error) => CheckOutcome::CostAboveLimit(error),
+        }
+    }
+
+    #[inline]
+    fn count_if_allowed(
+        &mut self,
+        index: RecordIndex,
+        limits: &Limits,
+        context: Context<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let (cost, blocked_ms) = (self.query.cost, self.blocked_ms(Some(index)));
+        let result = self.stripe.modify(index, |state| match blocked_ms {
+            0 => state.check(limits, cost, context),
+            _ => Ok(state.peek(limits, cost, context)?.blocked_for(blocked_ms)),
+        });
+        let granted = result.is_ok_and(|verdict| verdict.granted);
+        self.stripe.count_decision(granted);
+        let verdict = result?;
+        self.stripe.mark_recent(index);
+        Ok(verdict)
+    }
+
+    /// Reports a denial, and blocks the key if its policy asks for that.
+    #[inline]
+    fn deny(
+        &mut self,
+        index: RecordIndex,
+        verdict: Verdict,
+        limits: &Limits,
+        context: &Context<'_>,
+    ) -> CheckOutcome {
+        match self.query.policy.block_for {
+            Some(duration) if self.blocked_ms(Some(index)) == 0 => {
+                self.start_block(index, verdict, limits, context, duration)
+            }
+            _ => self.decided_without_change(verdict),
+        }
+    }
+
+    #[cold]
+    fn start_block(
+        &mut self,
+        index: RecordIndex,
+        verdict: Verdict,
+        limits: &Limits,
+        context: &Context<'_>,
+        duration: Duration,
+    ) -> CheckOutcome {
+        let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let usage = self.stripe.records()[index].state.usage(limits, context);
+        let Some(block) = Block::after_denial(&usage, self.query.cost, self.now, blocked_ms) else {
+            return self.decided_without_change(verdict);
+        };
+        (self.stripe).modify_extended(index, |state| state.set_block(block));
+        if Mutation::BlockNotCommitted.is_active() {
+            return self.decided(verdict.blocked_for(blocked_ms), None);
+        }
+        let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+        let verdict = Verdict {
+            starts_block: true,
+            ..verdict.blocked_for(blocked_ms)
+        };
+        self.decided(verdict, commit_seq)
+    }
+
+    /// The time left of the block that `block_for` has imposed. Removing `block_for` from the
+    /// policy lifts it.
+    #[inline]
+    fn blocked_ms(&self, index: Option<RecordIndex>) -> u64 {
+        match self.extended(index) {
+            Some(state) if self.query.policy.block_for.is_some() => {
+                state.blocked_until().ms_since(self.now)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Reports a verdict that has changed nothing, with the commit on which its truth depends.
+    ///
+    /// Acknowledged counts deny a key on any owner, so a denial only waits until the slot's changes
+    /// are acknowledged. But a new owner may have counted more than this node knows, or settled the
+    /// key's reservations, so the other verdicts need a quorum's confirmation.
+    #[inline]
+    fn decided_without_change(&mut self, verdict: Verdict) -> CheckOutcome {
+        let id = self.query.id;
+        if !self.commits.is_replicated(id.slot()) {
+            return self.decided(verdict, None);
+        }
+        let reservations = self.stripe.reservations(id);
+        let has_reservations = reservations.open_at(self.now).next().is_some();
+        let commit_seq = if verdict.granted || has_reservations {
+            self.commits.confirm(&mut self.stripe, id.slot())
+        } else {
+            self.stripe.slots().last_change(id.slot())
+        };
+        self.decided(verdict, commit_seq)
+    }
+
+    #[inline]
+    const fn decided(&self, verdict: Verdict, commit_seq: Option<u64>) -> CheckOutcome {
+        CheckOutcome::Decided {
+            verdict,
+            at: self.now,
+            commit_seq,
+        }
+    }
+
+    // Other changes
+
+    /// Returns the number of permits refunded or cleared, and the commit to wait for, if any.
+    pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        self.follow_policy_change(found, &effective);
+        if update == KeyUpdate::Reset {
+            return Ok(self.reset(found, &effective));
+        }
+        match found {
+            Some(index) => Ok(self.update_record(index, update, &effective)?),
+            None if matches!(update, KeyUpdate::Refund(_)) => Ok((0, None)),
+            None => Err(UnknownReservation.into()),
+        }
+    }
+
+    fn update_record(
+        &mut self,
+        index: RecordIndex,
+        update: KeyUpdate,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<(u64, Option<u64>), UnknownReservation> {
+        // An update names the inline limits of its grant, which later checks may have replaced.
+        // Going back to them could shorten the window and so erase counts.
+        let mut stored_limits = None;
+        if self.stripe.records()[index].layout != self.query.layout
+            && self.extended(Some(index)).is_none()
+        {
+            stored_limits = Some(
+                self.layout_of(index)
+                    .to_limits()
+                    .ok_or(UnknownReservation)?,
+            );
+        }
+        let limits = stored_limits.as_ref().unwrap_or_else(|| effective.limits());
+        let (now, context) = (self.now, effective.context);
+        let mut refunded = 0;
+        let mut changed_block = false;
+        self.stripe
+            .modify_with_reservations(index, |state, open| match update {
+                KeyUpdate::Refund(grant) => {
+                    if !open.was_reset_after(grant.at, now) {
+                        refunded = state.refund(limits, grant, context);
+                        changed_block = state.excuse(grant, now);
+                    }
+                    Ok(())
+                }
+                KeyUpdate::Settle(id, actual) => open.settle(state, limits, id, actual, context),
+                KeyUpdate::Rollback(id) => open.roll_back(state, limits, id, context),
+                KeyUpdate::Renew(id) => open.renew(id, now),
+                KeyUpdate::Reset => unreachable!("a reset needs no record"),
+            })?;
+        Ok(match update {
+            KeyUpdate::Refund(_) if refunded == 0 && !changed_block => (0, None),
+            KeyUpdate::Renew(_) if Mutation::RenewalNotCommitted.is_active() => (0, None),
+            _ => (refunded, self.record_rewrite(index)),
+        })
+    }
+
+    fn reset(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> (u64, Option<u64>) {
+        let now = self.now;
+        let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
+        let index = match found {
+            Some(index) => index,
+            // The reset must be journaled and replicated, and overwrite the quarantine row. Such
+            // keys are too rare to matter for the table's capacity.
+            None if was_quarantined => self.insert(effective),
+            None => return (0, None),
+        };
+        let lost_ms = effective.limits().longest_window_ms() + 1;
+        let lost_until = now.plus_ms(if was_quarantined { lost_ms } else { 0 });
+        let layout = self.layout_of(index);
+        let cleared = self.stripe.modify_with_reservations(index, |state, open| {
+            let cleared = state.live_permits(&layout, &effective.context);
+            open.reset(state, &layout, now, lost_until);
+            cleared
+        });
+        (cleared, self.record_rewrite(index))
+    }
+
+    /// See [`super::Table::set_usage`].
+    pub(super) fn set_usage(&mut self, used: &[Option<u64>]) -> Result<Option<u64>, UpdateError> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        let limits = effective.limits().as_slice();
+        if used.len() != limits.len() || limits.is_empty() {
+            let limits = limits.len();
+            return Err(UpdateError::LimitCount { limits });
+        }
+        if effective.lacks_wall_time() {
+            return Err(UpdateError::UntrustedClock);
+        }
+        let mut changes = Vec::new();
+        for (position, (&limit, &value)) in limits.iter().zip(used).enumerate() {
+            let [own_ms, slot_ms] = self.quarantines_left_ms(None, &[limit], &effective.context);
+            match value {
+                Some(_) if Limits::from(limit).needs_reservation() => {
+                    return Err(UpdateError::ConcurrencyUsage);
+                }
+                Some(used) => changes.push((position, used, own_ms.max(slot_ms))),
+                // The key's own quarantine is one row, so it can end only for all limits.
+                None if own_ms > 0 && !Mutation::SetUsageFreesOtherLimits.is_active() => {
+                    let retry_after_ms = own_ms;
+                    return Err(UpdateError::Quarantined { retry_after_ms });
+                }
+                None => {}
+            }
+        }
+
+        let index = self.adopt_or_insert(found, &effective)?;
+        let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
+        let now = self.now;
+        self.stripe.modify_extended(index, |state| {
+            for (position, used, quarantine_ms) in changes {
+                state.set_used(position, used, &effective.context);
+                if was_quarantined || quarantine_ms > 0 {
+                    state.exempt(limits[position], now, now.plus_ms(quarantine_ms));
+                }
+            }
+        });
+        Ok(self.record_rewrite(index))
+    }
+
+    /// Replaces or removes the key's override. Returns the commit to wait for. There is one even if
+    /// nothing changes, because an earlier attempt may not be durable yet.
+    pub(super) fn set_override(
+        &mut self,
+        entry: Option<&OverrideEntry>,
+    ) -> Result<Option<u64>, UpdateError> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        // Writing the state would overwrite the key's quarantine row, and so end the quarantine.
+        if self.stripe.quarantine().contains(self.query.id) {
+            let limits = effective.limits().as_slice();
+            let [retry_after_ms, _] = self.quarantines_left_ms(found, limits, &effective.context);
+            if retry_after_ms > 0 {
+                return Err(UpdateError::Quarantined { retry_after_ms });
+            }
+            self.stripe.quarantine_mut().remove(self.query.id);
+        }
+        let index = match found {
+            Some(index) => index,
+            None => self.try_insert(&effective)?,
+        };
+        let (now, entry) = (self.now, entry.cloned());
+        (self.stripe).modify_extended(index, |state| state.set_override(entry, now));
+        // Convert now: by the next check, the counts may have expired under the old limits.
+        self.adopt(index, &self.effective_limits(Some(index)));
+        Ok(self.record_rewrite(index))
+    }
+
+    // Reads
+
+    /// The key's limits. They include its override only if its state is in memory.
+    pub(super) fn limits(&self) -> Limits {
+        let found = self.stripe.records().find(self.query.id);
+        self.effective_limits(found).limits().clone()
+    }
+
+    pub(super) fn key_override(&self) -> Result<Option<OverrideEntry>, UpdateError> {
+        let state = self.extended(self.find()?);
+        Ok(state.and_then(|state| state.override_entry(self.now)))
+    }
+
+    pub(super) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        self.require_usable(found, &effective)?;
+        self.follow_policy_change(found, &effective);
+        Ok(key_usage(&self.state(found, &effective), &effective))
+    }
+
+    pub(super) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        self.follow_policy_change(found, &effective);
+        let (state, limits) = (self.state(found, &effective), effective.limits());
+        let [own_ms, slot_ms] =
+            self.quarantines_left_ms(found, limits.as_slice(), &effective.context);
+        let reservations = self.stripe.reservations(self.query.id);
+        Ok(KeyDetails {
+            at: self.now,
+            usage: key_usage(&state, &effective),
+            buckets: state.live_buckets(limits, &effective.context),
+            reservations: reservations.open_at(self.now).copied().collect(),
+            key_override: self.key_override()?,
+            blocked_ms: self.blocked_ms(found),
+            quarantine_ms: own_ms.max(slot_ms),
+            slot_quarantine_ms: slot_ms,
+        })
+    }
+
+    // Finding the key and its limits
+
+    /// Finds the key's record. `Ok(None)` means that the key has no live state anywhere.
+    #[inline]
+    fn find(&self) -> Result<Option<RecordIndex>, Unusable> {
+        if let Some(index) = self.stripe.records().find(self.query.id) {
+            return Ok(Some(index));
+        }
+        let evictions = self.stripe.eviction_generation();
+        let known_absent = self.query.absent_at == Some(evictions);
+        if self.stripe.has_evicted(self.query.id.slot()) && !known_absent {
+            return Err(Unusable::NotLoaded { evictions });
+        }
+        Ok(None)
+    }
+
+    #[inline]
+    fn extended(&self, index: Option<RecordIndex>) -> Option<&ExtendedState> {
+        self.stripe.records()[index?].state.extended()
+    }
+
+    fn layout_of(&self, index: RecordIndex) -> WindowLayout {
+        let id = self.stripe.records()[index].layout;
+        self.stripe.layouts().get(id)
+    }
+
+    #[inline]
+    fn effective_limits(&self, index: Option<RecordIndex>) -> EffectiveLimits<'a> {
+        let mut effective = EffectiveLimits {
+            policy_limits: self.query.limits,
+            override_limits: None,
+            context: self.now.into(),
+        };
+        let state = self.extended(index);
+        if state.is_some() || !self.query.limits.is_windows_only() {
+            self.apply_override_and_context(&mut effective, state);
+        }
+        effective
+    }
+
+    /// Applies the key's override, and adds the context that its limits need.
+    fn apply_override_and_context(
+        &self,
+        effective: &mut EffectiveLimits<'a>,
+        state: Option<&ExtendedState>,
+    ) {
+        let policy = self.query.policy;
+        let stored = state.and_then(|state| state.key_override(self.now));
+        let is_ignored =
+            Mutation::FileBeatsOverride.is_active() && *self.query.limits != policy.limits;
+        let stored = stored.filter(|_| !is_ignored);
+        match stored.map(|stored| &stored.limits) {
+            Some(OverrideLimits::Limits(limits)) => {
+                effective.override_limits = Some(limits.clone());
+            }
+            Some(OverrideLimits::Tier(name)) => {
+                effective.policy_limits = policy.tiers.get(name).unwrap_or(self.query.limits);
+            }
+            None => {}
+        }
+        if effective.limits().needs_wall_time() {
+            // Read under the lock. A reading from before it could be so old that its period has
+            // ended and been forgotten, and would start again from zero.
+            let wall = self.wall_clock.get().and_then(|clock| clock.read());
+            effective.context.calendar = wall.map(|wall| CalendarTime {
+                wall,
+                zone: &policy.timezone,
+                reset_day: stored.and_then(|stored| stored.reset_day).unwrap_or(1),
+            });
+        }
+        if effective.limits().needs_reservation() {
+            effective.context.open = self.stripe.reservations(self.query.id).summary(self.now);
+        }
+    }
+
+    /// Returns the key's record, converted to its limits, or the outcome to return instead.
+    #[inline]
+    fn prepare_to_count(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<RecordIndex, CheckOutcome> {
+        self.require_counted(found, effective)?;
+        self.require_usable(found, effective)?;
+        // A request that can never be granted must neither allocate a record nor convert one.
+        if let Err(error) = CostAboveLimit::check(effective.limits(), self.query.cost) {
+            self.stripe.count_decision(false);
+            return Err(CheckOutcome::CostAboveLimit(error));
+        }
+        if let Some(index) = found {
+            self.adopt(index, effective);
+            return Ok(index);
+        }
+        // Capacity first: a check that finds the table full is repeated, and must be admitted once.
+        if !self
+            .evictor
+            .ensure_capacity(&mut self.stripe, self.query.id)
+        {
+            return Err(CheckOutcome::Full);
+        }
+        let admitted = self.query.budget.admit(self.query.policy.max_keys);
+        admitted.map_err(CheckOutcome::NewKeyRefused)?;
+        Ok(self.insert(effective))
+    }
+
+    /// Fails with the outcome of a key that is unlimited or blocked.
+    #[inline]
+    fn require_counted(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<(), CheckOutcome> {
+        if effective.limits().is_counted() {
+            return Ok(());
+        }
+        if let Some(index) = found {
+            self.stripe.mark_recent(index);
+        }
+        if *effective.limits() == Limits::UNLIMITED {
+            // The override may have been revoked in a commit that was lost.
+            let slot_id = StateId::first_in_slot(self.query.id.slot());
+            let quarantine = self.stripe.quarantine().get(slot_id);
+            if quarantine.is_some_and(|quarantine| quarantine.overrides_lost) {
+                self.require_usable(found, &self.effective_limits(None))?;
+            }
+            // A new owner may already have replaced a stored override.
+            let commit_seq = if *self.query.limits == Limits::UNLIMITED {
+                None
+            } else {
+                self.commits.confirm(&mut self.stripe, self.query.id.slot())
+            };
+            return Err(CheckOutcome::Unlimited { commit_seq });
+        }
+        let state = self.extended(found);
+        let expires_in_ms = state.and_then(|state| state.override_left_ms(self.now));
+        Err(CheckOutcome::Blocked { expires_in_ms })
+    }
+
+    /// Fails if the key is quarantined, or has a calendar quota and the wall clock is not trusted.
+    #[inline]
+    fn require_usable(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<(), Unusable> {
+        if effective.lacks_wall_time() {
+            return Err(Unusable::UntrustedClock);
+        }
+        if self.stripe.quarantine().is_empty() || !effective.limits().is_counted() {
+            return Ok(());
+        }
+        let limits = effective.limits().as_slice();
+        let [own_ms, slot_ms] = self.quarantines_left_ms(found, limits, &effective.context);
+        if own_ms == 0 {
+            self.stripe.quarantine_mut().remove(self.query.id);
+        }
+        match own_ms.max(slot_ms) {
+            0 => Ok(()),
+            retry_after_ms => Err(Unusable::Quarantined { retry_after_ms }),
+        }
+    }
+
+    /// The time left of the key's own quarantine and of its slot's, under `limits`.
+    fn quarantines_left_ms(
+        &self,
+        found: Option<RecordIndex>,
+        limits: &[Limit],
+        context: &Context<'_>,
+    ) -> [u64; 2] {
+        let (id, policy) = (self.query.id, self.query.policy);
+        let state = self.extended(found);
+        [id, StateId::first_in_slot(id.slot())].map(|id| {
+            let Some(quarantine) = self.stripe.quarantine().get(id) else {
+                return 0;
+            };
+            let is_exempt = |limit| state.is_some_and(|it| it.is_exempt(limit, quarantine.since));
+            let lost = limits.iter().filter(|&&limit| !is_exempt(limit));
+            let left_ms = lost.map(|&limit| quarantine.left_for(limit, policy, context));
+            left_ms.max().unwrap_or(0)
+        })
+    }
+
+    // Converting the key to its limits
+
+    /// A copy of the key's state under its limits, unless it already has those.
+    fn state(
+        &self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Cow<'_, KeyState> {
+        let Some(index) = found else {
+            return Cow::Borrowed(&EMPTY_STATE);
+        };
+        let mut state = Cow::Borrowed(&self.stripe.records()[index].state);
+        if self.needs_conversion(index, effective) {
+            let from = self.layout_of(index);
+            adopt_limits(state.to_mut(), &from, self.query, effective);
+        }
+        state
+    }
+
+    /// Converts the record if a configured policy has changed. See [`KeyQuery::is_inline`].
+    fn follow_policy_change(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) {
+        if let Some(index) = found.filter(|_| !self.query.is_inline) {
+            self.adopt(index, effective);
+        }
+    }
+
+    #[inline]
+    fn adopt_or_insert(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<RecordIndex, Unusable> {
+        let Some(index) = found else {
+            return self.try_insert(effective);
+        };
+        self.adopt(index, effective);
+        Ok(index)
+    }
+
+    #[inline]
+    fn needs_conversion(&self, index: RecordIndex, effective: &EffectiveLimits<'_>) -> bool {
+        let record = &self.stripe.records()[index];
+        let is_current = match record.layout {
+            LayoutId::EXTENDED if self.query.layout == LayoutId::EXTENDED => {
+                record.state.has_counters_for(effective.limits())
+            }
+            LayoutId::EXTENDED => record.state.is_extended_for(effective.limits(), self.now),
+            layout => layout == self.query.layout,
+        };
+        !is_current && effective.limits().is_counted()
+    }
+
+    /// Converts the record to the key's limits. Must precede any check of it.
+    #[inline]
+    fn adopt(&mut self, index: RecordIndex, effective: &EffectiveLimits<'_>) {
+        if self.needs_conversion(index, effective) && !effective.lacks_wall_time() {
+            self.convert(index, effective);
+        }
+    }
+
+    #[cold]
+    fn convert(&mut self, index: RecordIndex, effective: &EffectiveLimits<'_>) {
+        let limits = effective.limits();
+        let query = self.query;
+        // A state ends up compact only if it has no override, so that these are the query's limits.
+        self.stripe
+            .convert(index, self.query.layout, |state, from| {
+                adopt_limits(state, from, query, effective);
+            });
+        self.stripe
+            .modify_with_reservations(index, |_, open| open.extend_reset_marker(limits));
+        // The WAL needs the full state before any delta with the new bucket width. It needs it even
+        // if nothing is granted, because the counts may now be live for longer; no response waits
+        // for that commit.
+        self.record_rewrite(index);
+    }
+
+    #[inline]
+    fn try_insert(&mut self, effective: &EffectiveLimits<'_>) -> Result<RecordIndex, Unusable> {
+        if !self
+            .evictor
+            .ensure_capacity(&mut self.stripe, self.query.id)
+        {
+            return Err(Unusable::Full);
+        }
+        Ok(self.insert(effective))
+    }
+
+    /// Inserts an empty record, regardless of the table's capacity.
+    #[inline]
+    fn insert(&mut self, effective: &EffectiveLimits<'_>) -> RecordIndex {
+        let mut record = StateRecord::empty(self.query.id, self.query.layout);
+        if record.layout == LayoutId::EXTENDED && effective.limits().is_counted() {
+            (record.state).adopt_extended(
+                &WindowLayout::default(),
+                effective.limits(),
+                &effective.context,
+            );
+        }
+        self.stripe.insert(record, Reservations::new())
+    }
+
+    // Commits
+
+    /// Marks the state as changed. Returns the commit that will contain it, if it is journaled.
+    #[inline]
+    fn record_change(&mut self, index: RecordIndex, flags: StateFlags) -> Option<u64> {
+        self.stripe.mark_unsaved(index, flags);
+        if !self.query.journaled && !self.commits.is_replicated(self.query.id.slot()) {
+            return None;
+        }
+        self.stripe.mark_dirty(index, self.now);
+        let seq = self.commits.register_change(self.stripe.index());
+        let slot = self.query.id.slot();
+        self.stripe.slots_mut().set_last_change(slot, seq);
+        Some(seq)
+    }
+
+    /// Like [`Self::record_change`], for a change that a delta cannot express, and after which the
+    /// stored row could outlive the state.
+    fn record_rewrite(&mut self, index: RecordIndex) -> Option<u64> {
+        self.record_change(index, StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK)
+    }
+}
+
+/// Carries the usage over to the key's limits. Without a layout id, the state cannot be compact.
+fn adopt_limits(
+    state: &mut KeyState,
+    from: &WindowLayout,
+    query: &KeyQuery<'_>,
+    effective: &EffectiveLimits<'_>,
+) {
+    if query.layout == LayoutId::EXTENDED {
+        state.adopt_extended(from, effective.limits(), &effective.context);
+    } else {
+        state.adopt(from, effective.limits(), &effective.context);
+    }
+}
+
+fn key_usage(state: &KeyState, effective: &EffectiveLimits<'_>) -> KeyUsage {
+    let limits = effective.limits();
+    KeyUsage {
+        limits: match limits.as_slice() {
+            [] => Vec::new(),
+            _ => state.usage(limits, &effective.context),
+        },
+        is_blocked: *limits == Limits::BLOCKED,
+    }
+}

@@ -1,0 +1,209 @@
+//! A fuzzy snapshot of slots that may still be changing. It works like a database's base backup:
+//! the receiver restores the snapshot, then applies the log on top of it. Of a frozen slot, the
+//! snapshot is exact.
+//!
+//! The owner notes each slot's log position before it starts the snapshot, so every row includes at
+//! least the commits up to that position. Anything newer in a row is harmless, because commits
+//! contain absolute counts. The table tracks nothing for a fuzzy snapshot, so any number can run at
+//! once.
+//!
+//! **Invariant**: an older row of a state is never sent after a newer one. A state that was in
+//! memory when its stripe was scanned is therefore skipped when the store is scanned.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
+
+use super::codec::{Row, is_live_at};
+use super::row_store::RowStore;
+use super::staging::{MAX_CHUNK_BYTES, SlotDigest};
+use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
+use super::stripes::{Stripes, next_stripe, slots_in_stripe};
+
+/// The progress of a fuzzy snapshot.
+#[derive(Debug)]
+pub struct FuzzySnapshot {
+    slots: SlotSet,
+    stage: SnapshotStage,
+    /// The unsent states of the stripe that was scanned last.
+    pending: Vec<StateId>,
+    /// The slots that have evicted states, and so need a scan of the store.
+    with_evicted: SlotSet,
+    /// The states of those slots that were found in memory.
+    in_memory: BTreeSet<StateId>,
+    digests: BTreeMap<Slot, SlotDigest>,
+}
+
+/// The stages, in order.
+#[derive(Debug, Clone, Copy)]
+enum SnapshotStage {
+    InMemory { next_stripe: usize },
+    Evicted { slot: Slot, after: Option<StateId> },
+    Quarantined { next_stripe: usize },
+    Done,
+}
+
+impl FuzzySnapshot {
+    pub const fn new(slots: SlotSet) -> Self {
+        Self {
+            slots,
+            stage: SnapshotStage::InMemory { next_stripe: 0 },
+            pending: Vec::new(),
+            with_evicted: SlotSet::EMPTY,
+            in_memory: BTreeSet::new(),
+            digests: BTreeMap::new(),
+        }
+    }
+
+    /// The digest of the rows of `slot` sent so far.
+    pub fn digest(&self, slot: Slot) -> SlotDigest {
+        self.digests.get(&slot).copied().unwrap_or_default()
+    }
+
+    /// Appends the next chunk. Returns `false`, appending nothing, at the end.
+    pub(super) fn next_chunk<S: RowStore>(
+        &mut self,
+        stripes: &Stripes,
+        store: &S,
+        rows: &mut Vec<Row>,
+    ) -> Result<bool, S::Error> {
+        let initial_len = rows.len();
+        while rows.len() == initial_len {
+            self.stage = match self.stage {
+                SnapshotStage::InMemory { next_stripe } if !self.pending.is_empty() => {
+                    self.send_pending(stripes, store, next_stripe - 1, rows)?;
+                    self.stage
+                }
+                SnapshotStage::InMemory { next_stripe: from } => {
+                    match next_stripe(&self.slots, from) {
+                        Some(index) => self.scan_stripe(&stripes.lock_index(index)),
+                        None => self.evicted_stage(0),
+                    }
+                }
+                SnapshotStage::Evicted { slot, after } => {
+                    self.send_stored_page(stripes, slot, store.rows(slot, after)?, rows)
+                }
+                SnapshotStage::Quarantined { next_stripe } => {
+                    self.send_quarantined(stripes, next_stripe, rows)
+                }
+                SnapshotStage::Done => return Ok(false),
+            };
+        }
+        Ok(true)
+    }
+
+    fn scan_stripe(&mut self, stripe: &Stripe) -> SnapshotStage {
+        let slots = slots_in_stripe(stripe.index());
+        self.with_evicted
+            .extend(slots.filter(|&slot| self.slots.contains(slot) && stripe.has_evicted(slot)));
+        let ids = stripe.records().iter().map(|record| record.id);
+        self.pending = ids.filter(|id| self.slots.contains(id.slot())).collect();
+        let pending = self.pending.iter();
+        self.in_memory
+            .extend(pending.filter(|id| self.with_evicted.contains(id.slot())));
+        SnapshotStage::InMemory {
+            next_stripe: stripe.index() + 1,
+        }
+    }
+
+    fn send_pending<S: RowStore>(
+        &mut self,
+        stripes: &Stripes,
+        store: &S,
+        stripe_index: usize,
+        rows: &mut Vec<Row>,
+    ) -> Result<(), S::Error> {
+        let stripe = stripes.lock_index(stripe_index);
+        let (mut bytes, mut removed) = (0, Vec::new());
+        for _ in 0..MAX_ROWS_PER_LOCK {
+            let Some(id) = self.pending.pop() else { break };
+            if stripe.quarantine().contains(id) {
+                continue;
+            }
+            let Some(record) = stripe.records().get(id) else {
+                removed.push(id);
+                continue;
+            };
+            let row = stripe.encode_row(record);
+            if is_live_at(&row, stripe.slot_time(id.slot())) {
+                bytes += row.len();
+                self.send(id, row, rows);
+            }
+            if bytes >= MAX_CHUNK_BYTES {
+                break;
+            }
+        }
+        drop(stripe);
+        // These were evicted or dropped since the scan, so the store has whatever is live of them.
+        for id in removed {
+            if let Some(row) = store.row(id)? {
+                self.send_stored(stripes, id, row, rows);
+            }
+        }
+        Ok(())
+    }
+
+    fn evicted_stage(&self, from_slot: usize) -> SnapshotStage {
+        match self.with_evicted.first_from(from_slot) {
+            Some(slot) => SnapshotStage::Evicted { slot, after: None },
+            None => SnapshotStage::Quarantined { next_stripe: 0 },
+        }
+    }
+
+    fn send_stored_page(
+        &mut self,
+        stripes: &Stripes,
+        slot: Slot,
+        page: Vec<Row>,
+        rows: &mut Vec<Row>,
+    ) -> SnapshotStage {
+        let Some(&(last, _)) = page.last() else {
+            return self.evicted_stage(slot.index() + 1);
+        };
+        for (id, row) in page {
+            if !self.in_memory.contains(&id) {
+                self.send_stored(stripes, id, row, rows);
+            }
+        }
+        SnapshotStage::Evicted {
+            slot,
+            after: Some(last),
+        }
+    }
+
+    fn send_quarantined(
+        &mut self,
+        stripes: &Stripes,
+        from: usize,
+        rows: &mut Vec<Row>,
+    ) -> SnapshotStage {
+        let Some(index) = next_stripe(&self.slots, from) else {
+            return SnapshotStage::Done;
+        };
+        let quarantined = stripes.lock_index(index).quarantine().rows(&self.slots);
+        for (id, row) in Mutation::QuarantineNotTransferred.replace(quarantined, Vec::new()) {
+            self.send(id, row, rows);
+        }
+        SnapshotStage::Quarantined {
+            next_stripe: index + 1,
+        }
+    }
+
+    fn send_stored(&mut self, stripes: &Stripes, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
+        if stripes.lock(id.slot()).validate_for_export(id, &row) {
+            self.send(id, row, rows);
+        }
+    }
+
+    fn send(&mut self, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
+        // A state that never expires has an override.
+        if Mutation::OverrideNotTransferred.is_active()
+            && is_live_at(&row, SlotTime::MAX.minus_ms(1))
+        {
+            return;
+        }
+        self.digests.entry(id.slot()).or_default().add(id, &row);
+        rows.push((id, row));
+    }
+}

@@ -1,0 +1,69 @@
+//! Bounds the number of keys that one policy may have on this node.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use ratelimit_core::protocol::error::KeyRefusal;
+
+const UNBOUNDED: u64 = u64::MAX;
+
+/// An estimate of a policy's number of keys, and how far the disk lets it grow.
+///
+/// Checks add the keys that they create. Keys also expire and move, so the maintenance thread
+/// corrects the estimate with a [census](super::census).
+#[derive(Debug)]
+pub(crate) struct KeyBudget {
+    /// Kept up to date only while some bound applies.
+    keys: AtomicU64,
+    /// The value of `keys` from which new keys would endanger the disk.
+    disk_ceiling: AtomicU64,
+}
+
+impl KeyBudget {
+    pub(crate) const fn new() -> Self {
+        Self {
+            keys: AtomicU64::new(0),
+            disk_ceiling: AtomicU64::new(UNBOUNDED),
+        }
+    }
+
+    /// Counts a new key, unless the policy has `max_keys` already or the disk has no room for it.
+    #[inline]
+    pub(super) fn admit(&self, max_keys: Option<u64>) -> Result<(), KeyRefusal> {
+        let max_keys = max_keys.unwrap_or(UNBOUNDED);
+        let ceiling = max_keys.min(self.disk_ceiling.load(Relaxed));
+        if ceiling == UNBOUNDED {
+            // The common case writes no shared memory.
+            return Ok(());
+        }
+        let increment = |keys| (keys < ceiling).then_some(keys + 1);
+        match self.keys.fetch_update(Relaxed, Relaxed, increment) {
+            Ok(_) => Ok(()),
+            Err(keys) if keys >= max_keys => Err(KeyRefusal::MaxKeys),
+            Err(_) => Err(KeyRefusal::DiskSpace),
+        }
+    }
+
+    pub(crate) fn keys(&self) -> u64 {
+        self.keys.load(Relaxed)
+    }
+
+    /// Replaces the `estimated` number of keys at the start of a census with the `counted` one.
+    /// Keys that were admitted meanwhile stay added.
+    pub(crate) fn correct(&self, estimated: u64, counted: u64) {
+        let correct = |keys: u64| Some(keys.saturating_sub(estimated) + counted);
+        self.keys.fetch_update(Relaxed, Relaxed, correct).ok();
+    }
+
+    /// Lets the policy create `new_keys` more keys, or with `None` any number.
+    pub(crate) fn set_disk_room(&self, new_keys: Option<u64>) {
+        let ceiling = new_keys.map_or(UNBOUNDED, |new_keys| self.keys() + new_keys);
+        self.disk_ceiling.store(ceiling, Relaxed);
+    }
+}
+
+impl Default for KeyBudget {
+    fn default() -> Self {
+        Self::new()
+    }
+}

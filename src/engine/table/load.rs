@@ -1,0 +1,242 @@
+//! Loads rows into the table: at startup, after an eviction, and when a slot is installed.
+
+use ratelimit_core::runtime::Mutation;
+use ratelimit_core::types::{Slot, SlotTime, StateId};
+
+use super::codec::{CodecError, Row, decode_row};
+use super::evictor::Evictor;
+use super::manifest::InstalledSlot;
+use super::record_map::{StateFlags, StateRecord};
+use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
+use super::stripes::Stripes;
+use crate::algorithm::layout::{LayoutPins, LayoutRegistry, TooManyLayouts};
+use crate::algorithm::reservation::Reservations;
+use crate::algorithm::{KeyState, Quarantine};
+
+/// Why a row or a commit entry could not be loaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TableLoadError {
+    #[error(transparent)]
+    Corrupt(#[from] CodecError),
+    #[error(transparent)]
+    Layouts(#[from] TooManyLayouts),
+    /// A delta cannot be applied, because this node has lost the counts that it builds on.
+    #[error("cannot apply a delta to state {0}: its earlier counts were lost on this node")]
+    Quarantined(StateId),
+    #[error("cannot read the stored row of state {0}")]
+    Unreadable(StateId),
+}
+
+/// The result of [`super::Table::reload_state`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReloadOutcome {
+    /// Retry the query.
+    Retry,
+    /// The store has no live row. Retry with [`super::KeyQuery::absent_at`] set.
+    Absent,
+    /// The row is live, but the table is full and nothing can be evicted right now.
+    TableFull,
+}
+
+/// A decoded row.
+#[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most rows are live, and boxing would cost an allocation for each"
+)]
+pub(super) enum LoadedRow {
+    Expired,
+    Quarantined(Quarantine),
+    Live(LoadedState),
+}
+
+#[derive(Debug)]
+pub(super) struct LoadedState {
+    record: StateRecord,
+    reservations: Reservations,
+    expires_at: SlotTime,
+}
+
+impl LoadedRow {
+    /// Decodes a row at slot time `now`. Keep `pins` until the state has been inserted.
+    pub(super) fn decode(
+        id: StateId,
+        row: &[u8],
+        now: SlotTime,
+        layouts: &LayoutRegistry,
+        pins: &mut LayoutPins,
+    ) -> Result<Self, TableLoadError> {
+        let decoded = decode_row(id, row)?;
+        match decoded.quarantine {
+            Some(quarantine) if quarantine.expires_at() <= now => return Ok(Self::Expired),
+            Some(quarantine) => return Ok(Self::Quarantined(quarantine)),
+            None => {}
+        }
+        let state = match decoded.extended {
+            Some(extended) => {
+                layouts.record_extended_window(extended.longest_window_ms());
+                extended.into()
+            }
+            None => KeyState::from_buckets(decoded.buckets.lists()),
+        };
+        let expires_at = (state.expires_at(&decoded.layout)).max(decoded.reservations.expires_at());
+        // Check this before interning: expired rows linger in the store, and may use more layouts
+        // than there are ids.
+        if expires_at <= now {
+            return Ok(Self::Expired);
+        }
+        let record = StateRecord {
+            id,
+            state,
+            layout: layouts.intern_pinned(decoded.layout, pins)?,
+            // The WAL or a replica may know the key only under an older layout.
+            flags: StateFlags::NEEDS_FULL_COMMIT,
+        };
+        Ok(Self::Live(LoadedState {
+            record,
+            reservations: decoded.reservations,
+            expires_at,
+        }))
+    }
+}
+
+impl LoadedState {
+    pub(super) fn insert_into(self, stripe: &mut Stripe) {
+        stripe.insert(self.record, self.reservations);
+    }
+
+    /// Leaves the state in the store, to be reloaded when its key is next used.
+    fn leave_in_store(self, stripe: &mut Stripe, evictor: &Evictor) {
+        stripe.layouts().retain_for_evicted(self.record.layout);
+        evictor.record_evicted(stripe, self.record.id.slot(), self.expires_at);
+    }
+}
+
+/// See [`super::Table::load_row`].
+pub(super) fn load_at_startup(
+    stripe: &mut Stripe,
+    evictor: &Evictor,
+    id: StateId,
+    row: &[u8],
+    node_now: SlotTime,
+) -> Result<(), TableLoadError> {
+    if !stripe.slots().contains(id.slot()) {
+        return Ok(());
+    }
+    let now = stripe.slots().time(id.slot(), node_now);
+    let mut pins = LayoutPins::default();
+    match LoadedRow::decode(id, row, now, stripe.layouts(), &mut pins)? {
+        LoadedRow::Expired => {}
+        LoadedRow::Quarantined(quarantine) => {
+            stripe.quarantine_mut().insert(id, quarantine);
+        }
+        LoadedRow::Live(state) if evictor.is_full(stripe) => state.leave_in_store(stripe, evictor),
+        LoadedRow::Live(state) => state.insert_into(stripe),
+    }
+    Ok(())
+}
+
+/// See [`super::Table::reload_state`].
+pub(super) fn reload_evicted(
+    stripes: &Stripes,
+    evictor: &Evictor,
+    id: StateId,
+    row: Option<&[u8]>,
+    generation: u64,
+    node_now: SlotTime,
+) -> Result<ReloadOutcome, TableLoadError> {
+    // Returns the slot's time if the row is still needed and cannot be stale.
+    let time_if_wanted = |stripe: &mut Stripe| {
+        let now = stripe.served_time(id.slot(), node_now)?;
+        let wanted = stripe.eviction_generation() == generation && !stripe.records().contains(id);
+        wanted.then_some(now)
+    };
+    let Some(now) = time_if_wanted(&mut stripes.lock(id.slot())) else {
+        return Ok(ReloadOutcome::Retry);
+    };
+    // Decode without the lock, since a long row would block the stripe's other keys.
+    let mut pins = LayoutPins::default();
+    let loaded = row.map(|row| LoadedRow::decode(id, row, now, stripes.layouts(), &mut pins));
+
+    let mut stripe = stripes.lock(id.slot());
+    if time_if_wanted(&mut stripe).is_none() {
+        return Ok(ReloadOutcome::Retry);
+    }
+    // Active quarantines are always in memory, so a quarantine row here has ended.
+    let Some(LoadedRow::Live(state)) = loaded.transpose()? else {
+        return Ok(ReloadOutcome::Absent);
+    };
+    // A state that never expires has an override.
+    if Mutation::EvictedOverrideDropped.is_active() && state.expires_at == SlotTime::MAX {
+        return Ok(ReloadOutcome::Absent);
+    }
+    if !evictor.ensure_capacity(&mut stripe, id) {
+        return Ok(ReloadOutcome::TableFull);
+    }
+    state.insert_into(&mut stripe);
+    Ok(ReloadOutcome::Retry)
+}
+
+/// A slot's decoded rows, ready to be installed.
+///
+/// Decoding can fail and installing cannot, so the caller decodes before it writes the rows to the
+/// store.
+#[derive(Debug)]
+pub(crate) struct PreparedSlot {
+    slot: Slot,
+    states: Vec<LoadedState>,
+    quarantined: Vec<(StateId, Quarantine)>,
+    pins: LayoutPins,
+}
+
+impl PreparedSlot {
+    /// Decodes the rows that belong to `slot`.
+    pub(super) fn decode(
+        slot: Slot,
+        rows: &[Row],
+        layouts: &LayoutRegistry,
+    ) -> Result<Self, TableLoadError> {
+        let mut prepared = Self {
+            slot,
+            states: Vec::with_capacity(rows.len()),
+            quarantined: Vec::new(),
+            pins: LayoutPins::default(),
+        };
+        for (id, row) in rows.iter().filter(|(id, _)| id.slot() == slot) {
+            match LoadedRow::decode(*id, row, SlotTime::ZERO, layouts, &mut prepared.pins)? {
+                LoadedRow::Expired => {}
+                LoadedRow::Quarantined(quarantine) => prepared.quarantined.push((*id, quarantine)),
+                LoadedRow::Live(state) => prepared.states.push(state),
+            }
+        }
+        Ok(prepared)
+    }
+
+    pub(super) const fn slot(&self) -> Slot {
+        self.slot
+    }
+
+    /// Inserts the states into a table that has none of this slot. The store already has the rows,
+    /// so they need neither a commit nor a checkpoint.
+    pub(super) fn install(self, stripes: &Stripes, evictor: &Evictor, installed: &InstalledSlot) {
+        let mut stripe = stripes.lock(self.slot);
+        stripe.slots_mut().install(self.slot, installed);
+        for (id, quarantine) in self.quarantined {
+            stripe.quarantine_mut().insert(id, quarantine);
+        }
+        drop(stripe);
+
+        let mut states = self.states.into_iter();
+        while states.len() > 0 {
+            let mut stripe = stripes.lock(self.slot);
+            for state in states.by_ref().take(MAX_ROWS_PER_LOCK) {
+                // Without a store, the table must keep every state, even above its capacity.
+                if evictor.capacity().can_evict && evictor.is_full(&stripe) {
+                    state.leave_in_store(&mut stripe, evictor);
+                } else {
+                    state.insert_into(&mut stripe);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The arguments and results of operations on one key.
+
+use ratelimit_core::policy::{Limits, OverrideEntry, Policy};
+use ratelimit_core::protocol::error::KeyRefusal;
+use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
+
+use super::key_budget::KeyBudget;
+use crate::algorithm::layout::LayoutId;
+use crate::algorithm::reservation::{ReservationEntry, UnknownReservation};
+use crate::algorithm::window::Bucket;
+use crate::algorithm::{CostAboveLimit, LimitUsage, Verdict};
+
+/// Identifies a key's state and the limits that apply to it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeyQuery<'a> {
+    pub(crate) id: StateId,
+    pub(crate) policy: &'a Policy,
+    /// The limits that `policy` has for the key. They apply unless it has a stored override.
+    pub(crate) limits: &'a Limits,
+    /// The layout of `limits`, or [`LayoutId::EXTENDED`] if they have none.
+    pub(crate) layout: LayoutId,
+    /// Decides whether a check may create the key.
+    pub(crate) budget: &'a KeyBudget,
+    /// The number of permits requested.
+    pub(crate) cost: u64,
+    /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go
+    /// there.
+    pub(crate) journaled: bool,
+    /// Whether the request supplied `limits`. Reads and resets then leave the key under the windows
+    /// that it was counted with, because a shorter one would expire its counts early.
+    pub(crate) is_inline: bool,
+    /// The eviction generation at which the store was found to have no live row for the key.
+    pub(crate) absent_at: Option<u64>,
+}
+
+/// The result of a check, peek or reservation. Only `Decided` can have counted anything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckOutcome {
+    Decided {
+        verdict: Verdict,
+        /// The slot time of the decision.
+        at: SlotTime,
+        /// The commit that must be durable before the decision is sent. It has the decision's
+        /// change, or else confirms the state on which the decision rests.
+        commit_seq: Option<u64>,
+    },
+    /// The key's limits allow everything.
+    Unlimited {
+        /// The commit that confirms the key's stored override, if one is needed.
+        commit_seq: Option<u64>,
+    },
+    /// The key's limits deny everything.
+    Blocked {
+        /// The time until the override that blocks it expires, if it does.
+        expires_in_ms: Option<u64>,
+    },
+    CostAboveLimit(CostAboveLimit),
+    /// The key has a concurrency limit, which only a reservation can pass.
+    ReservationRequired,
+    /// The key has a calendar quota, and the wall clock cannot be trusted.
+    UntrustedClock,
+    /// The key's counts were lost, so it is denied until they would have expired.
+    Quarantined {
+        retry_after_ms: u64,
+    },
+    /// The state may have been evicted. Pass its row to [`super::Table::reload_state`] and retry.
+    NotLoaded {
+        /// The stripe's eviction generation.
+        evictions: u64,
+    },
+    /// The key is new, the table is full, and nothing can be evicted right now.
+    Full,
+    /// The key is new, and its policy's [`KeyBudget`] is used up.
+    NewKeyRefused(KeyRefusal),
+    /// The key has [`MAX_RESERVATIONS`](crate::algorithm::reservation::MAX_RESERVATIONS) open
+    /// reservations.
+    TooManyReservations,
+    /// The key's slot is not served by this node.
+    NotServed,
+}
+
+/// A change to a key other than a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyUpdate {
+    /// Refunds a grant, unless the key has been reset since.
+    Refund(Grant),
+    /// Replaces a reservation's estimate with the actual cost. Zero cancels it.
+    Settle(ReservationId, u64),
+    /// Cancels a reservation, unless it has been returned to another attempt.
+    Rollback(ReservationId),
+    /// Restarts a reservation's time to live.
+    Renew(ReservationId),
+    /// Clears the key's counts, reservations and quarantine. Keeps its override.
+    Reset,
+}
+
+/// Why a key could not be updated or read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UpdateError {
+    /// See [`CheckOutcome::NotLoaded`].
+    #[error("the state must be read from the store first")]
+    NotLoaded { evictions: u64 },
+    #[error("the key's slot is not served by this node")]
+    NotServed,
+    /// See [`CheckOutcome::Quarantined`].
+    #[error("the key's counts were lost")]
+    Quarantined { retry_after_ms: u64 },
+    /// See [`CheckOutcome::UntrustedClock`].
+    #[error("the wall clock cannot be trusted")]
+    UntrustedClock,
+    /// See [`CheckOutcome::Full`].
+    #[error("the table is full")]
+    Full,
+    #[error(
+        "the key has {limits} limits with a usage; send one value or null for each, in their order"
+    )]
+    LimitCount { limits: usize },
+    #[error("the usage of a concurrency limit cannot be set; send null for it")]
+    ConcurrencyUsage,
+    #[error(transparent)]
+    UnknownReservation(#[from] UnknownReservation),
+}
+
+/// How much of its limits a key has used.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KeyUsage {
+    /// Empty if the key is unlimited or blocked.
+    pub(crate) limits: Vec<LimitUsage>,
+    pub(crate) is_blocked: bool,
+}
+
+/// A key's state, as shown to operators.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KeyDetails {
+    /// The slot time of the inspection.
+    pub(crate) at: SlotTime,
+    pub(crate) usage: KeyUsage,
+    /// The live buckets of each limit.
+    pub(crate) buckets: Vec<Vec<Bucket>>,
+    pub(crate) reservations: Vec<ReservationEntry>,
+    pub(crate) key_override: Option<OverrideEntry>,
+    /// The time left of the block that `block_for` has imposed, or 0.
+    pub(crate) blocked_ms: u64,
+    /// The time left in quarantine, or 0.
+    pub(crate) quarantine_ms: u64,
+    /// The same, for the quarantine of the key's slot alone.
+    pub(crate) slot_quarantine_ms: u64,
+}

@@ -1,0 +1,387 @@
+//! One stripe's hash table: open addressing with linear probing and backward-shift deletion (Knuth,
+//! *TAOCP* vol. 3, 6.4, algorithm R).
+//!
+//! It is hand-written because batched checks prefetch a key's record before taking the stripe's
+//! lock, which needs the record's address to be computable from the hash alone.
+
+use std::ops::{BitOr, Index, IndexMut};
+
+use ratelimit_core::types::StateId;
+
+use crate::algorithm::layout::LayoutId;
+use crate::algorithm::{ExtendedState, KeyState};
+
+pub(super) const RECORD_BYTES: usize = size_of::<Option<StateRecord>>();
+
+const _: () = assert!(RECORD_BYTES == 64, "a record must fill one cache line");
+
+const INITIAL_CAPACITY: usize = 16;
+
+/// Shrinking never goes below this capacity.
+const MIN_SHRUNK_CAPACITY: usize = 32;
+
+/// What has happened to a state since it was last committed or saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct StateFlags(u8);
+
+impl StateFlags {
+    pub(super) const NONE: Self = Self(0);
+    /// Changed since the last commit, and on the stripe's dirty list.
+    pub(super) const DIRTY: Self = Self(1);
+    /// The next commit must contain all buckets, because a delta cannot express the change.
+    pub(super) const NEEDS_FULL_COMMIT: Self = Self(1 << 1);
+    /// Changed since a checkpoint last collected it, so the stored row is stale.
+    pub(super) const UNSAVED: Self = Self(1 << 2);
+    /// Collected by a checkpoint that has not written it yet.
+    pub(super) const SAVING: Self = Self(1 << 3);
+    /// May count less than the stored row. Dropping it before it is saved would resurrect the row.
+    pub(super) const SHRUNK: Self = Self(1 << 4);
+    /// Used since the evictor last looked at it (the second-chance bit).
+    pub(super) const RECENT: Self = Self(1 << 5);
+
+    /// Returns `true` if any of `flags` is set.
+    pub(super) const fn intersects(self, flags: Self) -> bool {
+        self.0 & flags.0 != 0
+    }
+
+    pub(super) const fn insert(&mut self, flags: Self) {
+        self.0 |= flags.0;
+    }
+
+    pub(super) const fn remove(&mut self, flags: Self) {
+        self.0 &= !flags.0;
+    }
+}
+
+impl BitOr for StateFlags {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+}
+
+/// A key's state and its bookkeeping, in one cache line.
+#[derive(Debug, Clone)]
+#[repr(align(64))]
+pub(super) struct StateRecord {
+    pub(super) id: StateId,
+    pub(super) state: KeyState,
+    /// The layout under which `state` was counted: [`LayoutId::EXTENDED`] exactly if it is extended.
+    pub(super) layout: LayoutId,
+    pub(super) flags: StateFlags,
+}
+
+impl StateRecord {
+    #[inline]
+    pub(super) fn empty(id: StateId, layout: LayoutId) -> Self {
+        Self {
+            id,
+            state: match layout {
+                LayoutId::EXTENDED => Box::<ExtendedState>::default().into(),
+                _ => KeyState::new(),
+            },
+            layout,
+            flags: StateFlags::NONE,
+        }
+    }
+}
+
+/// The position of a record. Invalidated by any insertion or removal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct RecordIndex(usize);
+
+/// Maps [`StateId`]s to records. Grows by a third when it is three quarters full.
+///
+/// A record's *home* is the first cell that a lookup probes.
+#[derive(Debug, Default)]
+pub(super) struct RecordMap {
+    cells: Vec<Option<StateRecord>>,
+    len: usize,
+}
+
+impl RecordMap {
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) const fn capacity(&self) -> usize {
+        self.cells.len()
+    }
+
+    /// The address of the first cell, for prefetching.
+    pub(super) fn base_address(&self) -> usize {
+        self.cells.as_ptr().addr()
+    }
+
+    /// The number of bytes by which the next insertion will grow the map.
+    pub(super) fn growth_bytes(&self) -> usize {
+        if self.is_full() {
+            (self.grown_capacity() - self.capacity()) * RECORD_BYTES
+        } else {
+            0
+        }
+    }
+
+    #[inline]
+    pub(super) fn find(&self, id: StateId) -> Option<RecordIndex> {
+        if self.cells.is_empty() {
+            return None;
+        }
+        let mut cell = self.home(id);
+        while self.id_at(cell)? != id {
+            cell = self.next(cell);
+        }
+        Some(RecordIndex(cell))
+    }
+
+    /// Like [`Self::find`], but probes only the home cell.
+    #[inline]
+    pub(super) fn find_at_home(&self, id: StateId) -> Option<RecordIndex> {
+        let home = self.home(id);
+        let record = self.cells.get(home)?.as_ref()?;
+        (record.id == id).then_some(RecordIndex(home))
+    }
+
+    pub(super) fn contains(&self, id: StateId) -> bool {
+        self.find(id).is_some()
+    }
+
+    pub(super) fn get(&self, id: StateId) -> Option<&StateRecord> {
+        self.find(id).map(|index| &self[index])
+    }
+
+    pub(super) fn get_mut(&mut self, id: StateId) -> Option<&mut StateRecord> {
+        self.find(id).map(|index| &mut self[index])
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &StateRecord> {
+        self.cells.iter().flatten()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut StateRecord> {
+        self.cells.iter_mut().flatten()
+    }
+
+    /// Iterates over the records in the `index`-th chunk of `chunk_size` cells, if there is one.
+    pub(super) fn chunk(
+        &self,
+        index: usize,
+        chunk_size: usize,
+    ) -> Option<impl Iterator<Item = &StateRecord>> {
+        Some(self.cells.chunks(chunk_size).nth(index)?.iter().flatten())
+    }
+
+    /// Iterates over the records in the `cells` cells from the home of `id` on, wrapping around.
+    pub(super) fn near(&self, id: StateId, cells: usize) -> impl Iterator<Item = &StateRecord> {
+        let (before, after) = self.cells.split_at(self.home(id));
+        after.iter().chain(before).take(cells).flatten()
+    }
+
+    pub(super) fn near_mut(
+        &mut self,
+        id: StateId,
+        cells: usize,
+    ) -> impl Iterator<Item = &mut StateRecord> {
+        let home = self.home(id);
+        let (before, after) = self.cells.split_at_mut(home);
+        after.iter_mut().chain(before).take(cells).flatten()
+    }
+
+    /// Inserts a record whose id is not in the map.
+    pub(super) fn insert(&mut self, record: StateRecord) -> RecordIndex {
+        if self.is_full() {
+            self.resize(self.grown_capacity());
+        }
+        self.len += 1;
+        self.store(record)
+    }
+
+    pub(super) fn remove(&mut self, id: StateId) -> Option<StateRecord> {
+        let RecordIndex(mut hole) = self.find(id)?;
+        let removed = self.cells[hole].take();
+        self.len -= 1;
+        let mut cell = self.next(hole);
+        while let Some(id) = self.id_at(cell) {
+            // Shift the record back into the hole, unless that would put it before its home.
+            if self.distance(self.home(id), cell) >= self.distance(hole, cell) {
+                self.cells.swap(hole, cell);
+                hole = cell;
+            }
+            cell = self.next(cell);
+        }
+        removed
+    }
+
+    /// Releases memory if the map is less than a quarter full.
+    pub(super) fn shrink_if_sparse(&mut self) {
+        if self.capacity() > 2 * MIN_SHRUNK_CAPACITY && self.len < self.capacity() / 4 {
+            self.resize((self.len * 2).max(MIN_SHRUNK_CAPACITY));
+        }
+    }
+
+    /// Releases as much memory as possible while leaving space for an eighth more records.
+    pub(super) fn shrink_to_fit(&mut self) {
+        let capacity = (self.len + self.len / 2).max(MIN_SHRUNK_CAPACITY);
+        if capacity < self.capacity() {
+            self.resize(capacity);
+        }
+    }
+
+    /// Stores a record, displacing the occupant of its home if that is not at home itself. This
+    /// keeps about 70 % of the records at home, against 50 % without it, and so on the check's fast
+    /// path.
+    fn store(&mut self, record: StateRecord) -> RecordIndex {
+        let home = self.home(record.id);
+        let mut free = home;
+        while self.cells[free].is_some() {
+            free = self.next(free);
+        }
+        self.cells[free] = Some(record);
+        if self.id_at(home).is_some_and(|id| self.home(id) != home) {
+            self.cells.swap(home, free);
+            return RecordIndex(home);
+        }
+        RecordIndex(free)
+    }
+
+    const fn is_full(&self) -> bool {
+        self.len * 4 >= self.capacity() * 3
+    }
+
+    fn grown_capacity(&self) -> usize {
+        (self.capacity() + self.capacity() / 3).max(INITIAL_CAPACITY)
+    }
+
+    fn resize(&mut self, capacity: usize) {
+        let old = std::mem::take(&mut self.cells);
+        self.cells.resize_with(capacity, || None);
+        for record in old.into_iter().flatten() {
+            self.store(record);
+        }
+    }
+
+    #[inline]
+    fn id_at(&self, cell: usize) -> Option<StateId> {
+        self.cells[cell].as_ref().map(|record| record.id)
+    }
+
+    #[inline]
+    const fn home(&self, id: StateId) -> usize {
+        home_cell(id, self.capacity())
+    }
+
+    #[inline]
+    const fn next(&self, cell: usize) -> usize {
+        if cell + 1 < self.capacity() {
+            cell + 1
+        } else {
+            0
+        }
+    }
+
+    /// The number of probes from `from` to `to`, wrapping around.
+    const fn distance(&self, from: usize, to: usize) -> usize {
+        if to >= from {
+            to - from
+        } else {
+            to + self.capacity() - from
+        }
+    }
+}
+
+impl Index<RecordIndex> for RecordMap {
+    type Output = StateRecord;
+
+    #[inline]
+    fn index(&self, index: RecordIndex) -> &StateRecord {
+        self.cells[index.0].as_ref().expect("stale record index")
+    }
+}
+
+impl IndexMut<RecordIndex> for RecordMap {
+    #[inline]
+    fn index_mut(&mut self, index: RecordIndex) -> &mut StateRecord {
+        self.cells[index.0].as_mut().expect("stale record index")
+    }
+}
+
+/// Maps the low 64 bits of `id` to `0..capacity` with Lemire's multiply-shift reduction. (The high
+/// bits select the stripe.)
+#[inline]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the result is below `capacity`"
+)]
+pub(super) const fn home_cell(id: StateId, capacity: usize) -> usize {
+    ((id.0 as u64 as u128 * capacity as u128) >> 64) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+    use ratelimit_core::policy::{Limit, Limits};
+    use ratelimit_core::types::{SlotTime, SplitMix64};
+
+    use super::*;
+
+    fn permits(record: &StateRecord) -> u64 {
+        record
+            .state
+            .buckets_since(0, SlotTime::ZERO)
+            .next()
+            .unwrap()
+            .permits
+    }
+
+    proptest! {
+        #[test]
+        fn behaves_like_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0..40u64), 1..400)) {
+            let limits = Limits::from(Limit::per_second(1000));
+            let (mut records, mut model) = (RecordMap::default(), BTreeMap::new());
+            for (cost, (insert, key)) in (1u64..).zip(steps) {
+                // Few distinct homes, so that probe sequences are long and wrap around.
+                let id = StateId(u128::from(key) | u128::from(key % 5) << 61);
+                if insert && !model.contains_key(&id) {
+                    let mut record = StateRecord::empty(id, LayoutId::default());
+                    record.state = KeyState::new();
+                    record.state.check(&limits, cost, SlotTime::ZERO).unwrap();
+                    let index = records.insert(record);
+                    prop_assert_eq!(records[index].id, id);
+                    model.insert(id, cost);
+                } else if !insert {
+                    prop_assert_eq!(records.remove(id).as_ref().map(permits), model.remove(&id));
+                    if cost.is_multiple_of(2) {
+                        records.shrink_if_sparse();
+                    } else {
+                        let before = records.growth_bytes();
+                        records.shrink_to_fit();
+                        prop_assert!(records.growth_bytes() <= before);
+                    }
+                }
+                prop_assert_eq!(records.len(), model.len());
+                for (id, cost) in &model {
+                    prop_assert_eq!(records.get(*id).map(permits), Some(*cost));
+                }
+                prop_assert_eq!(records.iter().count(), model.len());
+            }
+        }
+    }
+
+    #[test]
+    fn about_70_percent_of_records_are_in_their_home_cell() {
+        let mut records = RecordMap::default();
+        for count in 1..=5000 {
+            let id = StateId(SplitMix64::new(count).next().into());
+            records.insert(StateRecord::empty(id, LayoutId::default()));
+            // Measure at the maximum load factor, which is the worst case.
+            if count > 500 && records.growth_bytes() > 0 {
+                let at_home = records.iter().filter_map(|r| records.find_at_home(r.id));
+                let percent = at_home.count() * 100 / records.len();
+                assert!(percent >= 68, "{percent} % of {count} records");
+            }
+        }
+    }
+}

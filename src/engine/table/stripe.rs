@@ -1,0 +1,585 @@
+//! The data behind one stripe lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use ratelimit_core::types::{Slot, SlotTime, StateId};
+
+use super::codec::{Row, decode_row, encode_row, is_live_at};
+use super::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
+use super::memory::TableMemory;
+use super::quarantine::QuarantineMap;
+use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
+use super::slot_clocks::SlotClocks;
+use super::slot_states::SlotStates;
+use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
+use crate::algorithm::reservation::Reservations;
+use crate::algorithm::{ExtendedState, KeyState, Quarantine};
+
+/// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
+/// blocked. Small in tests, to provoke interleavings.
+pub(super) const MAX_ROWS_PER_LOCK: usize = if cfg!(test) { 3 } else { 256 };
+
+static NO_RESERVATIONS: Reservations = Reservations::new();
+
+/// The key states of 16 consecutive slots.
+///
+/// All changes to records go through its methods, which keep the flags, the dirty list and the
+/// memory accounting consistent.
+#[derive(Debug)]
+pub(super) struct Stripe {
+    index: usize,
+    records: RecordMap,
+    /// Has no empty entries.
+    reservations: BTreeMap<StateId, Reservations>,
+    /// The records that store an override, which may have expired.
+    overridden: BTreeSet<StateId>,
+    /// The keys flagged [`StateFlags::DIRTY`] since the last commit.
+    dirty: Vec<DirtyKey>,
+    /// The slots that get a group in the next commit even if nothing has changed in them.
+    heartbeats: Vec<Slot>,
+    /// The number of records flagged [`StateFlags::UNSAVED`].
+    unsaved: u64,
+    quarantine: QuarantineMap,
+    slots: SlotStates,
+    /// The latest node time seen. It never decreases.
+    node_time: SlotTime,
+    /// Incremented whenever the store's rows may have changed in a way that memory does not
+    /// reflect. A row read under an earlier generation may be stale.
+    eviction_generation: u64,
+    grants: u64,
+    denials: u64,
+    layouts: Arc<LayoutRegistry>,
+    memory: Arc<TableMemory>,
+}
+
+/// A key that has changed since the last commit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DirtyKey {
+    id: StateId,
+    /// The slot time of the first such change. No earlier bucket needs to be committed.
+    since: SlotTime,
+}
+
+impl Stripe {
+    pub(super) fn new(
+        index: usize,
+        layouts: Arc<LayoutRegistry>,
+        memory: Arc<TableMemory>,
+        clocks: Arc<SlotClocks>,
+    ) -> Self {
+        Self {
+            index,
+            records: RecordMap::default(),
+            reservations: BTreeMap::new(),
+            overridden: BTreeSet::new(),
+            dirty: Vec::new(),
+            heartbeats: Vec::new(),
+            unsaved: 0,
+            quarantine: QuarantineMap::default(),
+            slots: SlotStates::new(clocks),
+            node_time: SlotTime::ZERO,
+            eviction_generation: 0,
+            grants: 0,
+            denials: 0,
+            layouts,
+            memory,
+        }
+    }
+
+    pub(super) const fn index(&self) -> usize {
+        self.index
+    }
+
+    pub(super) const fn records(&self) -> &RecordMap {
+        &self.records
+    }
+
+    pub(super) fn reservations(&self, id: StateId) -> &Reservations {
+        self.reservations.get(&id).unwrap_or(&NO_RESERVATIONS)
+    }
+
+    /// The ids of the records that store an override, from `first` to the end of its slot.
+    pub(super) fn overridden_from(&self, first: StateId) -> impl Iterator<Item = StateId> {
+        let ids = self.overridden.range(first..).copied();
+        ids.take_while(move |id| id.slot() == first.slot())
+    }
+
+    pub(super) const fn slots(&self) -> &SlotStates {
+        &self.slots
+    }
+
+    pub(super) const fn slots_mut(&mut self) -> &mut SlotStates {
+        &mut self.slots
+    }
+
+    pub(super) const fn quarantine(&self) -> &QuarantineMap {
+        &self.quarantine
+    }
+
+    pub(super) const fn quarantine_mut(&mut self) -> &mut QuarantineMap {
+        &mut self.quarantine
+    }
+
+    pub(super) fn layouts(&self) -> &LayoutRegistry {
+        &self.layouts
+    }
+
+    pub(super) const fn eviction_generation(&self) -> u64 {
+        self.eviction_generation
+    }
+
+    pub(super) const fn unsaved_count(&self) -> u64 {
+        self.unsaved
+    }
+
+    /// The numbers of granted and denied checks since the start.
+    pub(super) const fn decision_counts(&self) -> (u64, u64) {
+        (self.grants, self.denials)
+    }
+
+    #[inline]
+    pub(super) const fn count_decision(&mut self, granted: bool) {
+        if granted {
+            self.grants += 1;
+        } else {
+            self.denials += 1;
+        }
+    }
+
+    // Time
+
+    /// Advances the stripe's view of the node's clock, and returns it.
+    #[inline]
+    pub(super) fn advance(&mut self, node_now: SlotTime) -> SlotTime {
+        self.node_time = self.node_time.max(node_now);
+        self.node_time
+    }
+
+    /// The slot's time as of the last [`Self::advance`].
+    #[inline]
+    pub(super) fn slot_time(&self, slot: Slot) -> SlotTime {
+        self.slots.time(slot, self.node_time)
+    }
+
+    /// Advances the clock and returns the slot's time, or `None` if the slot is not served.
+    #[inline]
+    pub(super) fn served_time(&mut self, slot: Slot, node_now: SlotTime) -> Option<SlotTime> {
+        self.advance(node_now);
+        self.slots.is_served(slot).then(|| self.slot_time(slot))
+    }
+
+    // Changing records
+
+    /// Inserts a record whose id is not in the stripe, regardless of the table's capacity.
+    pub(super) fn insert(
+        &mut self,
+        record: StateRecord,
+        reservations: Reservations,
+    ) -> RecordIndex {
+        self.memory.track_heap(0, record.state.heap_bytes());
+        self.put_reservations(record.id, reservations);
+        let index = self.change_map(|records| records.insert(record));
+        self.track_override(index);
+        index
+    }
+
+    pub(super) fn remove(&mut self, id: StateId) {
+        let Some(record) = self.change_map(|records| records.remove(id)) else {
+            return;
+        };
+        self.take_reservations(id);
+        self.overridden.remove(&id);
+        self.memory.track_heap(record.state.heap_bytes(), 0);
+        if record.flags.intersects(StateFlags::UNSAVED) {
+            self.unsaved -= 1;
+        }
+    }
+
+    /// Runs `change` on a state and accounts for its memory. The caller marks the state as changed.
+    #[inline]
+    pub(super) fn modify<R>(
+        &mut self,
+        index: RecordIndex,
+        change: impl FnOnce(&mut KeyState) -> R,
+    ) -> R {
+        let state = &mut self.records[index].state;
+        let heap_bytes = state.heap_bytes();
+        let result = change(state);
+        self.memory.track_heap(heap_bytes, state.heap_bytes());
+        result
+    }
+
+    /// Like [`Self::modify`], with access to the key's reservations.
+    pub(super) fn modify_with_reservations<R>(
+        &mut self,
+        index: RecordIndex,
+        change: impl FnOnce(&mut KeyState, &mut Reservations) -> R,
+    ) -> R {
+        let id = self.records[index].id;
+        let mut reservations = self.take_reservations(id);
+        let result = self.modify(index, |state| change(state, &mut reservations));
+        self.put_reservations(id, reservations);
+        result
+    }
+
+    /// Like [`Self::modify`], for a change that needs the state to be extended.
+    pub(super) fn modify_extended(
+        &mut self,
+        index: RecordIndex,
+        change: impl FnOnce(&mut ExtendedState),
+    ) {
+        self.convert(index, LayoutId::EXTENDED, |state, layout| {
+            change(state.extend(layout));
+        });
+    }
+
+    /// Like [`Self::modify`], for a change of the state's layout. `change` gets the old layout, and
+    /// must leave the state either extended or with `compact_layout`.
+    pub(super) fn convert(
+        &mut self,
+        index: RecordIndex,
+        compact_layout: LayoutId,
+        change: impl FnOnce(&mut KeyState, &WindowLayout),
+    ) {
+        let from = self.layouts.get(self.records[index].layout);
+        self.modify(index, |state| change(state, &from));
+        let record = &mut self.records[index];
+        record.layout = match record.state.extended() {
+            Some(_) => LayoutId::EXTENDED,
+            None => compact_layout,
+        };
+        self.track_override(index);
+    }
+
+    /// Gives a state the layout of a delta that is about to be applied to it.
+    ///
+    /// During recovery, the state may come from a row that is newer than the delta. If that row is
+    /// extended, a full entry later in the log restores what is discarded here.
+    #[inline]
+    fn prepare_for_delta(&mut self, index: RecordIndex, layout: LayoutId) {
+        let record = &self.records[index];
+        if record.layout == layout {
+            return;
+        }
+        let now = match record.layout {
+            LayoutId::EXTENDED => self.slot_time(record.id.slot()),
+            // The slot's time does not bound when the permits of a newer row were granted.
+            _ => SlotTime::MAX,
+        };
+        let to = self.layouts.get(layout);
+        self.convert(index, layout, |state, from| {
+            state.change_layout(from, &to, now);
+        });
+    }
+
+    /// Marks a state as changed for checkpoints, and sets `extra_flags`.
+    #[inline]
+    pub(super) fn mark_unsaved(&mut self, index: RecordIndex, extra_flags: StateFlags) {
+        let flags = &mut self.records[index].flags;
+        if !flags.intersects(StateFlags::UNSAVED) {
+            self.unsaved += 1;
+        }
+        flags.insert(StateFlags::UNSAVED | extra_flags);
+    }
+
+    /// Adds a state that changed at slot time `now` to the next commit.
+    #[inline]
+    pub(super) fn mark_dirty(&mut self, index: RecordIndex, now: SlotTime) {
+        let StateRecord { id, flags, .. } = &mut self.records[index];
+        if !flags.intersects(StateFlags::DIRTY) {
+            flags.insert(StateFlags::DIRTY);
+            self.dirty.push(DirtyKey {
+                id: *id,
+                since: now,
+            });
+        }
+    }
+
+    /// Replaces the quarantine of a served slot, and adds it to the next commit.
+    pub(super) fn commit_quarantine(&mut self, slot: Slot, quarantine: Quarantine) {
+        self.quarantine.replace_slot(slot, quarantine);
+        if self.quarantine.mark_uncommitted(slot) {
+            self.dirty.push(DirtyKey {
+                id: StateId::first_in_slot(slot),
+                since: SlotTime::ZERO,
+            });
+        }
+    }
+
+    #[inline]
+    pub(super) fn mark_recent(&mut self, index: RecordIndex) {
+        self.records[index].flags.insert(StateFlags::RECENT);
+    }
+
+    // Commits
+
+    /// Adds `slot` to the next commit, even if nothing changes in it.
+    pub(super) fn add_heartbeat(&mut self, slot: Slot) {
+        if !self.heartbeats.contains(&slot) {
+            self.heartbeats.push(slot);
+        }
+    }
+
+    /// Writes an empty group for each heartbeat whose slot is not in commit `seq` yet.
+    pub(super) fn write_heartbeats(&mut self, seq: u64, writer: &mut GroupWriter<'_>) {
+        for slot in self.heartbeats.drain(..) {
+            if !self.slots.is_in_commit(slot, seq) {
+                let time = self.slots.time(slot, self.node_time);
+                writer.begin_slot(slot, self.slots.append_local(slot, seq, time), time);
+            }
+        }
+    }
+
+    /// Writes all dirty states as part of commit `seq`, one group per slot.
+    ///
+    /// `scratch` is an empty list that is swapped with the stripe's, to reuse allocations.
+    /// `prefetch` is called for every key before the first is read.
+    pub(super) fn write_dirty(
+        &mut self,
+        seq: u64,
+        writer: &mut GroupWriter<'_>,
+        scratch: &mut Vec<DirtyKey>,
+        prefetch: impl Fn(StateId),
+    ) {
+        std::mem::swap(&mut self.dirty, scratch);
+        // Sorting by id makes each slot's keys adjacent.
+        scratch.sort_unstable_by_key(|dirty| dirty.id);
+        for dirty in &*scratch {
+            prefetch(dirty.id);
+        }
+
+        let (mut layout_id, mut layout) = (None, WindowLayout::default());
+        for DirtyKey { id, since } in scratch.drain(..) {
+            let slot = id.slot();
+            let mut open_group = |writer: &mut GroupWriter<'_>| {
+                if writer.open_slot() != Some(slot) {
+                    let time = self.slots.time(slot, self.node_time);
+                    writer.begin_slot(slot, self.slots.append_local(slot, seq, time), time);
+                }
+            };
+            // Without a record, the id stands for its slot's quarantine, or for a key that was
+            // quarantined after it changed and is gone.
+            let Some(record) = self.records.get_mut(id) else {
+                if let Some(quarantine) = self.quarantine.take_uncommitted(id) {
+                    open_group(writer);
+                    writer.write_quarantine(slot, quarantine);
+                }
+                continue;
+            };
+            open_group(writer);
+            if layout_id != Some(record.layout) {
+                (layout_id, layout) = (Some(record.layout), self.layouts.get(record.layout));
+            }
+            if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) || layout.is_empty() {
+                let time = self.slots.time(slot, self.node_time);
+                match self.reservations.get_mut(&id) {
+                    None => writer.write_full(id, &record.state, &layout, &NO_RESERVATIONS),
+                    Some(open) => match open.take_patch(time) {
+                        None => writer.write_full(id, &record.state, &layout, open),
+                        Some(patch) => writer.write_patch(id, &record.state, &layout, &patch),
+                    },
+                }
+            } else {
+                writer.write_delta(id, &record.state, &layout, since);
+            }
+            let committed = StateFlags::DIRTY | StateFlags::NEEDS_FULL_COMMIT;
+            record.flags.remove(committed);
+        }
+    }
+
+    /// Applies an entry from the WAL or from the slot's owner. Unless it is full, the key's
+    /// previous state must be in memory if it has one. `layout` is the id of the entry's layout.
+    pub(super) fn apply_entry(&mut self, entry: &mut CommitEntry, layout: LayoutId) {
+        if let EntryKind::Quarantine(quarantine) = entry.kind {
+            self.quarantine.replace_slot(entry.id.slot(), quarantine);
+            return;
+        }
+        self.quarantine.remove(entry.id);
+        let now = self.slot_time(entry.id.slot());
+        let index = self.records.find(entry.id).unwrap_or_else(|| {
+            self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
+        });
+        if entry.kind == EntryKind::Delta {
+            self.prepare_for_delta(index, layout);
+        } else {
+            let extended = entry.state.extended.take();
+            if let Some(state) = &extended {
+                (self.layouts).record_extended_window(state.longest_window_ms());
+            }
+            self.records[index].layout = layout;
+            self.modify_with_reservations(index, |state, reservations| {
+                *state = extended.map(KeyState::from).unwrap_or_default();
+                if let EntryKind::Patch(patch) = &entry.kind {
+                    reservations.apply(patch);
+                } else {
+                    *reservations = std::mem::take(&mut entry.state.reservations);
+                }
+            });
+            self.track_override(index);
+        }
+        self.modify(index, |state| {
+            for (list, &spec) in entry.state.layout.specs().iter().enumerate() {
+                state.merge(list, spec, entry.state.buckets.list(list), now);
+            }
+        });
+        self.mark_applied(index);
+    }
+
+    /// A faster [`Self::apply_entry`] for the common case, given the key's record.
+    pub(super) fn apply_single_bucket(
+        &mut self,
+        index: RecordIndex,
+        update: SingleBucketUpdate,
+        layout: LayoutId,
+    ) {
+        let now = self.slot_time(update.id.slot());
+        self.prepare_for_delta(index, layout);
+        self.modify(index, |state| {
+            state.merge(0, update.spec, &[update.bucket], now);
+        });
+        self.mark_applied(index);
+    }
+
+    fn mark_applied(&mut self, index: RecordIndex) {
+        // Without RECENT, the busiest keys of other owners would be evicted before any local key.
+        self.mark_unsaved(index, StateFlags::SHRUNK | StateFlags::RECENT);
+    }
+
+    // Checkpoints and snapshots
+
+    pub(super) fn encode_row(&self, record: &StateRecord) -> Vec<u8> {
+        let layout = self.layouts.get(record.layout);
+        encode_row(
+            record.id,
+            &record.state,
+            &layout,
+            self.reservations(record.id),
+        )
+    }
+
+    /// Encodes a state for a checkpoint. It cannot be evicted until [`Self::finish_saving`].
+    pub(super) fn begin_saving(&mut self, id: StateId) -> Option<Row> {
+        let index = self.records.find(id)?;
+        let flags = &mut self.records[index].flags;
+        if flags.intersects(StateFlags::UNSAVED) {
+            self.unsaved -= 1;
+        }
+        flags.remove(StateFlags::UNSAVED);
+        flags.insert(StateFlags::SAVING);
+        Some((id, self.encode_row(&self.records[index])))
+    }
+
+    /// Records that the row from [`Self::begin_saving`] is in the store.
+    pub(super) fn finish_saving(&mut self, id: StateId) {
+        if let Some(StateRecord { flags, .. }) = self.records.get_mut(id) {
+            flags.remove(StateFlags::SAVING);
+            if !flags.intersects(StateFlags::UNSAVED) {
+                flags.remove(StateFlags::SHRUNK);
+            }
+        }
+    }
+
+    /// Returns `true` if a stored row belongs in a snapshot. Quarantines its key if it is corrupt.
+    /// Quarantined keys are excluded here, because snapshots send them last.
+    pub(super) fn validate_for_export(&mut self, id: StateId, row: &[u8]) -> bool {
+        if self.quarantine.contains(id) {
+            return false;
+        }
+        let now = self.slot_time(id.slot());
+        let Ok(decoded) = decode_row(id, row) else {
+            self.quarantine.insert(id, Quarantine::new(now));
+            return false;
+        };
+        decoded.quarantine.is_none() && is_live_at(row, now)
+    }
+
+    // Expiry and eviction
+
+    /// When the state and its last reservation have expired.
+    pub(super) fn expires_at(&self, record: &StateRecord) -> SlotTime {
+        let buckets = record.state.expires_at(&self.layouts.get(record.layout));
+        buckets.max(self.reservations(record.id).expires_at())
+    }
+
+    /// Whether the store may have live states of the slot that are not in memory.
+    pub(super) fn has_evicted(&self, slot: Slot) -> bool {
+        self.slots.has_evicted(slot, self.slot_time(slot))
+    }
+
+    /// Invalidates the rows that have been read from the store but not loaded yet.
+    pub(super) const fn invalidate_pending_loads(&mut self) {
+        self.eviction_generation += 1;
+    }
+
+    /// Clears [`StateFlags::RECENT`] in the range of [`RecordMap::near`].
+    pub(super) fn clear_recent_near(&mut self, id: StateId, cells: usize) {
+        for record in self.records.near_mut(id, cells) {
+            record.flags.remove(StateFlags::RECENT);
+        }
+    }
+
+    pub(super) fn clear_all_recent(&mut self) {
+        for record in self.records.iter_mut() {
+            record.flags.remove(StateFlags::RECENT);
+        }
+    }
+
+    pub(super) fn shrink_if_sparse(&mut self) {
+        self.change_map(RecordMap::shrink_if_sparse);
+    }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.change_map(RecordMap::shrink_to_fit);
+    }
+
+    /// Removes the quarantines that have ended for even the longest possible window.
+    pub(super) fn purge_expired_quarantines(&mut self, node_now: SlotTime) {
+        let node_now = self.advance(node_now);
+        self.quarantine
+            .purge_expired(|slot| self.slots.time(slot, node_now));
+    }
+
+    /// Removes everything about a slot except its records, and returns their ids so that the caller
+    /// can remove them in batches.
+    pub(super) fn detach_slot(&mut self, slot: Slot) -> Vec<StateId> {
+        self.slots.remove(slot);
+        self.dirty.retain(|dirty| dirty.id.slot() != slot);
+        self.heartbeats.retain(|&other| other != slot);
+        self.quarantine.remove_slot(slot);
+        self.invalidate_pending_loads();
+        let ids = self.records.iter().map(|record| record.id);
+        ids.filter(|id| id.slot() == slot).collect()
+    }
+
+    /// Must follow every change that can give a record an override, or take it away.
+    fn track_override(&mut self, index: RecordIndex) {
+        let record = &self.records[index];
+        if record
+            .state
+            .extended()
+            .is_some_and(ExtendedState::stores_override)
+        {
+            self.overridden.insert(record.id);
+        } else {
+            self.overridden.remove(&record.id);
+        }
+    }
+
+    fn change_map<R>(&mut self, change: impl FnOnce(&mut RecordMap) -> R) -> R {
+        self.memory.track_map(self.index, &mut self.records, change)
+    }
+
+    fn take_reservations(&mut self, id: StateId) -> Reservations {
+        let reservations = self.reservations.remove(&id).unwrap_or_default();
+        self.memory.track_heap(reservations.heap_bytes(), 0);
+        reservations
+    }
+
+    fn put_reservations(&mut self, id: StateId, reservations: Reservations) {
+        if !reservations.is_empty() {
+            self.memory.track_heap(0, reservations.heap_bytes());
+            self.reservations.insert(id, reservations);
+        }
+    }
+}

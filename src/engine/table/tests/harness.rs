@@ -1,0 +1,419 @@
+//! A table with an in-memory store and WAL, driven the way a node drives it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use parking_lot::Mutex;
+use proptest::prelude::*;
+use ratelimit_core::policy::{Limits, Policy};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
+
+use crate::algorithm::layout::WindowLayout;
+use crate::algorithm::{WallClock, WallTime};
+use crate::table::codec::Row;
+use crate::table::manifest::{InstalledSlot, SlotManifest};
+use crate::table::staging::StagedSnapshot;
+use crate::table::{
+    CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUpdate, ReloadOutcome,
+    ReservationRequest, RowStore, Table, TableCapacity, UpdateError, commit_record,
+};
+
+pub(super) const OWNER: NodeId = NodeId(1);
+
+/// The slots of the even and the odd test keys.
+pub(super) const SLOTS: [Slot; 2] = [Slot::new(0).unwrap(), Slot::new(1).unwrap()];
+
+/// All test keys are in one stripe, so that they compete for capacity.
+pub(super) fn state_id(key: u8) -> StateId {
+    StateId(u128::from(key % 2) << 116 | u128::from(key) << 60)
+}
+
+pub(super) fn slot_set(slots: &[Slot]) -> SlotSet {
+    slots.iter().copied().collect()
+}
+
+pub(super) const fn epoch(counter: u64) -> Epoch {
+    Epoch {
+        counter,
+        node: OWNER,
+    }
+}
+
+pub(super) const fn start_of(epoch: Epoch) -> Position {
+    Position { epoch, index: 0 }
+}
+
+pub(super) const fn ms(ms: u64) -> SlotTime {
+    SlotTime::from_ms(ms)
+}
+
+/// Parses comma-separated limits.
+pub(super) fn limits(text: &str) -> Limits {
+    text.parse().unwrap()
+}
+
+pub(super) const fn capacity(max_keys: u64) -> TableCapacity {
+    TableCapacity {
+        max_keys,
+        max_bytes: u64::MAX,
+        can_evict: true,
+    }
+}
+
+pub(super) const fn is_granted(outcome: CheckOutcome) -> bool {
+    matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.granted)
+}
+
+/// A journaled query for one permit.
+pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQuery<'a> {
+    static BUDGET: crate::table::KeyBudget = crate::table::KeyBudget::new();
+    static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy::new(Limits::UNLIMITED));
+    KeyQuery {
+        id,
+        policy: &POLICY,
+        budget: &BUDGET,
+        limits,
+        layout: table
+            .layouts
+            .intern(WindowLayout::from_limits(limits))
+            .unwrap(),
+        cost: 1,
+        journaled: true,
+        is_inline: false,
+        absent_at: None,
+    }
+}
+
+/// A random operation on a node.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Step {
+    Wait(u64),
+    Check { key: u8, cost: u64 },
+    Refund { key: u8, cost: u64 },
+    Reserve { key: u8, cost: u64 },
+    Settle { key: u8, actual: u64 },
+    Reset { key: u8 },
+    Commit,
+    Checkpoint,
+    Sweep,
+    Restart,
+}
+
+pub(super) const KEY_COUNT: u8 = 12;
+
+pub(super) fn any_step() -> impl Strategy<Value = Step> {
+    let key = || 0..KEY_COUNT;
+    prop_oneof![
+        2 => (0..300u64).prop_map(Step::Wait),
+        10 => (key(), 0..12u64).prop_map(|(key, cost)| Step::Check { key, cost }),
+        2 => (key(), 1..9u64).prop_map(|(key, cost)| Step::Refund { key, cost }),
+        1 => (key(), 1..9u64).prop_map(|(key, cost)| Step::Reserve { key, cost }),
+        1 => (key(), 0..12u64).prop_map(|(key, actual)| Step::Settle { key, actual }),
+        // Two keys get enough reservations for their commits to be patches.
+        5 => (0..2u8, 0..3u64).prop_map(|(key, cost)| Step::Reserve { key, cost }),
+        2 => (0..2u8, 0..4u64).prop_map(|(key, actual)| Step::Settle { key, actual }),
+        1 => key().prop_map(|key| Step::Reset { key }),
+        2 => Just(Step::Commit),
+        1 => Just(Step::Checkpoint),
+        1 => Just(Step::Sweep),
+        1 => Just(Step::Restart),
+    ]
+}
+
+pub(super) fn one_or_two_limits() -> impl Strategy<Value = Limits> {
+    prop::sample::select(vec![limits("70/600ms"), limits("70/600ms,20/150ms")])
+}
+
+/// What survives a crash.
+#[derive(Default)]
+pub(super) struct Disk {
+    pub(super) rows: BTreeMap<StateId, Vec<u8>>,
+    pub(super) wal: BTreeMap<u64, Vec<u8>>,
+    pub(super) manifests: BTreeMap<Slot, SlotManifest>,
+}
+
+impl RowStore for Disk {
+    type Error = ();
+
+    fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, ()> {
+        Ok(self.rows.get(&id).cloned())
+    }
+
+    /// Returns pages of two rows.
+    fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, ()> {
+        let rows = self.rows.iter().map(|(id, row)| (*id, row.clone()));
+        let page = rows.filter(|&(id, _)| id.slot() == slot && Some(id) > after);
+        Ok(page.take(2).collect())
+    }
+
+    fn free_capacity_for(&self, _: StateId) {}
+}
+
+/// An exact wall clock, in Unix milliseconds. `None` is a clock that cannot be trusted.
+#[derive(Debug)]
+struct TestWallClock(Mutex<Option<u64>>);
+
+impl WallClock for TestWallClock {
+    fn read(&self) -> Option<WallTime> {
+        self.0.lock().map(|unix_ms| WallTime {
+            unix_ms,
+            max_error_ms: 0,
+            is_confirmed: false,
+        })
+    }
+}
+
+pub(super) struct TestNode {
+    pub(super) id: NodeId,
+    pub(super) table: Table,
+    pub(super) disk: Disk,
+    /// The limits of every key.
+    pub(super) limits: Limits,
+    /// The other settings of every key. Its own limits are not used.
+    pub(super) policy: Policy,
+    /// Starts at a midnight, and does not follow `now`.
+    wall_clock: Arc<TestWallClock>,
+    /// The node's clock.
+    pub(super) now: SlotTime,
+    /// Every commit record, including those truncated from the WAL.
+    pub(super) history: BTreeMap<u64, Vec<u8>>,
+}
+
+impl TestNode {
+    /// A node without any slots.
+    pub(super) fn new(id: NodeId, limits: Limits, capacity: TableCapacity) -> Self {
+        let wall_clock = Arc::new(TestWallClock(Mutex::new(Some(0))));
+        let table = Table::new(capacity, 1, id, Arc::default());
+        table.set_wall_clock(wall_clock.clone());
+        Self {
+            id,
+            table,
+            policy: Policy::new(Limits::UNLIMITED),
+            wall_clock,
+            disk: Disk::default(),
+            limits,
+            now: SlotTime::ZERO,
+            history: BTreeMap::new(),
+        }
+    }
+
+    /// A node that serves all slots at epoch 1.
+    pub(super) fn standalone(limits: Limits, capacity: TableCapacity) -> Self {
+        let node = Self::new(OWNER, limits, capacity);
+        node.serve_all(epoch(1));
+        node
+    }
+
+    fn serve_all(&self, epoch: Epoch) {
+        for slot in Slot::all() {
+            self.table.load_without_manifest(slot);
+            self.table.serve_standalone(slot, epoch);
+        }
+    }
+
+    pub(super) fn set_wall_time(&self, unix_ms: Option<u64>) {
+        *self.wall_clock.0.lock() = unix_ms;
+    }
+
+    pub(super) fn commit(&mut self) {
+        let mut record = Vec::new();
+        let commit = self.table.take_commit(self.now, &mut record);
+        if !commit.empty {
+            self.history.insert(commit.seq, record.clone());
+            self.disk.wal.insert(commit.seq, record);
+        }
+    }
+
+    pub(super) fn checkpoint(&mut self) {
+        let open_seq = self.table.open_commit_seq();
+        let (mut cursor, mut rows) = (CheckpointCursor::default(), Vec::new());
+        while self.table.collect_unsaved(&mut cursor, &mut rows) {
+            assert!(rows.is_sorted_by_key(|(id, _)| *id));
+            self.disk.rows.extend(rows.iter().cloned());
+            self.table.mark_saved(&rows);
+            rows.clear();
+        }
+        self.disk.wal.retain(|&seq, _| seq >= open_seq);
+    }
+
+    pub(super) fn sweep_and_evict(&self) {
+        self.table.sweep(self.now);
+        self.table.evict_to_target(self.now);
+    }
+
+    /// Crashes and recovers a [`Self::standalone`] node.
+    pub(super) fn restart(&mut self) {
+        self.discard_table();
+        self.serve_all(epoch(2));
+        self.recover();
+    }
+
+    /// Crashes and recovers a node whose slots were installed. They are not served afterwards.
+    pub(super) fn restart_from_manifests(&mut self) {
+        self.discard_table();
+        for (&slot, manifest) in &self.disk.manifests {
+            if let SlotManifest::Installed(installed) =
+                SlotManifest::decode(&manifest.encode()).unwrap()
+            {
+                self.table.load_manifest(slot, &installed);
+            }
+        }
+        self.recover();
+    }
+
+    fn discard_table(&mut self) {
+        let next_seq = self.table.open_commit_seq() + 1;
+        self.table = Table::new(self.table.capacity(), next_seq, self.id, Arc::default());
+        self.table.set_wall_clock(self.wall_clock.clone());
+    }
+
+    fn recover(&self) {
+        for (&id, row) in &self.disk.rows {
+            self.table.load_row(id, row, self.now).unwrap();
+        }
+        for record in self.disk.wal.values() {
+            let (_, groups) = commit_record::parse(record).unwrap();
+            let fetch_row = |id| self.disk.rows.get(&id).cloned();
+            self.table.replay(groups, |_| true, fetch_row).unwrap();
+        }
+    }
+
+    /// Installs those of `rows` that belong to `slot`.
+    pub(super) fn install(&mut self, slot: Slot, rows: &[Row], installed: InstalledSlot) {
+        let prepared = self.table.prepare_install(slot, rows).unwrap();
+        self.disk.rows.retain(|id, _| id.slot() != slot);
+        let in_slot = rows.iter().filter(|(id, _)| id.slot() == slot);
+        self.disk.rows.extend(in_slot.cloned());
+        self.disk
+            .manifests
+            .insert(slot, SlotManifest::Installed(installed));
+        self.table.install(prepared, &installed);
+    }
+
+    /// Installs a slot at the start of `epoch` with its clock at `clock`, and serves it.
+    pub(super) fn take_over(&mut self, slot: Slot, epoch: Epoch, rows: &[Row], clock: SlotTime) {
+        let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), clock, self.now);
+        self.install(slot, rows, installed);
+        self.table.serve(slot, epoch).unwrap();
+    }
+
+    pub(super) fn drop_slot(&mut self, slot: Slot) {
+        self.disk.rows.retain(|id, _| id.slot() != slot);
+        self.disk.manifests.insert(slot, SlotManifest::Dropped);
+        self.table.drop_slot(slot);
+    }
+
+    pub(super) fn is_in_memory(&self, id: StateId) -> bool {
+        self.table.stripes().lock(id.slot()).records().contains(id)
+    }
+
+    /// Takes a snapshot of a slot and verifies it. Returns its rows and the slot's time.
+    pub(super) fn snapshot(&self, slot: Slot) -> (Vec<Row>, SlotTime) {
+        let (mut snapshot, mut rows) = (FuzzySnapshot::new(slot_set(&[slot])), Vec::new());
+        while self
+            .table
+            .export_fuzzy(&mut snapshot, &self.disk, &mut rows)
+            .unwrap()
+        {}
+        let mut staged = StagedSnapshot::new(slot, 1 << 20);
+        for (id, row) in rows {
+            staged.insert(id, row).unwrap();
+        }
+        let clock = self.table.slot_now(slot, self.now);
+        (staged.finish(clock, snapshot.digest(slot)).unwrap(), clock)
+    }
+
+    /// The current rows of a slot, from memory or else from disk.
+    pub(super) fn current_rows(&self, slot: Slot) -> BTreeMap<StateId, Vec<u8>> {
+        let stripe = self.table.stripes().lock(slot);
+        let mut rows = self.disk.rows.clone();
+        rows.extend(
+            stripe
+                .records()
+                .iter()
+                .map(|record| (record.id, stripe.encode_row(record))),
+        );
+        rows.retain(|id, _| id.slot() == slot);
+        rows
+    }
+
+    pub(super) fn check(&mut self, key: u8, cost: u64) -> CheckOutcome {
+        self.with_retries(key, cost, Table::check)
+    }
+
+    pub(super) fn peek(&mut self, key: u8) -> CheckOutcome {
+        self.with_retries(key, 0, Table::peek)
+    }
+
+    pub(super) fn reserve(
+        &mut self,
+        key: u8,
+        cost: u64,
+        request: ReservationRequest,
+    ) -> CheckOutcome {
+        self.with_retries(key, cost, |table, now, query| {
+            table.reserve(now, query, request).0
+        })
+    }
+
+    /// Returns the number of permits refunded.
+    pub(super) fn update(&mut self, key: u8, update: KeyUpdate) -> Result<u64, UpdateError> {
+        let result = self.command(key, |table, now, query| table.update(now, query, update));
+        result.map(|(refunded, _)| refunded)
+    }
+
+    /// Runs an operation other than a check, loading the key if necessary.
+    pub(super) fn command<T>(
+        &mut self,
+        key: u8,
+        operation: impl Fn(&Table, SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
+    ) -> Result<T, UpdateError> {
+        let mut result = None;
+        self.with_retries(key, 0, |table, now, query| {
+            match *result.insert(operation(table, now, query)) {
+                Err(UpdateError::NotLoaded { evictions }) => CheckOutcome::NotLoaded { evictions },
+                Err(UpdateError::Full) => CheckOutcome::Full,
+                // Any outcome that ends the retries.
+                _ => CheckOutcome::NotServed,
+            }
+        });
+        result.unwrap()
+    }
+
+    /// Repeats `operation` until it needs neither a stored row nor more capacity.
+    fn with_retries(
+        &mut self,
+        key: u8,
+        cost: u64,
+        mut operation: impl FnMut(&Table, SlotTime, &KeyQuery<'_>) -> CheckOutcome,
+    ) -> CheckOutcome {
+        let (id, limits, policy) = (state_id(key), self.limits.clone(), self.policy.clone());
+        let mut query = KeyQuery {
+            cost,
+            policy: &policy,
+            ..query(&self.table, &limits, id)
+        };
+        for _ in 0..4 {
+            let is_full = match operation(&self.table, self.now, &query) {
+                CheckOutcome::Full => true,
+                CheckOutcome::NotLoaded { evictions } => {
+                    let row = self.disk.rows.get(&id).map(Vec::as_slice);
+                    let reloaded = self
+                        .table
+                        .reload_state(id, row, evictions, self.now)
+                        .unwrap();
+                    if reloaded == ReloadOutcome::Absent {
+                        query.absent_at = Some(evictions);
+                    }
+                    reloaded == ReloadOutcome::TableFull
+                }
+                outcome => return outcome,
+            };
+            if is_full {
+                self.commit();
+                self.checkpoint();
+            }
+        }
+        panic!("the operation on key {key} never completed");
+    }
+}

@@ -1,0 +1,58 @@
+//! Finds a node's own address in its join list, so that all nodes can run the same command.
+
+use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
+
+use ratelimit_engine::config::NodeConfig;
+
+/// Sets `cluster.advertise` if the node has seeds and listens on a wildcard address.
+pub(crate) fn infer(config: &mut NodeConfig) -> anyhow::Result<()> {
+    if config.cluster.join.is_empty() || config.advertised_address().is_some() {
+        return Ok(());
+    }
+    let listen = config.listen;
+    let seeds = config.cluster.join.iter();
+    let own: Vec<_> = seeds.filter(|seed| is_local(seed, listen.port())).collect();
+    let [own] = own[..] else {
+        anyhow::bail!(
+            "cannot tell how other nodes reach this one: it listens on the wildcard {listen}, and \
+             {} of the join addresses belong to this machine; pass --advertise HOST:PORT",
+            own.len()
+        );
+    };
+    tracing::info!(address = %own, "advertising this node's address in the join list");
+    config.cluster.advertise = Some(own.clone());
+    Ok(())
+}
+
+/// Whether `seed` resolves only to addresses of this machine, with this port.
+fn is_local(seed: &str, port: u16) -> bool {
+    let addresses: Vec<SocketAddr> = seed.to_socket_addrs().into_iter().flatten().collect();
+    // The kernel lets a socket bind only to one of the machine's own addresses.
+    let is_own = |to: &SocketAddr| to.port() == port && UdpSocket::bind((to.ip(), 0)).is_ok();
+    !addresses.is_empty() && addresses.iter().all(is_own)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn inferred(seeds: &[&str]) -> Result<Option<String>, String> {
+        let mut config = NodeConfig::default();
+        config.listen = "0.0.0.0:7400".parse().unwrap();
+        config.cluster.join = seeds.iter().map(|&seed| seed.to_owned()).collect();
+        infer(&mut config).map_err(|error| error.to_string())?;
+        Ok(config.cluster.advertise)
+    }
+
+    #[test]
+    fn a_node_advertises_the_one_seed_that_is_its_own_address() {
+        let (own, remote) = ("127.0.0.1:7400", "203.0.113.7:7400");
+        assert_eq!(inferred(&[]), Ok(None));
+        let found = inferred(&[remote, own, "127.0.0.1:7401"]);
+        assert_eq!(found, Ok(Some(own.to_owned())));
+        for seeds in [&[remote][..], &[own, "127.0.0.2:7400"]] {
+            let error = inferred(seeds).unwrap_err();
+            assert!(error.contains("pass --advertise"), "{error}");
+        }
+    }
+}

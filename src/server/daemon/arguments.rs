@@ -1,0 +1,109 @@
+//! Command-line arguments.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand};
+use ratelimit_engine::config::{LogFormat, NodeOverrides};
+
+use crate::pages::{Completions, Man};
+
+/// A node of the distributed rate limiter.
+#[derive(Debug, Parser)]
+#[command(name = "ratelimitd", version, max_term_width = 100)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+    /// Exit when stdin is closed; `dev` passes this to its nodes
+    #[arg(long, global = true, hide = true)]
+    pub(crate) supervised: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a node that stores its counts in a data directory
+    #[command(after_help = SERVE_HELP)]
+    Serve(Box<NodeOverrides>),
+    /// Run a throwaway node or cluster for development
+    #[command(after_help = DEV_HELP)]
+    Dev(Dev),
+    /// Print a shell completion script
+    Completions(Completions),
+    /// Write a man page for each command
+    Man(Man),
+}
+
+const SERVE_HELP: &str = "\
+Every option except --config is also a key in node.toml (see config/node.toml). Every key is also
+an environment variable: RATELIMITD_DATA_DIR sets data_dir, and RATELIMITD_HTTP_LISTEN sets listen
+in [http]. Lists are comma-separated. RATELIMITD_CONFIG names the file. An option takes precedence
+over a variable, and a variable over the file.
+
+SIGHUP reloads the policy file, certificates, tokens and password. Changes to the policy file are
+also picked up automatically; a cluster applies them only with --follow-policies. SIGTERM or SIGINT
+shuts the node down gracefully: it hands its slots off (for at most `drain_timeout`, 30 s by
+default), finishes requests in flight, syncs all counts and exits with status 0. A second signal
+makes it exit immediately.
+
+For a cluster, start every node with the same --join list, and run `ratelimitctl cluster init` once.
+A node with an empty data directory never creates a cluster by itself: it waits until it can join
+one. For a single node, pass --create on the first start. An initialized data directory remembers
+its cluster.
+
+Examples:
+  ratelimitd serve --create --data-dir /var/lib/ratelimit --policies limits.toml
+  ratelimitd serve --config /etc/ratelimit/node.toml
+  ratelimitd serve --listen 0.0.0.0:7400 --join limits-1:7400,limits-2:7400,limits-3:7400 \
+      --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs";
+
+const DEV_HELP: &str = "\
+Each node is a separate `ratelimitd serve` process. Settings, certificates, an admin token and
+counts live in a temporary directory that is deleted on exit. When the cluster is ready, this prints
+the console's address and commands to paste into another terminal. With --nodes 3, they kill a node
+and show that its counts survive.
+
+If a node stops, the others keep running. SIGUSR1 restarts the nodes that have stopped. Ctrl-C or
+SIGTERM stops all nodes. RATELIMITD_* environment variables are ignored.
+
+Examples:
+  ratelimitd dev --policies my-limits.toml
+  ratelimitd dev --nodes 3";
+
+/// Options of `dev`.
+#[derive(Debug, Args)]
+pub(crate) struct Dev {
+    /// Number of nodes, 1 to 9
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=9),
+        overrides_with = "nodes"
+    )]
+    pub(crate) nodes: u16,
+    /// Replicas per slot, 1 or 3; with fewer than three nodes, each slot has one
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    pub(crate) replicas: u8,
+    /// Listen address of the first node; further nodes use the following ports
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7400")]
+    pub(crate) listen: SocketAddr,
+    /// Read policies from this file instead of the sample policies
+    #[arg(long, value_name = "FILE")]
+    pub(crate) policies: Option<PathBuf>,
+    /// Worker threads per node [default: number of cores minus one, or 1 with several nodes]
+    #[arg(long, value_name = "N")]
+    pub(crate) workers: Option<usize>,
+    /// Serve the Redis protocol on this address; further nodes use the following ports
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) resp: Option<SocketAddr>,
+    /// Log format: human or json
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) log_format: Option<LogFormat>,
+    /// Log level, such as info or debug; `RUST_LOG` takes precedence
+    #[arg(long, value_name = "LEVEL", default_value = "warn")]
+    pub(crate) log_level: String,
+    /// HTTP address of the first node; further nodes use the following ports [default: 127.0.0.1 on
+    /// the --listen port plus 80, skipping the --resp ports]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) http: Option<SocketAddr>,
+}

@@ -1,0 +1,81 @@
+//! Loads the node's certificate, or generates one with `--create`. A joining node never generates
+//! one, because the other nodes would not trust its CA.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use ratelimit_client::transport::certs::{CertificateAuthority, IfExists};
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::api::CertError;
+use ratelimit_core::types::Role;
+use ratelimit_engine::config::NodeConfig;
+use ratelimit_engine::data_dir::is_initialized;
+
+/// Generates a CA and one certificate per role in `dir`, valid for `hosts` and loopback.
+pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
+    let context = || format!("cannot generate certificates in {}", dir.display());
+    let authority = CertificateAuthority::create("ratelimit").with_context(context)?;
+    authority
+        .save(dir, IfExists::Refuse)
+        .with_context(context)?;
+    for role in Role::ALL {
+        let issued = authority
+            .issue(role, role.as_str(), hosts)
+            .with_context(context)?;
+        issued.save(dir, IfExists::Refuse).with_context(context)?;
+    }
+    Ok(())
+}
+
+/// Loads the node's credentials, generating them first if it has `--create` and there are none.
+///
+/// An expired certificate is logged but still used. Otherwise nodes whose certificates were issued
+/// on the same day would all stay down after a restart.
+pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credentials> {
+    // Creating the directory would fail with a misleading "file exists".
+    let mut ancestors = config.data_dir.ancestors();
+    if let Some(link) =
+        ancestors.find(|path| path.is_symlink() && !path.try_exists().unwrap_or(true))
+    {
+        anyhow::bail!(
+            "data directory {}: {} is a dangling symlink; mount the missing disk or fix the link",
+            config.data_dir.display(),
+            link.display()
+        );
+    }
+    let dir = config.certs_dir();
+    let joins = !config.cluster.join.is_empty();
+    let no_certificates = !dir.join("ca.pem").exists() && !dir.join("node.pem").exists();
+    if config.create && !joins && no_certificates {
+        generate(&dir, &[])?;
+        tracing::info!(dir = %dir.display(), "generated node, client and admin certificates");
+    }
+    // Generating a new CA just because the disk is not mounted would lock out all clients.
+    anyhow::ensure!(
+        config.create
+            || joins
+            || !no_certificates
+            || config.certs.is_some()
+            || is_initialized(&config.data_dir),
+        "data directory {} is empty; mount its disk, or pass --create to start a single node or \
+                 --join ADDR to join a cluster",
+        config.data_dir.display()
+    );
+    let dir_name = dir.display();
+    anyhow::ensure!(
+        !(joins && no_certificates),
+        "a joining node needs a certificate from the cluster's CA, and there is none in {dir_name}; \
+                 on the machine that has ca.key, run `ratelimitctl certs node NAME --host HOST --dir DIR`, \
+                 then copy ca.pem, node.pem and node.key here"
+    );
+    let loaded = match Credentials::load(&dir, Role::Node) {
+        Err(error @ CertError::Expired { .. }) => {
+            tracing::error!(
+                "{error}, and send SIGHUP; until then other nodes and QUIC clients reject this node"
+            );
+            Credentials::load_allow_expired(&dir, Role::Node)
+        }
+        loaded => loaded,
+    };
+    loaded.with_context(|| format!("cannot use the certificates in {dir_name}"))
+}

@@ -1,0 +1,548 @@
+//! `ratelimitd dev`: runs throwaway `ratelimitd serve` processes in a temporary directory.
+
+use std::fs::{
+    Permissions, {self},
+};
+use std::io::{
+    Write as _, {self},
+};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+use std::{env, thread};
+
+use anyhow::Context as _;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::{Admin, Client, RingStatus};
+use ratelimit_core::types::Role;
+use ratelimit_engine::config::PolicyFile;
+use rustix::process::{Pid, Signal, getpid, kill_process};
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+use toml_writer::ToTomlValue as _;
+
+use crate::daemon::arguments::Dev;
+use crate::daemon::certificates;
+use crate::daemon::signals::{
+    SignalAction, SignalListener, Signals, {self},
+};
+use crate::telemetry;
+
+const SAMPLE: &str = include_str!("../../../config/limits.toml");
+
+/// The hourly limit of the sample policy `demo`. An hour leaves time to try the banner's commands.
+const DEMO_PERMITS: u64 = 10;
+
+/// The default HTTP port is the QUIC port plus this.
+const HTTP_PORT_OFFSET: u16 = 80;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The sample policies, with inline limits enabled so that every feature can be tried.
+fn sample() -> String {
+    let sample = SAMPLE.replace(
+        "\nallow_request_limits = false\n",
+        "\nallow_request_limits = true\n",
+    );
+    format!("{sample}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
+}
+
+/// Runs the nodes until a signal stops them.
+pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
+    let format = arguments.log_format.unwrap_or_default();
+    telemetry::init(format, &arguments.log_level)?;
+    let SignalListener {
+        runtime,
+        mut signals,
+    } = SignalListener::start(signals::on_closed_terminal())?;
+    let mut cluster = DevCluster::new(arguments)?;
+    runtime.block_on(cluster.supervise(&mut signals))
+}
+
+/// Makes a supervised node end with its supervisor, which holds the other end of stdin. The kernel
+/// closes that even if the supervisor is killed.
+pub(crate) fn exit_with_supervisor() -> anyhow::Result<()> {
+    let watch = || {
+        io::copy(&mut io::stdin(), &mut io::sink()).ok();
+        kill_process(getpid(), Signal::KILL).ok();
+    };
+    let thread = thread::Builder::new().name("supervisor".to_owned());
+    thread.spawn(watch).context("cannot start a thread")?;
+    Ok(())
+}
+
+/// The nodes and their files. Dropping it kills the nodes and deletes the files.
+struct DevCluster<'a> {
+    arguments: &'a Dev,
+    program: PathBuf,
+    dir: TempDir,
+    policies: PathBuf,
+    /// The policy that the banner's commands use, and the cost of their first check.
+    example: (String, u64),
+    token: String,
+    nodes: Vec<DevNode>,
+}
+
+struct DevNode {
+    /// Counted from 1.
+    number: u16,
+    config: PathBuf,
+    quic: SocketAddr,
+    http: SocketAddr,
+    resp: Option<SocketAddr>,
+    process: Option<Child>,
+}
+
+impl<'a> DevCluster<'a> {
+    /// Writes the files that the nodes share.
+    fn new(arguments: &'a Dev) -> anyhow::Result<Self> {
+        let dir = tempfile::Builder::new()
+            .prefix("ratelimit-dev-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()
+            .context("cannot create a temporary directory")?;
+        let host = arguments.listen.ip().to_string();
+        certificates::generate(&dir.path().join("certs"), &[host])?;
+        let token = format!("{:032x}", rand::random::<u128>());
+        write(&dir.path().join("token"), &token)?;
+        let (policies, example) = if let Some(file) = &arguments.policies {
+            let set = PolicyFile::new(file).load()?.value;
+            let first = set.policies.keys().next().map_or("api", String::as_str);
+            (std::path::absolute(file)?, (first.to_owned(), 1))
+        } else {
+            let file = dir.path().join("limits.toml");
+            write(&file, &sample())?;
+            (file, ("demo".to_owned(), DEMO_PERMITS))
+        };
+        Ok(Self {
+            arguments,
+            program: env::current_exe().context("cannot find the path of ratelimitd")?,
+            dir,
+            policies,
+            example,
+            token,
+            nodes: Vec::new(),
+        })
+    }
+
+    async fn supervise(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
+        let mut exits = signal(SignalKind::child())?;
+        let mut restarts = signal(SignalKind::user_defined1())?;
+        tokio::select! {
+            banner = timeout(STARTUP_TIMEOUT, self.start()) => {
+                let hint = "the cluster did not become ready; try again with --log-level info";
+                print(&banner.context(hint)??);
+            }
+            signal = signals.next_stop() => {
+                tracing::info!(signal, "startup interrupted");
+                return Ok(());
+            }
+        }
+        loop {
+            tokio::select! {
+                action = signals.next() => match action {
+                    SignalAction::Reload => self.nodes.iter().for_each(DevNode::reload),
+                    SignalAction::Stop(_) => return Ok(()),
+                },
+                _ = exits.recv() => self.report_exits(),
+                _ = restarts.recv() => self.restart(),
+            }
+        }
+    }
+
+    /// Starts the nodes one by one, waits until the cluster has settled, and returns the banner.
+    async fn start(&mut self) -> anyhow::Result<String> {
+        let credentials = Credentials::load(self.dir.path().join("certs"), Role::Admin)?;
+        let mut admins = Vec::new();
+        for index in 0..self.arguments.nodes {
+            let mut node = self.configure(index)?;
+            node.spawn(&self.program)?;
+            let (quic, http) = (connect_address(node.quic), connect_address(node.http));
+            self.nodes.push(node);
+            let client = Client::builder()
+                .seeds([quic.to_string()])
+                .tls(credentials.clone());
+            // A node opens its HTTP port when it is a member of the cluster.
+            let connect = async || {
+                TcpStream::connect(http).await.ok()?;
+                client.clone().connect_admin().await.ok()
+            };
+            admins.push(self.poll(connect).await?);
+        }
+        let (key, owner) = self.poll(async || example_key(&admins).await).await?;
+        for admin in admins {
+            admin.close().await;
+        }
+        Ok(self.banner(&key, &owner))
+    }
+
+    /// Repeats `attempt` until it returns a value. Fails if a node exits.
+    async fn poll<T>(&mut self, attempt: impl AsyncFn() -> Option<T>) -> anyhow::Result<T> {
+        loop {
+            let result = attempt().await;
+            for node in &mut self.nodes {
+                if let Some(status) = node.take_exit() {
+                    let number = node.number;
+                    anyhow::bail!("cannot start node {number} ({status}); see its log above");
+                }
+            }
+            if let Some(value) = result {
+                return Ok(value);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Chooses a node's addresses and writes its settings. The first node creates the cluster.
+    fn configure(&self, index: u16) -> anyhow::Result<DevNode> {
+        let arguments = self.arguments;
+        let udp = |address: SocketAddr| UdpSocket::bind(address)?.local_addr();
+        let tcp = |address: SocketAddr| TcpListener::bind(address)?.local_addr();
+        let quic = nth_address(arguments.listen, index, udp)?;
+        let http = nth_address(first_http_address(arguments), index, tcp)?;
+        let resp = arguments.resp.map(|first| nth_address(first, index, tcp));
+        let resp = resp.transpose()?;
+        let seed = self.nodes.first().map(|first| connect_address(first.quic));
+        let number = index + 1;
+        let settings = format!(
+            "data_dir = \"node-{number}\"\n\
+             listen = \"{quic}\"\n\
+             certs = \"certs\"\n\
+             policies = {policies}\n\
+             follow_policies = true\n\
+             create = {create}\n\
+             workers = {workers}\n\
+             cluster.join = [{join}]\n\
+             cluster.advertise = \"{advertise}\"\n\
+             cluster.replicas = {replicas}\n\
+             server.max_connections = 2000\n\
+             log.format = \"{format}\"\n\
+             log.level = {level}\n\
+             http.listen = \"{http}\"\n\
+             http.token_file = \"token\"\n\
+             {resp}",
+            policies = self.policies.display().to_string().to_toml_value(),
+            create = seed.is_none(),
+            workers = arguments
+                .workers
+                .unwrap_or_else(|| usize::from(arguments.nodes > 1)),
+            join = seed.map_or_else(String::new, |seed| format!("\"{seed}\"")),
+            advertise = connect_address(quic),
+            replicas = arguments.replicas,
+            format = arguments.log_format.unwrap_or_default(),
+            level = arguments.log_level.to_toml_value(),
+            resp = resp.map_or_else(String::new, |resp| format!("resp.listen = \"{resp}\"\n")),
+        );
+        let config = self.dir.path().join(format!("node-{number}.toml"));
+        write(&config, &settings)?;
+        Ok(DevNode {
+            number,
+            config,
+            quic,
+            http,
+            resp,
+            process: None,
+        })
+    }
+
+    fn report_exits(&mut self) {
+        for node in &mut self.nodes {
+            if let Some(status) = node.take_exit() {
+                let (number, restart) = (node.number, restart_command());
+                print(&format!(
+                    "Node {number} has stopped ({status}). To restart it: {restart}"
+                ));
+            }
+        }
+    }
+
+    /// Restarts the nodes that have stopped.
+    fn restart(&mut self) {
+        self.report_exits();
+        for node in self.nodes.iter_mut().filter(|node| node.process.is_none()) {
+            match node.spawn(&self.program) {
+                Ok(()) => print(&format!(
+                    "Node {} is restarting: {}",
+                    node.number,
+                    node.describe()
+                )),
+                Err(error) => tracing::error!("{error:#}"),
+            }
+        }
+    }
+
+    /// Commands are indented and have no comments, so that any shell accepts them as they are.
+    fn banner(&self, key: &str, owner: &str) -> String {
+        let first = &self.nodes[0];
+        let http = connect_address(first.http);
+        let (policy, cost) = &self.example;
+        let endpoint = |node: &DevNode| connect_address(node.quic).to_string();
+        let endpoints: Vec<_> = self.nodes.iter().map(endpoint).collect();
+        let mut lines = vec![
+            format!("Console      http://{http}/"),
+            format!("Admin token  {}", self.token),
+            format!(
+                "Policies     {} (reloaded when it changes)",
+                self.policies.display()
+            ),
+        ];
+        let describe = |node: &DevNode| format!("Node {}       {}", node.number, node.describe());
+        lines.extend(self.nodes.iter().map(describe));
+        lines.extend([
+            "\nIn another terminal, spend a key's permits:".to_owned(),
+            format!(
+                "  export PATH={}:\"$PATH\"",
+                quote(self.program.parent().unwrap_or(&self.program))
+            ),
+            format!("  export RATELIMIT_ENDPOINT='{}'", endpoints.join(",")),
+            format!(
+                "  export RATELIMIT_CERTS={}",
+                quote(&self.dir.path().join("certs"))
+            ),
+            format!("  ratelimitctl check {policy} {key} --cost {cost}"),
+        ]);
+        let is_replicated = self.arguments.replicas > 1 && self.nodes.len() >= 3;
+        let owner = self.nodes.iter().find(|node| endpoint(node) == owner);
+        let victim = owner.filter(|_| is_replicated);
+        if let Some(node) = victim {
+            lines.push(format!(
+                "\nKill node {}, which owns that key, and see that the counts survive:\n  kill -9 {}",
+                node.number,
+                node.pid()
+            ));
+        }
+        lines.push(format!(
+            "  curl -i 'http://{http}/v1/check/{policy}?key={key}'"
+        ));
+        lines.push(format!("  ratelimitctl usage {policy} {key}"));
+        if let Some(resp) = first.resp.map(connect_address) {
+            let (ip, port) = (resp.ip(), resp.port());
+            lines.push(format!(
+                "  redis-cli -h {ip} -p {port} RATELIMIT {policy} {key}"
+            ));
+        }
+        if victim.is_some() {
+            lines.push(format!("\nRestart it:\n  {}", restart_command()));
+        }
+        lines.push("\nCtrl-C stops all nodes and deletes their data.".to_owned());
+        lines.join("\n")
+    }
+}
+
+impl Drop for DevCluster<'_> {
+    fn drop(&mut self) {
+        // The data is discarded, so a graceful shutdown would only take longer.
+        let nodes = self.nodes.iter_mut();
+        let mut processes: Vec<_> = nodes.filter_map(|node| node.process.take()).collect();
+        for process in &mut processes {
+            process.kill().ok();
+        }
+        for process in &mut processes {
+            process.wait().ok();
+        }
+    }
+}
+
+impl DevNode {
+    fn spawn(&mut self, program: &Path) -> anyhow::Result<()> {
+        let mut command = Command::new(program);
+        command.args(["serve", "--supervised", "--config"]);
+        command.arg(&self.config).stdin(Stdio::piped());
+        // In a process group of its own, the node does not receive the terminal's Ctrl-C.
+        command.process_group(0);
+        for (name, _) in env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"RATELIMITD_") {
+                command.env_remove(name);
+            }
+        }
+        let context = || format!("cannot run {}", program.display());
+        self.process = Some(command.spawn().with_context(context)?);
+        Ok(())
+    }
+
+    /// Returns the exit status once, if the process has ended.
+    fn take_exit(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut()?.try_wait().ok()??;
+        self.process = None;
+        Some(status)
+    }
+
+    fn reload(&self) {
+        if let Some(process) = &self.process {
+            kill_process(Pid::from_child(process), Signal::HUP).ok();
+        }
+    }
+
+    fn pid(&self) -> u32 {
+        self.process.as_ref().expect("the node is running").id()
+    }
+
+    fn describe(&self) -> String {
+        let resp = self
+            .resp
+            .map_or_else(String::new, |resp| format!(", Redis {resp}"));
+        format!(
+            "pid {}, QUIC {}, HTTP {}{resp}",
+            self.pid(),
+            self.quic,
+            self.http
+        )
+    }
+}
+
+/// Returns a key and its owner's address, or `None` until the cluster has settled. If possible the
+/// owner is not the first node, so that the console stays up when the owner is killed.
+async fn example_key(admins: &[Admin]) -> Option<(String, String)> {
+    for admin in admins {
+        if !is_settled(&admin.ring().await.ok()?, admins.len()) {
+            return None;
+        }
+    }
+    let first = admins.first()?;
+    for number in 42..1000 {
+        let key = format!("user-{number}");
+        let owner = first.owner(&key).await.ok()?;
+        if !owner.served || admins.len() == 1 {
+            return Some((key, owner.owner_address));
+        }
+    }
+    None
+}
+
+/// Whether the reporting node knows all `nodes`, sees every slot at its final owner, and serves its
+/// own slots with all replicas in sync.
+fn is_settled(ring: &RingStatus, nodes: usize) -> bool {
+    let replicas = &ring.replicas;
+    let is_placed =
+        |&(_, owner, target): &(u16, u16, u16)| owner == target && usize::from(owner) < nodes;
+    let mut in_sync = replicas.sets.iter().map(|set| set.in_sync.count_ones());
+    usize::try_from(replicas.members) == Ok(nodes)
+        && ring.runs.iter().all(is_placed)
+        && ring.hand_offs.is_empty()
+        && ring.load.slots == ring.owned()
+        && in_sync.all(|count| count >= u32::from(replicas.possible))
+}
+
+/// By default, the HTTP ports are at a fixed distance from the QUIC ports, or after the Redis ports
+/// if they would overlap. They are any free ports if the QUIC ports are.
+fn first_http_address(arguments: &Dev) -> SocketAddr {
+    let (quic, nodes) = (arguments.listen.port(), arguments.nodes);
+    let port = quic.checked_add(HTTP_PORT_OFFSET).filter(|_| quic > 0);
+    let port = match (port, arguments.resp.map(|resp| resp.port())) {
+        (Some(port), Some(resp)) if port.abs_diff(resp) < nodes => resp.checked_add(nodes),
+        _ => port,
+    };
+    let default = SocketAddr::from((Ipv4Addr::LOCALHOST, port.unwrap_or(0)));
+    arguments.http.unwrap_or(default)
+}
+
+/// Nodes use consecutive ports starting at `first`. If that is 0, `bind` finds a free port now, so
+/// that the node keeps it across restarts.
+fn nth_address(
+    first: SocketAddr,
+    index: u16,
+    bind: impl Fn(SocketAddr) -> io::Result<SocketAddr>,
+) -> anyhow::Result<SocketAddr> {
+    if first.port() == 0 {
+        return bind(first).with_context(|| format!("cannot listen on {first}"));
+    }
+    let port = first.port().checked_add(index);
+    let port = port.with_context(|| format!("not enough ports above {first} for all nodes"))?;
+    Ok(SocketAddr::new(first.ip(), port))
+}
+
+/// Replaces a wildcard listen address with loopback.
+fn connect_address(address: SocketAddr) -> SocketAddr {
+    match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, address.port()).into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+        _ => address,
+    }
+}
+
+fn restart_command() -> String {
+    format!("kill -USR1 {}", std::process::id())
+}
+
+/// Quotes a path for a POSIX shell.
+fn quote(path: &Path) -> String {
+    format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
+}
+
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Ignores errors, because a closed pipe, as with `| head`, must not stop the nodes.
+fn print(text: &str) {
+    writeln!(io::stdout(), "{text}").ok();
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::daemon::arguments::{
+        Arguments, {self},
+    };
+
+    #[test]
+    fn nodes_use_consecutive_ports() {
+        let address = |text: &str| text.parse::<SocketAddr>().unwrap();
+        for (first, index, expected) in [
+            ("127.0.0.1:7400", 0, Some("127.0.0.1:7400")),
+            ("[::1]:7400", 2, Some("[::1]:7402")),
+            ("127.0.0.1:0", 2, Some("127.0.0.1:40000")),
+            ("127.0.0.1:65535", 1, None),
+        ] {
+            let actual = nth_address(address(first), index, |_| Ok(address("127.0.0.1:40000")));
+            assert_eq!(actual.ok(), expected.map(address), "{first} {index}");
+        }
+    }
+
+    #[test]
+    fn wildcard_addresses_are_replaced_with_loopback() {
+        for (bound, expected) in [
+            ("0.0.0.0:7400", "127.0.0.1:7400"),
+            ("[::]:7400", "[::1]:7400"),
+            ("10.0.0.1:7400", "10.0.0.1:7400"),
+        ] {
+            let actual = connect_address(bound.parse().unwrap());
+            assert_eq!(actual.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn the_http_ports_skip_the_redis_ports() {
+        for (options, expected) in [
+            ("", 7480),
+            ("--resp 127.0.0.1:7477", 7480),
+            ("--resp 127.0.0.1:7479", 7482),
+            ("--resp 127.0.0.1:7482", 7485),
+            ("--resp 127.0.0.1:7483", 7480),
+            ("--listen 127.0.0.1:0", 0),
+            ("--listen 127.0.0.1:65500", 0),
+            ("--http 127.0.0.1:8000", 8000),
+        ] {
+            let line = format!("ratelimitd dev --nodes 3 {options}");
+            let parsed = Arguments::parse_from(line.split_whitespace());
+            let arguments::Command::Dev(dev) = parsed.command else {
+                panic!("{line}");
+            };
+            assert_eq!(first_http_address(&dev).port(), expected, "{options}");
+        }
+    }
+
+    #[test]
+    fn the_sample_allows_inline_limits() {
+        assert!(!SAMPLE.contains("\nallow_request_limits = true\n"));
+        assert!(sample().contains("\nallow_request_limits = true\n"));
+    }
+}

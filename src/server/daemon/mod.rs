@@ -1,0 +1,115 @@
+//! `ratelimitd`, the rate limiter's server process.
+
+mod advertise;
+mod arguments;
+mod certificates;
+mod dev;
+mod files;
+mod memory;
+mod panic_hook;
+mod serve;
+mod signals;
+
+use std::env;
+use std::fs::File;
+use std::io::{
+    Read as _, {self},
+};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use arguments::{Arguments, Command};
+use clap::{CommandFactory as _, Parser as _};
+use ratelimit_engine::config::LogFormat;
+use toml::de::{DeTable, DeValue};
+
+use crate::telemetry;
+
+/// How much of the config file is searched for the log format.
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
+
+/// Runs `ratelimitd` with the process's arguments.
+pub fn main() -> ExitCode {
+    panic_hook::install();
+    memory::configure_allocator();
+    let arguments = Arguments::parse();
+    let result = match &arguments.command {
+        Command::Serve(serve) if arguments.supervised => {
+            dev::exit_with_supervisor().and_then(|()| serve::run(serve))
+        }
+        Command::Serve(arguments) => serve::run(arguments),
+        Command::Dev(arguments) => dev::run(arguments),
+        Command::Completions(arguments) => arguments
+            .write(Arguments::command())
+            .context("cannot write to stdout"),
+        Command::Man(arguments) => arguments
+            .write(Arguments::command())
+            .with_context(|| format!("cannot write to {}", arguments.dir().display())),
+    };
+    let code = match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            report_error(&error, &arguments.command);
+            ExitCode::FAILURE
+        }
+    };
+    telemetry::flush();
+    code
+}
+
+/// The configured log format, for when logging could not be initialized.
+fn log_format(command: &Command) -> LogFormat {
+    let format = match command {
+        Command::Serve(serve) => {
+            let from_env = || env::var("RATELIMITD_LOG_FORMAT").ok()?.parse().ok();
+            let file_in_env = || env::var_os("RATELIMITD_CONFIG").map(PathBuf::from);
+            let from_file = || log_format_in_file(&serve.config.clone().or_else(file_in_env)?);
+            serve.log_format.or_else(from_env).or_else(from_file)
+        }
+        Command::Dev(dev) => dev.log_format,
+        Command::Completions(_) | Command::Man(_) => None,
+    };
+    format.unwrap_or_default()
+}
+
+/// Reads `log.format` from a config file, ignoring any other errors in it. A pipe is skipped: it
+/// has been consumed, and reopening it could block forever.
+fn log_format_in_file(path: &Path) -> Option<LogFormat> {
+    if !path.is_file() {
+        return None;
+    }
+    let mut bytes = Vec::new();
+    let file = File::open(path).ok()?;
+    file.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let (root, _errors) = DeTable::parse_recoverable(&text);
+    let DeValue::Table(log) = root.get_ref().get("log")?.get_ref() else {
+        return None;
+    };
+    log.get("format")?.get_ref().as_str()?.parse().ok()
+}
+
+/// Logs a fatal error, or prints it and its causes to stderr if logging is not initialized.
+#[expect(
+    clippy::print_stderr,
+    reason = "a fatal error must be visible even without a logger"
+)]
+fn report_error(error: &anyhow::Error, command: &Command) {
+    let log = || tracing::error!("{error:#}");
+    if tracing::event_enabled!(tracing::Level::ERROR) {
+        log();
+        return;
+    }
+    if log_format(command) == LogFormat::Json {
+        // Whatever parses the log expects every line to be JSON.
+        let subscriber = tracing_subscriber::fmt().json().flatten_event(true);
+        let subscriber = subscriber.with_writer(io::stderr).finish();
+        tracing::subscriber::with_default(subscriber, log);
+        return;
+    }
+    eprintln!("ratelimitd: {error}");
+    for cause in error.chain().skip(1) {
+        eprintln!("  because: {cause}");
+    }
+}

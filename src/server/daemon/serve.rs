@@ -1,0 +1,297 @@
+//! `ratelimitd serve`: runs a node until it receives a signal to stop.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_engine::config::{
+    ConfigError, Diagnostic, NodeConfig, NodeOverrides, PolicyFile, PolicyFileWatcher, Validated,
+};
+use ratelimit_engine::data_dir::is_initialized;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::daemon::signals::{SignalAction, SignalListener};
+use crate::daemon::{advertise, certificates, files, memory};
+use crate::node::{Node, NodeOptions, StartError};
+use crate::telemetry;
+
+/// After a stop signal during startup, the node gets this long to finish starting so that it can
+/// close its storage cleanly. Otherwise the next start could mistake a reboot for a power loss.
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
+
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
+
+/// Runs the node until it is stopped.
+pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
+    let variables: Vec<_> = std::env::vars_os().collect();
+    let Validated {
+        value: mut config,
+        warnings,
+        ..
+    } = NodeConfig::load_with_env(arguments.clone(), &variables)?;
+    let log = &config.log;
+    // Flushes pending traces when dropped.
+    let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
+    warn(&warnings);
+    advertise::infer(&mut config)?;
+    let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
+    let mut policies = match watcher.load() {
+        // With no stored policies to fall back on, fail before creating any files.
+        Err(error) if !is_initialized(&config.data_dir) => return Err(error.into()),
+        loaded => loaded,
+    };
+    let mut listener = SignalListener::start(SignalAction::Reload)?;
+    loop {
+        let node = match start_interruptible(options(&config)?, policies, &mut listener)? {
+            Startup::Serving(node) => node,
+            Startup::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
+            Startup::Interrupted(None) => return Ok(()),
+        };
+        log_serving(&node, &config);
+        match run_until_stopped(&node, &mut watcher, &mut listener) {
+            Next::Exit => return stop(node, config.server.drain_timeout, listener),
+            Next::Restart => node
+                .stop(Duration::ZERO)
+                .context("the node did not stop cleanly")?,
+        }
+        policies = watcher.load();
+    }
+}
+
+fn log_serving(node: &Node, config: &NodeConfig) {
+    tracing::info!(
+        address = %node.address(),
+        policies = node.policy_count(),
+        version = env!("CARGO_PKG_VERSION"),
+        "serving"
+    );
+    if let Some(address) = node.http_address() {
+        tracing::info!(%address, tls = config.http.tls_cert.is_some(), "serving HTTP");
+    }
+    if let Some(address) = node.probe_address() {
+        tracing::info!(%address, "serving probes and metrics");
+    }
+    if let Some(address) = node.resp_address() {
+        tracing::info!(%address, "serving the Redis protocol");
+    }
+    if config.advertised_address().is_none() {
+        tracing::info!(
+            listen = %config.listen,
+            "other nodes cannot join this one because it has no routable address; set \
+             --advertise HOST:PORT"
+        );
+    }
+}
+
+/// What follows once a node has stopped.
+enum Next {
+    Exit,
+    /// The next start replaces a stale data directory.
+    Restart,
+}
+
+/// The outcome of [`start_interruptible`].
+enum Startup {
+    Serving(Node),
+    /// A stop signal arrived first. If the node did not finish starting either, it has granted
+    /// nothing and can simply end with the process.
+    Interrupted(Option<Node>),
+}
+
+/// Starts a node while listening for stop signals, since joining or recovery can take a long time.
+fn start_interruptible(
+    options: NodeOptions,
+    policies: Result<Validated<PolicySet>, ConfigError>,
+    listener: &mut SignalListener,
+) -> anyhow::Result<Startup> {
+    let (sender, mut receiver) = oneshot::channel();
+    std::thread::Builder::new()
+        .name("start".to_owned())
+        .spawn(move || drop(sender.send(start(&options, policies))))?;
+    let SignalListener { runtime, signals } = listener;
+    runtime.block_on(async {
+        tokio::select! {
+            biased;
+            started = &mut receiver => {
+                            let node = started.context("the startup thread panicked")??;
+                            Ok(Startup::Serving(node))
+                        }
+                        signal = signals.next_stop() => {
+                            tracing::info!(signal, "startup interrupted");
+                            let started = timeout(STARTUP_GRACE, receiver).await;
+                            Ok(Startup::Interrupted(started.ok().and_then(|result| result.ok()?.ok())))
+            }
+        }
+    })
+}
+
+/// Starts the node, falling back to its stored policies if the policy file is unusable.
+fn start(
+    options: &NodeOptions,
+    policies: Result<Validated<PolicySet>, ConfigError>,
+) -> anyhow::Result<Node> {
+    let error = match policies {
+        Ok(policies) => {
+            warn(&policies.warnings);
+            return Ok(Node::start(options, &policies.value)?);
+        }
+        Err(error) => error,
+    };
+    match Node::start_with_stored_policies(options, &error.to_string()) {
+        Err(StartError::NoStoredPolicies) => Err(error.into()),
+        started => Ok(started?),
+    }
+}
+
+fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
+    let credentials = certificates::load_or_generate(config)?;
+    let mut options = NodeOptions::new(credentials);
+    options.listen = config.listen;
+    options.insecure = config.insecure;
+    options.workers = config.workers;
+    options.data_dir = Some(config.data_dir.clone());
+    options.create = config.create;
+    options.cluster = config.cluster.clone();
+    options.follow_policies = config.follow_policies;
+    options.drain_timeout = config.server.drain_timeout;
+    options.max_keys = config.table.max_keys;
+    options.max_memory_bytes = memory::table_budget(config, options.max_memory_bytes);
+    options.storage = config.storage.clone();
+    options.max_clock_error = config.clock.max_error;
+    options.after_power_loss = config.after_power_loss;
+    options.max_connections = config.server.max_connections;
+    options.max_tcp_connections = tcp_connections(config);
+    options.max_in_flight = config.server.max_in_flight;
+    options.http = config.http.clone();
+    options.resp = config.resp.clone();
+    Ok(options)
+}
+
+/// `max_connections`, capped by the open-file limit.
+fn tcp_connections(config: &NodeConfig) -> usize {
+    let configured = config.server.max_connections;
+    let fd_limit = files::max_tcp_connections();
+    let has_tcp = config.http.listen.is_some() || config.resp.listen.is_some();
+    if fd_limit < configured && has_tcp {
+        tracing::warn!(
+            configured,
+            connections = fd_limit,
+            "the open-file limit allows fewer TCP connections than max_connections; raise the \
+             hard limit (ulimit -Hn, LimitNOFILE)"
+        );
+    }
+    configured.min(fd_limit)
+}
+
+fn warn(warnings: &[Diagnostic]) {
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+}
+
+/// Blocks until a stop signal arrives or the node steps down. Meanwhile reloads policies and secrets,
+/// and warns about expiring certificates.
+fn run_until_stopped(
+    node: &Node,
+    watcher: &mut PolicyFileWatcher,
+    listener: &mut SignalListener,
+) -> Next {
+    let SignalListener { runtime, signals } = listener;
+    runtime.block_on(async {
+        // The first tick fires immediately.
+        let mut certificate_checks = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
+        loop {
+            let loaded = tokio::select! {
+                action = signals.next() => match action {
+                    SignalAction::Reload => {
+                        reload_secrets(node);
+                        watcher.load()
+                    }
+                    SignalAction::Stop(signal) => {
+                        tracing::info!(signal, "stopping: finishing requests in flight, then syncing");
+                        return Next::Exit;
+                    }
+                },
+                loaded = watcher.changed() => loaded,
+                // The node logs the reason.
+                () = node.stepped_down() => return Next::Exit,
+                () = node.must_rejoin() => return Next::Restart,
+                _now = certificate_checks.tick() => {
+                    node.log_certificate_warnings();
+                    continue;
+                }
+            };
+            apply_policies(node, loaded);
+        }
+    })
+}
+
+/// Reloads certificates, tokens and password. Whatever fails to load keeps its old value.
+fn reload_secrets(node: &Node) {
+    let results = [
+        ("the node certificate", node.reload_certificate()),
+        ("the HTTPS certificate", node.reload_http_certificate()),
+        ("the bearer tokens", node.reload_tokens()),
+        ("the [resp] password", node.reload_password()),
+    ];
+    for (secret, result) in results {
+        match result {
+            Ok(true) => tracing::info!("reloaded {secret}"),
+            // Not configured, or unchanged.
+            Ok(false) => {}
+            Err(error) => {
+                let error = anyhow::Error::new(error);
+                tracing::error!("cannot reload {secret}, keeping the old one: {error:#}");
+            }
+        }
+    }
+    node.log_certificate_warnings();
+}
+
+/// Passes a reloaded policy file to the node. If it is invalid, the old policies stay active.
+fn apply_policies(node: &Node, loaded: Result<Validated<PolicySet>, ConfigError>) {
+    let policies = match loaded {
+        Ok(policies) => policies,
+        Err(error) => {
+            // The node logs the error.
+            node.report_policy_file_error(&error.to_string());
+            return;
+        }
+    };
+    warn(&policies.warnings);
+    match node.set_policies(&policies.value) {
+        Ok(true) => tracing::info!(
+            policies = policies.value.policies.len(),
+            "policies reloaded"
+        ),
+        // The node has logged why.
+        Ok(false) => {}
+        Err(error) => {
+            tracing::error!(%error, "cannot reload the policies; the old ones stay active");
+        }
+    }
+}
+
+/// Stops the node. A second signal exits the process immediately.
+fn stop(node: Node, drain: Duration, listener: SignalListener) -> anyhow::Result<()> {
+    let SignalListener {
+        runtime,
+        mut signals,
+    } = listener;
+    let _second_signal = std::thread::Builder::new()
+        .name("second-signal".to_owned())
+        .spawn(move || {
+            let signal = runtime.block_on(signals.next_stop());
+            tracing::warn!(
+                signal,
+                "exiting immediately; counts will be recovered at the next start"
+            );
+            telemetry::flush();
+            #[expect(clippy::exit, reason = "a second signal must not wait for shutdown")]
+            std::process::exit(1);
+        });
+    node.stop(drain).context("the node did not stop cleanly")?;
+    tracing::info!("stopped; all counts are synced");
+    Ok(())
+}

@@ -1,0 +1,28 @@
+//! Moves the server's counts of checks into the node's history at regular intervals.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use ratelimit_cluster::activity::SAMPLE_INTERVAL;
+use ratelimit_engine::{INLINE_POLICIES_LABEL, clock};
+use tokio::time::timeout;
+
+use super::backend::NodeBackend;
+use crate::Server;
+
+/// Runs until the server shuts down. Each sample visits only the policies that had checks.
+pub(super) async fn sample_activity(backend: Arc<NodeBackend>, server: Arc<Server>) {
+    let mut shutdown = pin!(server.shutdown_signal().triggered());
+    let mut start = clock::mono_now();
+    while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
+        let end = clock::mono_now();
+        let (sample, mut policies) = server.dispatcher().activity().take();
+        let configured = backend.engine().policies().current();
+        policies.retain(|it| {
+            it.policy == INLINE_POLICIES_LABEL || configured.named(&it.policy).is_ok()
+        });
+        let history = backend.admin_api().activity();
+        history.push(start, end, sample, policies);
+        start = end;
+    }
+}

@@ -1,0 +1,154 @@
+//! Errors from starting or reconfiguring a node.
+
+use ratelimit_client::transport::TransportError;
+use ratelimit_cluster::controller::ClusterStartError;
+use ratelimit_core::api::CertError;
+use ratelimit_engine::EngineError;
+use ratelimit_engine::config::PasswordError;
+use ratelimit_engine::storage::open::OpenError;
+use ratelimit_engine::storage::store::{REINITIALIZE_HINT, StoreError};
+
+/// Why a node could not start, or could not reload part of its configuration. No count has changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The data directory cannot be opened.
+    #[error(transparent)]
+    DataDirectory(Box<dyn std::error::Error + Send + Sync>),
+    /// The data directory was opened, but a read or write failed.
+    #[error("cannot read or write the data directory")]
+    Storage(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The policies are invalid, or use more distinct combinations of windows than a node supports.
+    #[error("cannot activate the policies")]
+    Policies(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The policy file is unusable, and there are no stored policies to fall back on.
+    #[error("no policies are stored in the data directory; correct the policy file")]
+    NoStoredPolicies,
+    /// The credentials are invalid or do not have the node role.
+    #[error("the node's certificate cannot be used")]
+    Credentials(#[source] CertError),
+    /// A listen address cannot be bound.
+    #[error("cannot listen")]
+    Listen(#[source] TransportError),
+    /// The advertised address is malformed.
+    #[error("`{advertise}` cannot be advertised: it is not of the form host:port")]
+    Advertise {
+        /// The malformed address.
+        advertise: String,
+    },
+    /// A join address is malformed.
+    #[error("`{seed}` cannot be joined: it is not of the form host:port")]
+    BadSeed {
+        /// The malformed address.
+        seed: String,
+    },
+    /// The replica count of a new cluster is not supported.
+    #[error(
+        "replicas must be 1 or 3, not {replicas}; with 2, losing either replica would stop all grants"
+    )]
+    BadReplicas {
+        /// The configured count.
+        replicas: u8,
+    },
+    /// No seed admitted the node to the cluster.
+    #[error("cannot join the cluster")]
+    Join(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The node would create a cluster, or belong to another one than that in its configuration.
+    #[error(
+        "[cluster] id is {expected:032x}, but this node would create or join another; check \
+         data_dir and --join, or remove the id to create a new cluster"
+    )]
+    WrongCluster {
+        /// The configured cluster id.
+        expected: u128,
+    },
+    /// The stored cluster state is corrupt.
+    #[error("the stored cluster state ({what}) is corrupt; {REINITIALIZE_HINT}")]
+    Damaged {
+        /// The corrupt part.
+        what: String,
+    },
+    /// The node did not start serving its own slots in time.
+    #[error("the node could not start serving its slots; see the log")]
+    NotReady,
+    /// The cluster has evicted this node, which must not grant any more.
+    #[error("this node was evicted from the cluster: {reason}")]
+    Evicted {
+        /// The cause, and what to do about it.
+        reason: String,
+    },
+    /// Peers have found that the data directory is an old copy, and the node cannot replace it by
+    /// itself, because it has no seeds or its cluster has one replica.
+    #[error("this node was evicted from the cluster: {reason}")]
+    Stale {
+        /// The cause, and what to do about it.
+        reason: String,
+    },
+    /// The HTTP settings, certificate or token are unusable.
+    #[error("cannot set up the HTTP frontend")]
+    Http(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The password for the Redis protocol is missing or unreadable.
+    #[error(transparent)]
+    Password(#[from] PasswordError),
+    /// A thread or runtime could not be started.
+    #[error("cannot start a thread; check the process's resource limits")]
+    Thread(#[source] std::io::Error),
+}
+
+impl StartError {
+    /// Whether the data directory's contents are at fault. An unknown format, a full disk and a
+    /// permission error do not count.
+    pub(super) fn is_damaged_or_stale(&self) -> bool {
+        match self {
+            Self::Stale { .. } => true,
+            Self::DataDirectory(source) => source.downcast_ref().is_some_and(OpenError::is_damage),
+            Self::Storage(source) => matches!(
+                source.downcast_ref(),
+                Some(StoreError::MetaUnreadable { .. } | StoreError::Unreadable { .. })
+            ),
+            _ => false,
+        }
+    }
+
+    pub(super) fn http(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::Http(Box::new(error))
+    }
+}
+
+impl From<EngineError> for StartError {
+    fn from(error: EngineError) -> Self {
+        match error {
+            EngineError::DataDirectory(source) => Self::DataDirectory(source),
+            EngineError::Storage(source) => Self::Storage(source),
+            EngineError::Policies(source) => Self::Policies(source),
+            EngineError::Thread(source) => Self::Thread(source),
+            error @ EngineError::ClusterDataDirectory => Self::DataDirectory(Box::new(error)),
+        }
+    }
+}
+
+impl From<ClusterStartError> for StartError {
+    fn from(error: ClusterStartError) -> Self {
+        match error {
+            ClusterStartError::Advertise { advertise } => Self::Advertise { advertise },
+            ClusterStartError::BadSeed { seed } => Self::BadSeed { seed },
+            ClusterStartError::BadReplicas { replicas } => Self::BadReplicas { replicas },
+            ClusterStartError::Credentials(source) => Self::Credentials(source),
+            ClusterStartError::Join(source) => Self::Join(source),
+            ClusterStartError::Storage(source) => Self::Storage(source),
+            ClusterStartError::Damaged { what } => Self::Damaged { what },
+            ClusterStartError::Policies(source) => Self::Policies(source),
+            ClusterStartError::NoStoredPolicies => Self::NoStoredPolicies,
+            ClusterStartError::Evicted { reason } => Self::Evicted { reason },
+            ClusterStartError::Stale { reason } => Self::Stale { reason },
+            ClusterStartError::NotReady => Self::NotReady,
+            ClusterStartError::Thread(source) => Self::Thread(source),
+        }
+    }
+}
+
+impl From<StoreError> for StartError {
+    fn from(error: StoreError) -> Self {
+        Self::Storage(Box::new(error))
+    }
+}

@@ -1,0 +1,109 @@
+//! A spare thread that serves the TCP frontends while the disk is slow.
+//!
+//! The worker that leads a group commit writes it inline, since a healthy disk takes microseconds.
+//! If the disk hangs, so do all connections of that worker, which may be the only one. This thread
+//! then accepts on the same sockets, so that new connections, above all health checks, are still
+//! answered. Only one commit is written at a time, so if this thread is the one that blocks, a
+//! worker keeps running.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use ratelimit_core::runtime::Thread;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use super::activity::sample_activity;
+use super::backend::NodeBackend;
+use super::http::HttpHandle;
+use super::listener::{Listeners, ServeFn};
+use crate::{Server, ShutdownSignal};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long this thread's connections get to finish once the disk has recovered.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Handle to the thread. Dropping it stops the thread.
+#[derive(Debug)]
+pub(super) struct FallbackWorker {
+    /// The thread exits when this is dropped, which precedes the join.
+    _stop: oneshot::Sender<Infallible>,
+    _thread: Thread,
+}
+
+impl FallbackWorker {
+    /// Starts the thread. It also runs the HTTP readiness probe and samples the node's activity,
+    /// which a blocked worker could not.
+    pub(super) fn start(
+        backend: &Arc<NodeBackend>,
+        server: &Arc<Server>,
+        http: Option<&HttpHandle>,
+        listeners: &Listeners,
+    ) -> std::io::Result<Self> {
+        let (stop, stopped) = oneshot::channel();
+        let shutdown = server.shutdown_signal().triggered();
+        let serve = serve_while_slow(Arc::clone(backend), Arc::clone(server), listeners.all());
+        let work = async move || {
+            // At shutdown `serve` must be dropped, because it keeps the sockets open.
+            tokio::select! {
+                () = shutdown => {}
+                never = serve => match never {},
+            }
+            // Keep the readiness probe running while the workers drain.
+            drop(stopped.await);
+        };
+        let thread = Thread::spawn("fallback-worker", work)?;
+        let sample = sample_activity(Arc::clone(backend), Arc::clone(server));
+        thread.runtime().spawn(sample);
+        if let Some(http) = http {
+            let _guard = thread.runtime().enter();
+            http.frontend()
+                .start_readiness_probe(server.dispatcher(), &server.shutdown_signal());
+        }
+        Ok(Self {
+            _stop: stop,
+            _thread: thread,
+        })
+    }
+}
+
+async fn serve_while_slow(
+    backend: Arc<NodeBackend>,
+    server: Arc<Server>,
+    listeners: Vec<ServeFn>,
+) -> Infallible {
+    let disk_is_slow = || backend.engine().committer().disk_is_slow();
+    // A failure has already been logged, and is the more important message.
+    let storage_failed = || backend.engine().fail_stop().is_tripped();
+    loop {
+        while !disk_is_slow() {
+            sleep(POLL_INTERVAL).await;
+        }
+        if !storage_failed() {
+            tracing::warn!(
+                "disk writes or syncs are very slow; this node takes over no replicated slots until the \
+                 disk has been healthy for 10 s"
+            );
+        }
+        let (stop, shutdown) = ShutdownSignal::channel();
+        let serving = listeners
+            .iter()
+            .map(|serve| serve(Arc::clone(&server), shutdown.clone()));
+        let stop_when_healthy = async {
+            while disk_is_slow() {
+                sleep(POLL_INTERVAL).await;
+            }
+            if !storage_failed() {
+                tracing::info!(
+                    "the disk has been healthy for 10 s; this node can take over slots again"
+                );
+            }
+            stop.send_replace(Some(DRAIN_TIMEOUT));
+        };
+        join(join_all(serving), stop_when_healthy).await;
+        backend.router().close_thread_connections();
+    }
+}

@@ -1,0 +1,31 @@
+//! The composition root: builds a [`Node`] from its options, starts its threads, and shuts it down.
+//!
+//! A node runs these threads:
+//!
+//! | Thread | Work |
+//! |---|---|
+//! | `worker-N` | client connections, checks, group commits and replication streams |
+//! | `controller` | consensus, gossip and slot transfers |
+//! | `storage-sync`, `storage-flush` | WAL syncs and RocksDB flushes |
+//! | `maintenance` | checkpoints and eviction |
+//! | `fallback-worker` | TCP frontends while a slow disk blocks the workers |
+
+mod activity;
+mod backend;
+mod certificates;
+mod error;
+mod fallback_worker;
+mod first_start;
+mod http;
+mod listener;
+mod options;
+pub mod rejoin;
+mod resp;
+mod run;
+mod workers;
+
+pub use self::error::StartError;
+#[doc(hidden)]
+pub use self::http::check_http_files;
+pub use self::options::NodeOptions;
+pub use self::run::Node;

@@ -1,0 +1,156 @@
+//! A node's options, and the options of its components that follow from them.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_cluster::controller::ClusterOptions;
+use ratelimit_engine::config::{
+    AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig,
+};
+use ratelimit_engine::{EngineOptions, NodeRole};
+
+use super::error::StartError;
+use crate::ServerLimits;
+
+/// Options for starting a [`Node`](super::Node). `ratelimitd serve` fills them in from `node.toml`.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct NodeOptions {
+    /// The QUIC listen address. Port 0 picks a free port.
+    pub listen: SocketAddr,
+    /// The node's certificate and the CA that it trusts.
+    pub credentials: Credentials,
+    /// Also accept clients that present no certificate. Default: false.
+    pub insecure: bool,
+    /// Number of worker threads. The default, 0, means one less than the number of cores.
+    pub workers: usize,
+    /// Where counts are stored. With `None` they are kept in memory only.
+    pub data_dir: Option<PathBuf>,
+    /// Initialize the data directory if it is missing or empty. Default: false.
+    pub create: bool,
+    /// How this node and the others find each other. By default a new node creates its own cluster,
+    /// and a restarted one rejoins the cluster recorded in its data directory.
+    pub cluster: ClusterConfig,
+    /// Apply changes of this node's policies to the whole cluster, both at startup and through
+    /// [`Node::set_policies`](super::Node::set_policies). Default: false.
+    pub follow_policies: bool,
+    /// Maximum time for handing slots off at shutdown. Default: 30 s.
+    pub drain_timeout: Duration,
+    /// Maximum number of keys in memory. Default: 10 million.
+    pub max_keys: u64,
+    /// Maximum memory for key states, in bytes. Default: 2 GiB.
+    pub max_memory_bytes: u64,
+    /// Sync and checkpoint intervals.
+    pub storage: StorageConfig,
+    /// Maximum error of the wall clock. With `None`, windows do not advance during the downtime of
+    /// a reboot, and calendar quotas are unavailable. Default: 5 s.
+    pub max_clock_error: Option<Duration>,
+    /// What to do when the node starts after a possible power loss.
+    pub after_power_loss: AfterPowerLoss,
+    /// Maximum number of QUIC client connections. Default: 20,000.
+    pub max_connections: usize,
+    /// Maximum number of TCP connections, each of which takes a file descriptor. Default: 20,000.
+    pub max_tcp_connections: usize,
+    /// Maximum number of requests in flight over all connections. Default: 65,536.
+    pub max_in_flight: usize,
+    /// The HTTP and gRPC frontend. Disabled by default.
+    pub http: HttpConfig,
+    /// The Redis protocol frontend. Disabled by default.
+    pub resp: RespConfig,
+}
+
+impl NodeOptions {
+    /// Options for a node that listens on a free loopback port and counts in memory.
+    pub fn new(credentials: Credentials) -> Self {
+        let limits = ServerLimits::default();
+        Self {
+            listen: SocketAddr::from(([127, 0, 0, 1], 0)),
+            credentials,
+            insecure: false,
+            workers: 0,
+            data_dir: None,
+            create: false,
+            cluster: ClusterConfig::default(),
+            follow_policies: false,
+            drain_timeout: Duration::from_secs(30),
+            max_keys: 10_000_000,
+            max_memory_bytes: 2 << 30,
+            storage: StorageConfig::default(),
+            max_clock_error: Some(Duration::from_secs(5)),
+            after_power_loss: AfterPowerLoss::Accept,
+            max_connections: limits.max_connections,
+            max_tcp_connections: limits.max_tcp_connections,
+            max_in_flight: limits.max_total_in_flight,
+            http: HttpConfig::default(),
+            resp: RespConfig::default(),
+        }
+    }
+
+    /// By default one core is left for the network stack, the storage threads and other processes.
+    /// On two cores shared with the clients, a second worker reduced HTTP throughput by 20 %.
+    pub(super) fn worker_count(&self) -> usize {
+        if self.workers > 0 {
+            return self.workers;
+        }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        (cores - 1).max(1)
+    }
+
+    /// Fails unless the node may belong to `cluster`. `None` stands for a new one.
+    pub(super) fn check_cluster(&self, cluster: Option<u128>) -> Result<(), StartError> {
+        match self.cluster.id {
+            Some(expected) if cluster != Some(expected) => {
+                Err(StartError::WrongCluster { expected })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// `bound` is the address that the node actually listens on.
+    pub(super) fn cluster_options(&self, bound: SocketAddr) -> ClusterOptions<'_> {
+        let advertise = match &self.cluster.advertise {
+            None => bound.to_string(),
+            Some(configured) => match configured.strip_suffix(":0") {
+                Some(host) => format!("{host}:{}", bound.port()),
+                None => configured.clone(),
+            },
+        };
+        ClusterOptions {
+            credentials: &self.credentials,
+            config: self.cluster.clone(),
+            advertise,
+            source_ip: Some(bound.ip()).filter(|ip| !ip.is_unspecified()),
+            max_forwarded_checks: self.server_limits().max_deferred_per_owner(),
+            follow_policies: self.follow_policies,
+        }
+    }
+
+    pub(super) fn engine_options(&self, role: NodeRole, is_new: bool) -> EngineOptions {
+        EngineOptions {
+            data_dir: self.data_dir.clone(),
+            // A new node with seeds gets here only once it has a cluster.
+            create: self.create || (is_new && !self.cluster.join.is_empty()),
+            role,
+            can_rejoin: self.cluster_options(self.listen).has_other_seeds(),
+            max_keys: self.max_keys,
+            max_bytes: self.max_memory_bytes,
+            sync_interval: self.storage.sync_interval,
+            max_clock_error: self.max_clock_error,
+            after_power_loss: self.after_power_loss,
+            max_in_flight: u32::try_from(self.server_limits().max_in_flight).unwrap_or(u32::MAX),
+        }
+    }
+
+    pub(super) fn server_limits(&self) -> ServerLimits {
+        let defaults = ServerLimits::default();
+        ServerLimits {
+            max_connections: self.max_connections,
+            max_tcp_connections: self.max_tcp_connections,
+            max_in_flight: defaults.max_in_flight.min(self.max_in_flight),
+            max_total_in_flight: self.max_in_flight,
+            ..defaults
+        }
+    }
+}

@@ -1,0 +1,377 @@
+//! Starts, reconfigures and stops a node.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::tls::ClientAuth;
+use ratelimit_cluster::admin::AdminApi;
+use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile, to_versioned_set};
+use ratelimit_cluster::gossip::policies::selector::PolicyFileState;
+use ratelimit_cluster::open_engine;
+use ratelimit_cluster::proxy::RequestRouter;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::block_on;
+use ratelimit_engine::maintenance::MaintenanceThread;
+use ratelimit_engine::storage::data_dir::{is_new, set_aside};
+use ratelimit_engine::{
+    Engine, EngineError, EngineOptions, NodeRole, OpenedStore, clock, open_store,
+};
+
+use super::backend::NodeBackend;
+use super::certificates::{Certificates, persist_reset_secret};
+use super::error::StartError;
+use super::fallback_worker::FallbackWorker;
+use super::first_start::wait_for_cluster;
+use super::http::{HttpHandle, NodeMetricsSource};
+use super::listener::Listeners;
+use super::options::NodeOptions;
+use super::rejoin::launch_or_rejoin;
+use super::resp::RespHandle;
+use super::workers::Workers;
+use crate::Server;
+
+/// How long a node with an HTTP frontend keeps serving after shutdown begins, so that load
+/// balancers notice: up to 1 s until its health status changes, 1 s until the next probe
+/// (`config/envoy.yaml`), and the probe's 1 s timeout.
+const HEALTH_CHECK_GRACE: Duration = Duration::from_secs(3);
+
+/// A running node. Dropping it stops it immediately, like a crash; see [`Node::stop`].
+#[derive(Debug)]
+pub struct Node {
+    engine: Arc<Engine>,
+    address: SocketAddr,
+    /// Dropped first, because the workers' connections depend on the other threads.
+    workers: Workers,
+    maintenance: MaintenanceThread,
+    controller: ControllerThread,
+    server: Arc<Server>,
+    http: Option<HttpHandle>,
+    resp: Option<RespHandle>,
+    _fallback_worker: FallbackWorker,
+    drain_timeout: Duration,
+    certificates: Certificates,
+}
+
+impl Node {
+    /// Starts a node and blocks until it serves requests. With an empty data directory and a join
+    /// list, that is once it has joined a cluster or been told to create one, however long it takes.
+    ///
+    /// In a cluster with three replicas, a node with a join list sets a damaged or stale data
+    /// directory aside, and joins as a new member.
+    ///
+    /// `policies` is the content of its policy file. A single node activates them; in a larger
+    /// cluster the cluster's stored policies apply instead.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start(options: &NodeOptions, policies: &PolicySet) -> Result<Self, StartError> {
+        Self::launch_blocking(options, Ok(policies))
+    }
+
+    /// Starts a node with the policies stored in its data directory, because its policy file is
+    /// unusable. The log and the status report `file_error` until [`Node::set_policies`] is called.
+    ///
+    /// # Errors
+    /// [`StartError::NoStoredPolicies`] if there are none; otherwise as [`Node::start`].
+    pub fn start_with_stored_policies(
+        options: &NodeOptions,
+        file_error: &str,
+    ) -> Result<Self, StartError> {
+        if options.data_dir.as_deref().is_none_or(is_new) {
+            return Err(StartError::NoStoredPolicies);
+        }
+        Self::launch_blocking(options, Err(file_error))
+    }
+
+    fn launch_blocking(
+        options: &NodeOptions,
+        policy_file: LoadedPolicyFile<'_>,
+    ) -> Result<Self, StartError> {
+        let data_dir = options.data_dir.as_deref();
+        let launch = async || {
+            Self::launch(
+                options,
+                policy_file,
+                data_dir.is_none_or(is_new),
+                open_store,
+            )
+            .await
+        };
+        let start = async || match data_dir {
+            Some(path) => launch_or_rejoin(options, launch, || set_aside(path)).await,
+            None => launch().await,
+        };
+        block_on(start).map_err(StartError::Thread)?
+    }
+
+    /// Starts a node on the store that `open_store` returns. `is_new` says whether that store does
+    /// not exist yet.
+    pub(crate) async fn launch(
+        options: &NodeOptions,
+        policy_file: LoadedPolicyFile<'_>,
+        is_new: bool,
+        open_store: impl FnOnce(&EngineOptions) -> Result<OpenedStore, EngineError>,
+    ) -> Result<Self, StartError> {
+        // Check the credentials and bind first, so that configuration errors surface before
+        // recovery.
+        let client_auth = if options.insecure {
+            ClientAuth::Optional
+        } else {
+            ClientAuth::Required
+        };
+        let mut endpoint_config = ServerEndpointConfig::new(&options.credentials, client_auth)
+            .map_err(StartError::Credentials)?;
+        let certificates = Certificates::load(options)?;
+        let worker_count = options.worker_count();
+        let sockets = bind(options.listen, worker_count).map_err(StartError::Listen)?;
+        let address = sockets[0].local_addr().unwrap_or(options.listen);
+        let resp_password = options.resp.load_password()?;
+
+        let cluster_options = options.cluster_options(address);
+        let role = if is_new && !options.cluster.join.is_empty() {
+            Box::pin(wait_for_cluster(
+                &cluster_options,
+                &sockets,
+                &endpoint_config,
+            ))
+            .await?
+        } else {
+            NodeRole::Bootstrap
+        };
+        match role {
+            NodeRole::Join { cluster, .. } => options.check_cluster(Some(cluster))?,
+            _ if is_new => options.check_cluster(None)?,
+            _ => {}
+        }
+        // The controller activates the stored policies before anything is served.
+        let no_policies = PolicySet::default();
+        let policies = policy_file.unwrap_or(&no_policies);
+        let engine_options = options.engine_options(role, is_new);
+        let store = open_store(&engine_options)?;
+        let (engine, replicator) = open_engine(store, &engine_options, policies)?;
+        options.check_cluster(Some(engine.info().cluster))?;
+        persist_reset_secret(
+            &mut endpoint_config,
+            &options.credentials,
+            &**engine.store(),
+        )?;
+
+        // The kernel accepts TCP connections as soon as a port is bound, so that has to wait until
+        // the node has joined and recovered. But it must precede the controller, or a node that
+        // cannot bind would announce itself to the cluster.
+        let mut listeners = Listeners::new(worker_count);
+        let resp = RespHandle::bind(&options.resp, resp_password.as_ref(), &mut listeners)?;
+        let cluster_cell = Arc::new(OnceLock::new());
+        let metrics = NodeMetricsSource::new(&engine, &cluster_cell, &certificates);
+        let http = HttpHandle::bind(&options.http, &certificates, metrics, &mut listeners)?;
+
+        let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage.clone())
+            .map_err(StartError::Thread)?;
+        let workers = Workers::start(worker_count).map_err(StartError::Thread)?;
+        let controller = ControllerThread::start(
+            &engine,
+            &replicator,
+            &cluster_options,
+            policy_file,
+            workers.runtimes(),
+        )
+        .await?;
+        let cluster = cluster_cell.get_or_init(|| Arc::clone(&controller.cluster));
+
+        let router = RequestRouter::new(
+            Arc::<Engine>::clone(&engine),
+            Arc::clone(&cluster.forwarder),
+        );
+        let admin = AdminApi::new(Arc::clone(&engine), Arc::clone(cluster), replicator);
+        let backend = Arc::new(NodeBackend::new(Arc::clone(&engine), router, admin));
+        let server = Server::new(
+            Arc::clone(&backend),
+            options.server_limits(),
+            clock::mono_now,
+        );
+        server.set_peer_acceptor(Arc::clone(&controller.listener) as _);
+        let fallback_worker = FallbackWorker::start(&backend, &server, http.as_ref(), &listeners)
+            .map_err(StartError::Thread)?;
+
+        let mut node = Self {
+            engine,
+            address,
+            maintenance,
+            controller,
+            server,
+            http,
+            resp,
+            workers,
+            _fallback_worker: fallback_worker,
+            drain_timeout: options.drain_timeout,
+            certificates,
+        };
+        // If this fails, dropping `node` stops the workers that have already started.
+        node.workers
+            .serve(&backend, &node.server, sockets, &endpoint_config, listeners)?;
+        Ok(node)
+    }
+
+    /// The QUIC listen address.
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The listen address for HTTP and gRPC, if enabled.
+    pub fn http_address(&self) -> Option<SocketAddr> {
+        self.http.as_ref().and_then(HttpHandle::address)
+    }
+
+    /// The listen address for probes and metrics, if they have one of their own.
+    pub fn probe_address(&self) -> Option<SocketAddr> {
+        self.http.as_ref().and_then(HttpHandle::probe_address)
+    }
+
+    /// The listen address for the Redis protocol, if enabled.
+    pub fn resp_address(&self) -> Option<SocketAddr> {
+        self.resp.as_ref().map(RespHandle::address)
+    }
+
+    /// The number of active policies.
+    pub fn policy_count(&self) -> usize {
+        self.engine.policies().current().all().len()
+    }
+
+    /// Reports in the log and the status that the policy file is unusable. The active policies
+    /// stay.
+    pub fn report_policy_file_error(&self, error: &str) {
+        let cluster = &self.controller.cluster;
+        cluster.update_policies(&self.engine, |selector| {
+            selector.on_file_invalid(error.into())
+        });
+    }
+
+    /// Passes the node the new content of its policy file.
+    ///
+    /// A single node activates the policies if the file has changed. A larger cluster does so only
+    /// with [`NodeOptions::follow_policies`], and otherwise keeps its policies until
+    /// `ratelimitctl policy apply`. Counts belong to policy names, so they carry over.
+    ///
+    /// Returns whether the file now matches the active policies. If not, the log and the status say
+    /// why.
+    ///
+    /// # Errors
+    /// [`StartError::Policies`] if the policies are invalid. Nothing has changed.
+    pub fn set_policies(&self, policies: &PolicySet) -> Result<bool, StartError> {
+        let file = to_versioned_set(policies)?;
+        let cluster = &self.controller.cluster;
+        cluster.update_policies(&self.engine, |selector| selector.on_file_loaded(file));
+        Ok(cluster.policy_file_state() == PolicyFileState::Same)
+    }
+
+    /// Logs a warning for each certificate that expires within 30 days, and if the node's
+    /// certificate is not valid for its advertised host.
+    pub fn log_certificate_warnings(&self) {
+        self.certificates.log_warnings();
+    }
+
+    /// Reloads the node's certificate and key for new connections. Returns whether the certificate
+    /// changed.
+    ///
+    /// # Errors
+    /// [`StartError::Credentials`]. The old certificate stays in use.
+    pub fn reload_certificate(&self) -> Result<bool, StartError> {
+        self.certificates.reload_node()
+    }
+
+    /// Reloads the HTTPS certificate, its key and the client CAs for new connections. Returns false
+    /// if HTTPS is not enabled.
+    ///
+    /// # Errors
+    /// [`StartError::Http`]. The old certificate stays in use.
+    pub fn reload_http_certificate(&self) -> Result<bool, StartError> {
+        self.certificates.reload_https()
+    }
+
+    /// Reloads the HTTP bearer tokens. Returns false if there is no token file.
+    ///
+    /// # Errors
+    /// [`StartError::Http`]. All old tokens stay in use.
+    pub fn reload_tokens(&self) -> Result<bool, StartError> {
+        self.http
+            .as_ref()
+            .map_or(Ok(false), HttpHandle::reload_tokens)
+    }
+
+    /// Reloads the password of the Redis protocol. Authenticated connections stay open. Returns
+    /// false if there is no password file.
+    ///
+    /// # Errors
+    /// [`StartError::Password`]. The old password stays in use.
+    pub fn reload_password(&self) -> Result<bool, StartError> {
+        self.resp
+            .as_ref()
+            .map_or(Ok(false), RespHandle::reload_password)
+    }
+
+    /// Resolves when the node has stepped down: its storage failed, and other replicas are taking
+    /// over its slots. Stop it, and restart it once the disk is fixed. A node with unreplicated
+    /// slots never steps down. Cancel safe.
+    pub fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.controller.cluster.stepped_down()
+    }
+
+    /// Resolves when peers have found that the node's data directory is an old copy. The node grants
+    /// nothing. Stop it and start it again, and it rebuilds itself from its peers. Cancel safe.
+    pub fn must_rejoin(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.controller.cluster.must_rejoin()
+    }
+
+    /// Shuts the node down gracefully, and blocks until that is done:
+    ///
+    /// 1. Hands its slots off, for at most [`NodeOptions::drain_timeout`].
+    /// 2. Forwards requests until health checks have had time to notice.
+    /// 3. Stops accepting requests and finishes those in flight, for at most `drain`.
+    /// 4. Syncs all counts.
+    ///
+    /// # Errors
+    /// [`WireError::StorageFailed`]: the latest grants may not survive a power loss.
+    pub fn stop(self, drain: Duration) -> Result<(), WireError> {
+        block_on(async || self.shut_down(drain).await).unwrap_or(Err(WireError::Unavailable))
+    }
+
+    /// The implementation of [`Node::stop`].
+    pub(crate) async fn shut_down(mut self, drain: Duration) -> Result<(), WireError> {
+        let started = clock::mono_now();
+        let handed_off = self.controller.drain(self.drain_timeout).await;
+        if handed_off && self.http.is_some() {
+            let grace = HEALTH_CHECK_GRACE.min(self.drain_timeout);
+            tokio::time::sleep(grace.saturating_sub(clock::mono_now().since(started))).await;
+        }
+        self.controller.announce_leave().await;
+        self.server.shutdown(drain);
+        self.workers.join().await;
+        self.controller.stop().await;
+        self.maintenance.stop();
+        self.engine.close().await
+    }
+
+    #[cfg(test)]
+    pub(crate) fn dispatcher(&self) -> &crate::Dispatcher {
+        self.server.dispatcher()
+    }
+
+    #[cfg(any(test, feature = "test-util"))]
+    pub(crate) const fn engine(&self) -> &Arc<Engine> {
+        &self.engine
+    }
+
+    #[cfg(any(test, feature = "test-util"))]
+    pub(crate) const fn cluster(&self) -> &Arc<ratelimit_cluster::controller::ClusterHandle> {
+        &self.controller.cluster
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.server.shutdown(Duration::ZERO);
+    }
+}

@@ -1,0 +1,294 @@
+//! Sets up the process's logging: human-readable or JSON lines on stderr.
+//!
+//! The level comes from the configuration, but `RUST_LOG` overrides it so that a deployment can be
+//! debugged without editing files. Colour is used only on a terminal, and never if `NO_COLOR` is
+//! set.
+
+use std::env;
+use std::ffi::OsStr;
+use std::io::{
+    IsTerminal, {self},
+};
+
+use ratelimit_engine::config::{LogError, LogFormat, parse_level};
+use tracing::{Dispatch, Subscriber};
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer as _};
+
+use super::writer::{
+    MAX_QUEUED_LINES, {self},
+};
+
+/// Keeps the trace exporter running, if there is one. Dropping it exports the remaining spans.
+#[derive(Debug, Default)]
+pub struct TraceGuard {
+    #[cfg(feature = "otlp")]
+    _exporter: Option<super::traces::TraceExporter>,
+}
+
+/// Sets up logging for this process. Call [`flush`](super::flush) before it exits.
+///
+/// `level` is a level or a list of filter directives, such as
+/// `"info,ratelimit_engine::storage=debug"`. A non-empty `RUST_LOG` overrides it.
+///
+/// # Errors
+/// Fails if a filter is invalid or logging is already set up.
+pub fn init(format: LogFormat, level: &str) -> Result<(), LogError> {
+    init_with_traces(format, level, None).map(drop)
+}
+
+/// Like [`init`], and also exports traces of sampled requests to the OpenTelemetry collector at
+/// `otlp` or, failing that, at `OTEL_EXPORTER_OTLP_ENDPOINT`.
+///
+/// Problems with tracing are only logged. That includes a build without the `otlp` feature.
+///
+/// # Errors
+/// The same as for [`init`].
+pub fn init_with_traces(
+    format: LogFormat,
+    level: &str,
+    otlp: Option<&str>,
+) -> Result<TraceGuard, LogError> {
+    let rust_log = env::var_os("RUST_LOG");
+    let filter = build_filter(
+        level,
+        rust_log.as_deref().map(OsStr::to_string_lossy).as_deref(),
+    )?;
+    let colour = use_colour(
+        env::var_os("NO_COLOR").as_deref(),
+        io::stderr().is_terminal(),
+    );
+    // Dropped lines are reported directly to stderr, regardless of the filter.
+    let reporter = subscriber(format, EnvFilter::new("warn"), colour, io::stderr);
+    let (output, worker) =
+        writer::non_blocking(io::stderr(), MAX_QUEUED_LINES, Dispatch::new(reporter));
+    let collector = otlp
+        .map(str::to_owned)
+        .or_else(|| env::var("OTEL_EXPORTER_OTLP_ENDPOINT").ok())
+        .filter(|url| !url.is_empty());
+    let guard = install(
+        subscriber(format, filter, colour, output),
+        collector.as_deref(),
+    )?;
+    writer::keep_until_flush(worker);
+    Ok(guard)
+}
+
+#[cfg(feature = "otlp")]
+fn install(
+    subscriber: impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
+    collector: Option<&str>,
+) -> Result<TraceGuard, LogError> {
+    let (exporter, error) = match collector
+        .map(super::traces::TraceExporter::start)
+        .transpose()
+    {
+        Ok(exporter) => (exporter, None),
+        Err(error) => (None, Some(error)),
+    };
+    let tracer = exporter.as_ref().map(super::traces::TraceExporter::tracer);
+    subscriber
+        .with(tracer.map(|tracer| tracing_opentelemetry::layer().with_tracer(tracer)))
+        .try_init()
+        .map_err(|_| LogError::AlreadyInitialized)?;
+    if let Some(error) = error {
+        let cause = std::error::Error::source(&error).map(tracing::field::display);
+        tracing::error!(%error, cause, "no traces are sent");
+    }
+    Ok(TraceGuard {
+        _exporter: exporter,
+    })
+}
+
+#[cfg(not(feature = "otlp"))]
+fn install(
+    subscriber: impl Subscriber + Send + Sync,
+    collector: Option<&str>,
+) -> Result<TraceGuard, LogError> {
+    subscriber
+        .try_init()
+        .map_err(|_| LogError::AlreadyInitialized)?;
+    if collector.is_some() {
+        tracing::warn!("no traces are sent: this program was built without the feature `otlp`");
+    }
+    Ok(TraceGuard::default())
+}
+
+fn build_filter(level: &str, rust_log: Option<&str>) -> Result<EnvFilter, LogError> {
+    // An invalid level is reported even if `RUST_LOG` overrides it.
+    let configured = parse_level(level)?;
+    let Some(directives) = rust_log.filter(|directives| !directives.trim().is_empty()) else {
+        return Ok(configured);
+    };
+    EnvFilter::builder()
+        .parse(directives)
+        .map_err(|error| LogError::Environment {
+            given: directives.to_owned(),
+            reason: error.to_string(),
+        })
+}
+
+fn use_colour(no_color: Option<&OsStr>, is_terminal: bool) -> bool {
+    is_terminal && no_color.is_none_or(OsStr::is_empty)
+}
+
+fn subscriber(
+    format: LogFormat,
+    filter: EnvFilter,
+    colour: bool,
+    writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static,
+) -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
+        // Internal errors are printed to stderr, which panics if stderr is what has failed.
+        .log_internal_errors(false)
+        .with_ansi(colour);
+    let lines = match format {
+        LogFormat::Human => lines.boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).boxed(),
+    };
+    tracing_subscriber::registry().with(lines).with(filter)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    #[derive(Clone, Default)]
+    struct Captured(Arc<Mutex<Vec<u8>>>);
+
+    impl io::Write for Captured {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// The output for one warning and one debug event.
+    fn logged(format: LogFormat, filter: EnvFilter, colour: bool) -> String {
+        let captured = Captured::default();
+        let writer = captured.clone();
+        let lines = subscriber(format, filter, colour, move || writer.clone());
+        tracing::subscriber::with_default(lines, || {
+            tracing::warn!(slot = 7, "slow sync");
+            tracing::debug!("connection closed");
+        });
+        let bytes = captured.0.lock().clone();
+        String::from_utf8(bytes).unwrap()
+    }
+
+    #[test]
+    fn a_human_line_has_level_message_and_fields_and_optional_colour() {
+        let line = logged(LogFormat::Human, build_filter("info", None).unwrap(), false);
+        assert!(
+            line.contains("WARN") && line.ends_with("slow sync slot=7\n"),
+            "{line}"
+        );
+        assert_eq!(line.lines().count(), 1, "{line}");
+        assert!(!line.contains('\u{1b}'), "{line}");
+        let line = logged(LogFormat::Human, build_filter("info", None).unwrap(), true);
+        assert!(line.contains('\u{1b}'), "{line}");
+    }
+
+    #[test]
+    fn a_json_line_is_one_object() {
+        let line = logged(LogFormat::Json, build_filter("debug", None).unwrap(), false);
+        let lines: Vec<serde_json::Value> = line
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
+        assert_eq!(lines.len(), 2);
+        assert_eq!(lines[0]["level"], "WARN");
+        assert_eq!(lines[0]["message"], "slow sync");
+        assert_eq!(lines[0]["slot"], 7);
+    }
+
+    #[test]
+    fn rust_log_overrides_the_configured_level() {
+        let cases = [
+            ("info", None, 1),
+            ("debug", None, 2),
+            ("debug", Some("warn"), 1),
+            ("error", Some("debug"), 2),
+            ("info", Some("off"), 0),
+            ("debug", Some(" "), 2),
+            ("debug,ratelimit=error", None, 0),
+        ];
+        for (level, rust_log, lines) in cases {
+            let filter = build_filter(level, rust_log).unwrap();
+            let text = logged(LogFormat::Human, filter, false);
+            assert_eq!(text.lines().count(), lines, "{level} {rust_log:?}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_level_is_an_error() {
+        let cases = [
+            (
+                "inof",
+                "`inof` is not a log level: `inof` is none of trace, debug, info, warn, ",
+            ),
+            ("", "`` is not a log level: it is empty"),
+            (
+                "info,a=b=c",
+                "`info,a=b=c` is not a log level: error parsing level filter",
+            ),
+        ];
+        for (level, expected) in cases {
+            let error = parse_level(level).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
+        let error = build_filter("info", Some("a=b=c")).unwrap_err();
+        assert!(matches!(error, LogError::Environment { .. }), "{error}");
+        for level in [
+            "info",
+            "WARN",
+            "off",
+            "0",
+            "info,rustls=warn",
+            "ratelimit_server=trace",
+        ] {
+            assert!(parse_level(level).is_ok(), "{level}");
+        }
+    }
+
+    #[test]
+    fn colour_is_for_terminals_without_no_color() {
+        let cases = [
+            (None, true, true),
+            (None, false, false),
+            (Some("1"), true, false),
+            (Some(""), true, true),
+        ];
+        for (no_color, terminal, expected) in cases {
+            assert_eq!(
+                use_colour(no_color.map(OsStr::new), terminal),
+                expected,
+                "{no_color:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn format_names_round_trip() {
+        for format in [LogFormat::Human, LogFormat::Json] {
+            assert_eq!(format.to_string().parse::<LogFormat>().unwrap(), format);
+        }
+        let error = "xml".parse::<LogFormat>().unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "`xml` is not a log format; use human or json"
+        );
+    }
+}

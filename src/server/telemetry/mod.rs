@@ -1,0 +1,11 @@
+//! The process's logger, and its exporter of traces.
+
+mod logging;
+#[cfg(feature = "otlp")]
+mod traces;
+mod writer;
+
+pub(crate) use self::logging::{init, init_with_traces};
+#[cfg(feature = "otlp")]
+pub(crate) use self::traces::request_span;
+pub(crate) use self::writer::flush;

@@ -1,0 +1,136 @@
+//! Non-blocking log output, so that a stalled reader of stderr cannot stall the node.
+//!
+//! `tracing-appender` queues lines for a background thread and drops them when the queue is full.
+//! This module adds a warning that says how many were dropped.
+
+use std::io::{
+    Write, {self},
+};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tracing::{Dispatch, dispatcher};
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
+
+/// Enough for a burst at level `debug`. A line has about 200 bytes.
+pub(super) const MAX_QUEUED_LINES: usize = 8192;
+
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The guard of the process's log thread, until [`flush`] takes it.
+static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
+
+/// Writes the queued log lines and stops the log thread. Call this just before the process exits.
+///
+/// It waits at most two seconds, since nothing may be reading stderr.
+pub fn flush() {
+    let Some(worker) = WORKER.lock().take() else {
+        return;
+    };
+    // If the queue is full, dropping the guard prints to stdout, which may be blocked as well. So
+    // it happens on a thread that can be left behind.
+    let (done, finished) = mpsc::sync_channel::<()>(0);
+    let thread = std::thread::Builder::new().spawn(move || drop((worker, done)));
+    if thread.is_ok() {
+        finished.recv_timeout(FLUSH_TIMEOUT).ok();
+    }
+}
+
+/// Keeps the log thread running until [`flush`] is called.
+pub(super) fn keep_until_flush(worker: WorkerGuard) {
+    *WORKER.lock() = Some(worker);
+}
+
+/// Starts a thread that writes queued lines to `output`, and reports dropped lines to `reporter`.
+pub(super) fn non_blocking(
+    output: impl Write + Send + 'static,
+    max_queued_lines: usize,
+    reporter: Dispatch,
+) -> (NonBlocking, WorkerGuard) {
+    let counter = Arc::new(OnceLock::new());
+    let output = ReportDropped {
+        output,
+        counter: Arc::clone(&counter),
+        reported: 0,
+        reporter,
+    };
+    let (writer, worker) = NonBlockingBuilder::default()
+        .buffered_lines_limit(max_queued_lines)
+        .thread_name("log")
+        .finish(output);
+    counter.get_or_init(|| writer.error_counter());
+    (writer, worker)
+}
+
+/// Reports dropped lines on each flush, which the log thread does whenever it has emptied the
+/// queue.
+struct ReportDropped<W> {
+    output: W,
+    /// Set once the queue exists.
+    counter: Arc<OnceLock<ErrorCounter>>,
+    reported: usize,
+    reporter: Dispatch,
+}
+
+impl<W: Write> Write for ReportDropped<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.output.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let dropped = self.counter.get().map_or(0, ErrorCounter::dropped_lines);
+        let lines = dropped - std::mem::replace(&mut self.reported, dropped);
+        if lines > 0 {
+            dispatcher::with_default(&self.reporter, || {
+                tracing::warn!(lines, "dropped log lines: stderr was not read fast enough");
+            });
+        }
+        self.output.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crossbeam::channel::{Sender, bounded};
+
+    use super::*;
+
+    /// Each write blocks until the test receives it.
+    #[derive(Clone)]
+    struct Rendezvous(Sender<String>);
+
+    impl Write for Rendezvous {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            let line = String::from_utf8_lossy(bytes).into_owned();
+            self.0.send(line).map_err(io::Error::other)?;
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn lines_beyond_a_full_queue_are_dropped_and_reported() {
+        let (sender, lines) = bounded(0);
+        let output = Rendezvous(sender);
+        let report_output = output.clone();
+        let reporter = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(move || report_output.clone());
+        let (mut writer, _worker) = non_blocking(output, 2, Dispatch::new(reporter.finish()));
+        for n in 0..10 {
+            writer.write_all(n.to_string().as_bytes()).unwrap();
+        }
+        // Two lines fit in the queue, and the thread may have taken a third.
+        let dropped = writer.error_counter().dropped_lines();
+        assert!((7..=8).contains(&dropped), "{dropped}");
+        let received: Vec<String> = lines.iter().take(10 - dropped + 1).collect();
+        assert_eq!(received[..2], ["0", "1"]);
+        let report = received.last().unwrap();
+        assert!(report.contains("WARN"), "{report}");
+        assert!(report.contains(&format!("lines={dropped}")), "{report}");
+    }
+}

@@ -1,0 +1,120 @@
+use ratelimit_cluster::proxy::deferred::CommandResponse;
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+
+use super::*;
+
+pub(super) fn refund(key: &str) -> RequestBody<'_> {
+    RequestBody::Refund {
+        target: PolicyKey::named("free", key),
+        at_ms: 1,
+        cost: 3,
+    }
+}
+
+pub(super) fn reserve(key: &str) -> RequestBody<'_> {
+    RequestBody::Reserve {
+        check: request("free", key),
+        ttl_ms: 1000,
+        id: 1,
+        idempotency_key: None,
+    }
+}
+
+impl Node {
+    pub(super) async fn execute(
+        &self,
+        body: RequestBody<'_>,
+        timeout: Duration,
+        hop: Hop,
+    ) -> ResponseBody {
+        match self.backend.command(&body, timeout, hop) {
+            CommandResponse::Ready(body, None) => body,
+            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => task.await,
+            answer @ CommandResponse::Ready(_, Some(_)) => panic!("{answer:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn commands_are_executed_by_the_owner() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let one = cluster.node(1);
+    let done = one.execute(refund("20:a"), LONG, Hop::Client).await;
+    assert_eq!(done, ResponseBody::Refunded { permits: 3 });
+    let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
+    let decision = granted("20:a", WireSource::Proxied).unwrap();
+    let reservation = Some(7);
+    let expected = ResponseBody::Reserved {
+        decision,
+        reservation,
+    };
+    assert_eq!(reserved, expected);
+    let target = PolicyKey::named("free", "10:own");
+    let done = one
+        .execute(RequestBody::Reset { target }, LONG, Hop::Client)
+        .await;
+    assert_eq!(done, ResponseBody::Done);
+    let counted = ["refund", "reserve", "reset"].map(|name| cluster.node(2).limiter.counted(name));
+    assert_eq!(counted, [1, 1, 0]);
+}
+
+#[tokio::test]
+async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_frozen() {
+    let cluster = Cluster::with_owners(3, ProxyOptions::default());
+    let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    two.limiter.freeze(20);
+    two.set_owner(20, 9, 3);
+    three.set_owner(20, 9, 3);
+    let command = one.execute(refund("20:a"), LONG, Hop::Client);
+    let serve = async {
+        while two.forwarder.counts().not_owner == 0 {
+            tokio::task::yield_now().await;
+        }
+        three.serve(20);
+    };
+    let (done, ()) = tokio::join!(command, serve);
+    assert_eq!(done, ResponseBody::Refunded { permits: 3 });
+    assert_eq!(three.limiter.counted("refund"), 1);
+    let elsewhere = two.execute(refund("20:a"), LONG, Hop::Forwarded).await;
+    let error = WireError::NotOwner {
+        slot: 20,
+        epoch: 9,
+        owner: 3,
+    };
+    assert_eq!(elsewhere, ResponseBody::Failed(error));
+}
+
+#[tokio::test]
+async fn with_an_unreachable_owner_a_reservation_uses_on_failure_and_a_refund_fails() {
+    let cluster = Cluster::with_owners(1, ProxyOptions::default());
+    let one = cluster.node(1);
+    // An owner with no known address.
+    one.set_owner(50, 1, 77);
+    for command in [reserve("50:a"), refund("50:a")] {
+        let failed = one.execute(command, LONG, Hop::Client).await;
+        assert_eq!(failed, ResponseBody::Failed(OWNER_UNREACHABLE));
+    }
+    let mut open = reserve("50:a");
+    if let RequestBody::Reserve { check, .. } = &mut open {
+        *check = request("open", "50:a");
+    }
+    let expected = ResponseBody::Reserved {
+        decision: granted("50:a", WireSource::Degraded).unwrap(),
+        reservation: None,
+    };
+    assert_eq!(one.execute(open, LONG, Hop::Client).await, expected);
+}
+
+#[tokio::test]
+async fn inspecting_a_key_of_another_node_names_the_owner() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let forwarder = &cluster.node(1).forwarder;
+    let inspect = |slot| forwarder.check_not_remote(Slot::new(slot).unwrap());
+    let expected = WireError::NotOwner {
+        slot: 20,
+        epoch: 1,
+        owner: 2,
+    };
+    assert_eq!(inspect(20), Err(expected));
+    assert_eq!(inspect(10), Ok(()));
+}

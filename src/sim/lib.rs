@@ -1,0 +1,49 @@
+//! Deterministic simulation of whole clusters.
+//!
+//! The simulator runs real [`Node`](ratelimit_server::node::Node)s and real [`Client`](ratelimit_client::Client)s, with
+//! QUIC and TLS, on a simulated network, clock and disk. Each process is a single-threaded tokio
+//! runtime with a paused clock, and [`world`] advances them in turn, one millisecond at a time.
+//! All randomness in the process comes from the seed, so a seed replays exactly. That makes the
+//! process the unit of simulation: the `simulator` binary starts one for each run.
+//!
+//! | module | role |
+//! |---|---|
+//! | [`network`], [`disk`], [`machine`] | the simulated hardware, and the process that runs on it |
+//! | [`world`] | the cluster: starts, stops and steps the machines |
+//! | [`workload`] | clients that check, refund and reserve, and record a history |
+//! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
+//! | [`lease_workload`] | clients that spend leases, on machines that drift, pause and suspend |
+//! | [`nemesis`] | random faults and operator commands |
+//! | [`burst`] | more checks than a node's queues hold |
+//! | [`availability`] | scripted faults, with bounds on what callers notice |
+//! | [`large_cluster`] | one client of 256 stub nodes |
+//! | [`scripts`] | sequences of faults that random runs rarely produce |
+//! | [`limit_scripts`] | requests and faults that test one rule of a limit type at a time |
+//! | [`lease_scripts`] | the same for the rules of leases |
+//! | [`invariants`] | what must hold in every run |
+//! | [`recorder`] | the violations and the coverage of one run |
+//!
+//! The approach follows Zhou et al., "FoundationDB: A Distributed Unbundled Transactional Key Value
+//! Store", SIGMOD 2021, section 4.
+
+mod availability;
+mod burst;
+mod disk;
+mod invariants;
+mod large_cluster;
+mod lease_scripts;
+mod lease_workload;
+mod limit_scripts;
+mod limit_workload;
+mod machine;
+mod nemesis;
+mod network;
+mod recorder;
+mod run;
+mod scripts;
+mod time;
+mod workload;
+mod world;
+
+pub use self::recorder::{Coverage, Outcome, Violation};
+pub use self::run::{Plan, Scenario};

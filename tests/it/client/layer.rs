@@ -1,0 +1,357 @@
+//! Tests of the layer in front of a counting service, against a real server.
+
+use std::convert::Infallible;
+use std::future::{Ready, poll_fn, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use distributed_rate_limiter::client::{GlobalKey, HeaderKey, RateLimitLayer};
+use distributed_rate_limiter::testing::Server;
+use distributed_rate_limiter::{Client, Decision, Limits, OnUnavailable, Policy};
+use http::{HeaderName, Request, Response, StatusCode};
+use tower_layer::Layer;
+use tower_service::Service;
+use tracing::Level;
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt as _;
+
+const API_KEY: HeaderKey = HeaderKey::new(HeaderName::from_static("x-api-key"));
+
+/// Counts its calls and responds with 200. It panics if it is called before it is ready.
+#[derive(Debug, Clone, Default)]
+struct CountingService {
+    calls: Arc<AtomicU32>,
+    /// How many times `poll_ready` returns `Pending` first.
+    pending_polls: u32,
+    is_ready: bool,
+}
+
+impl Service<Request<()>> for CountingService {
+    type Response = Response<String>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        if self.pending_polls > 0 {
+            self.pending_polls -= 1;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.is_ready = true;
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _request: Request<()>) -> Self::Future {
+        assert!(self.is_ready, "called before it was ready");
+        self.is_ready = false;
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        ready(Ok(Response::new("served".to_owned())))
+    }
+}
+
+trait TestService: Service<Request<()>, Response = Response<String>, Error = Infallible> {}
+impl<S: Service<Request<()>, Response = Response<String>, Error = Infallible>> TestService for S {}
+
+async fn start() -> (Server, Client) {
+    let policy = |limit: &str| Policy::new(limit.parse::<Limits>().unwrap());
+    let server = Server::start([("api", policy("2/min")), ("other", policy("1/min"))]).unwrap();
+    let builder = server.client().timeout(Duration::from_secs(60));
+    let client = builder.connect().await.unwrap();
+    (server, client)
+}
+
+/// Returns a client whose server has stopped.
+async fn disconnected_client() -> Client {
+    let (_, client) = start().await;
+    client.with_timeout(Duration::from_millis(200))
+}
+
+async fn send(service: &mut impl TestService, headers: &[(&str, &str)]) -> Response<String> {
+    let mut request = Request::builder();
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    poll_fn(|cx| service.poll_ready(cx)).await.unwrap();
+    service.call(request.body(()).unwrap()).await.unwrap()
+}
+
+/// Sends a request and returns its status, `RateLimit`, `RateLimit-Policy` and `Retry-After`. Times
+/// that depend on the clock are checked and replaced with `_`.
+async fn summary(service: &mut impl TestService, key: Option<&str>) -> [String; 4] {
+    let response = send(service, key.map(|key| ("x-api-key", key)).as_slice()).await;
+    let header = |name: &str| {
+        let value = response.headers().get(name);
+        let text = value.map_or("", |value| value.to_str().unwrap());
+        let Some((prefix, seconds)) = text.rsplit_once("t=") else {
+            return text.to_owned();
+        };
+        assert!((59..=62).contains(&seconds.parse().unwrap()), "{text}");
+        format!("{prefix}t=_")
+    };
+    let status = response.status().as_str().to_owned();
+    let mut retry_after = header("retry-after");
+    if status == "429" {
+        assert!(retry_after.parse::<u64>().unwrap() > 0, "{retry_after}");
+        "_".clone_into(&mut retry_after);
+    }
+    assert_eq!(response.body() == "served", status == "200");
+    [
+        status,
+        header("ratelimit"),
+        header("ratelimit-policy"),
+        retry_after,
+    ]
+}
+
+#[tokio::test]
+async fn unlimited_and_blocked_keys_get_no_rate_limit_headers() {
+    let mut policy = Policy::new(Limits::BLOCKED);
+    policy.exact.insert("partner".into(), Limits::UNLIMITED);
+    let server = Server::start([("api", policy)]).unwrap();
+    let builder = server.client().timeout(Duration::from_secs(60));
+    let layer = RateLimitLayer::new(builder.connect().await.unwrap(), "api", API_KEY);
+    let mut service = layer.layer(CountingService::default());
+    assert_eq!(
+        summary(&mut service, Some("partner")).await,
+        ["200", "", "", ""]
+    );
+    assert_eq!(
+        summary(&mut service, Some("other")).await,
+        ["429", "", "", "_"]
+    );
+}
+
+#[tokio::test]
+async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
+    let (_server, client) = start().await;
+    let inner = CountingService {
+        pending_polls: 2,
+        ..CountingService::default()
+    };
+    let mut service = RateLimitLayer::new(client, "api", API_KEY).layer(inner.clone());
+    let policy = "\"api\";q=2;w=60";
+    let too_long = "k".repeat(300);
+    for (key, expected) in [
+        (Some("a"), ["200", "\"api\";r=1;t=_", policy, ""]),
+        (Some("a"), ["200", "\"api\";r=0;t=_", policy, ""]),
+        (Some("a"), ["429", "\"api\";r=0;t=_", policy, "_"]),
+        (Some("b"), ["200", "\"api\";r=1;t=_", policy, ""]),
+        (None, ["400", "", "", ""]),
+        (Some(""), ["400", "", "", ""]),
+        (Some(&too_long), ["400", "", "", ""]),
+    ] {
+        assert_eq!(summary(&mut service, key).await, expected, "{key:?}");
+    }
+    assert_eq!(inner.calls.load(Ordering::Relaxed), 3);
+}
+
+#[tokio::test]
+async fn a_closure_can_give_anonymous_requests_a_shared_key() {
+    let (_server, client) = start().await;
+    let key = |request: &Parts| {
+        Some(
+            API_KEY
+                .extract(request)
+                .unwrap_or(Cow::Borrowed("anon"))
+                .into(),
+        )
+    };
+    let mut service = RateLimitLayer::new(client, "api", key).layer(CountingService::default());
+    for expected in ["200", "200", "429"] {
+        assert_eq!(summary(&mut service, None).await[0], expected);
+    }
+}
+
+#[tokio::test]
+async fn cost_policy_and_exemption_can_depend_on_the_request() {
+    let (_server, client) = start().await;
+    let has_key = |request: &Parts, key: &str| API_KEY.extract(request).as_deref() == Some(key);
+    let mut service = RateLimitLayer::new(client, "api", API_KEY)
+        .cost(move |request| if has_key(request, "heavy") { 2 } else { 1 })
+        .policy(move |request| has_key(request, "trial").then_some("other"))
+        .skip_if(move |request| has_key(request, "staff"))
+        .layer(CountingService::default());
+    for (key, expected) in [
+        ("heavy", ["200", "\"api\";r=0;t=_", "\"api\";q=2;w=60", ""]),
+        (
+            "trial",
+            ["200", "\"other\";r=0;t=_", "\"other\";q=1;w=60", ""],
+        ),
+        ("staff", ["200", "", "", ""]),
+    ] {
+        assert_eq!(summary(&mut service, Some(key)).await, expected, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn on_denied_replaces_the_response_but_keeps_the_headers() {
+    let (_server, client) = start().await;
+    let mut service = RateLimitLayer::new(client, "other", GlobalKey)
+        .on_denied(|decision| {
+            let body = format!("limit is {}", decision.limit);
+            Response::builder().status(403).body(body).unwrap()
+        })
+        .layer(CountingService::default());
+    assert_eq!(send(&mut service, &[]).await.status(), 200);
+    let response = send(&mut service, &[]).await;
+    assert_eq!(response.status(), 403);
+    assert_eq!(response.body(), "limit is 1");
+    assert!(response.headers().contains_key("ratelimit"));
+    assert!(response.headers().contains_key("retry-after"));
+}
+
+#[tokio::test]
+async fn grpc_requests_are_rejected_with_a_grpc_status() {
+    let (_server, client) = start().await;
+    let grpc = ("content-type", "application/grpc+proto");
+    for (policy, key, expected) in [
+        ("other", "a", None),
+        ("other", "a", Some("8")),
+        ("other", "", Some("3")),
+        ("unknown", "a", Some("14")),
+    ] {
+        let layer = RateLimitLayer::new(client.clone(), policy, API_KEY);
+        let mut service = layer.layer(CountingService::default());
+        let response = send(&mut service, &[grpc, ("x-api-key", key)]).await;
+        assert_eq!(response.status(), 200);
+        let status = response.headers().get("grpc-status");
+        assert_eq!(status.map(|value| value.to_str().unwrap()), expected);
+    }
+}
+
+#[tokio::test]
+async fn nested_layers_each_report_their_own_limit() {
+    let (_server, client) = start().await;
+    let inner = RateLimitLayer::new(client.clone(), "other", GlobalKey);
+    let inner = inner.layer(CountingService::default());
+    let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner);
+    for (status, outer, retry_headers) in [(200, "\"api\";r=1", 0), (429, "\"api\";r=0", 1)] {
+        let response = send(&mut service, &[]).await;
+        assert_eq!(response.status(), status);
+        let values = |name: &str| {
+            let values = response.headers().get_all(name).iter();
+            let texts = values.map(|value| value.to_str().unwrap());
+            let without_times = texts.map(|text| text.split(";t=").next().unwrap());
+            without_times.collect::<Vec<_>>()
+        };
+        assert_eq!(values("ratelimit"), ["\"other\";r=0", outer]);
+        assert_eq!(
+            values("ratelimit-policy"),
+            ["\"other\";q=1;w=60", "\"api\";q=2;w=60"]
+        );
+        assert_eq!(values("retry-after").len(), retry_headers);
+    }
+}
+
+#[tokio::test]
+async fn several_policies_are_counted_all_or_not_at_all() {
+    let (_server, client) = start().await;
+    let layer = RateLimitLayer::new(client.clone(), "api", GlobalKey).also("other", API_KEY);
+    let mut service = layer.layer(CountingService::default());
+    assert_eq!(send(&mut service, &[]).await.status(), 400);
+    for (key, status) in [("a", 200), ("a", 429), ("b", 200), ("c", 429)] {
+        let response = send(&mut service, &[("x-api-key", key)]).await;
+        assert_eq!(response.status(), status, "{key}");
+        let headers = response.headers();
+        let policies = "\"api\";q=2;w=60, \"other\";q=1;w=60";
+        assert_eq!(headers["ratelimit-policy"], policies);
+        assert_eq!(headers.contains_key("retry-after"), status == 429);
+    }
+    assert_eq!(client.usage("other", "c").await.unwrap()[0].used, 0);
+}
+
+#[tokio::test]
+async fn the_global_key_makes_all_requests_share_one_limit() {
+    let (_server, client) = start().await;
+    let layer = RateLimitLayer::new(client, "other", GlobalKey);
+    let mut service = layer.layer(CountingService::default());
+    assert_eq!(summary(&mut service, Some("a")).await[0], "200");
+    assert_eq!(summary(&mut service.clone(), Some("b")).await[0], "429");
+}
+
+/// Counts the warnings that the layer logs on this thread.
+struct Warnings {
+    count: Arc<AtomicU32>,
+    _subscriber: DefaultGuard,
+}
+
+impl Warnings {
+    fn capture() -> Self {
+        let count = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&count);
+        let lines = tracing_subscriber::fmt::layer().with_writer(move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+            std::io::sink()
+        });
+        let filter = Targets::new().with_target("ratelimit_client::layer", Level::WARN);
+        let subscriber = tracing_subscriber::registry().with(lines).with(filter);
+        Self {
+            count,
+            _subscriber: tracing::subscriber::set_default(subscriber),
+        }
+    }
+
+    fn count(&self) -> u32 {
+        self.count.load(Ordering::Relaxed)
+    }
+}
+
+#[tokio::test]
+async fn an_unknown_policy_gives_503_and_one_warning() {
+    let warnings = Warnings::capture();
+    let (_server, client) = start().await;
+    let (layer, inner) = (
+        RateLimitLayer::new(client, "unknown", GlobalKey),
+        CountingService::default(),
+    );
+    let mut service = layer.layer(inner.clone());
+    for _ in 0..3 {
+        assert_eq!(summary(&mut service, None).await, ["503", "", "", "1"]);
+    }
+    assert_eq!(inner.calls.load(Ordering::Relaxed), 0);
+    assert_eq!(warnings.count(), 1);
+}
+
+#[tokio::test]
+async fn degraded_denials_also_give_one_warning() {
+    let warnings = Warnings::capture();
+    let client = disconnected_client().await;
+    let client = client.with_on_unavailable(OnUnavailable::Deny);
+    let layer = RateLimitLayer::new(client, "api", GlobalKey);
+    let mut service = layer.layer(CountingService::default());
+    for _ in 0..3 {
+        assert_eq!(summary(&mut service, None).await[0], "503");
+    }
+    assert_eq!(warnings.count(), 1);
+}
+
+#[tokio::test]
+async fn on_unavailable_determines_the_response_during_an_outage() {
+    let client = disconnected_client().await;
+    let inner = CountingService::default();
+    for (fallback, expected) in [
+        (OnUnavailable::Error, ["503", "", "", "1"]),
+        (OnUnavailable::Allow, ["200", "", "", ""]),
+        (OnUnavailable::Deny, ["503", "", "", "1"]),
+    ] {
+        let client = client.with_on_unavailable(fallback);
+        let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner.clone());
+        assert_eq!(summary(&mut service, None).await, expected, "{fallback:?}");
+    }
+    assert_eq!(inner.calls.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn the_layer_is_not_ready_until_the_inner_service_is() {
+    let (_server, client) = start().await;
+    let inner = CountingService {
+        pending_polls: u32::MAX,
+        ..CountingService::default()
+    };
+    let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner);
+    let readiness = poll_fn(|cx| Poll::Ready(Service::<Request<()>>::poll_ready(&mut service, cx)));
+    assert!(readiness.await.is_pending());
+}

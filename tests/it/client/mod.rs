@@ -1,0 +1,7 @@
+//! The Rust client against a real node in this process.
+
+mod atomic;
+mod layer;
+mod leases;
+mod overrides;
+mod reservations;
