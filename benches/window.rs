@@ -14,7 +14,8 @@ fn window(criterion: &mut Criterion) {
         let limits = texts.iter().map(|text| text.parse().expect("a limit"));
         let limits = Limits::new(limits.collect()).expect("one or two limits");
         // Each check advances time by a fifth of a bucket, so every bucket of the window is in use.
-        let (mut state, mut now) = (KeyState::new(), SlotTime::ZERO);
+        let mut state = KeyState::new();
+        let mut now = SlotTime::ZERO;
         group.bench_function(format!("{name}, granted"), |bench| {
             bench.iter(|| {
                 now = now.plus_ms(100);

@@ -303,10 +303,12 @@ fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> i
         revents: 0,
     };
     let mut fds: Vec<_> = connections.iter().map(poll_fd).collect();
-    let (mut stats, mut buffer) = (Stats::default(), vec![0; 1 << 16]);
+    let mut stats = Stats::default();
+    let mut buffer = vec![0; 1 << 16];
     let count = connections.len();
     let rate = options.rate * count as f64 / options.connections as f64;
-    let (start, mut scheduled) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut scheduled = 0;
     loop {
         let elapsed = start.elapsed();
         let is_running = elapsed < options.duration;

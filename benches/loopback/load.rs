@@ -40,7 +40,8 @@ pub(crate) struct Layout {
 
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (servers, connections) = (self.servers, self.clients * self.servers);
+        let servers = self.servers;
+        let connections = self.clients * self.servers;
         write!(f, "{servers} server(s), {connections} connections")
     }
 }
@@ -87,7 +88,8 @@ impl Layout {
         let start = Arc::new(Barrier::new(THREADS));
         let threads: Vec<_> = (0..THREADS)
             .map(|n| {
-                let (layout, start) = (*self, Arc::clone(&start));
+                let layout = *self;
+                let start = Arc::clone(&start);
                 thread::spawn(move || layout.send(n, &start, time_ms))
             })
             .collect();
@@ -99,7 +101,8 @@ impl Layout {
 
     /// Runs one thread's share of the clients and returns their messages per second.
     fn send(self, thread: usize, start: &Barrier, time_ms: u64) -> u64 {
-        let (runtime, local) = (runtime(), LocalSet::new());
+        let runtime = runtime();
+        let local = LocalSet::new();
         let clients = (thread..self.clients).step_by(THREADS);
         let connected = async {
             let mut connected = Vec::new();

@@ -85,10 +85,8 @@ fn node(durability: Durability, client_runtime: &Runtime) -> (TempDir, Server, C
 fn rows() -> Vec<Row> {
     let client = runtime();
     let address = echo::serve();
-    let (mut stream, mut bytes) = (
-        client.block_on(echo::connect(address)),
-        [7; echo::MESSAGE_BYTES],
-    );
+    let mut stream = client.block_on(echo::connect(address));
+    let mut bytes = [7; echo::MESSAGE_BYTES];
     let bare = move || {
         client.block_on(async {
             stream.send.write_all(&bytes).await.expect("sent");
@@ -122,7 +120,8 @@ fn print_latency(rounds: usize) {
     for row in &mut rows {
         let p50_ns = median(&mut row.latencies_ns);
         let bare_ns = *bare_ns.get_or_insert(p50_ns);
-        let (us, ratio) = (tenths(p50_ns, 1000), hundredths(p50_ns, bare_ns));
+        let us = tenths(p50_ns, 1000);
+        let ratio = hundredths(p50_ns, bare_ns);
         println!("{:32} {us:>6} {ratio:>8}", row.name);
     }
 }

@@ -390,7 +390,9 @@ mod tests {
             steps in steps(),
         ) {
             let cache = active_cache(capacity);
-            let (mut now, mut policy_hash, mut suspended) = (MS * 1000, 1, false);
+            let mut now = MS * 1000;
+            let mut policy_hash = 1;
+            let mut suspended = false;
             let mut model: Vec<ModelDenial> = Vec::new();
             for (n, step) in steps.into_iter().enumerate() {
                 match step {

@@ -101,7 +101,8 @@ impl CallDriver {
         }
         let route = self.router.topology().route(check.policy(), check.key());
         let id = cacheable_id(route, check.inline_limits().is_some());
-        let (cost, now) = (check.permits(), self.now());
+        let cost = check.permits();
+        let now = self.now();
         if let Some(denial) = self.lookup_denial(id, cost, now) {
             coop_yield().await;
             return Ok(denial);
@@ -165,8 +166,11 @@ impl CallDriver {
         options: CallOptions,
     ) -> oneshot::Receiver<Result<Decision, Error>> {
         let (sender, receiver) = oneshot::channel();
-        let (policy, key) = (check.policy().to_owned(), check.key().to_owned());
-        let (driver, cost, started_at) = (Arc::clone(self), check.permits(), self.now());
+        let policy = check.policy().to_owned();
+        let key = check.key().to_owned();
+        let driver = Arc::clone(self);
+        let cost = check.permits();
+        let started_at = self.now();
         self.router.context().tasks.spawn(async move {
             let target = || PolicyKey {
                 policy: PolicyRef::Named(&policy),
@@ -180,7 +184,8 @@ impl CallDriver {
                 },
                 want: holder.want(),
             };
-            let (class, slot) = (check_class(options), route.map(|route| route.slot));
+            let class = check_class(options);
+            let slot = route.map(|route| route.slot);
             let timeout = options
                 .timeout
                 .saturating_sub(driver.now().saturating_sub(started_at));
@@ -239,14 +244,16 @@ impl CallDriver {
         options: CallOptions,
     ) -> Result<ResponseBody, Error> {
         let route = body.command_target().and_then(|target| self.route(target));
-        let (slot, timeout) = (route.map(|route| route.slot), options.timeout);
+        let slot = route.map(|route| route.slot);
+        let timeout = options.timeout;
         match body {
             RequestBody::Reserve {
                 check,
                 idempotency_key,
                 ..
             } => {
-                let (id, now) = (cacheable_id(route, is_inline(check)), self.now());
+                let id = cacheable_id(route, is_inline(check));
+                let now = self.now();
                 // A repeated request is allowed even if the key is over its limit by now.
                 if idempotency_key.is_none()
                     && let Some(denial) = self.lookup_denial(id, check.cost, now)
@@ -375,7 +382,8 @@ impl CallDriver {
         kind: CheckKind,
         options: CallOptions,
     ) -> Vec<Result<Decision, Error>> {
-        let (peek, now) = (kind == CheckKind::Peek, self.now());
+        let peek = kind == CheckKind::Peek;
+        let now = self.now();
         coop_yield().await;
         let mut results = vec![None; checks.len()];
         // The cache id and the cost of each check that is sent.

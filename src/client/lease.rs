@@ -114,7 +114,8 @@ impl LeaseTable {
             return LeaseStep::Bypass;
         };
         demand.last_seen = now;
-        let (mut was_used, mut carried_over) = (false, 0);
+        let mut was_used = false;
+        let mut carried_over = 0;
         if let Some(lease) = key.lease.load_full() {
             if !lease.answered.is_set() {
                 let joins = lease.deadline <= deadline && now <= lease.started_at + MAX_JOIN_AGE;
@@ -572,7 +573,8 @@ mod tests {
             return;
         }
         let (_table, holder) = leased(10);
-        let (lease, clock) = (Arc::clone(&holder.lease), holder.lease.requested_at);
+        let lease = Arc::clone(&holder.lease);
+        let clock = holder.lease.requested_at;
         let in_child = move || {
             if holder.lease.spend(1, clock).is_some() || holder.finish().is_some() {
                 return Err(io::ErrorKind::Other.into());

@@ -258,7 +258,9 @@ impl Connector for PeerConnector {
             None => self.dialer.connect().await,
         };
         let mut down_since = self.down_since.lock();
-        *down_since = (result.is_err()).then(|| down_since.unwrap_or_else(|| self.clock.now()));
+        *down_since = result
+            .is_err()
+            .then(|| down_since.unwrap_or_else(|| self.clock.now()));
         result
     }
 }

@@ -206,7 +206,8 @@ impl ConnectionSearch<'_> {
 
     /// Tries the pools other than the owner's that are already in use, the seed pool first.
     fn try_others(&mut self, health: Health) -> Option<PendingResponse> {
-        let (pools, owner) = (self.pools, self.owner.unwrap_or(SEED_POOL));
+        let pools = self.pools;
+        let owner = self.owner.unwrap_or(SEED_POOL);
         (0..pools.len())
             .filter(|index| *index != owner && pools[*index].is_started())
             .find_map(|index| self.try_proxy(index, health))

@@ -60,7 +60,8 @@ impl AdminApi {
         self: &Arc<Self>,
         request: &AdminRequest<'_>,
     ) -> Result<AdminResponse, WireError> {
-        let (engine, cluster) = (&self.engine, &self.cluster);
+        let engine = &self.engine;
+        let cluster = &self.cluster;
         Ok(match request {
             AdminRequest::Inspect(target) => {
                 let slot = engine.slot_of(target.key);

@@ -31,7 +31,8 @@ mod tests {
 
     #[test]
     fn progress_restarts_the_timeout() {
-        let (mut detector, start) = (StallDetector::default(), MonoTime::from_ns(0));
+        let mut detector = StallDetector::default();
+        let start = MonoTime::from_ns(0);
         let stalled = [(9, 0), (9, 59), (8, 60), (8, 119), (8, 120)]
             .map(|(left, secs)| detector.is_stalled(left, start.plus(Duration::from_secs(secs))));
         assert_eq!(stalled, [false, false, false, false, true]);

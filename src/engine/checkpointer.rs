@@ -64,7 +64,8 @@ impl Checkpointer {
         states.check_dir()?;
         states.publish_clock(clocks.mono);
 
-        let (table, wal_bytes) = (states.table(), states.committer().bytes());
+        let table = states.table();
+        let wal_bytes = states.committer().bytes();
         let new_wal_bytes = wal_bytes - self.checkpointed_bytes;
         let is_idle = new_wal_bytes == 0 && table.unsaved_count() == 0;
         let interval = if is_idle {
@@ -171,7 +172,8 @@ mod tests {
             (0..ticks).try_for_each(|_| {
                 self.tick += 1;
                 self.advance_clocks(1);
-                let (states, clocks) = (self.engine.states(), self.clocks.clone());
+                let states = self.engine.states();
+                let clocks = self.clocks.clone();
                 self.checkpointer.tick(states, self.tick, clocks, false)
             })
         }

@@ -67,7 +67,8 @@ impl ClockReading {
 /// step.
 pub fn wall_and_boot_now() -> ClockReading {
     loop {
-        let (boot_ms, wall_ms) = (boot_now_ms(), wall_now_ms());
+        let boot_ms = boot_now_ms();
+        let wall_ms = wall_now_ms();
         if boot_now_ms() <= boot_ms + 1 {
             return ClockReading { wall_ms, boot_ms };
         }
@@ -100,7 +101,8 @@ fn qualify_boot_id(boot_id: String, offsets: &str) -> String {
 
 /// Reads all clocks.
 pub(crate) fn start_clocks() -> StartupClocks {
-    let (mono, wall_ms) = (mono_now(), wall_now_ms());
+    let mono = mono_now();
+    let wall_ms = wall_now_ms();
     // The file is missing if the kernel has no time namespaces.
     let offsets = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
     StartupClocks {

@@ -132,7 +132,8 @@ impl CommandRunner {
             (UpdateError::NotLoaded { .. } | UpdateError::Full, OnEvicted::Defer)
             | (UpdateError::NotServed, _) => Err(NotExecuted::Deferred),
             (UpdateError::UntrustedClock, _) => {
-                let (cause, retry_ms) = (Outage::UntrustedClock, OUTAGE_RETRY_MS);
+                let cause = Outage::UntrustedClock;
+                let retry_ms = OUTAGE_RETRY_MS;
                 Err(WireError::CountsUnavailable { cause, retry_ms }.into())
             }
             (UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage, _) => {
@@ -140,7 +141,8 @@ impl CommandRunner {
                 Err(WireError::InvalidArgument { reason }.into())
             }
             (UpdateError::Quarantined { retry_after_ms }, _) => {
-                let (cause, retry_ms) = (Outage::Quarantine, slot_to_real_ms(retry_after_ms));
+                let cause = Outage::Quarantine;
+                let retry_ms = slot_to_real_ms(retry_after_ms);
                 Err(WireError::CountsUnavailable { cause, retry_ms }.into())
             }
             (UpdateError::UnknownReservation(_), _) => Err(WireError::UnknownReservation.into()),
@@ -204,7 +206,8 @@ impl CommandRunner {
             // Rounding it up spares most overrides that extra sync.
             let window_ms = limits.longest_window_ms();
             if window_ms > self.quarantine.longest_window_ms() {
-                (self.quarantine.record_window(window_ms.next_power_of_two()))
+                self.quarantine
+                    .record_window(window_ms.next_power_of_two())
                     .map_err(|_| WireError::StorageFailed)?;
             }
         }
@@ -243,7 +246,9 @@ impl CommandRunner {
         if on_evicted == OnEvicted::Defer {
             return Err(NotExecuted::Deferred);
         }
-        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         'slots: for _ in 0..MAX_SLOTS_PER_PAGE {
             let Some(from) = next.filter(|id| !self.quorum.lacks_quorum(id.slot())) else {
                 break;

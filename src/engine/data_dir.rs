@@ -166,7 +166,8 @@ impl DataReport {
             let end = |id: Option<StateId>, open: &str| {
                 id.map_or_else(|| open.to_owned(), |id| format!("{:032x}", id.0))
             };
-            let (from, to) = (end(from, "the first"), end(to, "the last"));
+            let from = end(from, "the first");
+            let to = end(to, "the last");
             self.damage
                 .push(format!("rows between {from} and {to} cannot be read"));
         }

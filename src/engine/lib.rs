@@ -304,7 +304,9 @@ impl Engine {
         }
         policy.counters.record_degraded_check();
         let reason = DegradedReason::OwnerUnreachable;
-        let pending = (self.decider).degraded(&policy, limits, reason, OUTAGE_RETRY_MS);
+        let pending = self
+            .decider
+            .degraded(&policy, limits, reason, OUTAGE_RETRY_MS);
         pending.decision
     }
 
@@ -602,7 +604,9 @@ impl Engine {
             key: self.ipv6_prefix().group(target.key).into_owned(),
             value: value.clone(),
         });
-        let barrier = (self.commands).set_override(query, entry.as_ref(), on_evicted)?;
+        let barrier = self
+            .commands
+            .set_override(query, entry.as_ref(), on_evicted)?;
         policy.counters.record_override_change(value.is_some());
         Ok(barrier)
     }
@@ -747,7 +751,8 @@ impl Engine {
         validate_key(check.target.key)?;
         let key = self.ipv6_prefix().group(check.target.key);
         let limits = &policy.limits_for(&key).limits;
-        let (cost, limit) = (check.cost, limits.min_permits());
+        let cost = check.cost;
+        let limit = limits.min_permits();
         if cost > limit && policy.is_inline {
             return Err(WireError::CostAboveLimit { cost, limit });
         }

@@ -176,7 +176,8 @@ impl Limiter {
         }
 
         let decisions = self.decide_requests(&requests, CheckMode::Consume).await;
-        let mut results: Vec<_> = (decisions.zip(&requests))
+        let mut results: Vec<_> = decisions
+            .zip(&requests)
             .map(|(result, request)| Ok(result?.decision(request.cost)))
             .collect();
         for (index, error) in invalid {

@@ -95,7 +95,8 @@ impl SlotManager {
     ///
     /// The slots stay frozen on error.
     pub async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
-        let (table, now) = (self.table(), self.states.now());
+        let table = self.table();
+        let now = self.states.now();
         if !Mutation::OwnerIgnoresItsPromise.is_active() {
             table.freeze(slots, now);
         }
@@ -121,7 +122,8 @@ impl SlotManager {
         epoch: Epoch,
         installations: Vec<Installation>,
     ) -> Result<(), StorageFailed> {
-        let (table, now) = (self.table(), self.states.now());
+        let table = self.table();
+        let now = self.states.now();
         let mut writes = Vec::with_capacity(installations.len());
         let mut pending = Vec::with_capacity(installations.len());
         for installation in installations {
@@ -304,7 +306,8 @@ impl SlotManager {
         Vec<(usize, ApplyRejection)>,
         impl Future<Output = Result<u64, StorageFailed>> + Send + use<'a>,
     ) {
-        let (table, committer) = (self.table(), self.states.committer());
+        let table = self.table();
+        let committer = self.states.committer();
         let mut record = AppliedGroups {
             table: Arc::clone(self.states.table()),
             owner,
@@ -366,7 +369,8 @@ impl SlotManager {
         slots: &[SlotPosition],
     ) -> Result<SlotSet, StorageFailed> {
         let table = self.table();
-        let (now, committed) = (self.states.now(), self.states.committer().committed());
+        let now = self.states.now();
+        let committed = self.states.committer().committed();
         let adopted: Vec<_> = slots
             .iter()
             .filter_map(|expected| {

@@ -260,7 +260,8 @@ impl StateStore {
         if !self.persistent {
             return Err(StateUnavailable::TableFull);
         }
-        let (writer, source) = (self.row_writer(), self.committer.source());
+        let writer = self.row_writer();
+        let source = self.committer.source();
         let nearby = |rows: &mut Vec<StateRow>| self.table.collect_unsaved_near(id, rows);
         let saved = writer.save(source, nearby)?;
         if saved == 0 && !self.table.can_evict_near(id) {

@@ -82,7 +82,9 @@ pub(crate) fn node_status(
     disk_space: &DiskSpaceMonitor,
     counters: &EngineCounters,
 ) -> NodeStatus {
-    let (table, committer, now) = (states.table(), states.committer(), states.now());
+    let table = states.table();
+    let committer = states.committer();
+    let now = states.now();
     let table_counters = table.counters();
     let grants = table_counters.grants + counters.unlimited();
     let denials = table_counters.denials + counters.blocked();

@@ -249,7 +249,9 @@ mod tests {
     fn host_holds_no_more_of_a_quota_than_remains_free() {
         let quota = PerHostQuota::new(100);
         let permit = |host| quota.permit(Ipv4Addr::new(10, 0, 0, host).into());
-        let (mut first, mut second, mut other) = (permit(1), permit(1), permit(2));
+        let mut first = permit(1);
+        let mut second = permit(1);
+        let mut other = permit(2);
         assert!(first.try_grow(40) && second.try_grow(10));
         assert!(!second.try_grow(1));
         assert!(other.try_grow(25));

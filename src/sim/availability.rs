@@ -178,7 +178,8 @@ impl Probes {
                 let client = builder.connect_lazy().expect("the options are valid");
                 loop {
                     for key in 0..KEYS {
-                        let (client, stats) = (client.clone(), Rc::clone(&stats));
+                        let client = client.clone();
+                        let stats = Rc::clone(&stats);
                         tokio::task::spawn_local(async move {
                             let started = now();
                             let result = client.check("probe", &key.to_string()).await;
@@ -236,7 +237,8 @@ impl Probes {
                 violation("availability", format!("none of {group} got a response"));
                 return (0, 0);
             };
-            let (median, max) = (median.max_latency, max.max_latency);
+            let median = median.max_latency;
+            let max = max.max_latency;
             let errors: Vec<_> = keys.iter().flat_map(|key| &key.errors).collect();
             measurement(format!(
                 "{group}, {client}: longest wait {median} ms (median key), {max} ms (worst key), {} errors",

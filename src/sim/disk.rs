@@ -64,7 +64,9 @@ impl Disk {
     /// Whether the machine lost power between the previous process's start and its clean exit.
     pub(crate) fn was_opened_after_power_loss(&self) -> bool {
         let opened = self.store.open_state();
-        (opened.watermark).is_some_and(|last| !last.clean && last.boot != opened.boot)
+        opened
+            .watermark
+            .is_some_and(|last| !last.clean && last.boot != opened.boot)
     }
 
     /// Takes a snapshot of the disk, which a process may be using.

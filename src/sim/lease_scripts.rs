@@ -125,10 +125,12 @@ fn spend_late(world: &mut World, policy: LimitSpec, fault: impl FnOnce(&mut Worl
         admin.apply_policies(&file).await.map(drop)
     });
     with_client(world, async move |caller| {
-        let (end, mut cost, mut taken) = (now() + 4 * SECOND, 1, 0);
+        let end = now() + 4 * SECOND;
+        let mut cost = 1;
+        let mut taken = 0;
         while now() < end {
             let decision = caller.decide(policy, KEY, cost).await;
-            taken += (decision.filter(|it| it.allowed)).map_or(0, |_| cost);
+            taken += decision.filter(|it| it.allowed).map_or(0, |_| cost);
             cost = decision.map_or(0, |it| it.remaining);
             if cost == 0 {
                 cost = 1;
@@ -149,7 +151,8 @@ fn start_holder(
     interval: &Rc<Cell<Millis>>,
 ) -> Rc<Machine> {
     let builder = world.client().timeout(Duration::from_secs(5)).leases(true);
-    let (environment, interval) = (Rc::clone(world.environment()), Rc::clone(interval));
+    let environment = Rc::clone(world.environment());
+    let interval = Rc::clone(interval);
     world.spawn_on_new_machine(clock_speed, async move |_| {
         let caller = LimitCaller::new(builder, environment);
         loop {

@@ -71,7 +71,8 @@ pub(crate) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
     for clock_speed in [SLOWEST_CLOCK, random_range(SLOWEST_CLOCK..=110), 100] {
         let routing = choose(&[Routing::Owners, Routing::Owners, Routing::NonOwners]);
         let builder = world.client().routing(routing).leases(true);
-        let (environment, is_running) = (Rc::clone(world.environment()), Rc::clone(is_running));
+        let environment = Rc::clone(world.environment());
+        let is_running = Rc::clone(is_running);
         world.spawn_on_new_machine(clock_speed, async move |machine| {
             while is_running.get() {
                 let caller = LimitCaller::new(builder.clone(), Rc::clone(&environment));
@@ -92,8 +93,10 @@ pub(crate) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
 /// Checks one key at a steady rate for a while. Each policy has one key, which is named after it.
 async fn random_spell(caller: &LimitCaller, machine: &Machine) {
     let policy = choose(&[LEASED, RESIZED, OVERRIDDEN]);
-    let (cost, concurrency) = (random_range(1..=3), choose(&[1, 1, 3]));
-    let (interval, end) = (random_range(2..10), now() + random_range(0..2 * SECOND));
+    let cost = random_range(1..=3);
+    let concurrency = choose(&[1, 1, 3]);
+    let interval = random_range(2..10);
+    let end = now() + random_range(0..2 * SECOND);
     while now() < end {
         join_all((0..concurrency).map(|_| caller.decide(policy, policy.name, cost))).await;
         if random_bool(0.005) {

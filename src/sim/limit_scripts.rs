@@ -193,7 +193,8 @@ fn lost_counts(world: &mut World) {
     restart_owner(world, Crash::PowerLoss);
     with_client(world, async |caller| {
         // The response is lost if a proxy still uses its connection to the previous process.
-        let (client, used) = (&caller.client, [Some(4), None]);
+        let client = &caller.client;
+        let used = [Some(4), None];
         while client.set_usage(TWO_QUOTAS.name, KEY, &used).await.is_err() {
             sleep(10).await;
         }
@@ -226,7 +227,8 @@ fn abandoned_permit(world: &mut World) {
 fn paused_holder(world: &mut World) {
     let has_asked = Rc::new(Cell::new(false));
     let set_asked = Rc::clone(&has_asked);
-    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    let builder = world.client();
+    let environment = Rc::clone(world.environment());
     world.spawn(async move {
         let caller = LimitCaller::new(builder.timeout(Duration::from_secs(5)), environment);
         // Connects to the owner.
@@ -275,7 +277,8 @@ fn killed_owner(world: &mut World) {
 }
 
 fn changed_override(world: &mut World) {
-    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    let builder = world.client();
+    let environment = Rc::clone(world.environment());
     with_client(world, async |admin| {
         // Another client, because a client's own changes clear its cache.
         let caching = &LimitCaller::new(builder, environment);

@@ -128,7 +128,8 @@ pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
     let routing = choose(&[Routing::Owners, Routing::NonOwners]);
     let builder = world.client().routing(routing);
-    let (environment, keeps_running) = (Rc::clone(world.environment()), Rc::clone(&is_running));
+    let environment = Rc::clone(world.environment());
+    let keeps_running = Rc::clone(&is_running);
     world.spawn(async move {
         let caller = LimitCaller::new(builder, environment);
         while keeps_running.get() {
@@ -146,7 +147,8 @@ pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
 /// Checks that a healthy, idle cluster grants every key again. It does not wait for the end of a
 /// calendar period, but sets the usage as an admin would.
 pub(crate) fn check_liveness(world: &mut World) {
-    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    let builder = world.client();
+    let environment = Rc::clone(world.environment());
     world.run_task(async move {
         let caller = LimitCaller::new(builder.timeout(Duration::from_secs(5)), environment);
         let keys = |policy| (0..KEYS).map(move |number| (policy, key(number)));
@@ -191,7 +193,8 @@ impl LimitCaller {
     }
 
     async fn random_request(&self) {
-        let (key, cost) = (&key(random_range(0..KEYS)), random_range(1..=2));
+        let key = &key(random_range(0..KEYS));
+        let cost = random_range(1..=2);
         match random_range(0..100) {
             0..30 => {
                 let policy = choose(&[BUCKET, MORPHING, QUOTA]);
@@ -230,7 +233,8 @@ impl LimitCaller {
             return drop(self.abandon(permit));
         }
         let actual = random_range(0..=estimate + 1);
-        (self.history(policy, key)).record_refund(permit.grant, estimate.saturating_sub(actual));
+        self.history(policy, key)
+            .record_refund(permit.grant, estimate.saturating_sub(actual));
         count_result("settle", &permit.reservation.settle(actual).await);
     }
 
@@ -377,7 +381,8 @@ impl LimitCaller {
         };
         count_result("override", &result);
         if result.is_ok() {
-            (self.history(policy, key)).record_override_acknowledged(change);
+            self.history(policy, key)
+                .record_override_acknowledged(change);
         }
     }
 
@@ -416,7 +421,8 @@ impl LimitCaller {
         recorder::count(&format!("{}: {outcome}", policy.name));
         let decision = result.ok().filter(|decision| !decision.is_degraded())?;
         let faults = self.environment.history.borrow();
-        (self.history(policy, key)).record_decision(requested, cost, decision, &faults)
+        self.history(policy, key)
+            .record_decision(requested, cost, decision, &faults)
     }
 
     fn history(&self, policy: LimitSpec, key: &str) -> RefMut<'_, KeyHistory> {

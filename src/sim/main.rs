@@ -116,7 +116,8 @@ fn replay(arguments: Arguments, seed: u64) -> anyhow::Result<()> {
 }
 
 fn run_many(arguments: &Arguments) -> anyhow::Result<()> {
-    let (started, next) = (mono_now(), AtomicU64::new(0));
+    let started = mono_now();
+    let next = AtomicU64::new(0);
     let summary = Mutex::new(Summary::default());
     let work = || loop {
         let index = next.fetch_add(1, Ordering::Relaxed);

@@ -214,7 +214,11 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     world.settle();
     if let Some(is_running) = limit_traffic {
         // Denials are checked only from now on.
-        (world.environment().history.borrow_mut()).record_stability(true);
+        world
+            .environment()
+            .history
+            .borrow_mut()
+            .record_stability(true);
         world.run_for(2 * SECOND);
         is_running.set(false);
         limit_workload::check_liveness(&mut world);
@@ -254,7 +258,11 @@ struct Nemesis<'a> {
 
 impl Nemesis<'_> {
     fn inject_faults(&mut self) {
-        (self.world.environment().history.borrow_mut()).record_stability(false);
+        self.world
+            .environment()
+            .history
+            .borrow_mut()
+            .record_stability(false);
         for id in self.world.machines() {
             let backup = self.world.machine(id).disk().borrow().backup();
             self.backups.insert(id, backup);
@@ -454,7 +462,11 @@ impl Nemesis<'_> {
             self.world.add_node();
         }
         // A slot restarts with one replica.
-        (self.world.environment().history.borrow_mut()).record_replicas(1, self.quarantines);
+        self.world
+            .environment()
+            .history
+            .borrow_mut()
+            .record_replicas(1, self.quarantines);
         self.schedule(Repair::RemoveLostNodes);
         true
     }
@@ -476,7 +488,13 @@ impl Nemesis<'_> {
         let plans: Vec<StateId> = (0..limit_workload::KEYS)
             .map(|number| hasher.key(&workload::key(number)).state_id(policy))
             .collect();
-        let mut rows = (self.world.machine(victim).disk().borrow().store()).state_ids();
+        let mut rows = self
+            .world
+            .machine(victim)
+            .disk()
+            .borrow()
+            .store()
+            .state_ids();
         if random_bool(0.5) && rows.iter().any(|id| plans.contains(id)) {
             rows.retain(|id| plans.contains(id));
         }

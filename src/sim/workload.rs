@@ -85,7 +85,8 @@ pub(crate) fn policy_file() -> String {
             window,
             durability,
         } = policy;
-        let (seconds, durability) = (window / SECOND, variant_name(&durability).to_lowercase());
+        let seconds = window / SECOND;
+        let durability = variant_name(&durability).to_lowercase();
         let fields = format!("limit = \"{limit}/{seconds}s\"\ndurability = \"{durability}\"");
         writeln!(text, "[policy.{name}]\n{fields}").expect("writing to a string cannot fail");
     }
@@ -98,7 +99,8 @@ pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
     for routing in [Routing::Owners, Routing::NonOwners] {
         let builder = world.client().routing(routing);
-        let (environment, is_running) = (Rc::clone(world.environment()), Rc::clone(&is_running));
+        let environment = Rc::clone(world.environment());
+        let is_running = Rc::clone(&is_running);
         world.spawn(async move {
             let client = builder.connect_lazy().expect("the options are valid");
             let caller = Rc::new(Caller {
@@ -129,7 +131,8 @@ pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
 /// Checks that a healthy, idle cluster grants every key within one window, after which all earlier
 /// grants and quarantines have expired.
 pub(crate) fn check_liveness(world: &mut World) {
-    let (builder, environment) = (world.client(), Rc::clone(world.environment()));
+    let builder = world.client();
+    let environment = Rc::clone(world.environment());
     world.run_task(async move {
         let client = builder.timeout(Duration::from_secs(5)).connect_lazy();
         let client = client.expect("the options are valid");
@@ -180,7 +183,8 @@ impl Caller {
             COUNTER, COUNTER, COUNTER, SYNCED, SYNCED, TIGHT, TIGHT, CHANGING, VOLATILE,
         ];
         let policy = *policies.choose(&mut rand::rng()).expect("not empty");
-        let (key, cost) = (random_key(), random_range(1..=2));
+        let key = random_key();
+        let cost = random_range(1..=2);
         match random_range(0..100) {
             0..70 => self.check(policy, &key, cost).await,
             70..80 => self.reserve(policy, &key, cost).await,
@@ -246,7 +250,8 @@ impl Caller {
 
     /// An atomic check of two keys. If the tight one is denied, the other is rolled back.
     async fn check_all(&self, key: &str, cost: u64) {
-        let (tight_key, requested) = (random_key(), now());
+        let tight_key = random_key();
+        let requested = now();
         let parts = [(COUNTER, key), (TIGHT, &tight_key)];
         let checks = parts.map(|(policy, key)| Check::new(policy.name, key).cost(cost));
         let result = self.client.check_all(checks).await;

@@ -244,13 +244,16 @@ impl World {
         let (terminate, terminated) = oneshot::channel();
         let state = Rc::new(RefCell::new(NodeState::Starting));
         let process = Process::start(&server.machine);
-        let (environment, policies) = (Rc::clone(&self.environment), Rc::clone(&self.policies));
-        let (disk, task_state) = (Rc::clone(server.machine.disk()), Rc::clone(&state));
+        let environment = Rc::clone(&self.environment);
+        let policies = Rc::clone(&self.policies);
+        let disk = Rc::clone(server.machine.disk());
+        let task_state = Rc::clone(&state);
         process.spawn(async move {
             let mut last_state = NodeState::Exited;
             match Box::pin(launch(&options, &policies, &disk, &environment)).await {
                 Ok(node) => {
-                    let (engine, cluster) = (Arc::clone(node.engine()), Arc::clone(node.cluster()));
+                    let engine = Arc::clone(node.engine());
+                    let cluster = Arc::clone(node.cluster());
                     task_state.replace(NodeState::Running(engine, cluster));
                     tokio::select! {
                         _ = terminated => {}
@@ -362,7 +365,8 @@ impl World {
         let index = MachineId::try_from(self.extra_clients.len()).expect("they are few");
         let machine = Machine::new(FIRST_EXTRA_CLIENT + index, &self.environment);
         machine.set_clock_speed(clock_speed);
-        let (process, own_machine) = (Process::start(&machine), Rc::clone(&machine));
+        let process = Process::start(&machine);
+        let own_machine = Rc::clone(&machine);
         process.spawn(async move { task(&own_machine).await });
         self.extra_clients.push(process);
         machine

@@ -222,7 +222,8 @@ async fn a_blocked_log_does_not_affect_the_node() {
 
 #[test]
 fn a_hanging_disk_is_reported_over_http() {
-    let (sandbox, machine) = (Sandbox::new(POLICIES), Machine::new());
+    let sandbox = Sandbox::new(POLICIES);
+    let machine = Machine::new();
     let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
     command.args(["--http", "127.0.0.1:0"]);
     machine.attach(&mut command);

@@ -96,7 +96,8 @@ fn sighup_reloads_the_token_and_keeps_the_old_one_if_the_file_is_invalid() {
         "[http]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n[log]\nformat = \"json\"\n",
     );
     let file = sandbox.policies().with_file_name("token");
-    let (first, second) = ("first-0123456789", "second-0123456789");
+    let first = "first-0123456789";
+    let second = "second-0123456789";
     std::fs::write(&file, first).unwrap();
     let mut node = sandbox.start();
     let line = node.log().wait_for("serving HTTP").unwrap();

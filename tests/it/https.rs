@@ -195,7 +195,9 @@ fn unusable_tls_files_prevent_the_start_and_are_named() {
     let dir = TempDir::new().unwrap();
     write_certificate(dir.path(), "web");
     let path = |name: &str| dir.path().join(name).display().to_string();
-    let (cert, key, missing) = (path("own.pem"), path("own.key"), path("missing"));
+    let cert = path("own.pem");
+    let key = path("own.key");
+    let missing = path("missing");
     for (arguments, expected) in [
         (
             &["--http-cert", &missing, "--http-key", &key][..],

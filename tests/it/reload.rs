@@ -263,7 +263,9 @@ async fn reloads_never_cause_over_admission() {
     let sandbox = Sandbox::new(&policy("20/2s"));
     let node = sandbox.start();
     let client = client(&sandbox, &node).await;
-    let (mut granted, mut rounds, mut reloads) = (Vec::new(), 0, 0);
+    let mut granted = Vec::new();
+    let mut rounds = 0;
+    let mut reloads = 0;
     let until_ns = now_ns() + 3_000_000_000;
     while now_ns() < until_ns || reloads < 10 {
         let sent_ns = now_ns();

@@ -469,7 +469,8 @@ mod tests {
     fn shuffled_dialers_spread_over_the_addresses_of_the_preferred_family() {
         let dialer = crate::tests::fake_node::unconnected_dialer();
         let resolved = ["[::2]:1", "[::1]:1", "127.0.0.2:1", "127.0.0.1:1"].map(|address| {
-            let (address, host) = (address.parse().unwrap(), "nodes".into());
+            let address = address.parse().unwrap();
+            let host = "nodes".into();
             ResolvedAddress { address, host }
         });
         assert_eq!(dialer.sort_addresses(resolved.to_vec()), resolved);

@@ -235,7 +235,8 @@ impl ManagedConnection {
         self.set_connected(&session);
 
         let mut tasks = JoinSet::new();
-        let (multiplexer, hooks) = (Arc::clone(&self.multiplexer), Arc::clone(connector));
+        let multiplexer = Arc::clone(&self.multiplexer);
+        let hooks = Arc::clone(connector);
         let EstablishedSession {
             send, recv, frames, ..
         } = session;

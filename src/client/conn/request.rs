@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn the_largest_valid_check_fits_the_buffer() {
-        let (name, key) = ("n".repeat(64), "k".repeat(256));
+        let name = "n".repeat(64);
+        let key = "k".repeat(256);
         let largest = CheckRequest {
             target: PolicyKey {
                 policy: PolicyRef::Inline {

@@ -222,7 +222,8 @@ impl CoalescedBatch {
     /// Removes the bytes of the checks for which `keep` is false, and returns the other waiters.
     fn compact(&mut self, mut keep: impl FnMut(WaiterId) -> bool) -> Vec<WaiterId> {
         let mut kept = Vec::with_capacity(self.members.len());
-        let (mut start, mut kept_bytes) = (0, 0);
+        let mut start = 0;
+        let mut kept_bytes = 0;
         for &(waiter, end) in &self.members {
             if keep(waiter) {
                 if kept_bytes != start {
@@ -306,7 +307,8 @@ mod tests {
         }
 
         fn pop_all(&mut self) -> (FrameBuffer, Vec<SentRequest>) {
-            let (mut out, mut sent) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut sent = Vec::new();
             while self.queue.next_frame_checks().is_some() {
                 let should_send = |waiter| self.waiters.mark_sent(waiter);
                 sent.extend(self.queue.pop_frame(NOW, 1, &mut out, should_send));
@@ -326,7 +328,8 @@ mod tests {
                 deadline_ms: 500,
                 body,
             };
-            let (mut expected, mut actual) = (Vec::new(), Vec::new());
+            let mut expected = Vec::new();
+            let mut actual = Vec::new();
             frame::encode(&request, &mut expected).unwrap();
             let sent = self.queue.pop_frame(NOW, request.id, &mut actual, |_| true);
             assert_eq!(actual, expected);

@@ -109,7 +109,8 @@ pub(super) async fn read_responses(
     mut recv: RecvStream,
     mut frames: FrameBuffer,
 ) -> StreamError {
-    let (mut responses, mut wakers) = (Vec::new(), Vec::new());
+    let mut responses = Vec::new();
+    let mut wakers = Vec::new();
     let mut chunks = [const { Bytes::new() }; MAX_READ_CHUNKS];
     loop {
         let count = match recv.read_chunks(&mut chunks).await {

@@ -311,7 +311,8 @@ impl LayerConfig {
         for (policy, key) in &self.also {
             targets.push((policy, key.extract(request).ok_or(KeyError::Empty)?));
         }
-        let checks = (targets.iter())
+        let checks = targets
+            .iter()
             .map(|(policy, key)| Check::new(policy, key).cost(cost))
             .collect();
         Ok(self.limiter.check_all(checks).await?.decisions)
@@ -485,7 +486,9 @@ fn add_decision_headers<'a>(
     if let Some(longest) = decisions.iter().filter_map(retry_after).max() {
         add_retry_after(headers, longest);
     }
-    let quotas: Vec<_> = (policies.into_iter().zip(decisions))
+    let quotas: Vec<_> = policies
+        .into_iter()
+        .zip(decisions)
         .filter(|(_, d)| {
             !matches!(
                 d.source,

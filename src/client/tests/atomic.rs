@@ -55,7 +55,8 @@ async fn an_allowed_call_takes_one_round_trip() {
         let frames = (first.frame().await, second.frame().await);
         assert_eq!(describe(&frames.0), ("check", a.clone(), 7));
         assert_eq!(describe(&frames.1), ("check", b.clone(), 3));
-        let (first_id, second_id) = (frames.0.request().id, frames.1.request().id);
+        let first_id = frames.0.request().id;
+        let second_id = frames.1.request().id;
         first.respond(first_id, decided(granted(1))).await;
         second.respond(second_id, decided(granted(1))).await;
     };
@@ -209,7 +210,9 @@ async fn a_dropped_call_is_rolled_back_when_its_denial_arrives() {
         ..
     } = ConnectedPair::start().await;
     let call = tokio::spawn({
-        let (client, a, b) = (client.clone(), a.clone(), b.clone());
+        let client = client.clone();
+        let a = a.clone();
+        let b = b.clone();
         async move { client.check_all([("api", a.as_str()), ("api", &b)]).await }
     });
     let request = second.frame().await;

@@ -18,7 +18,8 @@ const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 1 };
 /// Rejects the first `frames` frames, either whole or check by check, and grants the rest. Returns
 /// the number of checks received.
 async fn reject_frames(mut stream: NodeStream, frames: usize, whole: bool) -> usize {
-    let (mut seen, mut checks) = (0, 0);
+    let mut seen = 0;
+    let mut checks = 0;
     while let Some(frame) = stream.next().await {
         seen += 1;
         checks += frame.checks().len();

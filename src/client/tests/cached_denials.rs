@@ -46,7 +46,8 @@ impl DeniedClient {
 
     /// Asserts that a check of `cost` reaches the node, which denies it.
     async fn assert_sent(&mut self, cost: u64) {
-        let (client, stream) = (&self.client, &mut self.stream);
+        let client = &self.client;
+        let stream = &mut self.stream;
         let call = async { client.check("api", "user").cost(cost).await.unwrap() };
         let script = async {
             let frame = stream.frame().await;
@@ -67,7 +68,8 @@ impl DeniedClient {
 
     /// Makes a round trip, after which the client has processed all earlier responses.
     async fn round_trip(&mut self) {
-        let (client, stream) = (&self.client, &mut self.stream);
+        let client = &self.client;
+        let stream = &mut self.stream;
         let script = async {
             let frame = stream.frame().await;
             stream.decide(&frame, |_| Ok(denied())).await;
@@ -192,7 +194,8 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
     };
     for command in 0..5 {
         fixture.assert_cached(5).await;
-        let (client, stream) = (&fixture.client, &mut fixture.stream);
+        let client = &fixture.client;
+        let stream = &mut fixture.stream;
         let call = async {
             match command {
                 0 => client.reset("api", "user").await,
@@ -222,7 +225,8 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
 #[tokio::test]
 async fn a_settlement_repeated_on_drop_invalidates_the_denial() {
     let mut fixture = DeniedClient::start(100).await;
-    let (client, stream) = (&fixture.client, &mut fixture.stream);
+    let client = &fixture.client;
+    let stream = &mut fixture.stream;
     let response = reserved(granted(1), 21);
     let script = expect_request(stream, ("reserve", "user", 4), response);
     let (reserved, ()) = tokio::join!(async { client.reserve("api", "user", 4).await }, script);

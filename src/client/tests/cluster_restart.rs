@@ -22,7 +22,8 @@ async fn restart(cluster: &mut TwoNodes, other: &mut NodeStream) -> [NodeStream;
 #[tokio::test]
 async fn the_first_check_after_a_cluster_restart_succeeds() {
     let (mut cluster, mut other) = TwoNodes::connected().await;
-    let (client, key) = (cluster.client.clone(), cluster.keys[1].clone());
+    let client = cluster.client.clone();
+    let key = cluster.keys[1].clone();
     let call = async { client.check("api", &key).await };
     let script = async {
         let [mut first, mut second] = restart(&mut cluster, &mut other).await;
@@ -40,7 +41,8 @@ async fn the_first_check_after_a_cluster_restart_succeeds() {
 #[tokio::test]
 async fn a_third_lost_connection_fails_the_check() {
     let (mut cluster, mut other) = TwoNodes::connected().await;
-    let (client, key) = (cluster.client.clone(), cluster.keys[1].clone());
+    let client = cluster.client.clone();
+    let key = cluster.keys[1].clone();
     let call = async { client.check("api", &key).await };
     let script = async {
         let [mut first, mut second] = restart(&mut cluster, &mut other).await;

@@ -43,7 +43,8 @@ async fn connect_with_response(
 #[tokio::test]
 async fn a_version_mismatch_reports_the_versions_of_both_sides() {
     let node = FakeNode::start();
-    let (oldest, newest) = (7, 9);
+    let oldest = 7;
+    let newest = 9;
     let refused = Err(WireError::VersionMismatch { oldest, newest });
     let version = VERSIONS.1 + 1;
     let unsupported = Ok(Welcome {
@@ -192,7 +193,8 @@ async fn an_undecodable_handshake_response_is_reported() {
 
 #[tokio::test]
 async fn an_unresponsive_seed_does_not_block_the_next_one() {
-    let (unresponsive, node) = (FakeNode::start(), FakeNode::start());
+    let unresponsive = FakeNode::start();
+    let node = FakeNode::start();
     let seeds = [
         unresponsive.endpoint.local_addr().unwrap(),
         node.endpoint.local_addr().unwrap(),

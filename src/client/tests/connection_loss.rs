@@ -339,7 +339,8 @@ fn calls_fail_with_closed_after_the_runtime_shuts_down() {
             .build()
             .unwrap()
     };
-    let (node_runtime, client_runtime) = (runtime(), runtime());
+    let node_runtime = runtime();
+    let client_runtime = runtime();
     let node = node_runtime.block_on(async { FakeNode::start() });
     let connecting = client_runtime.spawn(node.client().connect());
     let _stream = node_runtime.block_on(node.accept_client());

@@ -111,7 +111,8 @@ impl FreezableNode {
             .enable_all()
             .build()
             .unwrap();
-        let (id, authority) = (template.node, Arc::clone(&template.authority));
+        let id = template.node;
+        let authority = Arc::clone(&template.authority);
         let (keys_sender, received) = mpsc::channel(64);
         let (handle_sender, handle) = tokio::sync::oneshot::channel();
         runtime.spawn(async move {

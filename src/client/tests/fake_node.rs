@@ -134,7 +134,8 @@ impl FakeNode {
 
 impl NodeStream {
     fn new(connection: Connection, (send, recv): (SendStream, RecvStream)) -> Self {
-        let (mut ping_replies, pinged) = (JoinSet::new(), connection.clone());
+        let mut ping_replies = JoinSet::new();
+        let pinged = connection.clone();
         ping_replies.spawn(async move {
             with_ping_replies(&pinged, || true, pinged.closed()).await;
         });
@@ -198,7 +199,8 @@ impl NodeStream {
 
     /// Grants everything until the client disconnects. Returns the numbers of frames and checks.
     pub(super) async fn grant_all(mut self) -> (usize, usize) {
-        let (mut frames, mut checks) = (0, 0);
+        let mut frames = 0;
+        let mut checks = 0;
         while let Some(frame) = self.next().await {
             frames += 1;
             checks += frame.checks().len();

@@ -62,7 +62,8 @@ async fn new_routes_apply_at_once_and_unneeded_connections_are_drained() {
     } = cluster;
     // A request in flight to the former owner still gets its response.
     let in_flight = tokio::spawn({
-        let (client, key) = (client.clone(), keys[1].clone());
+        let client = client.clone();
+        let key = keys[1].clone();
         async move { client.check("api", &key).await.unwrap().remaining }
     });
     let late = other.frame().await;
@@ -80,7 +81,8 @@ async fn new_routes_apply_at_once_and_unneeded_connections_are_drained() {
 #[tokio::test]
 async fn a_redirect_updates_the_routes_and_is_followed_once() {
     let (mut cluster, mut other) = TwoNodes::connected().await;
-    let (client, key) = (&cluster.client, cluster.keys[1].as_str());
+    let client = &cluster.client;
+    let key = cluster.keys[1].as_str();
     let to_first = not_owner(&cluster.first, key, 7);
     let to_second = not_owner(&cluster.second, key, 8);
     let stream = &mut cluster.stream;
@@ -174,7 +176,8 @@ async fn batches_and_refunds_follow_redirects_too() {
 #[tokio::test]
 async fn another_node_acts_as_a_proxy_while_the_owner_is_down() {
     let (mut cluster, mut other) = TwoNodes::connected().await;
-    let (client, key) = (&cluster.client, cluster.keys[1].as_str());
+    let client = &cluster.client;
+    let key = cluster.keys[1].as_str();
     let stream = &mut cluster.stream;
     // One check is in flight when the owner dies, and one is made afterwards.
     let script = async {

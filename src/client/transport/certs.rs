@@ -111,7 +111,8 @@ impl CertificateAuthority {
             String::from_utf8(files::read(path, "init")?)
                 .map_err(|_| CertError::unusable(path.display(), "PEM text", "it is not UTF-8"))
         };
-        let (cert_pem, key_pem) = (read_text(&cert_path)?, read_text(&key_path)?);
+        let cert_pem = read_text(&cert_path)?;
+        let key_pem = read_text(&key_path)?;
         let key = KeyPair::from_pem(&key_pem)
             .map_err(|error| CertError::unusable(key_path.display(), "private key", error))?;
         let issuer = Issuer::from_ca_cert_pem(&cert_pem, key)
@@ -458,7 +459,8 @@ mod tests {
             }
         });
         let read = |name| fs::read_to_string(dir.join(name)).unwrap();
-        let (cert, key) = (read(CA_CERT), read(CA_KEY));
+        let cert = read(CA_CERT);
+        let key = read(CA_KEY);
         let matches = |ca: &CertificateAuthority| {
             ca.cert_pem == cert && ca.issuer.key().serialize_pem() == key
         };

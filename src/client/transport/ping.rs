@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn the_timeout_follows_the_slowest_recent_response() {
-        let (mut timeout, start) = (AdaptiveTimeout::default(), Instant::now());
+        let mut timeout = AdaptiveTimeout::default();
+        let start = Instant::now();
         let round_trip = Duration::from_millis(10);
         for (at_s, response_ms, expected_ms) in [
             (0, 1, 220),

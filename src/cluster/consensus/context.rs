@@ -174,7 +174,8 @@ impl Context {
         let Some(chosen) = &state.chosen else {
             return false;
         };
-        let (replicas, quorum) = (chosen.replicas.as_slice(), chosen.replicas.quorum());
+        let replicas = chosen.replicas.as_slice();
+        let quorum = chosen.replicas.quorum();
         let connected = replicas
             .iter()
             .filter(|node| self.synced_peers.contains(node));

@@ -120,7 +120,8 @@ impl FailureDetector {
 
     /// Checks the [`monitored_owners`], runs a pre-vote about each silent one, and returns those.
     pub(super) fn on_tick(&mut self, cx: &mut Context, owners: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let (now, timeout) = (cx.now(), cx.config().failure_timeout);
+        let now = cx.now();
+        let timeout = cx.config().failure_timeout;
         let last_tick = self.last_tick.replace(now).unwrap_or(now);
         self.uptime += now.since(last_tick).min(timeout / 2);
         self.nodes.retain(|&node, status| {

@@ -207,7 +207,8 @@ impl FollowerRole {
             let Some(chosen) = &state.chosen else {
                 continue;
             };
-            let (owner, epoch) = (chosen.owner, chosen.epoch);
+            let owner = chosen.owner;
+            let epoch = chosen.epoch;
             let needs_catch_up = self.epoch(slot) != Some(epoch)
                 && cx.is_connected(owner)
                 && !is_proposing(slot)
@@ -314,7 +315,8 @@ impl FollowerRole {
         } in ended
         {
             for snapshot in snapshots.into_iter().flatten() {
-                let (slot, epoch) = (snapshot.slot, snapshot.position.epoch);
+                let slot = snapshot.slot;
+                let epoch = snapshot.position.epoch;
                 if self.states[slot] != FollowerState::Fetching(task, epoch)
                     && !Mutation::StaleSnapshotInstalled.is_active()
                 {

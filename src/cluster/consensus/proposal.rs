@@ -526,7 +526,8 @@ impl SlotProposal {
     /// If this node is an acceptor and no other replica needs the data first, its acceptance (T7)
     /// goes into the same atomic write.
     fn install(&mut self, cx: &mut Context, source: SlotSource) -> Option<ProposalOutcome> {
-        let (slot, ballot) = (self.slot, self.ballot);
+        let slot = self.slot;
+        let ballot = self.ballot;
         let proposed = self.own_config(cx.me())?;
         // R2: never install below a promise or a chosen epoch.
         if cx.slots().state(slot).promised > ballot || ballot <= self.base.epoch {
@@ -970,7 +971,8 @@ mod tests {
     fn a_late_reply_to_one_accept_does_not_count_for_the_next() {
         let base = config(5, epoch(9, 1));
         let reason = ProposalReason::Reelection;
-        let (ballot, now) = (epoch(10, 1), MonoTime::default());
+        let ballot = epoch(10, 1);
+        let now = MonoTime::default();
         let mut proposal =
             SlotProposal::new(slot(0), reason, base, NewReplicas::Unchanged, ballot, now);
         proposal.accepts_in_flight = vec![(node(3), 6), (node(3), 7)];

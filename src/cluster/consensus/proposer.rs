@@ -84,14 +84,17 @@ impl Proposer {
 
     /// Starts a round for the planned slots that have a chosen configuration and are not busy.
     pub(super) fn start(&mut self, cx: &mut Context, acceptor: &mut Acceptor, plan: RoundPlan) {
-        let ready: Vec<_> = (plan.slots.into_iter())
+        let ready: Vec<_> = plan
+            .slots
+            .into_iter()
             .filter(|&(slot, _)| !self.busy.contains(slot))
             .filter_map(|(slot, replicas)| Some((slot, *cx.slots().chosen(slot)?, replicas)))
             .collect();
         if ready.is_empty() {
             return;
         }
-        let (ballot, now) = (cx.next_ballot(), cx.now());
+        let ballot = cx.next_ballot();
+        let now = cx.now();
         let mut proposals = BTreeMap::new();
         for (slot, base, new_replicas) in ready {
             let proposal = SlotProposal::new(slot, plan.reason, base, new_replicas, ballot, now);
@@ -444,7 +447,9 @@ impl ProposerRound {
     /// Ends or rebases a proposal after a higher local promise (T9) or a newer configuration (T3).
     fn reconcile(&mut self, cx: &mut Context, slot: Slot) {
         let state = *cx.slots().state(slot);
-        let (phase, reason, owner) = (self.phase, self.reason, self.owner);
+        let phase = self.phase;
+        let reason = self.reason;
+        let owner = self.owner;
         let preempted = state.promised > self.ballot;
         self.update(slot, |proposal| {
             if preempted {

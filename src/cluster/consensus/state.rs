@@ -225,7 +225,8 @@ pub(super) fn is_well_formed(config: &SlotConfig) -> bool {
 
 /// Whether two replica sets have the same members, regardless of rank.
 pub(super) fn same_nodes(a: &Replicas, b: &Replicas) -> bool {
-    let (a, b) = (a.as_slice(), b.as_slice());
+    let a = a.as_slice();
+    let b = b.as_slice();
     a.len() == b.len() && a.iter().all(|node| b.contains(node))
 }
 

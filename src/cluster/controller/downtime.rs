@@ -30,7 +30,8 @@ impl Downtime {
     }
 
     pub(super) fn end_freeze(&mut self, slots: impl Iterator<Item = Slot>, now: MonoTime) {
-        let (mut count, mut longest) = (0, Duration::ZERO);
+        let mut count = 0;
+        let mut longest = Duration::ZERO;
         for since in slots.filter_map(|slot| self.frozen_since.remove(&slot)) {
             count += 1;
             longest = longest.max(now.since(since));

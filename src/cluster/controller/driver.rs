@@ -137,7 +137,8 @@ impl ConsensusDriver {
 
     /// How many messages consensus has ignored so far: protocol violations, and all others.
     fn ignored_messages(&self) -> (u64, u64) {
-        let (mut invalid, mut stale) = (0, 0);
+        let mut invalid = 0;
+        let mut stale = 0;
         for reason in IgnoredCounts::ALL {
             let count = self.consensus.ignored().count(reason);
             if reason.is_protocol_violation() {
@@ -212,7 +213,8 @@ impl ConsensusDriver {
     pub(super) async fn sync(&mut self, network: &mut PeerNetwork) {
         simulation::disk_latency().await;
         let persisted = self.unsynced.take();
-        let (fail_stop, store) = (self.engine.fail_stop(), self.engine.store());
+        let fail_stop = self.engine.fail_stop();
+        let store = self.engine.store();
         let result = fail_stop
             .check()
             .and_then(|()| store.sync().map_err(|error| fail_stop.trip(error)));
@@ -317,7 +319,8 @@ impl ConsensusDriver {
             .iter()
             .map(|(slot, state)| (*slot, state.encode()))
             .collect();
-        let (fail_stop, store) = (self.engine.fail_stop(), self.engine.store());
+        let fail_stop = self.engine.fail_stop();
+        let store = self.engine.store();
         let result = fail_stop.check().and_then(|()| {
             store
                 .put_acceptor_states_unsynced(&encoded)
@@ -442,13 +445,15 @@ impl ConsensusDriver {
             self.fetches.push(fetch);
             return None;
         }
-        let (mut fetched, mut missing) = (Vec::new(), Vec::new());
+        let mut fetched = Vec::new();
+        let mut missing = Vec::new();
         for (slot, position) in fetch.slots {
             if self.complete_position(slot) == Some(position)
                 || (Mutation::FinalCommitsOmitted.is_active() && position.epoch.node == fetch.from)
             {
                 // The proposal has taken the clock from the promises.
-                let (source, clock) = (SlotSource::Local, SlotTime::ZERO);
+                let source = SlotSource::Local;
+                let clock = SlotTime::ZERO;
                 fetched.push(FetchedSlot {
                     slot,
                     source,
@@ -562,7 +567,8 @@ impl ConsensusDriver {
     /// Finds the slots that this node owns but has not served for a long time, and has the proxy
     /// answer their checks by `on_failure`. Returns whether there are any.
     pub(super) fn update_ownerless_slots(&mut self, now: MonoTime) -> bool {
-        let (map, table) = (self.forwarder.map(), self.engine.table());
+        let map = self.forwarder.map();
+        let table = self.engine.table();
         let unserved: SlotSet = Slot::all()
             .filter(|&slot| map.is_local(slot) && !table.is_served(slot))
             .collect();

@@ -274,7 +274,8 @@ impl Members {
                 }
                 SwimEffect::MemberDown { member } => {
                     changed = true;
-                    let (peer, address) = (member.node, member.address.as_str());
+                    let peer = member.node;
+                    let address = member.address.as_str();
                     self.down_since.entry(peer).or_insert_with(clock::mono_now);
                     if self.has_drained(peer, consensus) {
                         tracing::info!(%peer, address, "node has stopped");
@@ -404,7 +405,9 @@ impl Members {
 /// wrapping around, the 1st, 2nd, 4th, 8th and so on. A change reaches all nodes in a logarithmic
 /// number of hops, even if many connections are down.
 pub(super) fn gossip_targets(local: NodeId, connected: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    (connected.range(local..).chain(connected.range(..local)))
+    connected
+        .range(local..)
+        .chain(connected.range(..local))
         .zip(1_usize..)
         .filter(|(_, rank)| rank.is_power_of_two())
         .map(|(&peer, _)| peer)

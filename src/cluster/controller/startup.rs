@@ -414,7 +414,8 @@ mod tests {
     async fn a_replica_that_may_have_lost_counts_records_that_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path(), NodeRole::Bootstrap);
-        let (local, slot) = (engine.info().node, Slot::new(9).unwrap());
+        let local = engine.info().node;
+        let slot = Slot::new(9).unwrap();
         let mut state = AcceptorState::bootstrap(local);
         state.chosen.as_mut().unwrap().replicas = Replicas::from_nodes(&[local, NodeId(2)]);
         engine

@@ -69,7 +69,8 @@ pub(crate) async fn key_owner(engine: &Engine, cluster: &ClusterHandle, key: &st
 }
 
 fn node_load(engine: &Engine, cluster: &ClusterHandle) -> NodeLoad {
-    let (table, committer) = (engine.table(), engine.committer());
+    let table = engine.table();
+    let committer = engine.committer();
     let counters = table.counters();
     let slots = Slot::all().filter(|&slot| table.is_served(slot)).count();
     let uptime = clock::mono_now().since(engine.info().started);
@@ -130,9 +131,12 @@ pub(super) fn slot_view(
     consensus: &Consensus,
     placement: &Placement,
 ) -> SlotView {
-    let (status, table) = (consensus.replica_status(slot), engine.table());
-    let (state, position) = (status.acceptor_state, table.position(slot));
-    let (holds, serves) = (table.has_slot(slot), table.is_served(slot));
+    let status = consensus.replica_status(slot);
+    let table = engine.table();
+    let state = status.acceptor_state;
+    let position = table.position(slot);
+    let holds = table.has_slot(slot);
+    let serves = table.is_served(slot);
     let clock = holds.then(|| table.slot_now(slot, engine.now()));
     let targets = placement.targets().get(slot.index());
     SlotView {
@@ -169,7 +173,8 @@ pub(super) fn ring_replicas(
         members: u32::try_from(placement.node_count()).unwrap_or(u32::MAX),
         ..RingReplicas::default()
     };
-    let (local, in_sync_slots) = (engine.info().node, replicator.in_sync_slots());
+    let local = engine.info().node;
+    let in_sync_slots = replicator.in_sync_slots();
     for slot in Slot::all() {
         let status = consensus.replica_status(slot);
         let group_index = match status.acceptor_state.chosen {

@@ -59,7 +59,8 @@ impl ControllerThread {
         let controller =
             Controller::new(engine, replicator, options, policy_file, workers, stop_rx)?;
         let unreplicated = controller.unreplicated_slots();
-        let (cluster, listener) = (controller.handle(), controller.listener());
+        let cluster = controller.handle();
+        let listener = controller.listener();
         let (started, started_rx) = oneshot::channel();
         let fail_stop = Arc::clone(engine.fail_stop());
         let main = async move || {

@@ -108,10 +108,8 @@ mod tests {
             assert_eq!(known, one);
         }
         // Concurrent changes on two nodes converge.
-        let (mut a, mut b) = (
-            first.with_replicas(3).unwrap(),
-            first.with_replicas(1).unwrap(),
-        );
+        let mut a = first.with_replicas(3).unwrap();
+        let mut b = first.with_replicas(1).unwrap();
         a.merge(b);
         b.merge(a);
         assert_eq!(a, b);

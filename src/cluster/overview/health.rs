@@ -93,7 +93,8 @@ impl Health {
         let (state, summary) = match faults.first() {
             None => (HealthState::Healthy, describe_healthy(cluster)),
             Some(fault) if unavailable > 0 => {
-                let (keys, effect) = (rounded_percent(unavailable, total), &fault.effect);
+                let keys = rounded_percent(unavailable, total);
+                let effect = &fault.effect;
                 let mainly = if fault.slots < unavailable {
                     "mainly "
                 } else {
@@ -146,8 +147,11 @@ fn describe_healthy(cluster: &ClusterSnapshot<'_>) -> String {
 /// Finds the faults that can stop slots, and attributes each unavailable slot to one of them.
 fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     let redundancy = &cluster.redundancy;
-    let (mut faults, mut silent) = (Vec::new(), Vec::new());
-    let (mut stranded, mut without_quorum, mut quarantined) = (0, 0, 0);
+    let mut faults = Vec::new();
+    let mut silent = Vec::new();
+    let mut stranded = 0;
+    let mut without_quorum = 0;
+    let mut quarantined = 0;
     let mut unserved = redundancy.unserved_of(None);
     for node in &cluster.nodes {
         let served = redundancy.served_by(node.id);
@@ -304,7 +308,8 @@ fn node_failure(node: &NodeSummary<'_>, status: &NodeStatus) -> Option<Fault> {
 fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     let mut faults = Vec::new();
     if let Some((one, other)) = different_clusters(cluster) {
-        let (one, other) = (cluster.name(one), cluster.name(other));
+        let one = cluster.name(one);
+        let other = cluster.name(other);
         faults.push(Fault::new(
             format!("{one} and {other} are in different clusters, which count separately"),
             "Check the endpoints, and whether both nodes were started with `--create`.",

@@ -142,7 +142,8 @@ impl Redundancy {
 
     pub(super) fn under_replication_warning(&self) -> Option<String> {
         (self.under_replicated > 0).then(|| {
-            let (slots, wanted) = (plural(self.under_replicated, "slot"), self.wanted);
+            let slots = plural(self.under_replicated, "slot");
+            let wanted = self.wanted;
             format!("{slots} under-replicated (fewer than {wanted} in-sync replicas)")
         })
     }
@@ -210,7 +211,8 @@ fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
     let mut pairs = BTreeSet::new();
     for report in reports {
         for link in report.status.iter().flat_map(|s| &s.replica_links) {
-            let (a, b) = (report.node(), NodeId(link.node));
+            let a = report.node();
+            let b = NodeId(link.node);
             if !link.linked && members.contains(&a) && members.contains(&b) {
                 pairs.insert((a.min(b), a.max(b)));
             }

@@ -41,7 +41,8 @@ pub struct UnreachableNode {
 
 impl fmt::Display for UnreachableNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, address) = (self.node, &self.address);
+        let node = self.node;
+        let address = &self.address;
         write!(f, "{node} at {address} is unreachable: {}", self.reason)
     }
 }
@@ -103,7 +104,8 @@ impl CounterSample {
             .unwrap_or_default();
         let elapsed_ms = self.uptime_ms - previous.uptime_ms;
         let rate = |now: u64, before: u64| per_second(now.saturating_sub(before), elapsed_ms);
-        let (now, before) = (self.totals, previous.totals);
+        let now = self.totals;
+        let before = previous.totals;
         CheckRates {
             checks: rate(now.checks, before.checks),
             proxied: rate(now.proxied, before.proxied),

@@ -151,7 +151,8 @@ fn wrongly_suspected(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
                 0 => first.to_string(),
                 more => format!("{first} and {}", plural(more, "other node")),
             };
-            let (id, state) = (node.id, state.as_str());
+            let id = node.id;
+            let state = state.as_str();
             lines.push(format!(
                 "{id} responds, but is marked {state} by {observers}"
             ));
@@ -196,7 +197,8 @@ fn serving_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
         let mut hand_offs = cluster.hand_offs.iter();
         let in_hand_off = hand_offs.any(|h| [h.from, h.to].contains(&node.id.0));
         (served != node.slots && !in_hand_off).then(|| {
-            let (served, owned) = (plural(served, "slot"), number(node.slots));
+            let served = plural(served, "slot");
+            let owned = number(node.slots);
             format!("{} serves {served} but owns {owned}", node.id)
         })
     };
@@ -212,7 +214,8 @@ pub(super) fn policy_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     nodes
         .filter(|node| node.policies != common)
         .map(|node| {
-            let (id, hash) = (node.id, node.policies);
+            let id = node.id;
+            let hash = node.policies;
             format!("{id} has different policies ({hash}) than most nodes ({common})")
         })
         .collect()

@@ -195,7 +195,8 @@ impl ConnectorTask {
     /// Drops datagrams while the event queue is full.
     async fn read_datagrams(&self, connection: &Connection) {
         while let Ok(bytes) = connection.read_datagram().await {
-            let (from, bytes) = (self.node, bytes.to_vec());
+            let from = self.node;
+            let bytes = bytes.to_vec();
             let event = ConnectionEvent::Event(PeerEvent::Datagram { from, bytes });
             self.events.try_send(event).ok();
         }
@@ -203,7 +204,8 @@ impl ConnectorTask {
 
     /// Waits for space in the event queue.
     async fn report(&self, event: ConnectorEvent) {
-        let (node, id) = (self.node, self.id);
+        let node = self.node;
+        let id = self.id;
         let event = ConnectionEvent::Connector { node, id, event };
         // The queue closes only when this task is stopped.
         self.events.send(event).await.ok();

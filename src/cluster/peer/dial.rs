@@ -289,7 +289,8 @@ impl PeerDialer {
         try_each_address(address, |to| async move {
             let link = self.dial_one(address, to, kind).await?;
             if link.peer.node != node {
-                let (address, found) = (address.clone(), link.peer.node);
+                let address = address.clone();
+                let found = link.peer.node;
                 return Err(PeerDialError::WrongNode { address, found });
             }
             Ok(link)

@@ -107,7 +107,8 @@ impl PeerListener {
                 // The peer's connector takes over, but the server must keep the connection open.
                 use_peer_send_window(connection);
                 let _guard = self.admission.track_connection(&link);
-                let (peer, inbound) = (link.peer.clone(), Some(link));
+                let peer = link.peer.clone();
+                let inbound = Some(link);
                 self.forward(ConnectionEvent::Contact { peer, inbound })
                     .await;
                 connection.closed().await;
@@ -119,7 +120,8 @@ impl PeerListener {
             }
             ConnectionKind::Probe => {
                 let _guard = self.admission.track_connection(&link);
-                let (peer, inbound) = (link.peer.clone(), None);
+                let peer = link.peer.clone();
+                let inbound = None;
                 self.forward(ConnectionEvent::Contact { peer, inbound })
                     .await;
                 Some(wait_for_close(connection).await)

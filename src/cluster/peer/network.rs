@@ -172,7 +172,8 @@ impl PeerNetwork {
             self.peers.entry(*node).or_default();
         }
         for node in self.peers.keys().copied().collect::<Vec<_>>() {
-            let (peer, address) = (self.peer_mut(node), targets.get(&node));
+            let peer = self.peer_mut(node);
+            let address = targets.get(&node);
             if peer.roster_address.as_ref() != address {
                 // The roster's address is now the newer one.
                 peer.advertised_address = None;
@@ -424,7 +425,8 @@ impl PeerNetwork {
             && peer.connector.as_ref().map(Connector::address) != Some(&address)
         {
             self.addresses.write().insert(node, address.clone());
-            let (dialer, events) = (Arc::clone(&self.dialer), self.events_tx.clone());
+            let dialer = Arc::clone(&self.dialer);
+            let events = self.events_tx.clone();
             self.peer_mut(node).connector = Some(Connector::spawn(dialer, node, address, events));
         }
     }
@@ -462,10 +464,12 @@ mod tests {
     async fn frames_of_an_earlier_incarnation_are_dropped() {
         let authority = CertificateAuthority::create("test").unwrap();
         let (mut one, two) = connected_pair(&authority).await;
-        let (node, address) = (two.id, two.address.clone());
+        let node = two.id;
+        let address = two.address.clone();
         one.with_network(move |net| {
             let id = net.connector(node).unwrap().id();
-            let (peer, inbound) = (MemberId::new(node, address, BootCounter(2)), None);
+            let peer = MemberId::new(node, address, BootCounter(2));
+            let inbound = None;
             net.on_connection_event(ConnectionEvent::Contact { peer, inbound });
             let event = ConnectorEvent::Frame(PeerFrame::RosterDigest(1));
             net.on_connection_event(ConnectionEvent::Connector { node, id, event });
@@ -537,7 +541,8 @@ mod tests {
         let targets = vec![(two.id, two.address.clone()), (NodeId(3), free_address())];
         connected.with_network(|net| net.set_targets(targets)).await;
         for mut one in [isolated, connected] {
-            let (node, address) = (NodeId(5), free_address());
+            let node = NodeId(5);
+            let address = free_address();
             one.with_network(move |net| {
                 for failures in 1..=FAILURES_BEFORE_WARNING {
                     net.on_connection_event(discovered(node, &address));
@@ -560,7 +565,8 @@ mod tests {
     async fn a_rejection_is_reported_once_and_is_not_a_dial_failure() {
         let authority = CertificateAuthority::create("test").unwrap();
         let mut one = TestNode::start(&authority, 1);
-        let (node, address) = (NodeId(2), free_address());
+        let node = NodeId(2);
+        let address = free_address();
         one.with_network(move |net| {
             for _ in 0..2 {
                 net.on_connection_event(discovered(node, &address));

@@ -353,7 +353,8 @@ impl Forwarder {
         let down_for = Some(Duration::ZERO);
         let address = self.map.address(node);
         let client = pool.client(node, address.ok_or(ForwardError::NotSent { down_for })?);
-        let (encoded, timeout) = (&request.encoded, request.remaining());
+        let encoded = &request.encoded;
+        let timeout = request.remaining();
         let result = client.request(encoded, request.load, timeout, moved).await;
         if let Ok(_) | Err(ForwardError::InDoubt) = result {
             self.proxied

@@ -114,7 +114,8 @@ impl LocalExecutor {
         timeout: Duration,
         work: impl FnOnce(&dyn LocalLimiter) -> T + Send + 'static,
     ) -> Result<T, WireError> {
-        let (limiter, read_permits) = (Arc::clone(&self.limiter), Arc::clone(&self.read_permits));
+        let limiter = Arc::clone(&self.limiter);
+        let read_permits = Arc::clone(&self.read_permits);
         let started = Arc::new(AtomicBool::new(false));
         let set_started = Arc::clone(&started);
         // A separate task, because the caller may not be polled for a while and must not sit on a

@@ -94,7 +94,8 @@ impl Request for Checks {
     }
 
     fn select(&self, positions: &[usize]) -> Self {
-        let (checks, mut selected) = (self.encoded.decode(), Self::new(self.mode));
+        let checks = self.encoded.decode();
+        let mut selected = Self::new(self.mode);
         for &position in positions {
             assert!(selected.push(&checks[position]), "a subset fits as well");
         }
@@ -118,7 +119,8 @@ impl Request for Checks {
         limiter: &dyn LocalLimiter,
         on_evicted: OnEvicted,
     ) -> Vec<Option<PendingDecision>> {
-        let (checks, mut decisions) = (self.encoded.decode(), Vec::new());
+        let checks = self.encoded.decode();
+        let mut decisions = Vec::new();
         let deferred = limiter.check_batch(&checks, self.mode, on_evicted, &mut decisions);
         let mut decisions: Vec<_> = decisions.into_iter().map(Some).collect();
         for position in deferred {

@@ -328,7 +328,8 @@ impl RetryLoop {
         outcomes: Vec<Outcome<R::Response>>,
     ) -> Option<DeferredResults<R::Response>> {
         let mut results = Vec::with_capacity(outcomes.len());
-        let (mut retry, mut failed) = (Vec::new(), Vec::new());
+        let mut retry = Vec::new();
+        let mut failed = Vec::new();
         let mut shed = Vec::new();
         let is_overloaded = outcomes
             .iter()
@@ -406,7 +407,8 @@ impl RetryLoop {
         owner: NodeId,
         permit: &mut Option<BacklogPermit>,
     ) -> Vec<Outcome<R::Response>> {
-        let (forwarder, parts) = (&self.forwarder, &job.parts);
+        let forwarder = &self.forwarder;
+        let parts = &job.parts;
         if job.hop == Hop::Forwarded {
             let redirect = |part: &Part| Outcome::Final(Err(forwarder.not_owner(part.slot)));
             return parts.iter().map(redirect).collect();

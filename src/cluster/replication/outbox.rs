@@ -191,7 +191,8 @@ mod tests {
     #[tokio::test]
     async fn frames_keep_their_order_and_small_ones_are_coalesced() {
         let outbox = Outbox::new(1, MAX_OUTBOX_BYTES);
-        let (mut pushed, mut written) = (Vec::new(), Vec::new());
+        let mut pushed = Vec::new();
+        let mut written = Vec::new();
         let mut chunks = 0;
         for n in 0..200u8 {
             let frame = vec![n; 1 + usize::from(n) * 20];
@@ -224,7 +225,8 @@ mod tests {
     #[test]
     fn a_frame_is_queued_only_for_the_stream_it_was_meant_for() {
         let outboxes = Outboxes::default();
-        let (peer, frame) = (NodeId(1), OwnerFrame::Sync { through: 1 });
+        let peer = NodeId(1);
+        let frame = OwnerFrame::Sync { through: 1 };
         assert!(!outboxes.send(peer, 1, &frame));
         for stream_id in [1, 2] {
             outboxes.open(peer, stream_id, 100);

@@ -63,7 +63,8 @@ impl IncomingTransfers {
     /// commits.
     pub(crate) fn start(&mut self, mut request: TransferRequest, network: &PeerNetwork) {
         let progress = Arc::clone(self.bytes_received.entry(request.task).or_default());
-        let (client, max_bytes) = (network.snapshot_client(), self.max_slot_bytes);
+        let client = network.snapshot_client();
+        let max_bytes = self.max_slot_bytes;
         let message = SnapshotRequest::Slots {
             frozen_for: request.frozen_for,
             is_paced: request.is_paced,
@@ -72,7 +73,8 @@ impl IncomingTransfers {
         self.tasks.spawn_local(async move {
             let error = match client.fetch(request.peer, &message).await {
                 Ok(reader) => {
-                    let (slots, fetched) = (&request.slots, &mut request.fetched);
+                    let slots = &request.slots;
+                    let fetched = &mut request.fetched;
                     receive_slots(reader, slots, max_bytes, &progress, fetched)
                         .await
                         .err()
@@ -117,7 +119,8 @@ impl IncomingTransfers {
                 self.warnings
                     .count(peer, 1, clock::mono_now(), WARNING_INTERVAL)
             {
-                let (error, suppressed) = (error_chain(error), count - 1);
+                let error = error_chain(error);
+                let suppressed = count - 1;
                 tracing::warn!(%peer, error, suppressed, "slot transfer failed; will retry");
             }
         }

@@ -146,7 +146,8 @@ impl SnapshotSender {
         plan: &SnapshotPlan,
     ) -> Result<SnapshotChunk<'static>, SnapshotStreamError> {
         let engine = Arc::clone(&self.engine);
-        let (table, stored) = (engine.table(), engine.slots().stored_rows());
+        let table = engine.table();
+        let stored = engine.slots().stored_rows();
         let mut rows = Vec::new();
         for batch in plan.slots.chunks(BATCH_SLOTS) {
             let outdated = batch.iter().filter(|planned| planned.needs_rows);
@@ -202,7 +203,8 @@ impl SnapshotSender {
         rows.sort_by_key(|(id, _)| id.slot());
         for slot_rows in rows.chunk_by(|(a, _), (b, _)| a.slot() == b.slot()) {
             let slot = slot_rows[0].0.slot();
-            let (mut bytes, mut count) = (0, 0);
+            let mut bytes = 0;
+            let mut count = 0;
             let chunks = slot_rows.chunk_by(|(_, row), (_, next)| {
                 bytes += row.len() + ROW_OVERHEAD_BYTES;
                 count += 1;

@@ -56,7 +56,7 @@ pub async fn check_groups<E: BackendError>(
     groups: &[&[CheckRequest<'_>]],
     timeout: Duration,
 ) -> Vec<GroupOutcome<E>> {
-    let mut groups: Vec<_> = (groups.iter()).map(|checks| Group::new(checks)).collect();
+    let mut groups: Vec<_> = groups.iter().map(|checks| Group::new(checks)).collect();
     let call = GroupCall::new(&backend, timeout);
     let task = async move {
         call.run(groups.iter_mut().flatten().collect()).await;
@@ -147,7 +147,9 @@ impl<E: BackendError> GroupCall<E> {
             }
             self.attempt(&mut pending).await;
             let attempted = pending.len();
-            let refunded: HashSet<_> = (pending.iter().flat_map(|group| &group.parts))
+            let refunded: HashSet<_> = pending
+                .iter()
+                .flat_map(|group| &group.parts)
                 .filter(|part| part.counted == Counted::RolledBack)
                 .map(|part| part.target.clone())
                 .collect();
@@ -169,7 +171,8 @@ impl<E: BackendError> GroupCall<E> {
     /// Groups with a hint take two steps. Each runs by itself, so that another group's slow owner
     /// cannot use up the time for its second step.
     async fn attempt(&self, groups: &mut [&mut Group<E>]) {
-        let (mut together, mut hinted) = (Vec::new(), Vec::new());
+        let mut together = Vec::new();
+        let mut hinted = Vec::new();
         for group in groups {
             match group.begin(self.backend.denial_hints()) {
                 Some(first) => hinted.push(self.attempt_in_two_steps(group, first)),
@@ -298,7 +301,8 @@ impl<E: BackendError> GroupCall<E> {
             let Some(rollback) = part.rollback() else {
                 continue;
             };
-            let (backend, target) = (Arc::clone(&self.backend), part.target.clone());
+            let backend = Arc::clone(&self.backend);
+            let target = part.target.clone();
             let task = FinishOnDrop::new(&self.backend, async move {
                 let body = rollback.request(target.get());
                 if Mutation::DoubleRollback.is_active() {
@@ -340,8 +344,9 @@ impl<E: BackendError> Group<E> {
         let mut part_of_check = Vec::with_capacity(checks.len());
         for (index, check) in checks.iter().enumerate() {
             let new = Part::new(check);
-            let duplicate =
-                (parts.iter()).position(|part| part.target.shares_counts_with(&new.target));
+            let duplicate = parts
+                .iter()
+                .position(|part| part.target.shares_counts_with(&new.target));
             let Some(part) = duplicate else {
                 part_of_check.push(parts.len());
                 parts.push(new);
@@ -504,7 +509,10 @@ impl<E> Part<E> {
         if let Some(Ok(decision)) = &mut self.result {
             decision.granted_at_ms = None;
             let refunded = decision.permits_for(self.cost);
-            decision.remaining = (decision.remaining.saturating_add(refunded)).min(decision.limit);
+            decision.remaining = decision
+                .remaining
+                .saturating_add(refunded)
+                .min(decision.limit);
             if decision.remaining == decision.limit {
                 decision.reset_after_ms = 0;
             }

@@ -46,7 +46,8 @@ impl ReservationHandle {
 
     /// Fails unless there is one cost per check.
     pub(super) fn validate_costs(&self, costs: &[u64]) -> Result<(), WireError> {
-        let (expected, given) = (self.check_count(), costs.len());
+        let expected = self.check_count();
+        let given = costs.len();
         if given == expected {
             return Ok(());
         }
@@ -103,7 +104,9 @@ impl ReservationHandle {
         &'a self,
         build: impl Fn(usize, PolicyKey<'a>, u64) -> RequestBody<'a>,
     ) -> Vec<RequestBody<'a>> {
-        (self.parts.iter().enumerate())
+        self.parts
+            .iter()
+            .enumerate()
             .filter_map(|(index, (target, id))| Some(build(index, target.get(), (*id)?)))
             .collect()
     }
@@ -149,7 +152,8 @@ async fn execute_all<E: BackendError>(
     requests: &[RequestBody<'_>],
     timeout: Duration,
 ) -> PartResponses<E> {
-    let calls: Vec<_> = (requests.iter())
+    let calls: Vec<_> = requests
+        .iter()
         .map(|request| backend.execute(request, timeout))
         .collect();
     let mut responses = PartResponses {

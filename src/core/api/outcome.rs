@@ -54,9 +54,13 @@ impl<E: BackendError> GroupOutcome<E> {
         let unrefunded = self.unrefunded;
         let decided = || self.results.iter().flatten();
         let allowed = decided().all(|decision| decision.allowed);
-        let errors = (self.results.iter().enumerate())
+        let errors = self
+            .results
+            .iter()
+            .enumerate()
             .filter_map(|(index, result)| Some((index, result.as_ref().err()?)));
-        let failure = (errors.clone())
+        let failure = errors
+            .clone()
             .find(|(_, error)| !error.to_error().is_unavailable())
             .or_else(|| errors.clone().next().filter(|_| allowed));
         if let Some((index, error)) = failure {

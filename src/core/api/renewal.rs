@@ -211,7 +211,8 @@ mod tests {
     async fn assert_lost_at(deadline_s: u32, replies: &[Reply], requests: &[u64]) -> Error {
         let (owner, reservation) = reserve(replies).await;
         let error = reservation.renewal_failed().await;
-        let (lost_at, deadline) = (owner.clock.now(), SECOND * deadline_s);
+        let lost_at = owner.clock.now();
+        let deadline = SECOND * deadline_s;
         assert!(
             lost_at < deadline && deadline < lost_at + SECOND,
             "{lost_at:?}"

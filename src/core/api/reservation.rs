@@ -253,7 +253,9 @@ impl Reservation {
 
     async fn complete(mut self, completion: Completion) -> Result<(), SettleError> {
         let completion = self.on_drop.insert(completion);
-        let result = (completion.send(&*self.backend, &self.handle, self.timeout)).await;
+        let result = completion
+            .send(&*self.backend, &self.handle, self.timeout)
+            .await;
         if let Ok(()) | Err(Error::Refused(WireError::UnknownReservation)) = result {
             self.on_drop = None;
         }
@@ -293,7 +295,8 @@ impl Drop for Reservation {
         let Some(completion) = self.on_drop.take() else {
             return;
         };
-        let (backend, handle) = (Arc::clone(&self.backend), self.handle.clone());
+        let backend = Arc::clone(&self.backend);
+        let handle = self.handle.clone();
         let timeout = self.timeout;
         // `unconstrained`, because the current task may have exhausted its budget.
         let mut task = Box::pin(unconstrained(async move {

@@ -53,7 +53,8 @@ impl State {
         check: &CheckRequest<'_>,
         kind: CheckKind,
     ) -> Result<WireDecision, WireError> {
-        let (name, cost) = (check.target.policy.name(), check.cost);
+        let name = check.target.policy.name();
+        let cost = check.cost;
         let limit: u64 = name
             .parse()
             .map_err(|_| WireError::UnknownPolicy { name: name.into() })?;
@@ -138,7 +139,8 @@ impl KeyBackend<WireError> for Owners {
         if kind == CheckKind::Check {
             state.batches.push(checks.len());
         }
-        let results = (checks.iter())
+        let results = checks
+            .iter()
             .map(|check| state.unless_failing(check.target.key, |state| state.decide(check, kind)))
             .collect();
         Box::pin(yield_now().map(|()| results))

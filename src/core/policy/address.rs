@@ -418,7 +418,8 @@ mod tests {
             address: Ipv6Addr,
             bits in 32..=128_u8,
         ) {
-            let (key, prefix) = (address.to_string(), Ipv6Prefix(bits));
+            let key = address.to_string();
+            let prefix = Ipv6Prefix(bits);
             let grouped = prefix.group(&key);
             prop_assert_eq!(&prefix.group(&grouped), &grouped);
             prop_assert_eq!(prefix.group_address(&key).unwrap_or_else(|| key.clone()), grouped);

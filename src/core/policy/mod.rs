@@ -170,9 +170,10 @@ impl Policy {
     pub fn validate_override<'a>(&'a self, value: &'a KeyOverride) -> Result<&'a Limits, String> {
         let limits = match &value.limits {
             OverrideLimits::Limits(limits) => limits,
-            OverrideLimits::Tier(name) => {
-                (self.tiers.get(name)).ok_or_else(|| self.unknown_tier_message(name))?
-            }
+            OverrideLimits::Tier(name) => self
+                .tiers
+                .get(name)
+                .ok_or_else(|| self.unknown_tier_message(name))?,
         };
         let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
         match value.reset_day {
@@ -244,7 +245,10 @@ impl PolicySet {
         let prefix = self.ipv6_prefix;
         let (name, _) = self.policies.iter().find(|(_, policy)| {
             policy.exact.keys().any(|key| prefix.group(key) != **key)
-                || (policy.ranges.keys()).any(|&range| prefix.widen(range) != range)
+                || policy
+                    .ranges
+                    .keys()
+                    .any(|&range| prefix.widen(range) != range)
         })?;
         Some(name)
     }

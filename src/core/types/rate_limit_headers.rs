@@ -95,7 +95,8 @@ fn ietf_values<N: Display + PartialEq>(
         if is_superseded {
             continue;
         }
-        let (name, permits) = (&quota.name, quota.permits.min(MAX_INTEGER));
+        let name = &quota.name;
+        let permits = quota.permits.min(MAX_INTEGER);
         policies.push_str(separator(&policies));
         write!(policies, "\"{name}\";q={permits}")?;
         if quota.is_concurrency {

@@ -87,7 +87,8 @@ struct IssueArgs {
 impl IssueArgs {
     /// Issues and saves a certificate, and returns the paths of the files written.
     fn issue(&self, role: Role, hosts: &[String]) -> Result<Vec<PathBuf>, CertError> {
-        let (dir, if_exists) = (&self.destination.dir, self.destination.if_exists());
+        let dir = &self.destination.dir;
+        let if_exists = self.destination.if_exists();
         let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir))?;
         let cert = ca.issue(role, &self.name, hosts)?;
         let mut files = Vec::new();

@@ -86,7 +86,8 @@ pub(super) struct CheckList {
 impl CheckList {
     pub(super) fn parse(&self) -> Result<Vec<Check<'_>>, CliError> {
         let invalid = |message: String| Err(CliError::message(Exit::Usage, message));
-        let (count, costs) = (self.pairs.len() / 2, self.cost.len());
+        let count = self.pairs.len() / 2;
+        let costs = self.cost.len();
         let pairs = self.pairs.chunks_exact(2);
         if let [policy] = pairs.remainder() {
             return invalid(format!("policy {} has no key", escape(policy)));

@@ -365,7 +365,8 @@ impl ReplicasOutput {
                 self.stalled = Some(FaultTolerance::new(&replies));
                 return Ok(());
             }
-            let (slots, replicas) = (plural(missing, "slot"), self.replicas);
+            let slots = plural(missing, "slot");
+            let replicas = self.replicas;
             output::eprint_status(&format!("waiting for {slots} to have {replicas} replicas"));
             sleep(POLL_INTERVAL).await;
         }
@@ -492,7 +493,8 @@ impl EndQuarantineOutput {
 impl Render for EndQuarantineOutput {
     fn render(&self, page: &mut Page) {
         let window = duration(self.window_ms);
-        let (done, total) = (self.nodes, self.nodes + self.missed.len());
+        let done = self.nodes;
+        let total = self.nodes + self.missed.len();
         page.line(&format!(
             "ended quarantines older than {window} on {done} of {total} nodes"
         ));
@@ -552,7 +554,8 @@ impl AcknowledgeLossOutput {
 
 impl Render for AcknowledgeLossOutput {
     fn render(&self, page: &mut Page) {
-        let (done, total) = (self.nodes, self.nodes + self.missed.len());
+        let done = self.nodes;
+        let total = self.nodes + self.missed.len();
         page.line(&format!("cleared the alert on {done} of {total} nodes"));
         render_missed(&self.missed, page);
     }

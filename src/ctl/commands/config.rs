@@ -84,7 +84,8 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
         config: Some(file.to_owned()),
         ..NodeOverrides::default()
     })?;
-    let (config, mut diagnostics) = (node.value, node.warnings);
+    let config = node.value;
+    let mut diagnostics = node.warnings;
     let mut problems = credential_problems(&config);
     match PolicyFile::new(&config.policies).load() {
         Ok(policies) => diagnostics.extend(policies.warnings),

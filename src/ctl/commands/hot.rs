@@ -116,7 +116,8 @@ impl Render for HotOutput {
         for node in &self.unreachable {
             page.styled_line(RED, &node.to_string());
         }
-        let (span, nodes) = (duration(self.span_ms), plural(self.nodes as u64, "node"));
+        let span = duration(self.span_ms);
+        let nodes = plural(self.nodes as u64, "node");
         if self.requested.is_empty() && self.denied.is_empty() {
             page.line(&format!(
                 "no key was denied or checked often in the last {span} on {nodes}"

@@ -87,7 +87,8 @@ async fn wait_until_formed(
             request_init(connector).await.ok();
         }
         let snapshot = ClusterSnapshot::new(&replies);
-        let (nodes, redundancy) = (snapshot.reports.len(), &snapshot.redundancy);
+        let nodes = snapshot.reports.len();
+        let redundancy = &snapshot.redundancy;
         let has_all_nodes = nodes >= seeds && redundancy.members as usize == nodes;
         let is_replicated = redundancy.possible == 1
             || (redundancy.tolerates_node_loss() && redundancy.under_replicated == 0);

@@ -241,7 +241,8 @@ impl LimitUsage {
     }
 
     fn render(&self, page: &mut Page) {
-        let (used, permits) = (number(self.used), number(self.permits));
+        let used = number(self.used);
+        let permits = number(self.permits);
         page.heading(&format!("{}: {used} of {permits} used", self.limit));
         let event = match self.kind {
             LimitKind::TokenBucket => Some("full again"),

@@ -71,8 +71,12 @@ fn notes(policy: &PolicySummary) -> String {
     let notes = [
         policy.shadow.then(|| "shadow".to_owned()),
         (policy.timezone != "UTC").then(|| policy.timezone.clone()),
-        (policy.block_for_ms).map(|ms| format!("block_for {}", duration(ms))),
-        (policy.max_ttl_ms).map(|ms| format!("max_ttl {}", duration(ms))),
+        policy
+            .block_for_ms
+            .map(|ms| format!("block_for {}", duration(ms))),
+        policy
+            .max_ttl_ms
+            .map(|ms| format!("max_ttl {}", duration(ms))),
     ];
     join(notes.into_iter().flatten(), ", ")
 }

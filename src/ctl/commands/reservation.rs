@@ -45,7 +45,9 @@ impl ReserveArgs {
                     call = call.id(id);
                 }
                 let reserved = call.await?;
-                let token = (reserved.reservation).and_then(|open| client.reservation_token(open));
+                let token = reserved
+                    .reservation
+                    .and_then(|open| client.reservation_token(open));
                 Ok::<_, Error>((reserved.decision, token))
             })
             .await?;

@@ -369,7 +369,8 @@ impl Render for MovesOutput {
         ];
         let row = |m: &SlotMove| vec![id_or_none(m.from), m.to.to_string(), number(m.slots)];
         page.table(&columns, self.moves.iter().map(row));
-        let (to_move, total) = (number(self.to_move), number(self.slot_count));
+        let to_move = number(self.to_move);
+        let total = number(self.slot_count);
         page.line(&format!("{to_move} of {total} slots have to move"));
     }
 }
@@ -400,7 +401,8 @@ mod tests {
                  10.0 %         3      500 µs\n"
             )
         };
-        let (full, almost_full) = ("█".repeat(20), "█".repeat(19) + "▉");
+        let full = "█".repeat(20);
+        let almost_full = "█".repeat(19) + "▉";
         let expected = [
             header.to_owned(),
             row(1, &full, "1,366"),

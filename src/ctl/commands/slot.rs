@@ -205,8 +205,10 @@ impl NodeColumn {
         };
         let chosen = self.chosen.as_ref();
         let accepted = self.accepted.as_ref().map(|config| {
-            let (version, ballot) = (config.version, or_dash(self.accepted_under));
-            let (owner, replicas) = (config.owner, id_list(&config.replicas));
+            let version = config.version;
+            let ballot = or_dash(self.accepted_under);
+            let owner = config.owner;
+            let replicas = id_list(&config.replicas);
             format!("v{version} at {ballot}: owner {owner}, replicas {replicas}")
         });
         let complete = if self.complete {

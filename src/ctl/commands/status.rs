@@ -182,7 +182,8 @@ impl Render for StatusOutput {
         ]);
 
         page.heading("storage");
-        let (policies, max_policies) = (number(status.policies), number(status.policies_max));
+        let policies = number(status.policies);
+        let max_policies = number(status.policies_max);
         let [none, process, fsync] = status.durability;
         let durability = format!("none {none}, process {process}, fsync {fsync}");
         page.fields(&[
@@ -248,7 +249,8 @@ impl ClusterSection {
         let freezes = match status.freezes {
             0 => "none".to_owned(),
             slots => {
-                let (slots, longest) = (plural(slots, "slot"), number(status.longest_freeze_ms));
+                let slots = plural(slots, "slot");
+                let longest = number(status.longest_freeze_ms);
                 format!("{slots}, longest {longest} ms")
             }
         };
@@ -301,7 +303,8 @@ impl ReplicaSection {
     }
 
     fn render(&self, status: &NodeStatus, page: &mut Page) {
-        let (wanted, possible) = (self.wanted, self.possible);
+        let wanted = self.wanted;
+        let possible = self.possible;
         let configured = if possible < wanted {
             let text = format!("{wanted} per slot, but only enough nodes for {possible}");
             page.paint(RED, &text)
@@ -330,7 +333,8 @@ impl ReplicaSection {
         ];
         for link in &status.replica_links {
             let state = if link.linked {
-                let (unacked, unsynced) = (plural(link.unacked, "commit"), number(link.unsynced));
+                let unacked = plural(link.unacked, "commit");
+                let unsynced = number(link.unsynced);
                 format!("{unacked} unacknowledged, {unsynced} waiting for fsync")
             } else {
                 page.paint(RED, "disconnected")

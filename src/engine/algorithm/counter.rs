@@ -45,7 +45,8 @@ pub(super) trait Counter {
 
     /// Decides a request under `limit` alone, without counting it.
     fn peek(&self, limit: Limit, cost: u64, context: &Context<'_>) -> Verdict {
-        let (demand, permits) = (self.demand(cost), limit.permits());
+        let demand = self.demand(cost);
+        let permits = limit.permits();
         let remaining = permits.saturating_sub(self.used(context));
         let granted = demand <= remaining;
         Verdict {

@@ -110,7 +110,11 @@ impl ExtendedState {
     pub(super) fn matches(&self, limits: &Limits) -> bool {
         let limits = limits.as_slice();
         self.counters.len() == limits.len()
-            && (self.counters.iter().zip(limits)).all(|(it, &limit)| it.spec() == limit.into())
+            && self
+                .counters
+                .iter()
+                .zip(limits)
+                .all(|(it, &limit)| it.spec() == limit.into())
     }
 
     /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
@@ -149,7 +153,8 @@ impl ExtendedState {
             let until = counter.get().expires_at();
             RetiredCounter { counter, until }
         }));
-        (self.retired).retain(|it| it.until > context.now && !is_kept(it.counter.spec()));
+        self.retired
+            .retain(|it| it.until > context.now && !is_kept(it.counter.spec()));
         self.retired.sort_by_key(|retired| Reverse(retired.until));
         self.retired.truncate(MAX_REMEMBERED);
         self.record_bursts(new_limits);
@@ -207,7 +212,10 @@ impl ExtendedState {
         context: &Context<'_>,
     ) -> Result<(usize, Verdict), CostAboveLimit> {
         CostAboveLimit::check(limits, cost)?;
-        let verdicts = (self.counters.iter().zip(limits.as_slice()))
+        let verdicts = self
+            .counters
+            .iter()
+            .zip(limits.as_slice())
             .map(|(counter, &limit)| counter.get().peek(limit, cost, context));
         let strictest = verdicts.enumerate().min_by_key(|(_, it)| it.rank());
         Ok(strictest.expect("there is at least one limit"))
@@ -323,7 +331,8 @@ impl ExtendedState {
     /// Exempts `limit` from the quarantines that began before `now`, and last until `until`.
     pub(crate) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
         let spec = limit.into();
-        (self.exemptions).retain(|it| it.spec != spec && it.until >= now);
+        self.exemptions
+            .retain(|it| it.spec != spec && it.until >= now);
         let at = now;
         self.exemptions.insert(0, Exemption { spec, at, until });
         self.exemptions.truncate(MAX_REMEMBERED);
@@ -334,7 +343,9 @@ impl ExtendedState {
         let applies = |it: &Exemption| {
             it.spec == limit.into() || Mutation::SetUsageFreesOtherLimits.is_active()
         };
-        (self.exemptions.iter()).any(|it| it.at > lost_at && applies(it))
+        self.exemptions
+            .iter()
+            .any(|it| it.at > lost_at && applies(it))
     }
 
     /// When an admin last set the usage of the key while it was quarantined.
@@ -432,7 +443,9 @@ impl ExtendedState {
     }
 
     fn extras_expire_at(&self) -> SlotTime {
-        (self.retired.iter().map(|retired| retired.until))
+        self.retired
+            .iter()
+            .map(|retired| retired.until)
             .chain(self.key_override.as_ref().map(|stored| stored.expires_at))
             .chain(self.exemptions.iter().map(|exemption| exemption.until))
             .fold(self.blocked_until(), SlotTime::max)
@@ -491,7 +504,10 @@ impl ExtendedState {
         self.counters.len() <= MAX_LIMITS
             && self.all_counters().all(has_few_marks)
             && self.retired.len().max(self.exemptions.len()) <= MAX_REMEMBERED
-            && (self.key_override.iter()).all(|stored| stored.entry.is_storable())
+            && self
+                .key_override
+                .iter()
+                .all(|stored| stored.entry.is_storable())
     }
 }
 
@@ -538,7 +554,8 @@ impl CounterSpec {
     /// The factor by which the span of `old` differs from this one's. A longer sliding window has
     /// all that a shorter one needs.
     fn distance_from(self, old: Self) -> u64 {
-        let (new_ms, old_ms) = (self.span_ms().max(1), old.span_ms().max(1));
+        let new_ms = self.span_ms().max(1);
+        let old_ms = old.span_ms().max(1);
         match (old, self) {
             (Self::Window(_), Self::Window(_)) => new_ms.div_ceil(old_ms),
             _ => new_ms.max(old_ms).div_ceil(new_ms.min(old_ms)),

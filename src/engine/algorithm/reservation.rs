@@ -280,7 +280,10 @@ impl Reservations {
         now: SlotTime,
         lost_until: SlotTime,
     ) {
-        let expires_at = (state.counts_expire_at(layout).max(self.expires_at())).max(lost_until);
+        let expires_at = state
+            .counts_expire_at(layout)
+            .max(self.expires_at())
+            .max(lost_until);
         state.reset();
         let marker = ResetMarker {
             at: now,

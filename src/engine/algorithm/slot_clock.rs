@@ -213,7 +213,8 @@ mod tests {
             start in 0..10_000_000_000_000u64, slot_ms in 0..40_000_000_000u64,
         ) {
             let clock = SlotClock::new(SlotTime::from_ms(7), MonoTime::from_ns(0));
-            let (now, wait) = (MonoTime::from_ns(start), Duration::from_millis(slot_to_real_ms(slot_ms)));
+            let now = MonoTime::from_ns(start);
+            let wait = Duration::from_millis(slot_to_real_ms(slot_ms));
             let waited = clock.read(now.plus(wait)).ms_since(clock.read(now));
             prop_assert!(waited >= slot_ms);
             prop_assert!(waited <= slot_ms + slot_ms / 100_000 + 2);

@@ -61,7 +61,9 @@ impl TokenBucket {
     /// The same usage, fractions of a permit included, at another rate.
     pub(super) fn with_rate(&self, rate: RefillRate, now: SlotTime) -> Self {
         let mut bucket = Self::new(rate);
-        let scaled = (self.ticks_until_full(now)).saturating_mul(bucket.ticks_per_permit());
+        let scaled = self
+            .ticks_until_full(now)
+            .saturating_mul(bucket.ticks_per_permit());
         let ticks = scaled.div_ceil(self.ticks_per_permit());
         bucket.full_at = bucket.ticks_at(now).saturating_add(ticks);
         bucket.since = self.since.max(now);
@@ -129,7 +131,9 @@ impl Counter for TokenBucket {
     }
 
     fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
-        let excess = (self.ticks_until_full(context.now)).saturating_sub(self.ticks_for(max_used));
+        let excess = self
+            .ticks_until_full(context.now)
+            .saturating_sub(self.ticks_for(max_used));
         div_ceil(excess, self.ticks_per_ms())
     }
 

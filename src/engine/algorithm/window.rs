@@ -180,7 +180,8 @@ pub(super) fn retry_after_ms(
     mut excess: u64,
     now: SlotTime,
 ) -> u64 {
-    let (spec, mut retry_at) = (spec.into(), now);
+    let spec = spec.into();
+    let mut retry_at = now;
     for bucket in live_buckets(spec, buckets, now) {
         if excess == 0 {
             break;

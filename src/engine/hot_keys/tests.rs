@@ -54,14 +54,18 @@ fn checks_are_estimated_accurately_for_any_batch_size() {
 
 #[test]
 fn fifty_denials_are_counted_exactly_during_a_flood() {
-    let (few, many) = (names(500), names(20_000));
+    let few = names(500);
+    let many = names(20_000);
     let floods: [Vec<_>; 4] = [
         vec![check("login", "mallory", true); 20_000],
         many.iter().map(|key| check("api", key, true)).collect(),
-        (few.iter().cycle().take(20_000))
+        few.iter()
+            .cycle()
+            .take(20_000)
             .map(|key| check("api", key, true))
             .collect(),
-        (many.iter().take(10_000))
+        many.iter()
+            .take(10_000)
             .flat_map(|key| [check("api", key, true), check("login", "mallory", true)])
             .collect(),
     ];

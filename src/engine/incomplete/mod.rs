@@ -102,7 +102,8 @@ impl HeldSlots {
         table: &Table,
         decode: DecodeSlotState,
     ) -> Self {
-        let (mut unreplicated, mut replicated) = (table.local_slots(), SlotSet::EMPTY);
+        let mut unreplicated = table.local_slots();
+        let mut replicated = SlotSet::EMPTY;
         for (slot, bytes) in acceptor_states {
             // The controller refuses to start with a corrupt acceptor state, before anything is
             // served.
@@ -145,7 +146,8 @@ impl HeldSlots {
         let previous = IncompleteSlots::decode(&store.meta(META_KEY)?.unwrap_or_default());
         let lost_power = report.may_have_lost_power();
         let accept_truncated = !lost_power || after_power_loss == AfterPowerLoss::Accept;
-        let (mut slots, mut truncated) = (SlotSet::EMPTY, SlotSet::EMPTY);
+        let mut slots = SlotSet::EMPTY;
+        let mut truncated = SlotSet::EMPTY;
         for slot in self.replicated.iter() {
             let was_incomplete = previous.slots.contains(slot);
             let damaged = is_damaged(report, slot);

@@ -71,7 +71,8 @@ async fn incomplete_slots_are_reported_until_they_are_cleared() {
         rebooted: true,
         ..intact()
     };
-    let (accept, quarantine) = (AfterPowerLoss::Accept, AfterPowerLoss::Quarantine);
+    let accept = AfterPowerLoss::Accept;
+    let quarantine = AfterPowerLoss::Quarantine;
     // Recovery report, `after_power_loss`, incomplete slots, truncated slots.
     #[rustfmt::skip]
     let cases: [(RecoveryReport, AfterPowerLoss, &[u16], &[u16]); 9] = [

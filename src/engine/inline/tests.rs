@@ -44,7 +44,8 @@ fn native<'a>(name: &'a str, limits: &[(u64, u64)]) -> PolicyKey<'a> {
 }
 
 fn check(engine: &Engine, target: PolicyKey<'_>) -> WireDecision {
-    let (requests, mut decisions) = ([CheckRequest { target, cost: 1 }], Vec::new());
+    let requests = [CheckRequest { target, cost: 1 }];
+    let mut decisions = Vec::new();
     engine.check_batch(
         &requests,
         CheckMode::Consume,

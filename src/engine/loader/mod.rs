@@ -111,7 +111,8 @@ impl<'a> TableLoader<'a> {
             }
             row.flatten()
         };
-        let (mut start, mut result) = (0, Ok(()));
+        let mut start = 0;
+        let mut result = Ok(());
         for &(seq, end) in &self.records {
             let replayed = commit_record::parse_unchecked(&self.buffer[start..end])
                 .map_err(TableLoadError::from)

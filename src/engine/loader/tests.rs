@@ -54,7 +54,8 @@ fn try_recover_into(
 ) -> Option<(RecoveryReport, BTreeMap<StateId, Vec<u8>>)> {
     let (table, report) = try_recover_table(capacity, engine, threads)?;
     let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
-    let (stored, mut rows) = (engine.slots().stored_rows(), Vec::new());
+    let stored = engine.slots().stored_rows();
+    let mut rows = Vec::new();
     while table.export_fuzzy(&mut snapshot, stored, &mut rows).ok()? {}
     Some((report, rows.into_iter().collect()))
 }

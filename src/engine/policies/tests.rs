@@ -9,16 +9,15 @@ const MINUTE_MS: u64 = 60_000;
 #[test]
 fn readers_do_not_touch_the_snapshots_reference_count() {
     let policies = PolicyRegistry::new(KeyHasher::new(&[7; 16]));
-    let (one, _other) = (policies.current(), policies.current());
+    let one = policies.current();
+    let _other = policies.current();
     assert_eq!(Arc::strong_count(&one), 1, "readers must not be counted");
 }
 
 #[test]
 fn a_policy_keeps_its_layout_for_as_long_as_it_is_in_use() {
-    let (policies, layouts) = (
-        PolicyRegistry::new(KeyHasher::new(&[7; 16])),
-        LayoutRegistry::default(),
-    );
+    let policies = PolicyRegistry::new(KeyHasher::new(&[7; 16]));
+    let layouts = LayoutRegistry::default();
     let limits = |window_ms| Limits::from(Limit::from_millis(1, window_ms).unwrap());
     let fill = |first_ms: u64| {
         for window_ms in first_ms..first_ms + 2000 {
@@ -77,7 +76,8 @@ proptest! {
         key in "[aé]{1,4}",
     ) {
         let policy = Policy { exact, prefixes, ..Policy::new(limits) };
-        let (hasher, layouts) = (KeyHasher::new(&[7; 16]), LayoutRegistry::default());
+        let hasher = KeyHasher::new(&[7; 16]);
+        let layouts = LayoutRegistry::default();
         let active = ActivePolicy::new("api", policy, false, &hasher, &layouts);
         prop_assert_eq!(&active.limits_for(&key).limits, active.policy.limits_for(&key));
     }

@@ -73,7 +73,8 @@ impl QuarantineManager {
     /// Whether `slot` is quarantined for any window that this node knows.
     #[cfg(test)]
     pub(crate) fn covers(&self, slot: Slot) -> bool {
-        let (table, now) = (self.states.table(), self.states.now());
+        let table = self.states.table();
+        let now = self.states.now();
         table.slot_quarantine_left_ms(slot, self.longest_window_ms(), now) > 0
     }
 
@@ -196,7 +197,8 @@ impl QuarantineManager {
     /// Quarantines all slots, as a single node does when it finds that commits were lost.
     #[cfg(test)]
     pub(crate) fn begin(&self, now: SlotTime) {
-        let (table, window_ms) = (self.states.table(), self.longest_window_ms());
+        let table = self.states.table();
+        let window_ms = self.longest_window_ms();
         let rows = Slot::all().map(|slot| table.quarantine_slot(slot, window_ms, now));
         let rows: Vec<_> = rows.collect();
         self.states.store().put_states(&rows).unwrap();

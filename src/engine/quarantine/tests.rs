@@ -285,7 +285,8 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
 async fn a_replicated_commit_for_a_quarantined_key_is_rejected() {
     let pair = ReplicaPair::new();
     let frames = [(); 2].map(|()| pair.grant(0..1));
-    let (owner, replica) = (pair.epoch.node, &pair.replica);
+    let owner = pair.epoch.node;
+    let replica = &pair.replica;
     let (_, appended) = apply_frames(replica, owner, &[&frames[0]]);
     appended.await.unwrap();
     let id = id_of(replica, "key-0");

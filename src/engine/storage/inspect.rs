@@ -123,7 +123,8 @@ fn inspect_database(
 
 /// The number of files below `dir`, and their total size.
 fn disk_usage(dir: &Path) -> io::Result<(u64, u64)> {
-    let (mut total_files, mut total_bytes) = (0, 0);
+    let mut total_files = 0;
+    let mut total_bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let (files, bytes) = match entry.metadata() {

@@ -85,7 +85,8 @@ impl OpenError {
 
     pub(super) fn from_io(path: &Path, error: io::Error) -> Self {
         let kind = error.kind();
-        let (path, source) = (path.to_owned(), error.into());
+        let path = path.to_owned();
+        let source = error.into();
         match kind {
             io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {
                 Self::NotWritable { path, source }
@@ -99,9 +100,11 @@ impl OpenError {
 
     /// RocksDB exposes the operating system's error only as text.
     pub(super) fn from_rocksdb(path: &Path, error: rocksdb::Error) -> Self {
-        let (kind, message) = (error.kind(), error.to_string());
+        let kind = error.kind();
+        let message = error.to_string();
         let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
-        let (path, source) = (path.to_owned(), error.into());
+        let path = path.to_owned();
+        let source = error.into();
         if mentions(&["No space left on device", "Disk quota exceeded"]) {
             Self::Full { path, source }
         } else if mentions(&["Read-only file system", "Permission denied"]) {

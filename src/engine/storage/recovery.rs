@@ -89,7 +89,8 @@ impl RowScan {
     ) -> Result<Self, StoreError> {
         let before_first = ids.start().0.checked_sub(1).map(StateId);
         let after_last = ids.end().0.checked_add(1).map(StateId);
-        let (mut loaded, mut bad) = (0, Vec::new());
+        let mut loaded = 0;
+        let mut bad = Vec::new();
         let outcome = store.scan_states(ids, &mut |id, row| match sink.load_row(id, row) {
             Ok(()) => loaded += 1,
             Err(error) if bad.len() <= MAX_BAD_ROWS => bad.push((id, error)),

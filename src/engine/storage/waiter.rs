@@ -125,7 +125,8 @@ impl<G: GenericMutex<WaitQueue>> Future for WaitFuture<'_, G> {
     type Output = Result<(), Closed>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let (waiter, target) = (self.waiter, self.target);
+        let waiter = self.waiter;
+        let target = self.target;
         let mut outcome = waiter.outcome(target);
         if outcome.is_none() {
             let _replaced_waker = waiter.queue.with(|queue| {

@@ -109,7 +109,8 @@ impl CommitSequencer {
         stamp: SlotTime,
         out: &mut Vec<u8>,
     ) -> TakenCommit {
-        let (seq, owner) = (self.allocate_seq(), self.node);
+        let seq = self.allocate_seq();
+        let owner = self.node;
         let mut empty = true;
         let other = self.encoding_seq.swap(seq, SeqCst);
         assert_eq!(other, 0, "commit {seq} overlaps another");

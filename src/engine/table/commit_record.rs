@@ -251,7 +251,8 @@ impl<'a> SlotGroup<'a> {
     pub(crate) fn entries(
         &self,
     ) -> impl Iterator<Item = Result<CommitEntry, CodecError>> + use<'a> {
-        let (slot, mut reader) = (self.slot, ByteReader::new(self.entries));
+        let slot = self.slot;
+        let mut reader = ByteReader::new(self.entries);
         std::iter::from_fn(move || read_next(&mut reader, |reader| read_entry(reader, slot)))
     }
 

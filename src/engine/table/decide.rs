@@ -149,7 +149,8 @@ impl<'a> LockedKey<'a> {
             addresses.into_iter().for_each(prefetch);
             return None;
         }
-        let (limits, context) = (self.query.limits, self.now.into());
+        let limits = self.query.limits;
+        let context = self.now.into();
         if record.layout != self.query.layout
             || (!self.stripe.quarantine().is_empty()
                 && self.quarantines_left_ms(None, limits.as_slice(), &context) != [0, 0])
@@ -196,13 +197,15 @@ impl<'a> LockedKey<'a> {
             return Err(outcome);
         }
         let effective = self.effective_limits(Some(index));
-        let (limits, context) = (effective.limits(), effective.context);
+        let limits = effective.limits();
+        let context = effective.context;
         let terms = LeaseTerms::new(limits, wanted, verdict.remaining, self.now);
         if terms.extra == 0 {
             return Err(outcome);
         }
-        let counted =
-            (self.stripe).modify(index, |state| state.check(limits, terms.extra, context));
+        let counted = self
+            .stripe
+            .modify(index, |state| state.check(limits, terms.extra, context));
         let verdict = counted.ok().filter(|verdict| verdict.granted);
         let verdict = verdict.expect("a lease takes no more than every limit has left");
         let commit_seq = self.record_change(index, StateFlags::NONE);
@@ -217,7 +220,8 @@ impl<'a> LockedKey<'a> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let index = self.prepare_to_count(found, &effective)?;
-        let (now, cost) = (self.now, self.query.cost);
+        let now = self.now;
+        let cost = self.query.cost;
         let repeated = self
             .stripe
             .modify_with_reservations(index, |_, open| open.repeat(request, now));
@@ -296,7 +300,8 @@ impl<'a> LockedKey<'a> {
         limits: &Limits,
         context: Context<'_>,
     ) -> Result<Verdict, CostAboveLimit> {
-        let (cost, blocked_ms) = (self.query.cost, self.blocked_ms(Some(index)));
+        let cost = self.query.cost;
+        let blocked_ms = self.blocked_ms(Some(index));
         let result = self.stripe.modify(index, |state| match blocked_ms {
             0 => state.check(limits, cost, context),
             _ => Ok(state.peek(limits, cost, context)?.blocked_for(blocked_ms)),
@@ -339,7 +344,8 @@ impl<'a> LockedKey<'a> {
         let Some(block) = Block::after_denial(&usage, self.query.cost, self.now, blocked_ms) else {
             return self.decided_without_change(verdict);
         };
-        (self.stripe).modify_extended(index, |state| state.set_block(block));
+        self.stripe
+            .modify_extended(index, |state| state.set_block(block));
         if Mutation::BlockNotCommitted.is_active() {
             return self.decided(verdict.blocked_for(blocked_ms), None);
         }
@@ -429,7 +435,8 @@ impl<'a> LockedKey<'a> {
             );
         }
         let limits = stored_limits.as_ref().unwrap_or_else(|| effective.limits());
-        let (now, context) = (self.now, effective.context);
+        let now = self.now;
+        let context = effective.context;
         let mut refunded = 0;
         let mut changed_block = false;
         self.stripe
@@ -542,8 +549,10 @@ impl<'a> LockedKey<'a> {
             Some(index) => index,
             None => self.try_insert(&effective)?,
         };
-        let (now, entry) = (self.now, entry.cloned());
-        (self.stripe).modify_extended(index, |state| state.set_override(entry, now));
+        let now = self.now;
+        let entry = entry.cloned();
+        self.stripe
+            .modify_extended(index, |state| state.set_override(entry, now));
         // Convert now: by the next check, the counts may have expired under the old limits.
         self.adopt(index, &self.effective_limits(Some(index)));
         Ok(self.record_rewrite(index))
@@ -574,7 +583,8 @@ impl<'a> LockedKey<'a> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         self.follow_policy_change(found, &effective);
-        let (state, limits) = (self.state(found, &effective), effective.limits());
+        let state = self.state(found, &effective);
+        let limits = effective.limits();
         let [own_ms, slot_ms] =
             self.quarantines_left_ms(found, limits.as_slice(), &effective.context);
         let reservations = self.stripe.reservations(self.query.id);
@@ -759,7 +769,8 @@ impl<'a> LockedKey<'a> {
         limits: &[Limit],
         context: &Context<'_>,
     ) -> [u64; 2] {
-        let (id, policy) = (self.query.id, self.query.policy);
+        let id = self.query.id;
+        let policy = self.query.policy;
         let state = self.extended(found);
         [id, StateId::first_in_slot(id.slot())].map(|id| {
             let Some(quarantine) = self.stripe.quarantine().get(id) else {
@@ -869,7 +880,7 @@ impl<'a> LockedKey<'a> {
     fn insert(&mut self, effective: &EffectiveLimits<'_>) -> RecordIndex {
         let mut record = StateRecord::empty(self.query.id, self.query.layout);
         if record.layout == LayoutId::EXTENDED && effective.limits().is_counted() {
-            (record.state).adopt_extended(
+            record.state.adopt_extended(
                 &WindowLayout::default(),
                 effective.limits(),
                 &effective.context,

@@ -199,7 +199,9 @@ impl Evictor {
         now: SlotTime,
     ) {
         stripe.advance(now);
-        let victims: Vec<StateId> = (stripe.records().iter())
+        let victims: Vec<StateId> = stripe
+            .records()
+            .iter()
             .filter(|record| !(spare_recent && is_recent(record)))
             .filter(|record| self.can_drop(stripe, record) || self.can_evict(record))
             .map(|record| record.id)

@@ -115,7 +115,8 @@ impl FuzzySnapshot {
         rows: &mut Vec<Row>,
     ) -> Result<(), S::Error> {
         let stripe = stripes.lock_index(stripe_index);
-        let (mut bytes, mut removed) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut removed = Vec::new();
         for _ in 0..MAX_ROWS_PER_LOCK {
             let Some(id) = self.pending.pop() else { break };
             if stripe.quarantine().contains(id) {

@@ -681,7 +681,8 @@ impl Table {
     /// Quarantines all keys of a slot whose lost counts had windows of at most `window_ms`. Never
     /// shortens an existing quarantine. Returns the row for the caller to store.
     pub(crate) fn quarantine_slot(&self, slot: Slot, window_ms: u64, now: SlotTime) -> Row {
-        let (id, mut stripe) = (StateId::first_in_slot(slot), self.stripes.lock(slot));
+        let id = StateId::first_in_slot(slot);
+        let mut stripe = self.stripes.lock(slot);
         let quarantine = Quarantine::with_window(stripe.slots().time(slot, now), window_ms);
         let merged = stripe.quarantine_mut().insert(id, quarantine);
         (id, quarantine_row(id, merged))

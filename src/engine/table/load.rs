@@ -79,7 +79,9 @@ impl LoadedRow {
             }
             None => KeyState::from_buckets(decoded.buckets.lists()),
         };
-        let expires_at = (state.expires_at(&decoded.layout)).max(decoded.reservations.expires_at());
+        let expires_at = state
+            .expires_at(&decoded.layout)
+            .max(decoded.reservations.expires_at());
         // Check this before interning: expired rows linger in the store, and may use more layouts
         // than there are ids.
         if expires_at <= now {

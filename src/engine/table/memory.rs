@@ -50,7 +50,8 @@ impl TableMemory {
         records: &mut RecordMap,
         change: impl FnOnce(&mut RecordMap) -> R,
     ) -> R {
-        let (len, capacity) = (records.len(), records.capacity());
+        let len = records.len();
+        let capacity = records.capacity();
         let result = change(records);
         adjust(&self.keys, len, records.len());
         if records.capacity() != capacity {

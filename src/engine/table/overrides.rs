@@ -23,7 +23,8 @@ pub(super) fn list<S: RowStore>(
         return Ok(None);
     };
     let entry_of = |state: Option<&ExtendedState>| state?.override_entry(now);
-    let mut entries: BTreeMap<_, _> = (stripe.overridden_from(first))
+    let mut entries: BTreeMap<_, _> = stripe
+        .overridden_from(first)
         .filter_map(|id| {
             let index = stripe.records().find(id)?;
             Some((id, entry_of(stripe.records()[index].state.extended())?))

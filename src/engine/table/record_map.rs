@@ -340,7 +340,8 @@ mod tests {
         #[test]
         fn behaves_like_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0..40u64), 1..400)) {
             let limits = Limits::from(Limit::per_second(1000));
-            let (mut records, mut model) = (RecordMap::default(), BTreeMap::new());
+            let mut records = RecordMap::default();
+            let mut model = BTreeMap::new();
             for (cost, (insert, key)) in (1u64..).zip(steps) {
                 // Few distinct homes, so that probe sequences are long and wrap around.
                 let id = StateId(u128::from(key) | u128::from(key % 5) << 61);

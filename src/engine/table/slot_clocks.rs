@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_clock_is_known_while_its_slot_is_served_and_a_time_was_published() {
-        let (clocks, slot) = (SlotClocks::default(), Slot::new(7).unwrap());
+        let clocks = SlotClocks::default();
+        let slot = Slot::new(7).unwrap();
         clocks.open(slot, -30);
         assert_eq!(
             (clocks.is_served(slot), clocks.lower_bound(slot)),
@@ -97,7 +98,8 @@ mod tests {
 
     #[test]
     fn a_followed_slot_shows_the_time_reported_by_its_owner() {
-        let (clocks, slot) = (SlotClocks::default(), Slot::new(7).unwrap());
+        let clocks = SlotClocks::default();
+        let slot = Slot::new(7).unwrap();
         clocks.set_replica_time(slot, SlotTime::from_ms(50));
         clocks.publish(SlotTime::from_ms(100));
         let reported = Some(SlotTime::from_ms(50));

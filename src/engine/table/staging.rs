@@ -73,7 +73,8 @@ impl StagedSnapshot {
         }
         decode_row(id, &row).map_err(corrupt)?;
         let replaced_bytes = self.rows.get(&id).map_or(0, Vec::len);
-        let (bytes, max_bytes) = (self.bytes - replaced_bytes + row.len(), self.max_bytes);
+        let bytes = self.bytes - replaced_bytes + row.len();
+        let max_bytes = self.max_bytes;
         if bytes > max_bytes {
             return Err(StagingError::TooLarge { slot, max_bytes });
         }

@@ -349,7 +349,8 @@ impl Stripe {
             prefetch(dirty.id);
         }
 
-        let (mut layout_id, mut layout) = (None, WindowLayout::default());
+        let mut layout_id = None;
+        let mut layout = WindowLayout::default();
         for DirtyKey { id, since } in scratch.drain(..) {
             let slot = id.slot();
             let mut open_group = |writer: &mut GroupWriter<'_>| {
@@ -405,7 +406,8 @@ impl Stripe {
         } else {
             let extended = entry.state.extended.take();
             if let Some(state) = &extended {
-                (self.layouts).record_extended_window(state.longest_window_ms());
+                self.layouts
+                    .record_extended_window(state.longest_window_ms());
             }
             self.records[index].layout = layout;
             self.modify_with_reservations(index, |state, reservations| {

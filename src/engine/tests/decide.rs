@@ -82,7 +82,8 @@ async fn a_cost_above_the_limit_counts_as_denied_and_not_as_an_error() {
     let limit: Limit = "3/hour".parse().unwrap();
     set.policies.insert("api".to_owned(), Policy::new(limit));
     let engine = open_with(dir.path(), &set);
-    let (requests, mut decisions) = ([CheckRequest::named("api", "key", 4)], Vec::new());
+    let requests = [CheckRequest::named("api", "key", 4)];
+    let mut decisions = Vec::new();
     engine.check_batch(
         &requests,
         CheckMode::Consume,

@@ -119,7 +119,8 @@ async fn a_failed_read_loses_no_counts() {
 async fn a_failed_read_during_a_hand_off_quarantines_no_key() {
     let store = Arc::new(MemoryStore::new());
     let engine = open_on(&store, &policies(Durability::Process));
-    let (table, stored) = (engine.table(), engine.slots().stored_rows());
+    let table = engine.table();
+    let stored = engine.slots().stored_rows();
     let slots: SlotSet = iter::once(engine.slot_of("key")).collect();
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer().flush().await.unwrap();
@@ -128,7 +129,8 @@ async fn a_failed_read_during_a_hand_off_quarantines_no_key() {
     engine.slots().freeze(&slots).await.unwrap();
 
     store.fail_read(1);
-    let (mut snapshot, mut rows) = (FuzzySnapshot::new(slots.clone()), Vec::new());
+    let mut snapshot = FuzzySnapshot::new(slots.clone());
+    let mut rows = Vec::new();
     table
         .export_fuzzy(&mut snapshot, stored, &mut rows)
         .unwrap_err();

@@ -37,7 +37,8 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
         pair.restart(clean).await;
         let after = pair.positions();
         for slot in all() {
-            let (before, after) = (before[slot.index()], after[slot.index()]);
+            let before = before[slot.index()];
+            let after = after[slot.index()];
             assert_eq!(after.0, before.0, "{checkpoints} {clean} {slot}");
             if clean || slot != empty_slot {
                 assert_eq!(after.1, before.1, "{checkpoints} {clean} {slot}");
@@ -150,7 +151,8 @@ async fn only_up_to_date_slots_adopt_a_new_epoch_and_do_so_durably() {
     let frame = pair.grant(0..40);
     let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
     appended.await.unwrap();
-    let (first, second) = (pair.owner.slot_of("key-0"), Slot::new(4000).unwrap());
+    let first = pair.owner.slot_of("key-0");
+    let second = Slot::new(4000).unwrap();
     let next = Epoch {
         counter: 9,
         node: NodeId(123),
@@ -197,7 +199,8 @@ async fn an_installed_snapshot_continues_from_its_position_after_a_restart() {
     appended.await.unwrap();
     // A snapshot of the owner's state as of its second commit.
     let mut snapshot = FuzzySnapshot::new([slot].into_iter().collect());
-    let (mut rows, stored) = (Vec::new(), pair.owner.slots().stored_rows());
+    let mut rows = Vec::new();
+    let stored = pair.owner.slots().stored_rows();
     while pair
         .owner
         .table()

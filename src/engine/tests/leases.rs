@@ -53,7 +53,8 @@ fn other_limits_get_an_ordinary_check() {
 
 #[test]
 fn a_policy_that_blocks_on_denial_gets_no_lease() {
-    let (dir, mut set) = (tempfile::tempdir().unwrap(), policies("101/day"));
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = policies("101/day");
     set.policies.get_mut("api").unwrap().block_for = Some(Duration::from_secs(60));
     assert_eq!(lease(&open_with(dir.path(), &set), 10), (true, 0, 100));
 }

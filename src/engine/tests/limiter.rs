@@ -142,7 +142,8 @@ async fn the_renewal_task_ends_with_its_reservation() {
     let limiter = in_memory("10/hour");
     let metrics = tokio::runtime::Handle::current().metrics();
     let reserve = async || limiter.reserve("api", "user", 1).await.unwrap().reservation;
-    let (settled, dropped) = (reserve().await.unwrap(), reserve().await.unwrap());
+    let settled = reserve().await.unwrap();
+    let dropped = reserve().await.unwrap();
     tokio::task::yield_now().await;
     assert_eq!(metrics.num_alive_tasks(), 2);
     settled.settle(1).await.unwrap();
@@ -321,7 +322,8 @@ async fn in_memory_keys_keep_working_after_a_clone_is_closed() {
         assert!(allowed(&limiter, key).await);
     }
     limiter.clone().close().await.unwrap();
-    let (mut in_memory, mut evicted) = (Vec::new(), Vec::new());
+    let mut in_memory = Vec::new();
+    let mut evicted = Vec::new();
     for key in &keys {
         match limiter.peek("api", key).await {
             Ok(_) => in_memory.push(key),

@@ -52,7 +52,8 @@ fn engine_without_slots() -> Arc<Engine> {
 
 /// Returns `None` if the check is deferred to the key's owner.
 fn decide(engine: &Engine, policy: &str, key: &str, mode: CheckMode) -> Option<WireDecision> {
-    let (checks, mut decisions) = ([CheckRequest::named(policy, key, u64::MAX)], Vec::new());
+    let checks = [CheckRequest::named(policy, key, u64::MAX)];
+    let mut decisions = Vec::new();
     let deferred = engine.check_batch(&checks, mode, OnEvicted::Defer, &mut decisions);
     let pending = decisions.pop().filter(|_| deferred.is_empty())?;
     assert_eq!(pending.barrier, None);
@@ -112,7 +113,8 @@ async fn a_range_overrides_the_limit_of_each_address_in_it() {
 
 #[test]
 fn an_override_for_part_of_a_group_is_rejected() {
-    let (mut by_key, mut by_range) = (parse(POLICIES), parse(POLICIES));
+    let mut by_key = parse(POLICIES);
+    let mut by_range = parse(POLICIES);
     let policy = by_key.policies.get_mut("api").unwrap();
     policy.exact.insert("2001:db8::1".into(), Limits::BLOCKED);
     let policy = by_range.policies.get_mut("api").unwrap();

@@ -36,7 +36,8 @@ async fn hand_off(engine: &Engine) -> BTreeMap<Slot, ReceivedSlot> {
     let frozen = engine.slots().freeze(&all()).await.unwrap();
     let mut rows = rows_of(engine);
     let received = frozen.into_iter().map(|frozen| {
-        let (rows, clock) = (rows.remove(&frozen.slot).unwrap_or_default(), frozen.clock);
+        let rows = rows.remove(&frozen.slot).unwrap_or_default();
+        let clock = frozen.clock;
         (frozen.slot, ReceivedSlot { rows, clock })
     });
     received.collect()

@@ -56,7 +56,8 @@ fn read(engine: &Engine, body: &RequestBody<'_>) -> (Vec<OverrideEntry>, Option<
 
 /// The keys of all overrides, sorted.
 fn list(engine: &Engine) -> Vec<String> {
-    let (mut keys, mut next) = (Vec::new(), Some(0));
+    let mut keys = Vec::new();
+    let mut next = Some(0);
     while let Some(cursor) = next {
         let entries;
         (entries, next) = read(engine, &RequestBody::ListOverrides { cursor });
@@ -120,7 +121,8 @@ async fn an_invalid_override_is_rejected_and_changes_nothing() {
         (own("1/s").reset_day(5), "only to calendar-month"),
         (own("1/s").expires_in(Duration::ZERO), "at least 1"),
     ] {
-        let (target, value) = (TARGET, Some(value));
+        let target = TARGET;
+        let value = Some(value);
         let result = execute(&engine, &RequestBody::SetOverride { target, value });
         assert_invalid(result, expected);
     }
@@ -132,7 +134,8 @@ async fn an_invalid_override_is_rejected_and_changes_nothing() {
         name: "own",
         limits: vec![RawLimit::window(1, 1000)],
     };
-    let (target, value) = (PolicyKey { policy, key: "key" }, Some(own("1/s")));
+    let target = PolicyKey { policy, key: "key" };
+    let value = Some(own("1/s"));
     let result = execute(&engine, &RequestBody::SetOverride { target, value });
     assert_invalid(result, "an inline policy cannot have overrides");
 }
@@ -153,7 +156,8 @@ async fn the_overrides_of_a_removed_policy_can_be_listed_and_deleted() {
     let engine = open(|_| {});
     set(&engine, "key", Some(own("7/s")));
     engine.activate_policies(&PolicySet::default()).unwrap();
-    let (target, value) = (TARGET, Some(own("1/s")));
+    let target = TARGET;
+    let value = Some(own("1/s"));
     let result = execute(&engine, &RequestBody::SetOverride { target, value });
     assert!(matches!(result, Err(WireError::UnknownPolicy { .. })));
     assert_eq!(list(&engine), ["key"]);

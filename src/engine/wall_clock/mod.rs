@@ -67,7 +67,8 @@ impl WallClockMonitor {
 
     /// Logs any change of the clock's health. Call it about once a second.
     pub(crate) fn tick(&self) {
-        let (health, is_needed) = (self.health(), self.is_needed.load(Ordering::Relaxed));
+        let health = self.health();
+        let is_needed = self.is_needed.load(Ordering::Relaxed);
         match self.log.lock().next_entry(health, is_needed) {
             Some(LogEntry::Error(problem)) => tracing::error!("{problem}"),
             Some(LogEntry::Warning(problem)) => {

@@ -154,12 +154,14 @@ impl ClockTrust {
 
     /// Weighs the evidence, and returns the clock's health.
     pub(super) fn evaluate(&mut self, now: ClockReading) -> ClockHealth {
-        let (offset_ms, now_s) = (now.offset_ms(), now.boot_ms / 1000);
+        let offset_ms = now.offset_ms();
+        let now_s = now.boot_ms / 1000;
         let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.evaluated_at_s, now_s));
         let vote = |peer: &PeerClock| peer.vote(offset_ms, tolerance_ms(self.max_error_ms));
         let votes: Vec<_> = self.connected.values().filter_map(vote).collect();
         let count = |wanted| votes.iter().filter(|&&vote| vote == wanted).count();
-        let (agreeing, disagreeing) = (count(Vote::Agrees), count(Vote::Disagrees));
+        let agreeing = count(Vote::Agrees);
+        let disagreeing = count(Vote::Disagrees);
         let cluster_size = self.peer_count.max(votes.len()) + 1;
         let has_majority = agreeing + 1 > cluster_size / 2;
 

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn a_node_advertises_the_one_seed_that_is_its_own_address() {
-        let (own, remote) = ("127.0.0.1:7400", "203.0.113.7:7400");
+        let own = "127.0.0.1:7400";
+        let remote = "203.0.113.7:7400";
         assert_eq!(inferred(&[]), Ok(None));
         let found = inferred(&[remote, own, "127.0.0.1:7401"]);
         assert_eq!(found, Ok(Some(own.to_owned())));

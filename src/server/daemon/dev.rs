@@ -163,7 +163,8 @@ impl<'a> DevCluster<'a> {
         for index in 0..self.arguments.nodes {
             let mut node = self.configure(index)?;
             node.spawn(&self.program)?;
-            let (quic, http) = (connect_address(node.quic), connect_address(node.http));
+            let quic = connect_address(node.quic);
+            let http = connect_address(node.http);
             self.nodes.push(node);
             let client = Client::builder()
                 .seeds([quic.to_string()])
@@ -254,7 +255,8 @@ impl<'a> DevCluster<'a> {
     fn report_exits(&mut self) {
         for node in &mut self.nodes {
             if let Some(status) = node.take_exit() {
-                let (number, restart) = (node.number, restart_command());
+                let number = node.number;
+                let restart = restart_command();
                 print(&format!(
                     "Node {number} has stopped ({status}). To restart it: {restart}"
                 ));
@@ -322,7 +324,8 @@ impl<'a> DevCluster<'a> {
         ));
         lines.push(format!("  ratelimitctl usage {policy} {key}"));
         if let Some(resp) = first.resp.map(connect_address) {
-            let (ip, port) = (resp.ip(), resp.port());
+            let ip = resp.ip();
+            let port = resp.port();
             lines.push(format!(
                 "  redis-cli -h {ip} -p {port} RATELIMIT {policy} {key}"
             ));
@@ -432,7 +435,8 @@ fn is_settled(ring: &RingStatus, nodes: usize) -> bool {
 /// By default, the HTTP ports are at a fixed distance from the QUIC ports, or after the Redis ports
 /// if they would overlap. They are any free ports if the QUIC ports are.
 fn first_http_address(arguments: &Dev) -> SocketAddr {
-    let (quic, nodes) = (arguments.listen.port(), arguments.nodes);
+    let quic = arguments.listen.port();
+    let nodes = arguments.nodes;
     let port = quic.checked_add(HTTP_PORT_OFFSET).filter(|_| quic > 0);
     let port = match (port, arguments.resp.map(|resp| resp.port())) {
         (Some(port), Some(resp)) if port.abs_diff(resp) < nodes => resp.checked_add(nodes),

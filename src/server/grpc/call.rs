@@ -129,10 +129,8 @@ impl GrpcCheck {
         dispatcher: &Dispatcher,
         deadline: MonoTime,
     ) -> CheckResult {
-        let (request, timeout) = (
-            self.request_with_cost(cost),
-            dispatcher.time_until(deadline),
-        );
+        let request = self.request_with_cost(cost);
+        let timeout = dispatcher.time_until(deadline);
         dispatcher
             .decide_one(request, CheckMode::Consume, timeout)
             .await
@@ -145,10 +143,8 @@ impl GrpcCheck {
         dispatcher: &Dispatcher,
         deadline: MonoTime,
     ) -> CheckResult {
-        let (request, timeout) = (
-            self.request_with_cost(cost),
-            dispatcher.time_until(deadline),
-        );
+        let request = self.request_with_cost(cost);
+        let timeout = dispatcher.time_until(deadline);
         dispatcher
             .decide_one(request, CheckMode::Peek, timeout)
             .await

@@ -234,7 +234,8 @@ impl RequestHandler {
     #[cfg(feature = "otlp")]
     async fn route(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
         use tracing::Instrument as _;
-        let (method, path) = (request.method(), request.uri().path());
+        let method = request.method();
+        let path = request.uri().path();
         let span = crate::telemetry::request_span(method, path, request.headers());
         let response = self.router.call(request).instrument(span.clone()).await?;
         // An unsigned integer would be exported as a string.

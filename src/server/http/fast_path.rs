@@ -157,7 +157,8 @@ impl FastPath {
         remote: IpAddr,
         pipeline: &mut RequestQueue<'a>,
     ) -> Next {
-        let (mut consumed, mut next) = (0, Next::Read);
+        let mut consumed = 0;
+        let mut next = Next::Read;
         while next == Next::Read && consumed < input.len() && !pipeline.is_full() {
             let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
             match SimpleRequest::parse(&input[consumed..], &mut headers) {
@@ -185,7 +186,8 @@ impl FastPath {
         request: &SimpleRequest<'_>,
         remote: IpAddr,
     ) -> Result<SingleCheck, ApiError> {
-        let (api, headers) = (&self.api, request.headers);
+        let api = &self.api;
+        let headers = request.headers;
         let caller = api.authenticate(headers)?;
         let params = QueryParams::parse(Some(request.query), SingleCheck::PARAMS)?;
         SingleCheck::new(api, &caller, request.policy, params, headers, remote)
@@ -320,7 +322,8 @@ impl<'a> SimpleRequest<'a> {
 
 /// Appends the head of `response` in HTTP/1.1 format, with `Connection: close` if `close` is set.
 fn encode_head(response: &BufferedResponse, date: &str, close: bool, output: &mut Vec<u8>) {
-    let (status, body) = (response.status(), response.body());
+    let status = response.status();
+    let body = response.body();
     let reason = status.canonical_reason().unwrap_or("-");
     for part in ["HTTP/1.1 ", status.as_str(), " ", reason] {
         output.extend_from_slice(part.as_bytes());
@@ -384,7 +387,8 @@ mod tests {
         let bytes = format!("{first}GET / HTTP/1.1");
         let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
         let request = SimpleRequest::parse(bytes.as_bytes(), &mut headers);
-        let (name, value) = ("Host", &b"h"[..]);
+        let name = "Host";
+        let value = &b"h"[..];
         let expected = SimpleRequest {
             method: CheckMethod::Get,
             policy: "a%20b",
@@ -399,7 +403,8 @@ mod tests {
     #[test]
     fn checks_as_proxies_send_them_take_the_fast_path() {
         let cookie = format!("Cookie: {}\r\n", "c".repeat(20_000));
-        let (open, closed) = ("serve", "serve and close");
+        let open = "serve";
+        let closed = "serve and close";
         for (line, headers, expected) in [
             ("api HTTP/1.0", "Connection: close\r\n", closed),
             ("api HTTP/1.0", "", closed),

@@ -269,7 +269,10 @@ fn isolated(ring: &RingStatus) -> Option<String> {
     let down = peers(ring).filter(|peer| is_down(peer)).count();
     let is_alone = down > 0 && down == peer_count;
     let is_minority = 2 * down > peer_count + 1;
-    let mut owners = (ring.runs.iter()).filter_map(|run| ring.nodes.get(usize::from(run.1)));
+    let mut owners = ring
+        .runs
+        .iter()
+        .filter_map(|run| ring.nodes.get(usize::from(run.1)));
     let lacks_owners_or_quorum = owners.any(is_down) || (is_alone && ring.replicas.possible > 1);
     ((is_minority && lacks_owners_or_quorum) || (is_alone && ring.load.slots == 0))
         .then(|| format!("the node cannot reach {down} of its {peer_count} peers"))
@@ -281,7 +284,8 @@ fn out_of_sync(ring: &RingStatus) -> Option<String> {
     if replicas.wanted == 0 {
         return Some("the node's replication status is unknown".to_owned());
     }
-    let (behind, held) = (replicas.behind, replicas.held);
+    let behind = replicas.behind;
+    let held = replicas.held;
     (behind > 0).then(|| format!("{behind} of {held} replica slots are behind"))
 }
 

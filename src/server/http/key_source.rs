@@ -250,7 +250,8 @@ mod tests {
         headers: &[(&'static str, impl AsRef<[u8]>)],
     ) -> Result<String, Problem> {
         let source = KeySource::new(key_from, trusted_proxies, StatusCode::FORBIDDEN).unwrap();
-        let (mut map, mut list) = (HeaderMap::new(), Vec::new());
+        let mut map = HeaderMap::new();
+        let mut list = Vec::new();
         for (name, value) in headers {
             let value = value.as_ref();
             let header_name = HeaderName::try_from(*name).unwrap();

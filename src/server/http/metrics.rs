@@ -410,10 +410,8 @@ impl MetricWriter<'_> {
             .chain([f64::INFINITY])
             .zip(histogram.counts)
             .collect();
-        let (sum, count) = (
-            to_f64(histogram.sum_ns) / 1e9,
-            histogram.counts.iter().sum(),
-        );
+        let sum = to_f64(histogram.sum_ns) / 1e9;
+        let count = histogram.counts.iter().sum();
         self.0
             .encode_descriptor(name, help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)

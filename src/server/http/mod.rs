@@ -266,7 +266,8 @@ impl HttpFrontend {
         };
         let counters = Arc::clone(&self.counters);
         let metrics = MetricsEndpoint::new(probe.clone(), dispatcher.clone(), counters, envoy);
-        let (auth, credentials) = (self.auth.clone(), self.node_credentials.clone());
+        let auth = self.auth.clone();
+        let credentials = self.node_credentials.clone();
         let monitor = ClusterMonitor::new(probe, dispatcher.clone(), auth, credentials);
         let key_required = self.key_source.is_empty();
         let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);

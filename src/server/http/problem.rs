@@ -239,7 +239,8 @@ impl ApiError {
 
     /// Builds the response, with the members of `extensions` added to its body.
     pub(super) fn into_http_with(mut self, extensions: impl Serialize) -> BufferedResponse {
-        let (problem, retry_after_ms) = (self.problem, self.retry_after_ms);
+        let problem = self.problem;
+        let retry_after_ms = self.retry_after_ms;
         let header = self.header.take();
         let mut response = json_response(self.status, PROBLEM_JSON, &self.into_body(extensions));
         let headers = response.headers_mut();

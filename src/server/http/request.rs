@@ -119,7 +119,8 @@ impl<'a> QueryParams<'a> {
         let pairs = query.unwrap_or_default().split('&');
         for pair in pairs.filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (name, value) = (decode_query(name)?, decode_query(value)?);
+            let name = decode_query(name)?;
+            let value = decode_query(value)?;
             let Some(param) = allowed.iter().find(|param| param.name() == name) else {
                 return Err(unknown_param(&name, allowed));
             };

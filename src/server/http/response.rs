@@ -104,9 +104,11 @@ fn denial<'a, T>(
     retry_after_ms: u64,
     decided: T,
 ) -> (ApiError, DenialBody<T>) {
-    let (mut detail, mut violated_policies) = (String::new(), Vec::new());
+    let mut detail = String::new();
+    let mut violated_policies = Vec::new();
     for view in views.filter(|view| !view.decision.allowed) {
-        let (policy, limit) = (view.policy, view.deciding_limit());
+        let policy = view.policy;
+        let limit = view.deciding_limit();
         let name = view.quota_name(limit).to_string();
         if violated_policies.contains(&name) {
             continue;
@@ -192,7 +194,8 @@ impl<'a> DecisionView<'a> {
     /// [`Self::limits`]. That happens if the key has a stored override, the policy has just
     /// changed, or the owner has rounded an inline window.
     fn deciding_limit(self) -> Option<Limit> {
-        let (permits, window_ms) = (self.decision.limit, self.decision.window_ms);
+        let permits = self.decision.limit;
+        let window_ms = self.decision.window_ms;
         let mut limits = self.limits.iter().copied();
         limits.find(|limit| (limit.permits(), limit.window_ms()) == (permits, window_ms))
     }
@@ -213,7 +216,8 @@ impl<'a> DecisionView<'a> {
     }
 
     fn quotas(self) -> impl Iterator<Item = Quota<QuotaName<'a>>> {
-        let (decision, deciding) = (self.decision, self.deciding_limit());
+        let decision = self.decision;
+        let deciding = self.deciding_limit();
         let usage = (decision.source != WireSource::Degraded).then_some(QuotaUsage {
             remaining: decision.remaining,
             reset_after_ms: decision.reset_after_ms,

@@ -39,7 +39,8 @@ impl Listeners {
         for (worker, socket) in self.by_worker.iter_mut().zip(sockets) {
             let frontend = Arc::clone(frontend);
             worker.push(Arc::new(move |server, shutdown| {
-                let (socket, frontend) = (socket.try_clone(), Arc::clone(&frontend));
+                let socket = socket.try_clone();
+                let frontend = Arc::clone(&frontend);
                 Box::pin(async move {
                     match socket.and_then(TcpListener::from_std) {
                         Ok(listener) => server.serve_tcp(listener, frontend, shutdown).await,

@@ -149,7 +149,8 @@ impl RequestBatch {
         pending: &mut PendingResponses,
         output: &mut Vec<u8>,
     ) -> Result<(), BadFrame> {
-        let (checks_before, peeks_before) = (batch.checks.len(), batch.peeks.len());
+        let checks_before = batch.checks.len();
+        let peeks_before = batch.peeks.len();
         let request = match read_request(frame, &mut batch.checks, &mut batch.peeks) {
             Ok(request) => request,
             Err(invalid) => {
@@ -308,13 +309,15 @@ impl RequestBatch {
         let mut deferred = Vec::new();
         let mut destinations = Vec::new();
         self.requests.retain(|request| {
-            let (id, timeout) = (request.id, request.timeout);
+            let id = request.id;
+            let timeout = request.timeout;
             let is_slow = self.decisions.barriers(request).any(&is_slow);
             let (mode, range) = match &request.body {
                 AdmittedBody::Checks(mode, range) => (*mode, range),
                 AdmittedBody::Command(body, barrier) => {
                     if is_slow {
-                        let (policies, body) = (request.policies.clone(), body.clone());
+                        let policies = request.policies.clone();
+                        let body = body.clone();
                         pending.push_executed(id, policies, body, *barrier, self.arrived, timeout);
                     }
                     return !is_slow;

@@ -166,7 +166,8 @@ impl PendingResponses {
         arrived: MonoTime,
         deadline: MonoTime,
     ) -> RequestKey {
-        let (key, admission) = (self.next_key, self.dispatcher.admission());
+        let key = self.next_key;
+        let admission = self.dispatcher.admission();
         let permit = (deferred.len() > 0).then(|| admission.track_deferred(deferred.len()));
         let buffered = admission.track_buffered(decisions.len());
         let mut deferred = deferred.peekable();
@@ -374,7 +375,8 @@ impl PendingResponses {
                 index: u32::try_from(index).expect("batches are small"),
                 result: request.decisions[index].decision.clone(),
             });
-            let (id, body) = (request.id, ResponseBody::EarlyDecisions(early.collect()));
+            let id = request.id;
+            let body = ResponseBody::EarlyDecisions(early.collect());
             // If long error texts do not fit, the final response still has these results.
             if encode(&Response { id, body }, output).is_ok() {
                 let sent = mem::take(&mut request.unsent).len();

@@ -334,7 +334,8 @@ mod tests {
     /// Runs `CL.THROTTLE key ARGUMENTS` at a slot time, and returns the integers of the reply.
     fn throttle(state: &mut KeyState, at_ms: u64, arguments: &str) -> String {
         let mut input = format!("CL.THROTTLE key {arguments}\r\n").into_bytes();
-        let (mut parser, mut session) = (Parser::default(), RespSession::new(1, None));
+        let mut parser = Parser::default();
+        let mut session = RespSession::new(1, None);
         let mut pipeline = Pipeline::default();
         pipeline.fill(&mut input, &mut parser, &mut session, 1);
 
@@ -399,7 +400,8 @@ mod tests {
     #[test]
     fn throttle_reports_long_times_to_the_second() {
         for period_s in [1, 1999, 2000, 2001, 86_400, 366 * 86_400] {
-            let (mut state, arguments) = (KeyState::new(), format!("0 1 {period_s}"));
+            let mut state = KeyState::new();
+            let arguments = format!("0 1 {period_s}");
             let replies = [0, 0].map(|at_ms| throttle(&mut state, at_ms, &arguments));
             assert_eq!(replies[0], format!("0 1 0 -1 {period_s}"));
             assert_eq!(replies[1], format!("1 1 0 {period_s} {period_s}"));

@@ -125,8 +125,10 @@ pub(crate) fn request_span(method: &Method, path: &str, headers: &HeaderMap) -> 
 /// Parses a `traceparent` header (W3C Trace Context, level 1). Returns `None` unless it is sampled.
 fn parse_sampled_parent(text: &str) -> Option<SpanContext> {
     let mut parts = text.trim().split('-');
-    let (version, trace, span, flags) =
-        (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let version = parts.next()?;
+    let trace = parts.next()?;
+    let span = parts.next()?;
+    let flags = parts.next()?;
     let are_hex = [(version, 2), (trace, 32), (span, 16), (flags, 2)]
         .iter()
         .all(|(part, length)| part.len() == *length && part.bytes().all(|b| b.is_ascii_hexdigit()));
@@ -134,7 +136,8 @@ fn parse_sampled_parent(text: &str) -> Option<SpanContext> {
         return None;
     }
     let flags = u8::from_str_radix(flags, 16).ok()?;
-    let (trace, span) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(span).ok()?);
+    let trace = TraceId::from_hex(trace).ok()?;
+    let span = SpanId::from_hex(span).ok()?;
     let context = SpanContext::new(trace, span, TraceFlags::SAMPLED, true, TraceState::NONE);
     (flags & 1 == 1 && context.is_valid()).then_some(context)
 }

@@ -17,7 +17,8 @@ fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
     let mut total = CheckCounts::default();
     let mut lines = Vec::new();
     for policy in policies {
-        let (name, it) = (policy.policy, policy.checks);
+        let name = policy.policy;
+        let it = policy.checks;
         total += it;
         lines.push(format!(
             "{name} {}/{}/{}",

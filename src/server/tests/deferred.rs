@@ -226,7 +226,8 @@ async fn each_deferred_check_holds_a_permit_until_it_is_decided() {
         max_total_in_flight: 4,
         ..ServerLimits::default()
     });
-    let (mut client, mut other) = (node.client().await, node.client().await);
+    let mut client = node.client().await;
+    let mut other = node.client().await;
     let checks = [
         ("deferred", "slow"),
         ("deferred", "q"),

@@ -339,7 +339,8 @@ async fn host_that_does_not_read_leaves_quota_for_others() {
 
     // This client reads one byte at a time.
     let (mut pipe, mut reader) = tokio::io::duplex(1);
-    let (mut responses, mut read) = ([0; 200], [0; 200]);
+    let mut responses = [0; 200];
+    let mut read = [0; 200];
     responses[199] = 1;
     let written = write_responses(&mut pipe, slow_host, &responses, admission);
     let (written, received) = tokio::join!(written, reader.read_exact(&mut read));

@@ -390,7 +390,8 @@ impl GrantTracker for FakeBackend {
     }
 
     fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus {
-        let (progress, slot) = (self.progress.borrow(), barrier.slot.number());
+        let progress = self.progress.borrow();
+        let slot = barrier.slot.number();
         let written = match barrier.durability {
             Durability::None => u64::MAX,
             Durability::Process => progress.committed,

@@ -88,7 +88,8 @@ async fn stalled_fsync_frees_capacity_once_its_requests_expire() {
         ..ServerLimits::default()
     });
     node.backend.update_progress(|progress| progress.synced = 0);
-    let (mut client, mut other) = (node.client().await, node.client().await);
+    let mut client = node.client().await;
+    let mut other = node.client().await;
     let short = |id| Request {
         deadline_ms: 50,
         ..check(id, &["fsync"])
@@ -183,7 +184,8 @@ async fn connections_above_the_limit_are_refused_until_one_closes() {
         max_connections: 2,
         ..ServerLimits::default()
     });
-    let (first, mut second) = (node.client().await, node.client().await);
+    let first = node.client().await;
+    let mut second = node.client().await;
     let config = node.config(Role::Client, ALPN_CLIENT);
     let third = node.try_connect(config).await.unwrap();
     assert_eq!(code_of(&third.closed().await), CloseCode::Full);
@@ -259,7 +261,8 @@ async fn clients_cannot_lock_out_peers_or_admins() {
 /// Starts handshakes from another host, through a relay that drops the node's replies.
 async fn stall_handshakes(node: &TestNode, handshakes: usize) -> Vec<Connecting> {
     let relay = UdpSocket::bind("127.0.0.2:0").await.unwrap();
-    let (relay_address, address) = (relay.local_addr().unwrap(), node.address);
+    let relay_address = relay.local_addr().unwrap();
+    let address = node.address;
     tokio::spawn(async move {
         let mut packet = [0; 2000];
         loop {

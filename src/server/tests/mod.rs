@@ -51,7 +51,8 @@ pub(crate) async fn serve_on_loopback(
 ) -> (SocketAddr, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (frontend, shutdown) = (Arc::new(frontend), server.shutdown_signal());
+    let frontend = Arc::new(frontend);
+    let shutdown = server.shutdown_signal();
     let serving = Arc::clone(server).serve_tcp(listener, frontend, shutdown);
     (address, tokio::spawn(serving))
 }

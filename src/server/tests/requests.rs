@@ -121,7 +121,8 @@ async fn slot_that_waits_for_its_replicas_delays_neither_its_frame_nor_its_strea
         client
             .send_frames(&[request(1, RequestBody::Check(checks))])
             .await;
-        let (index, result) = (1, Ok(decision(true, 1)));
+        let index = 1;
+        let result = Ok(decision(true, 1));
         let body = ResponseBody::EarlyDecisions(vec![EarlyDecision { index, result }]);
         assert_eq!(client.read_frame().await, Ok(Response { id: 1, body }));
         // The early decision no longer counts as in flight.

@@ -93,7 +93,8 @@ async fn client_that_never_stops_sending_does_not_delay_shutdown() {
     for id in 0..1000 {
         encode(&check(id, &["free"]), &mut frames).unwrap();
     }
-    let (server, backend) = (Arc::clone(&node.server), Arc::clone(&node.backend));
+    let server = Arc::clone(&node.server);
+    let backend = Arc::clone(&node.backend);
     let flood = async { while client.send.write_all(&frames).await.is_ok() {} };
     let stop = async {
         while backend.batches.lock().len() < 5 {

@@ -65,10 +65,8 @@ impl ConsensusChecker {
             return;
         }
         for slot in engine.table().local_slots().iter() {
-            let (state, epoch) = (
-                self.synced_state(node, slot),
-                engine.table().position(slot).epoch,
-            );
+            let state = self.synced_state(node, slot);
+            let epoch = engine.table().position(slot).epoch;
             let is_shared = (epoch != Epoch::ZERO && epoch.node != node)
                 || state
                     .chosen
@@ -190,9 +188,12 @@ impl ConsensusChecker {
         let promises = &self.promises[&(slot, ballot)];
         let details = || format!("{ballot} installs {installed:?} after {base:?} and {promises:?}");
 
-        let (replicas, quorum) = (base.replicas.as_slice(), base.replicas.quorum());
+        let replicas = base.replicas.as_slice();
+        let quorum = base.replicas.quorum();
         let is_unbound = |promise: &&SlotPromise| {
-            (promise.accepted).is_none_or(|(_, config)| config.version != base.version + 1)
+            promise
+                .accepted
+                .is_none_or(|(_, config)| config.version != base.version + 1)
         };
         let unbound = |node: &NodeId| Some((*node, *promises.get(node).filter(is_unbound)?));
         let unbound: Vec<_> = replicas.iter().filter_map(unbound).collect();

@@ -74,10 +74,8 @@ impl History {
     /// Checks a grant against all earlier ones, and adds it.
     pub(crate) fn record_grant(&mut self, grant: GrantRecord) -> GrantId {
         tracing::debug!("{}", describe(&grant));
-        let (id, key) = (
-            GrantId(self.grants.len()),
-            (grant.policy.name, grant.key.clone()),
-        );
+        let id = GrantId(self.grants.len());
+        let key = (grant.policy.name, grant.key.clone());
         let earlier = self.by_key.get(&key).into_iter().flatten();
         let earlier = earlier.map(|id| &self.grants[id.0]);
         let earlier: Vec<_> = earlier
@@ -178,7 +176,8 @@ impl History {
         let mut live = Vec::new();
         for ((_, key), ids) in self.by_key.iter().filter(|((_, key), _)| is_selected(key)) {
             let policy = self.grants[ids[0].0].policy;
-            let (mut granted, mut refunded) = (0, 0);
+            let mut granted = 0;
+            let mut refunded = 0;
             for grant in ids.iter().map(|id| &self.grants[id.0]) {
                 let refund = grant.refund.map_or(0, |(_, permits)| permits);
                 if self.may_be_lost(grant) {
@@ -234,7 +233,9 @@ fn check_counts(grant: &GrantRecord, earlier: &[(&GrantRecord, bool)]) {
         Some((at, permits)) if at <= grant.acknowledged => permits,
         _ => 0,
     };
-    let (mut in_window, mut preceding, mut stray_refunds) = (grant.cost, grant.cost, 0);
+    let mut in_window = grant.cost;
+    let mut preceding = grant.cost;
+    let mut stray_refunds = 0;
     for &(other, may_be_lost) in earlier {
         if may_be_lost {
             // A refund of a grant that was lost takes the permits from other grants.

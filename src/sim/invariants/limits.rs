@@ -339,7 +339,8 @@ impl KeyHistory {
 
     /// The least that the key can have been granted, and not refunded, during `interval`.
     fn permits_during(&self, interval: &RangeInclusive<Millis>, faults: &History) -> u64 {
-        let (mut permits, mut stray_refunds) = (0, 0);
+        let mut permits = 0;
+        let mut stray_refunds = 0;
         for grant in &self.grants {
             if grant.refunded == 0 && !grant.is_within(interval) {
                 continue;
@@ -369,14 +370,18 @@ impl KeyHistory {
     /// between `since` and now.
     fn check_override(&self, since: Millis, limit: u64, default: u64, faults: &History) {
         let is_done_by = |change: &OverrideChange, time| {
-            (change.acknowledged).is_some_and(|acknowledged| acknowledged <= time)
+            change
+                .acknowledged
+                .is_some_and(|acknowledged| acknowledged <= time)
         };
         let done = self.overrides.iter().filter(|it| is_done_by(it, since));
         let latest = done.map(|change| change.requested).max();
         let is_replaced = |change: &OverrideChange| latest.is_some_and(|at| is_done_by(change, at));
         let gives_limit = |change: &OverrideChange| {
             let may_be_gone = change.limit.is_none()
-                || (change.expires_in).is_some_and(|span| change.requested + span <= now());
+                || change
+                    .expires_in
+                    .is_some_and(|span| change.requested + span <= now());
             // The surviving copy of a lost slot may have any earlier override, or none.
             let was_earlier =
                 limit == default || self.overrides.iter().any(|it| it.limit == Some(limit));

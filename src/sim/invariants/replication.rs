@@ -83,7 +83,8 @@ impl NodeRecord {
                 epoch, ref slots, ..
             } => {
                 for install in slots {
-                    let (slot, index) = (install.slot, install.index);
+                    let slot = install.slot;
+                    let index = install.index;
                     let old = self.engine().table().position(slot);
                     let new = Position { epoch, index };
                     if new < old {
@@ -98,7 +99,8 @@ impl NodeRecord {
                 ..
             } => {
                 for promise in slots {
-                    let (slot, position) = (promise.slot, promise.position);
+                    let slot = promise.slot;
+                    let position = promise.position;
                     self.promised.insert(slot, (*ballot, position));
                     if let Some(&installed) = self.installed.get(&slot)
                         && promise.complete
@@ -176,12 +178,14 @@ impl NodeRecord {
 /// quarantined. Tables cannot be compared for equality instead: snapshots and checkpoints may
 /// include changes that were never committed.
 fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option<String> {
-    let (table, hasher) = (engine.table(), KeyHasher::new(&engine.info().key_secret));
+    let table = engine.table();
+    let hasher = KeyHasher::new(&engine.info().key_secret);
     let expected = history.live_permits(|key| hasher.key(key).slot() == slot);
     if expected.is_empty() {
         return None;
     }
-    let (mut snapshot, mut rows) = (FuzzySnapshot::new(SlotSet::from_iter([slot])), Vec::new());
+    let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));
+    let mut rows = Vec::new();
     let store = engine.slots().stored_rows();
     while table.export_fuzzy(&mut snapshot, store, &mut rows).ok()? {}
     let now = table.slot_now(slot, engine.now());
@@ -196,7 +200,8 @@ fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option
         });
         let is_quarantined = table.slot_quarantine_left_ms(slot, policy.window, engine.now()) > 0;
         (counted < permits && !is_quarantined).then(|| {
-            let (name, position) = (policy.name, table.position(slot));
+            let name = policy.name;
+            let position = table.position(slot);
             format!("counts {counted} of {permits} for {name}/{key} in slot {slot} at {position:?}")
         })
     })

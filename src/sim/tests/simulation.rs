@@ -166,7 +166,8 @@ fn a_full_queue_is_not_an_outage() {
 #[test]
 fn a_seed_replays_exactly_with_or_without_a_trace() {
     let run = |arguments| assert_passes(&format!("--nodes 3 --faults kill,pause {arguments}"));
-    let (traced, untraced) = (run("--seed 1 --trace"), run("--seed 1"));
+    let traced = run("--seed 1 --trace");
+    let untraced = run("--seed 1");
     assert!(traced.lines().count() > 100, "{traced}");
     assert!(traced == run("--seed 1 --trace"), "the traces differ");
     assert!(traced.ends_with(&untraced), "tracing changed the run");

@@ -41,7 +41,8 @@ pub(crate) fn text(bytes: &[u8]) -> &str {
 
 pub(crate) fn json_of(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
-        let (out, err) = (text(&output.stdout), text(&output.stderr));
+        let out = text(&output.stdout);
+        let err = text(&output.stderr);
         unreachable!("no JSON on stdout: {out}\nstderr: {err}")
     })
 }

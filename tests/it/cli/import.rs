@@ -132,7 +132,8 @@ fn a_file_that_cannot_be_converted_exactly_is_refused() {
             ],
         ),
     ] {
-        let (format, file) = (name.split('-').next().unwrap(), fixture(name));
+        let format = name.split('-').next().unwrap();
+        let file = fixture(name);
         let refused = ctl(&["import", format, &file]);
         let printed = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(1), "{printed}");
@@ -150,8 +151,10 @@ fn a_file_that_cannot_be_converted_exactly_is_refused() {
 #[test]
 fn a_lossy_result_is_valid_and_its_differences_are_reported() {
     let dir = TempDir::new().unwrap();
-    let (yaml, limits) = (dir.path().join("f.yaml"), dir.path().join("limits.toml"));
-    let (yaml, limits) = (yaml.to_str().unwrap(), limits.to_str().unwrap());
+    let yaml = dir.path().join("f.yaml");
+    let limits = dir.path().join("limits.toml");
+    let yaml = yaml.to_str().unwrap();
+    let limits = limits.to_str().unwrap();
     for (from, written, notes) in [
         ("envoy", ENVOY, &["f.yaml:3: difference: `quota_mode`"][..]),
         (
@@ -207,7 +210,8 @@ fn several_files_are_merged_and_notes_name_their_file() {
         file.to_str().unwrap().to_owned()
     });
     let imported = ctl(&["import", "envoy", "--allow-lossy", &files[0], &files[1]]);
-    let (limits, notes) = (text(&imported.stdout), text(&imported.stderr));
+    let limits = text(&imported.stdout);
+    let notes = text(&imported.stderr);
     for domain in domains {
         let rules = format!("domain = \"{domain}\"");
         assert!(limits.contains(&rules), "{limits}");

@@ -303,10 +303,8 @@ impl Warnings {
 async fn an_unknown_policy_gives_503_and_one_warning() {
     let warnings = Warnings::capture();
     let (_server, client) = start().await;
-    let (layer, inner) = (
-        RateLimitLayer::new(client, "unknown", GlobalKey),
-        CountingService::default(),
-    );
+    let layer = RateLimitLayer::new(client, "unknown", GlobalKey);
+    let inner = CountingService::default();
     let mut service = layer.layer(inner.clone());
     for _ in 0..3 {
         assert_eq!(summary(&mut service, None).await, ["503", "", "", "1"]);

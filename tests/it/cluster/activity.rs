@@ -116,7 +116,8 @@ async fn each_check_counts_once_as_its_caller_saw_it_while_an_owner_is_dead() {
     assert!(seen[2] > degraded_before);
 
     let survivors = join_all([0, 1].map(|index| sampled_activity(&cluster, index))).await;
-    let (first, second) = (total(&survivors[0]), total(&survivors[1]));
+    let first = total(&survivors[0]);
+    let second = total(&survivors[1]);
     assert_eq!([0, 1, 2].map(|n| first[n] + second[n]), seen);
     let samples = &survivors[0].samples;
     assert!(samples.iter().any(|sample| !sample.latencies.is_empty()));

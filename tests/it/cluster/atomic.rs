@@ -32,15 +32,16 @@ struct AtomicLoad {
 impl AtomicLoad {
     /// Spreads the callers over all nodes. Those of a node that is killed move to node 0.
     async fn start(cluster: &Cluster, keys: &[Vec<String>; 3], random: &mut StdRng) -> Self {
-        let (stop, decisions) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicU64::new(0)),
-        );
-        let (survivor, mut callers) = (cluster.http(0), Vec::new());
+        let stop = Arc::new(AtomicBool::new(false));
+        let decisions = Arc::new(AtomicU64::new(0));
+        let survivor = cluster.http(0);
+        let mut callers = Vec::new();
         for caller in 0..CALLERS {
             let mut connection = Connection::open(cluster.http(caller % 3)).await;
-            let (stop, decisions) = (Arc::clone(&stop), Arc::clone(&decisions));
-            let (keys, mut random) = (keys.clone(), StdRng::seed_from_u64(random.random()));
+            let stop = Arc::clone(&stop);
+            let decisions = Arc::clone(&decisions);
+            let keys = keys.clone();
+            let mut random = StdRng::seed_from_u64(random.random());
             callers.push(tokio::spawn(async move {
                 let mut history = History::default();
                 while !stop.load(Ordering::Relaxed) {
@@ -104,7 +105,8 @@ async fn check(
     let list = checks
         .each_ref()
         .map(|(policy, key)| json!({ "policy": policy, "key": key }));
-    let (body, sent_ns) = (json!({ "checks": list }), now_ns());
+    let body = json!({ "checks": list });
+    let sent_ns = now_ns();
     let reply = connection.post("/v1/check?timeout_ms=10000", &body).await?;
     let granted = Granted {
         sent_ns,

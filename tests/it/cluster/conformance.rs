@@ -94,7 +94,9 @@ async fn list_overrides(client: &Client, policy: Option<&str>) -> Result<Value, 
     }
     entries.retain(|entry| policy.is_none_or(|policy| policy == entry.policy));
     entries.sort_by(|a, b| a.key.cmp(&b.key));
-    let overrides = (entries.iter()).map(|it| override_json(&it.policy, &it.key, &it.value));
+    let overrides = entries
+        .iter()
+        .map(|it| override_json(&it.policy, &it.key, &it.value));
     Ok(json!({"overrides": overrides.collect::<Value>()}))
 }
 
@@ -175,7 +177,8 @@ async fn run(
 }
 
 async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
-    let (policy, key) = (text(&step["policy"]), text(&step["key"]));
+    let policy = text(&step["policy"]);
+    let key = text(&step["key"]);
     match text(&step["op"]) {
         "reset" => {
             client.reset(policy, key).await?;

@@ -26,7 +26,8 @@ struct Overload {
 
 impl Overload {
     async fn start(cluster: &Cluster) -> Self {
-        let (grants, mut tasks) = (Grants::default(), JoinSet::new());
+        let grants = Grants::default();
+        let mut tasks = JoinSet::new();
         for _ in 0..4 {
             let builder = cluster.client().leases(true);
             let client = builder.connect().await.unwrap();

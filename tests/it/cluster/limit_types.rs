@@ -49,7 +49,8 @@ fn assert_within_bucket(key: &str, granted: &[Granted]) {
 /// Asserts that no minute of the wall clock has more grants than the quota. A call that is close to
 /// a boundary could belong to either minute, and is left out.
 fn assert_within_quota(key: &str, granted: &[Granted]) {
-    let (wall_ns, mono_ns) = (ns(UNIX_EPOCH.elapsed().unwrap()), now_ns());
+    let wall_ns = ns(UNIX_EPOCH.elapsed().unwrap());
+    let mono_ns = now_ns();
     let minute = |at_ns: u64| (wall_ns + at_ns - mono_ns) / (60 * SECOND_NS);
     let mut minutes = BTreeMap::<u64, u64>::new();
     for grant in granted {
@@ -71,7 +72,8 @@ struct Hold {
 
 /// Keeps taking permits of `key`, and holds each for about as long as a failover takes.
 async fn hold_permits(client: Client, key: u32, seed: u64, stop: Arc<AtomicBool>) -> Vec<Hold> {
-    let (name, mut random) = (format!("key-{key}"), StdRng::seed_from_u64(seed));
+    let name = format!("key-{key}");
+    let mut random = StdRng::seed_from_u64(seed);
     let mut holds = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let sent_ns = now_ns();

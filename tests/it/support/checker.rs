@@ -80,7 +80,8 @@ impl PrefixSums {
     }
 
     fn before(&self, index: usize) -> u64 {
-        let (mut node, mut sum) = (index, 0);
+        let mut node = index;
+        let mut sum = 0;
         while node > 0 {
             sum += self.0[node];
             node &= node - 1;

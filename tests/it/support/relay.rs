@@ -103,7 +103,8 @@ impl Shared {
             link.connect(self.upstream).unwrap();
             link.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
             let link = Arc::new(link);
-            let (outward, socket) = (Arc::clone(self), Arc::clone(&link));
+            let outward = Arc::clone(self);
+            let socket = Arc::clone(&link);
             std::thread::spawn(move || outward.forward_outbound(&socket, sender));
             link
         });

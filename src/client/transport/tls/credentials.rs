@@ -141,7 +141,8 @@ impl Credentials {
             });
         }
         // Nodes identify each other by these names.
-        let (name, found) = (self.name(), reloaded.name());
+        let name = self.name();
+        let found = reloaded.name();
         if name != found {
             return Err(CertError::NameChanged {
                 file: path_of(files::cert_file(identity.role)),

@@ -72,10 +72,8 @@ async fn each_alpn_protocol_allows_only_its_roles() {
         };
         let config = client_config(&credentials, alpn).unwrap();
         let (server_end, _client_end) = connect(&node, config).await.unwrap();
-        let (negotiated, remote) = (
-            Alpn::of(&server_end).unwrap(),
-            RemoteIdentity::of(&server_end),
-        );
+        let negotiated = Alpn::of(&server_end).unwrap();
+        let remote = RemoteIdentity::of(&server_end);
         assert_eq!(
             remote,
             role.map_or(RemoteIdentity::Anonymous, RemoteIdentity::Authenticated)
@@ -282,10 +280,8 @@ fn load_errors_name_the_file() {
             std::fs::write(dir.join("node.pem"), issued.cert_pem()).unwrap();
         }),
         ("node.pem", "name has more than 64 bytes", |dir, ca| {
-            let (issued_at, name) = (
-                Duration::from_secs(UnixTime::now().as_secs()),
-                "n".repeat(65),
-            );
+            let issued_at = Duration::from_secs(UnixTime::now().as_secs());
+            let name = "n".repeat(65);
             let issued = ca.issue_at(issued_at, Role::Node, &name, &[]).unwrap();
             issued.save(dir, IfExists::Replace).unwrap();
         }),

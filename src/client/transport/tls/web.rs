@@ -282,7 +282,8 @@ mod tests {
     #[test]
     fn errors_name_the_file_and_a_remedy() {
         let dir = files();
-        let (exists, valid) = ("check that it exists", "replace it with a valid");
+        let exists = "check that it exists";
+        let valid = "replace it with a valid";
         for (names, file, advice) in [
             (["missing", "one.key", ""], "missing", exists),
             (["one.pem", "missing", ""], "missing", exists),

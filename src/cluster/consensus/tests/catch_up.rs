@@ -21,7 +21,8 @@ fn with_delayed_catch_up() -> (World, ConsensusEvent) {
     let chosen = world.node(2).consensus.chosen(slot(0)).unwrap();
     let slot = slot(0);
     let records = vec![SlotRecord { slot, chosen }];
-    let (from, message) = (node(1), ConsensusMessage::Chosen { records });
+    let from = node(1);
+    let message = ConsensusMessage::Chosen { records };
     world.event(3, ConsensusEvent::Received { from, message });
     world.grant();
     let (task, owner, requested) = world.node_mut(node(3)).catch_ups.pop_front().unwrap();
@@ -112,7 +113,8 @@ fn late_commits_from_a_deposed_owner_start_no_catch_up() {
 #[test]
 fn late_commits_from_a_deposed_owner_do_not_invalidate_a_catch_up() {
     let (mut world, caught_up) = with_delayed_catch_up();
-    let (owner, slots) = (node(1), slots(&[0]));
+    let owner = node(1);
+    let slots = slots(&[0]);
     world.event(3, ConsensusEvent::FellBehind { owner, slots });
     let from = world.node(3).log.len();
     world.event(3, caught_up);

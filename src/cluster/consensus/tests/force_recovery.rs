@@ -183,7 +183,8 @@ fn any_number_of_nodes_can_be_declared_lost_in_turn() {
             replicas: Replicas::single(node(n)),
         },
     });
-    let (from, records) = (node(2), records.collect());
+    let from = node(2);
+    let records = records.collect();
     let message = ConsensusMessage::Chosen { records };
     let now = MonoTime::from_ns(1);
     consensus.step(now, ConsensusEvent::Received { from, message });

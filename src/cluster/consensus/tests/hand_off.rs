@@ -174,7 +174,8 @@ fn the_other_replicas_are_prepared_only_after_the_owner_has_frozen() {
         };
         world.node(2).log.iter().filter(is_prepare).count()
     };
-    let (owner, other) = (prepare_count(&world, 1), prepare_count(&world, 3));
+    let owner = prepare_count(&world, 1);
+    let other = prepare_count(&world, 3);
     world.target_all(&ALL, &[2, 1, 3]);
     while prepare_count(&world, 1) == owner {
         if !world.micro_step() {
@@ -219,7 +220,8 @@ fn no_reply_counts_as_unsolicited_in_a_healthy_cluster() {
         slots: slots(&ALL),
         rejected: SlotSet::EMPTY,
     };
-    let (from, message) = (node(1), adopted);
+    let from = node(1);
+    let message = adopted;
     world.event(2, ConsensusEvent::Received { from, message });
     for n in 1..=3 {
         let ignored = world.node(n).consensus.ignored();

@@ -376,7 +376,8 @@ impl World {
                 continue;
             };
             if position == data.position {
-                let (source, clock) = (SlotSource::Rows(Vec::new()), SlotTime::ZERO);
+                let source = SlotSource::Rows(Vec::new());
+                let clock = SlotTime::ZERO;
                 fetched.push(FetchedSlot {
                     slot,
                     source,
@@ -727,7 +728,8 @@ impl World {
         }
         node.buffered.push((from, commit));
         if node.behind.insert((from, slot)) {
-            let (owner, slots) = (from, [slot].into_iter().collect());
+            let owner = from;
+            let slots = [slot].into_iter().collect();
             self.event(id.0, ConsensusEvent::FellBehind { owner, slots });
         }
     }

@@ -326,7 +326,8 @@ fn a_node_that_learns_that_it_is_the_owner_reconfigures() {
 
 #[test]
 fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
-    let (owner, me) = (node(1), node(2));
+    let owner = node(1);
+    let me = node(2);
     let states = Consensus::bootstrap_states(owner);
     let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
     let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
@@ -386,7 +387,8 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     };
     let slot = Slot::all().next_back().unwrap();
     let records = vec![SlotRecord { slot, chosen }];
-    let (from, message) = (owner, ConsensusMessage::Chosen { records });
+    let from = owner;
+    let message = ConsensusMessage::Chosen { records };
     let now = MonoTime::from_ns(305_000_000);
     let effects = consensus.step(now, ConsensusEvent::Received { from, message });
     let effects = consensus.step(now, caught_up(&effects));
@@ -398,7 +400,8 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
 
 #[test]
 fn slots_that_keep_missing_commits_are_fetched_unpaced_in_smaller_batches() {
-    let (owner, me) = (node(1), node(2));
+    let owner = node(1);
+    let me = node(2);
     let mut states = Consensus::bootstrap_states(owner);
     states[16..].fill(None);
     let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);

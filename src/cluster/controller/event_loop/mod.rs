@@ -155,7 +155,9 @@ impl Controller {
         workers: Vec<Handle>,
         stop: oneshot::Receiver<Infallible>,
     ) -> Result<Self, ClusterStartError> {
-        let (info, config, credentials) = (engine.info(), &options.config, options.credentials);
+        let info = engine.info();
+        let config = &options.config;
+        let credentials = options.credentials;
         let generations = startup::load_generations(engine)?;
         let local = local_peer(info, options, generations.get(info.node))?;
         let local_entry = local_roster_entry(&local.identity, options);
@@ -164,10 +166,8 @@ impl Controller {
         startup::ensure_not_evicted(engine, &roster)?;
         let settings = startup::load_cluster_settings(engine, config.replicas)?;
 
-        let (peer_config, relay_config) = (
-            peer_setup(credentials, &local)?,
-            relay_setup(credentials, &local)?,
-        );
+        let peer_config = peer_setup(credentials, &local)?;
+        let relay_config = relay_setup(credentials, &local)?;
         let proxy_options = ProxyOptions {
             max_checks_per_owner: options.max_forwarded_checks,
             ..ProxyOptions::default()
@@ -484,7 +484,8 @@ impl Controller {
     }
 
     fn step_swim(&mut self, event: SwimEvent) {
-        let (consensus, replica_count) = (self.driver.consensus(), self.placement.replica_count());
+        let consensus = self.driver.consensus();
+        let replica_count = self.placement.replica_count();
         self.view_changed |= self
             .members
             .step_swim(event, &self.network, consensus, replica_count);
@@ -646,7 +647,8 @@ impl Controller {
                 slots,
                 ..
             } => {
-                let (consensus, network) = (self.driver.consensus(), &self.network);
+                let consensus = self.driver.consensus();
+                let network = &self.network;
                 self.outgoing
                     .send_frozen(peer, ballot, &slots, writer, consensus, network);
             }
@@ -658,11 +660,9 @@ impl Controller {
     }
 
     fn spawn_policy_fetch(&mut self, peer: NodeId) {
-        let (client, handle, engine) = (
-            self.network.snapshot_client(),
-            self.handle(),
-            Arc::clone(&self.engine),
-        );
+        let client = self.network.snapshot_client();
+        let handle = self.handle();
+        let engine = Arc::clone(&self.engine);
         self.policy_fetches.spawn_local(async move {
             match fetch_policies(&client, peer).await {
                 Ok(set) => handle.update_policies(&engine, |policies| policies.on_received(set, peer)),
@@ -740,7 +740,8 @@ impl Controller {
             return;
         }
         let addresses = self.members.addresses();
-        let routes: Vec<_> = (addresses.iter())
+        let routes: Vec<_> = addresses
+            .iter()
             .map(|(node, address)| (*node, address.as_str().to_owned()))
             .collect();
         self.handle.forwarder.set_nodes(&routes);
@@ -1019,7 +1020,10 @@ impl Controller {
             self.members.broadcast_entry(node, &mut self.network);
         }
         // Includes nodes removed earlier, whose slots may have been waiting for this removal.
-        let removed: BTreeSet<NodeId> = (self.members.roster().removed())
+        let removed: BTreeSet<NodeId> = self
+            .members
+            .roster()
+            .removed()
             .filter(|&removed| holds_slots(self.consensus(), removed))
             .collect();
         if !self.consensus().would_force_recover(&removed) {

@@ -33,8 +33,10 @@ const OTHER: NodeId = NodeId(3);
 fn new_controller(authority: &CertificateAuthority, dir: &Path, role: NodeRole) -> Controller {
     let engine = open(dir, role);
     let credentials = credentials(authority, Role::Node, &node_name(2));
-    let (policies, workers) = (PolicySet::default(), vec![Handle::current()]);
-    let (options, stop) = (cluster_options(&credentials), oneshot::channel().1);
+    let policies = PolicySet::default();
+    let workers = vec![Handle::current()];
+    let options = cluster_options(&credentials);
+    let stop = oneshot::channel().1;
     Controller::new(
         &engine,
         &replicator(&engine),

@@ -129,7 +129,8 @@ async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
         let address = free_address();
         TestNode::start_in(CLUSTER, &authority, (id, 1), &address, Roster::default())
     };
-    let (mut one, mut three) = (start_in(1), start_in(3));
+    let mut one = start_in(1);
+    let mut three = start_in(3);
     let dir = tempfile::tempdir().unwrap();
     let id = join_once(&authority, dir.path(), &mut one).await;
     let mut roster = Roster::default();

@@ -93,7 +93,8 @@ impl Fixture {
 
     /// Connects another peer to the node.
     pub(super) async fn connect_peer(&self, id: u128) -> TestNode {
-        let (incarnation, address) = ((id, 1), free_address());
+        let incarnation = (id, 1);
+        let address = free_address();
         let roster = Roster::default();
         let mut peer =
             TestNode::start_in(self.cluster, &self.authority, incarnation, &address, roster);
@@ -183,7 +184,8 @@ impl Fixture {
 
     /// Sends a single gossip packet, and waits until the node reports the peer as alive.
     pub(super) async fn gossip_once(&mut self) {
-        let (owner, packet) = (self.owner, gossip_packet(PEER, self.owner));
+        let owner = self.owner;
+        let packet = gossip_packet(PEER, self.owner);
         let sent = self
             .peer
             .with_network(move |net| net.send_datagram(owner, packet));

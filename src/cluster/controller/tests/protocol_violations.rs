@@ -29,7 +29,8 @@ fn usurped(version: u64, epoch: Epoch) -> SlotConfig {
 
 /// Invalid messages, each with a description.
 fn invalid_messages(slot: Slot, chosen: SlotConfig) -> Vec<(&'static str, ConsensusMessage)> {
-    let (peer_ballot, owners_ballot) = (ballot(500, PEER), ballot(500, chosen.owner));
+    let peer_ballot = ballot(500, PEER);
+    let owners_ballot = ballot(500, chosen.owner);
     let slots: SlotSet = [slot].into_iter().collect();
     let slot_promise = SlotPromise {
         slot,
@@ -106,7 +107,8 @@ fn invalid_messages(slot: Slot, chosen: SlotConfig) -> Vec<(&'static str, Consen
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_messages_are_rejected_and_no_slot_changes_owner() {
     let mut fixture = Fixture::start().await;
-    let (slot, chosen) = (fixture.slot().await, fixture.chosen().await);
+    let slot = fixture.slot().await;
+    let chosen = fixture.chosen().await;
     for (what, message) in invalid_messages(slot, chosen) {
         let before = fixture.rejected_count().await;
         fixture.send(consensus_frames(&message)).await;
@@ -135,7 +137,8 @@ async fn invalid_messages_are_rejected_and_no_slot_changes_owner() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_reply_is_ignored_and_is_not_a_violation() {
     let mut fixture = Fixture::start().await;
-    let (slot, chosen) = (fixture.slot().await, fixture.chosen().await);
+    let slot = fixture.slot().await;
+    let chosen = fixture.chosen().await;
     let before = fixture.rejected_count().await;
     let late = ConsensusMessage::Accepted {
         ballot: ballot(500, chosen.owner),
@@ -158,7 +161,8 @@ async fn a_late_reply_is_ignored_and_is_not_a_violation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_abandoned_prepare_is_undone_and_its_late_accept_is_rejected() {
     let mut fixture = Fixture::start().await;
-    let (slot, chosen) = (fixture.slot().await, fixture.chosen().await);
+    let slot = fixture.slot().await;
+    let chosen = fixture.chosen().await;
     let slots: SlotSet = [slot].into_iter().collect();
     let prepare = |ballot| ConsensusMessage::Prepare {
         ballot,
@@ -209,7 +213,8 @@ async fn an_abandoned_prepare_is_undone_and_its_late_accept_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_for_a_frozen_slot_without_a_promise_is_rejected() {
     let mut fixture = Fixture::start().await;
-    let (slot, owner) = (fixture.slot().await, fixture.owner);
+    let slot = fixture.slot().await;
+    let owner = fixture.owner;
     let client = fixture.peer.with_network(|net| net.snapshot_client()).await;
     for node in [PEER, owner] {
         let before = fixture.rejected_count().await;
@@ -244,7 +249,8 @@ async fn random_bytes_and_forged_senders_in_gossip_are_rejected() {
     packets.extend((1..60).map(|n| (0..n * 17).map(|_| rand::random()).collect()));
     for packet in packets {
         let before = fixture.rejected_count().await;
-        let (owner, what) = (fixture.owner, format!("{packet:?}"));
+        let owner = fixture.owner;
+        let what = format!("{packet:?}");
         assert!(
             fixture
                 .peer

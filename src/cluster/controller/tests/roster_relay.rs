@@ -19,7 +19,8 @@ fn left(node: u128) -> RosterEntry {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_entries_that_changed_are_relayed() {
     let mut fixture = Fixture::start().await;
-    let (first, second) = (left(70), left(71));
+    let first = left(70);
+    let second = left(71);
     let changed = RosterEntry {
         revision: 2,
         ..first.clone()
@@ -96,7 +97,8 @@ fn a_change_reaches_all_nodes_with_a_third_of_the_connections_down() {
         others.map(NodeId).collect()
     };
     let first = NodeId(0);
-    let (mut informed, mut queue) = (BTreeSet::from([first]), VecDeque::from([first]));
+    let mut informed = BTreeSet::from([first]);
+    let mut queue = VecDeque::from([first]);
     let mut frames = 0;
     while let Some(node) = queue.pop_front() {
         for peer in gossip_targets(node, &connected(node)) {

@@ -282,7 +282,8 @@ impl PolicySelector {
         text: &str,
         now_s: u64,
     ) -> Result<Vec<PolicyEffect>, PolicyApplyError> {
-        let (version, hash) = (self.active.version, self.active.hash);
+        let version = self.active.version;
+        let hash = self.active.hash;
         if (version, hash) != expected {
             return Err(PolicyApplyError::Conflict { version });
         }
@@ -319,7 +320,9 @@ impl PolicySelector {
         let last = self.last_valid_file.replace(next.clone());
         let is_active = old > 0 && next.set == self.active.set;
         let history_before = self.history.clone();
-        let is_new = (self.history.as_mut())
+        let is_new = self
+            .history
+            .as_mut()
             .is_some_and(|history| history.on_file_loaded(next.hash, is_active));
         let is_single = self.cluster_size == ClusterSize::SingleNode;
         let should_activate = if is_single {

@@ -381,11 +381,13 @@ fn the_last_set_applied_during_a_partition_wins() {
         selector.apply(&text, now_s).unwrap();
         selector.active().version
     };
-    let (mut remote, mut local) = (start(), start());
+    let mut remote = start();
+    let mut local = start();
     let versions = [(11, 1000), (12, 1000), (13, 999)].map(|(n, at)| apply(&mut remote, n, at));
     assert_eq!(versions, [1000, 1001, 1002], "even if the clock steps back");
     assert_eq!(apply(&mut local, 500, 2000), 2000);
-    let (earlier, last) = (remote.active().clone(), local.active().clone());
+    let earlier = remote.active().clone();
+    let last = local.active().clone();
     assert_eq!(summary(&local.on_received(earlier, PEER)), "");
     assert_eq!(summary(&remote.on_received(last, PEER)), "S2000 E A2000");
     // A single node's file is versioned with the time at which it was read.
@@ -531,7 +533,8 @@ impl Follower {
     }
 
     fn restart(&mut self, file: u64) -> String {
-        let (stored, history) = (self.stored.clone(), FileHistory::decode(&self.history));
+        let stored = self.stored.clone();
+        let history = FileHistory::decode(&self.history);
         let (selector, effects) = PolicySelector::start(
             ClusterSize::MultiNode,
             stored,

@@ -311,7 +311,8 @@ fn receive_announcement(swim: &mut Swim, node: u128) {
     let now = MonoTime::from_ns(2 * SECOND);
     let mut new = Swim::new(other_member(node), SwimConfig::default(), 1);
     let announcement = new.step(now, SwimEvent::Announce { to: identity(1, 1) });
-    let (from, bytes) = (NodeId(node), sent(&announcement));
+    let from = NodeId(node);
+    let bytes = sent(&announcement);
     swim.step(now, SwimEvent::Datagram { from, bytes });
 }
 

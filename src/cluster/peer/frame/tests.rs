@@ -133,7 +133,9 @@ fn gossip_frames_match_golden_vectors() {
     };
     let generations = PeerFrame::Generations(vec![(NodeId(300), generation)]);
     assert_golden(&generations, "060000000601ac020809");
-    let (version, hash, replicas) = (3, 300, 1);
+    let version = 3;
+    let hash = 300;
+    let replicas = 1;
     assert_golden(&PeerFrame::Policies { version, hash }, "040000000303ac02");
     assert_golden(&PeerFrame::Settings { version, replicas }, "03000000040301");
     let report = ClockReport {
@@ -150,7 +152,9 @@ fn consensus_messages_match_golden_vectors() {
         Accept, Accepted, AdoptEpoch, Chosen, Digest, EpochAdopted, PreVote, PreVoteReply, Prepare,
         Promise,
     };
-    let (ballot, owner, clock) = (EPOCH, NodeId(300), SlotTime::from_ms(1000));
+    let ballot = EPOCH;
+    let owner = NodeId(300);
+    let clock = SlotTime::from_ms(1000);
     let promise = SlotPromise {
         slot: slot(300),
         chosen: Some(config()),
@@ -193,8 +197,11 @@ fn largest_messages() -> [ConsensusMessage; 10] {
         Accept, Accepted, AdoptEpoch, Chosen, Digest, EpochAdopted, PreVote, PreVoteReply, Prepare,
         Promise,
     };
-    let (ballot, config, owner) = (MAX_EPOCH, max_config(), NodeId(u128::MAX));
-    let (position, clock) = (MAX_POSITION, SlotTime::from_ms(u64::MAX));
+    let ballot = MAX_EPOCH;
+    let config = max_config();
+    let owner = NodeId(u128::MAX);
+    let position = MAX_POSITION;
+    let clock = SlotTime::from_ms(u64::MAX);
     let promise = |slot| SlotPromise {
         slot,
         chosen: Some(config),

@@ -260,7 +260,8 @@ async fn a_seed_of_another_cluster_is_reported_once() {
         let at = free_address();
         TestNode::start_in(other, &authority, (id, 1), &at, Roster::default())
     };
-    let (mut two, mut three) = (start(2), start(3));
+    let mut two = start(2);
+    let mut three = start(3);
     let seeds = vec![seed.address.clone()];
     two.with_network(|net| net.set_seeds(seeds)).await;
     let rejection = two.describe_next().await;

@@ -150,7 +150,8 @@ async fn a_newer_incarnation_replaces_and_evicts_a_connected_one() {
         if lower_id_restarts {
             std::mem::swap(&mut observer, &mut old);
         }
-        let (id, address) = (old.id.0, free_address());
+        let id = old.id.0;
+        let address = free_address();
         let mut new = TestNode::start_at(&authority, (id, 2), &address, Roster::default());
         new.set_targets(&[&observer]).await;
         assert_eq!(observer.describe_next().await, format!("disconnected {id}"));

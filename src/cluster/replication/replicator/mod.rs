@@ -384,7 +384,9 @@ impl CommitQuorum for Replicator {
             let mut all_durable = true;
             self.wait_while(|tracker| {
                 while let [barrier, rest @ ..] = barriers {
-                    let (slot, seq, level) = (barrier.slot, barrier.commit, barrier.level());
+                    let slot = barrier.slot;
+                    let seq = barrier.commit;
+                    let level = barrier.level();
                     match tracker.status(slot, seq, level) {
                         CommitStatus::Pending => return Some((slot, seq, level)),
                         CommitStatus::Durable => {}
@@ -404,7 +406,9 @@ impl CommitQuorum for Replicator {
             return CommitStatus::Durable;
         }
         let state = self.state.lock();
-        (state.tracker).status(barrier.slot, barrier.commit, barrier.level())
+        state
+            .tracker
+            .status(barrier.slot, barrier.commit, barrier.level())
     }
 }
 

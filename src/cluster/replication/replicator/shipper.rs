@@ -75,7 +75,8 @@ impl LogShipper {
         outboxes: &Outboxes,
     ) {
         for batch in self.fanout.iter() {
-            let (peer, stream_id) = (batch.peer, batch.stream_id);
+            let peer = batch.peer;
+            let stream_id = batch.stream_id;
             if self.fanout.overflowed().contains(&(peer, stream_id)) {
                 self.failed.push((peer, stream_id));
                 continue;

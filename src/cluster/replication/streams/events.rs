@@ -96,7 +96,8 @@ impl StreamEvents {
     fn try_next(&self) -> Option<ConsensusEvent> {
         let mut pending = self.pending.lock();
         while let Some(mut entry) = pending.first_entry() {
-            let (peer, events) = (*entry.key(), entry.get_mut());
+            let peer = *entry.key();
+            let events = entry.get_mut();
             if let Some(slots) = take_non_empty(&mut events.behind) {
                 return Some(ConsensusEvent::FellBehind { owner: peer, slots });
             }
@@ -148,7 +149,8 @@ mod tests {
         events.stale_epoch(peer, &promised(5));
         events.stale_epoch(peer, &promised(4));
 
-        let (owner, slots) = (peer, set(&[9, 10]));
+        let owner = peer;
+        let slots = set(&[9, 10]);
         assert_eq!(
             events.next().await,
             ConsensusEvent::FellBehind { owner, slots }

@@ -319,7 +319,9 @@ impl InboundStreams {
         if by_owner.get(&owner).is_some_and(|current| current.id > id) {
             return None;
         }
-        let local_slots = (table.local_slots().iter())
+        let local_slots = table
+            .local_slots()
+            .iter()
             .filter(|&slot| table.position(slot).epoch.node == owner)
             .collect();
         let stream = Arc::new(InboundStream::new(id, owner, connection, local_slots));

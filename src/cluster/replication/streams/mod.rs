@@ -73,7 +73,8 @@ impl ReplicationStreams {
         runtimes: Vec<StreamRuntime>,
         rejections: Arc<RejectionCounters>,
     ) -> Arc<Self> {
-        let (inbound, events) = (Arc::default(), Arc::default());
+        let inbound = Arc::default();
+        let events = Arc::default();
         let acceptor = StreamAcceptor::new(
             Arc::clone(engine),
             Arc::clone(&inbound),

@@ -110,7 +110,8 @@ impl LinkHandler for StreamAcceptor {
                 drop(spawn_blocking(move || old.end()).await);
             }
             // The owner may have opened yet another stream in the meantime.
-            let (connection, table) = (link.connection.clone(), self.engine.table());
+            let connection = link.connection.clone();
+            let table = self.engine.table();
             let Some(guard) = self.streams.register(link.id, owner, connection, table) else {
                 return Some(CloseCode::Replaced);
             };
@@ -297,7 +298,8 @@ impl FrameInput {
         engine: &'e Engine,
         events: &StreamEvents,
     ) -> Result<(Vec<impl PendingAppend + use<'e>>, bool), ReceiverExit> {
-        let (mut appends, mut has_more) = (Vec::new(), false);
+        let mut appends = Vec::new();
+        let mut has_more = false;
         let mut frames = self.buffer.frames();
         while let Some(body) = frames.next() {
             let frame = body

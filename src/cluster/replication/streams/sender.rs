@@ -75,7 +75,8 @@ impl Senders {
         let dial = || async {
             let link = dialer.dial_replica(&peer).await;
             if let Err(error) = &link {
-                let (peer, error) = (peer.node, error as &dyn std::error::Error);
+                let peer = peer.node;
+                let error = error as &dyn std::error::Error;
                 tracing::debug!(%peer, error, "failed to open replication stream");
             }
             link.ok()
@@ -159,7 +160,9 @@ impl Drop for StreamRegistration<'_> {
 
 impl ReplicationSender {
     async fn serve(&self, mut link: Link) {
-        let (shared, peer, stream_id) = (&*self.shared, self.peer.node, link.id);
+        let shared = &*self.shared;
+        let peer = self.peer.node;
+        let stream_id = link.id;
         let outbox = shared
             .replicator
             .outboxes()
@@ -247,7 +250,8 @@ impl ReplicationSender {
 
     /// Passes a replica's frame to the replicator. The error describes a protocol violation.
     fn on_frame(&self, stream_id: u64, frame: ReplicaFrame) -> Result<(), &'static str> {
-        let (replicator, peer) = (&self.shared.replicator, self.peer.node);
+        let replicator = &self.shared.replicator;
+        let peer = self.peer.node;
         match frame {
             ReplicaFrame::Applied { through, rejected } => {
                 if !replicator.on_applied(peer, stream_id, through, &rejected) {
@@ -272,7 +276,8 @@ impl ReplicationSender {
 
     /// Periodically sends the clocks of the peer's slots.
     async fn send_clocks(&self, stream_id: u64) -> Infallible {
-        let (committer, peer) = (self.shared.engine.committer(), self.peer.node);
+        let committer = self.shared.engine.committer();
+        let peer = self.peer.node;
         loop {
             let slots = self.slot_clocks(stream_id);
             if !slots.is_empty() {
@@ -294,7 +299,8 @@ impl ReplicationSender {
 
     /// Slot number, epoch counter and clock (in ms) of each slot that is replicated on this stream.
     fn slot_clocks(&self, stream_id: u64) -> Vec<(u16, u64, u64)> {
-        let (table, now) = (self.shared.engine.table(), self.shared.engine.now());
+        let table = self.shared.engine.table();
+        let now = self.shared.engine.now();
         let slots = self
             .shared
             .replicator

@@ -332,7 +332,8 @@ fn an_early_report_is_cancelled_by_a_later_message_or_a_reconnect() {
 #[test]
 fn in_sync_slots_reflects_a_disconnect() {
     let (mut world, stream_id) = world();
-    let (some, none) = (set(&[slot(0)]), SlotSet::EMPTY);
+    let some = set(&[slot(0)]);
+    let none = SlotSet::EMPTY;
     let expected = [(A, some), (B, none.clone())];
     assert_eq!(world.tracker.in_sync_slots(), expected);
     world.tracker.on_disconnected(A, stream_id);
@@ -346,7 +347,8 @@ fn in_sync_slots_reflects_a_disconnect() {
 fn a_new_peer_reuses_the_entry_of_a_disconnected_one_that_is_not_a_replica() {
     let (mut world, _) = world();
     world.disconnect(B);
-    let (gone, new) = (NodeId(3), NodeId(4));
+    let gone = NodeId(3);
+    let new = NodeId(4);
     world.connect(gone);
     world.disconnect(gone);
     world.connect(new);

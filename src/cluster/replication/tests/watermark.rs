@@ -82,7 +82,8 @@ fn run(world: &mut World, op: &Op) {
         Op::Freeze(peer, slot_number) => world.freeze(NodeId(peer), slot(slot_number)),
         Op::AdvanceTime(ms) => world.advance_time(ms),
         Op::Forge(peer, stream_id, seq_step) => {
-            let (peer, through) = (NodeId(peer), world.seq + seq_step);
+            let peer = NodeId(peer);
+            let through = world.seq + seq_step;
             let stream_id = world.replicas[&peer].stream_id.unwrap_or(stream_id);
             let marks = [0, 1, 2].map(|n| world.settled(slot(n)));
             world
@@ -185,7 +186,9 @@ fn a_sequence_number_between_two_commits_belongs_to_the_later_one() {
 }
 
 fn status(world: &World, slot_number: u16, seq: u64) -> CommitStatus {
-    (world.tracker).status(slot(slot_number), seq, DurabilityLevel::Appended)
+    world
+        .tracker
+        .status(slot(slot_number), seq, DurabilityLevel::Appended)
 }
 
 #[test]

@@ -685,7 +685,9 @@ impl QuorumTracker {
             .subscriber_mut(peer)
             .filter(|s| s.is_streaming)
             .ok_or(AckRejection::NotSubscribed)?;
-        let has_gap = (subscriber.streamed_after).is_some_and(|after| position.index < after);
+        let has_gap = subscriber
+            .streamed_after
+            .is_some_and(|after| position.index < after);
         if has_gap || is_ahead {
             return Err(AckRejection::InvalidPosition);
         }

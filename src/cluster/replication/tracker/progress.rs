@@ -220,7 +220,10 @@ impl PeerTable {
     /// Gives the new peer `node` the entry of a disconnected peer that is not `in_use`, if there is
     /// one. This keeps the table small while nodes come and go: every commit scans it.
     pub(super) fn recycle(&mut self, node: NodeId, in_use: &BTreeSet<PeerIndex>) {
-        let unused = (self.peers.iter_mut().enumerate())
+        let unused = self
+            .peers
+            .iter_mut()
+            .enumerate()
             .find(|(index, peer)| peer.stream_id.is_none() && !in_use.contains(index));
         if let Some((index, peer)) = unused {
             self.by_node.remove(&peer.node);

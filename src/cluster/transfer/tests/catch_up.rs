@@ -171,7 +171,8 @@ async fn a_frozen_replica_replays_the_owners_commits_up_to_a_position_and_no_fur
     replica.streams.unfollow(&slots);
     replica.engine.slots().freeze(&slots).await.unwrap();
     owner.grant_and_commit_locally(&key).await;
-    let (through, rows) = (owner.engine.table().position(slot), rows_of(&owner.engine));
+    let through = owner.engine.table().position(slot);
+    let rows = rows_of(&owner.engine);
     owner.grant_and_commit_locally(&key).await;
 
     let table = replica.engine.table();

@@ -122,7 +122,8 @@ fn an_oversized_batch_is_rejected_before_its_checks_are_decoded() {
                 max: 1024,
             },
         };
-        let (mut checks, mut peeks) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
+        let mut peeks = Vec::new();
         assert_eq!(read_request(&body, &mut checks, &mut peeks), Err(expected));
         assert_eq!((checks.capacity(), peeks.capacity()), (0, 0));
         assert!(decode::<Request<'_>>(&body).is_err());
@@ -300,7 +301,8 @@ proptest! {
         let single = decode::<Request<'_>>(&bytes);
         prop_assert_eq!(single.as_ref(), Ok(&request));
 
-        let (mut checks, mut peeks) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
+        let mut peeks = Vec::new();
         let batched = read_request(&bytes, &mut checks, &mut peeks).unwrap();
         prop_assert_eq!((batched.id, batched.deadline_ms), (id, deadline_ms));
         let read = match batched.body {
@@ -316,7 +318,8 @@ proptest! {
     fn arbitrary_bytes_never_panic_and_take_memory_only_in_proportion(
         bytes in vec(any::<u8>(), 0..2000),
     ) {
-        let (mut checks, mut peeks) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
+        let mut peeks = Vec::new();
         let single = decode::<Request<'_>>(&bytes).is_ok();
         let batched = read_request(&bytes, &mut checks, &mut peeks);
         prop_assert_eq!(single, batched.is_ok());

@@ -201,7 +201,8 @@ fn raw_bytes_encode_like_a_list_of_bytes() {
         id: u128,
         bytes: &'a [u8],
     }
-    let (id, bytes) = (300, b"row".as_slice());
+    let id = 300;
+    let bytes = b"row".as_slice();
     let mut raw = Vec::new();
     encode(&WireRow { id, bytes }, &mut raw).unwrap();
     let mut listed = Vec::new();

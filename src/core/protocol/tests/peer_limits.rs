@@ -46,7 +46,8 @@ fn a_full_chunk_of_rows_fits_its_frame() {
         },
         index: u64::MAX,
     };
-    let (epoch, held) = (at.epoch, Some(at));
+    let epoch = at.epoch;
+    let held = Some(at);
     let request = SnapshotRequest::Slots {
         frozen_for: Some(epoch),
         is_paced: false,

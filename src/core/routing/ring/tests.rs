@@ -78,7 +78,8 @@ fn a_join_moves_slots_only_to_the_new_node_and_little_more_than_its_share() {
         for seed in 0..SEEDS {
             let members = members(seed, nodes + 1);
             let new_node = members[nodes].0;
-            let (before, after) = (owners(&members[..nodes]), owners(&members));
+            let before = owners(&members[..nodes]);
+            let after = owners(&members);
             let changed: Vec<_> = before.iter().zip(&after).filter(|(b, a)| b != a).collect();
             assert!(changed.iter().all(|&(_, &after)| after == new_node));
             moved = moved.max(changed.len() * (nodes + 1) * 1000 / after.len());

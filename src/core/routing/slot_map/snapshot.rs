@@ -46,7 +46,8 @@ impl SlotMapSnapshot {
         addresses: &BTreeMap<NodeId, Arc<str>>,
         policy_hash: u64,
     ) -> Self {
-        let (mut nodes, mut node_bytes) = (Vec::new(), 0);
+        let mut nodes = Vec::new();
+        let mut node_bytes = 0;
         for (&node, address) in addresses {
             let bytes = NODE_OVERHEAD_BYTES + address.len();
             if node_bytes + bytes > MAX_NODE_BYTES {

@@ -223,7 +223,8 @@ proptest! {
             let len = shuffled.len();
             shuffled.swap(a % len, b % len);
         }
-        let (one, other) = (SlotMap::new(LOCAL_NODE), SlotMap::new(LOCAL_NODE));
+        let one = SlotMap::new(LOCAL_NODE);
+        let other = SlotMap::new(LOCAL_NODE);
         one.apply(&records);
         for record in shuffled {
             other.apply(&[record]);

@@ -84,7 +84,8 @@ fn add_limit(
     source: &LimitadorLimit,
     builder: &mut PolicySetBuilder,
 ) -> Result<(), String> {
-    let (namespace, descriptor) = (&source.namespace, &source.descriptor);
+    let namespace = &source.namespace;
+    let descriptor = &source.descriptor;
     if descriptor.is_empty() {
         let reason = "the limit applies to the whole namespace; make Envoy send a constant entry \
                       and write a rule for that";

@@ -84,7 +84,9 @@ impl ImportArgs {
                 NoteKind::Error => "error",
                 NoteKind::Difference => "difference",
             };
-            let (file, line, message) = (&note.file, note.line, &note.message);
+            let file = &note.file;
+            let line = note.line;
+            let message = &note.message;
             output::eprint_line(&format!("{file}:{line}: {kind}: {message}"));
         }
         if result.is_empty && result.notes.is_empty() {

@@ -75,7 +75,8 @@ impl Report {
                 continue;
             }
             let similarity = |name: &str| strsim::jaro_winkler(name, &field.name.to_lowercase());
-            let hint = (known.iter())
+            let hint = known
+                .iter()
                 .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
                 .filter(|name| similarity(name) >= MIN_SIMILARITY)
                 .map_or_else(String::new, |name| format!("; did you mean `{name}`?"));

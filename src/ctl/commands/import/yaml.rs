@@ -24,7 +24,9 @@ impl YamlText {
     }
 
     pub(super) fn documents(&self) -> impl Iterator<Item = YamlNode<'_>> {
-        (self.documents.iter()).map(|yaml| YamlNode { yaml, source: self })
+        self.documents
+            .iter()
+            .map(|yaml| YamlNode { yaml, source: self })
     }
 
     /// Converts a line of the text to one of the file. A quoted string has fewer lines there.
@@ -126,8 +128,10 @@ impl<'y> YamlNode<'y> {
         };
         let mut fields = Vec::new();
         for (key, value) in mapping {
-            let (key, value) = (self.child(key), self.child(value));
-            let (name, line) = (key.text().unwrap_or_default(), key.line());
+            let key = self.child(key);
+            let value = self.child(value);
+            let name = key.text().unwrap_or_default();
+            let line = key.line();
             if name == "<<" {
                 // In a list of merged mappings the first has precedence, so it goes last.
                 let merged = value.items().unwrap_or_else(|| vec![value]);

@@ -119,7 +119,8 @@ impl<'a> LoadRun<'a> {
             let start_ns = now_ns();
             runtime.block_on(self.show_progress_until_done(interrupt, terminate));
             self.stop();
-            let (mut total, mut end_ns) = (LoadStats::new(), start_ns);
+            let mut total = LoadStats::new();
+            let mut end_ns = start_ns;
             for thread in threads {
                 let (stats, thread_end_ns) = thread
                     .join()
@@ -208,7 +209,8 @@ impl<'a> LoadRun<'a> {
         let mut workers = JoinSet::new();
         let indices = self.share_of(thread, self.args.concurrency);
         for (index, client) in indices.zip(clients.iter().cycle()) {
-            let (context, stopped) = (Rc::clone(&context), self.stopped.clone());
+            let context = Rc::clone(&context);
+            let stopped = self.stopped.clone();
             let worker = Worker::new(self.args, index, client.clone(), context, stopped);
             workers.spawn_local(worker.run());
         }

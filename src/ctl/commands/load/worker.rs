@@ -261,7 +261,8 @@ impl CheckBatch {
     }
 
     async fn send(&mut self, client: &Client, context: &ThreadContext) {
-        let (policy, cost) = (&context.policy, context.cost);
+        let policy = &context.policy;
+        let cost = context.cost;
         self.outcomes.clear();
         if let [key] = &self.key_names[..] {
             let result = client.check(policy, key).cost(cost).await;

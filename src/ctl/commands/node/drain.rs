@@ -97,7 +97,8 @@ pub(super) async fn wait(
 
 fn progress_line(ring: &RingStatus, initial_slots: u32, goal: DrainGoal) -> String {
     let owned = ring.owned();
-    let (remaining, total) = (number(owned), number(initial_slots.max(owned)));
+    let remaining = number(owned);
+    let total = number(initial_slots.max(owned));
     let line = format!("{}: {remaining} of {total} slots left", NodeId(ring.node));
     match goal {
         DrainGoal::Drained => line,

@@ -120,7 +120,8 @@ impl NodeArgs {
             } => {
                 let leave = async |admin: &Admin, ring: &RingStatus| {
                     drain::check_other_node_exists(ring)?;
-                    let (node, address) = (NodeId(ring.node), own_address(ring).unwrap_or("?"));
+                    let node = NodeId(ring.node);
+                    let address = own_address(ring).unwrap_or("?");
                     let question = format!(
                         "{node} at {address} will hand off all its slots and leave the cluster. \
                          Continue?"
@@ -267,7 +268,8 @@ impl TargetNode {
             let verify_and_run = async |admin: &Admin| {
                 let ring = admin.ring().await?;
                 if ring.node != member.node {
-                    let (expected, found) = (NodeId(member.node), NodeId(ring.node));
+                    let expected = NodeId(member.node);
+                    let found = NodeId(ring.node);
                     let address = &member.address;
                     let message = format!("expected {expected} at {address}, but found {found}");
                     return Err(CliError::message(Exit::Unreachable, message));

@@ -32,7 +32,8 @@ impl<'a> Removal<'a> {
     /// Fails if the node seems to be running. `force` overrides the evidence of other nodes, but
     /// not that of the executing node.
     pub(super) fn check(&self, force: bool) -> Result<(), CliError> {
-        let (id, address) = (self.id(), &self.member.address);
+        let id = self.id();
+        let address = &self.member.address;
         let reject = |reason: &str, hint: &str| {
             let message = format!("cannot remove {id} at {address}: {reason}");
             Err(CliError::message(Exit::Rejected, message).hint(hint))
@@ -52,7 +53,8 @@ impl<'a> Removal<'a> {
 
     /// Returns the text of the confirmation prompt.
     pub(super) fn question(&self) -> String {
-        let (id, address) = (self.id(), &self.member.address);
+        let id = self.id();
+        let address = &self.member.address;
         let mut lines = vec![format!(
             "Removing {id} at {address}. {}",
             self.consequence()
@@ -74,7 +76,8 @@ impl<'a> Removal<'a> {
     /// Describes what happens to the node's counts.
     pub(super) fn consequence(&self) -> String {
         let owned = SlotAssignment::from_ring(self.ring).owned_by(self.id());
-        let (slots, is_replicated) = (plural(owned, "slot"), self.ring.replicas.wanted > 1);
+        let slots = plural(owned, "slot");
+        let is_replicated = self.ring.replicas.wanted > 1;
         match (owned, is_replicated) {
             (0, false) => "It owns no slots, so no counts are lost.".to_owned(),
             (0, true) => "It owns no slots, and other nodes hold its replicas.".to_owned(),

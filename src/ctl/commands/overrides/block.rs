@@ -115,7 +115,10 @@ impl UnblockArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Target { policy, key } = &self.target;
         let mut state = inspect_key(connector, policy, key, None).await?;
-        let has_block = (state.key_override.as_ref()).is_some_and(KeyOverride::is_block);
+        let has_block = state
+            .key_override
+            .as_ref()
+            .is_some_and(KeyOverride::is_block);
         let lifted = has_block || state.blocked_ms > 0;
         if lifted {
             // Any write of the override lifts a block by `block_for`, even one that changes nothing.

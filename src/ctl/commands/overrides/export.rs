@@ -79,7 +79,8 @@ impl ListArgs {
             Ok(ControlFlow::Continue(()))
         };
         self.selection.scan(connector, visit).await?;
-        (list.overrides).sort_by(|a, b| (&a.policy, &a.key).cmp(&(&b.policy, &b.key)));
+        list.overrides
+            .sort_by(|a, b| (&a.policy, &a.key).cmp(&(&b.policy, &b.key)));
         Ok(output.print(&list)?)
     }
 }
@@ -108,7 +109,9 @@ impl Render for ListOutput {
                 object.policy.clone(),
                 escape(&object.key),
                 object.describe_limits(),
-                (object.reset_day).map_or_else(String::new, |day| day.to_string()),
+                object
+                    .reset_day
+                    .map_or_else(String::new, |day| day.to_string()),
                 object.expires_in_ms.map_or_else(String::new, duration),
             ]
         });
@@ -162,7 +165,8 @@ impl ExportArgs {
         writer: impl Write,
         write_error: impl Fn(io::Error) -> CliError,
     ) -> Result<u64, CliError> {
-        let (mut writer, mut count) = (BufWriter::new(writer), 0);
+        let mut writer = BufWriter::new(writer);
+        let mut count = 0;
         let visit = |object: OverrideObject| {
             let line = serde_json::to_string(&object).map_err(CliError::internal)?;
             writeln!(writer, "{line}").map_err(&write_error)?;

@@ -148,7 +148,8 @@ impl ImportFile {
     fn reject(&mut self, number: u64, reason: &str) {
         self.invalid += 1;
         if self.errors.len() < MAX_REPORTED_LINES {
-            (self.errors).push(format!("line {number}: {}", escape(reason)));
+            self.errors
+                .push(format!("line {number}: {}", escape(reason)));
         }
     }
 }
@@ -178,7 +179,8 @@ async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
         .buffer_unordered(MAX_IN_FLIGHT);
     let total = plural(lines.len() as u64, "override");
     let progress = |done: u64| format!("imported {} of {total}", number(done));
-    let (mut done, mut failures) = (0_u64, Vec::new());
+    let mut done = 0_u64;
+    let mut failures = Vec::new();
     while failures.len() < MAX_FAILURES
         && let Some((line, result)) = results.next().await
     {

@@ -86,8 +86,14 @@ impl OverrideObject {
     /// Describes everything but the policy and the key: `tier pro; expires in 2 h`.
     pub(crate) fn describe(&self) -> String {
         let mut parts = vec![self.describe_limits()];
-        parts.extend((self.reset_day).map(|day| format!("months start on day {day}")));
-        parts.extend((self.expires_in_ms).map(|ms| format!("expires in {}", duration(ms))));
+        parts.extend(
+            self.reset_day
+                .map(|day| format!("months start on day {day}")),
+        );
+        parts.extend(
+            self.expires_in_ms
+                .map(|ms| format!("expires in {}", duration(ms))),
+        );
         parts.join("; ")
     }
 

@@ -256,7 +256,10 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
 fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
     let longest_ms = |limits: &Limits| {
         let kinds = [LimitKind::SlidingWindow, LimitKind::CalendarQuota];
-        let windows = (limits.as_slice().iter()).filter(|limit| kinds.contains(&limit.kind()));
+        let windows = limits
+            .as_slice()
+            .iter()
+            .filter(|limit| kinds.contains(&limit.kind()));
         windows.map(|limit| limit.window_ms()).max()
     };
     let is_longer = longest_ms(old).is_some() && longest_ms(new) > longest_ms(old);

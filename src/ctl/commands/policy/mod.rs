@@ -262,7 +262,8 @@ impl LocalPolicies {
         let Some(tag) = version_line::find(&self.text) else {
             return Ok(());
         };
-        let (name, active_version) = (self.path.display(), active.version);
+        let name = self.path.display();
+        let active_version = active.version;
         let message = match ActivePolicies::parse_tag(tag) {
             Some((_, hash)) if hash == active.hash => return Ok(()),
             Some((version, _)) => format!(

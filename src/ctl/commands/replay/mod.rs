@@ -246,10 +246,8 @@ mod tests {
     /// Replays `(timestamp, key)` pairs, and returns the allowed and denied counts of each key.
     /// The time zone is nine hours ahead of UTC.
     fn allowed_and_denied(limits: &[&str], requests: &[(u32, &str)]) -> Vec<(u64, u64)> {
-        let (limits, zone) = (
-            limits.join(",").parse().unwrap(),
-            "Asia/Tokyo".parse().unwrap(),
-        );
+        let limits = limits.join(",").parse().unwrap();
+        let zone = "Asia/Tokyo".parse().unwrap();
         let counts = replay(&limits, &zone, &Traffic::from_requests(requests)).unwrap();
         counts.iter().map(|c| (c.allowed, c.denied)).collect()
     }
@@ -259,7 +257,8 @@ mod tests {
         let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
         let mut grants: Vec<Vec<u64>> = vec![Vec::new(); traffic.keys().len()];
         for request in traffic.requests() {
-            let (key, now) = (request.key_index as usize, request.unix_ms);
+            let key = request.key_index as usize;
+            let now = request.unix_ms;
             let allowed = limits.as_slice().iter().all(|limit| {
                 let in_window = grants[key]
                     .iter()

@@ -181,7 +181,8 @@ impl Dashboard {
         let replies = cluster.poll_with_rates().await?;
         let request = async |admin: &Admin| Ok((admin.activity(1).await?, admin.hot_keys().await?));
         let traffic = cluster.request_each(replies.clone(), request).await?;
-        let traffic: Vec<_> = (traffic.into_iter())
+        let traffic: Vec<_> = traffic
+            .into_iter()
             .filter_map(|reply| reply.result.ok())
             .collect();
         Ok(Self::new(&replies, Traffic::new(&traffic)))
@@ -255,7 +256,8 @@ impl Dashboard {
 
 /// Escapes `text`, and ends it with an ellipsis if it has more than `width` characters.
 fn ellipsize(text: &str, width: u16) -> String {
-    let (text, width) = (escape(text), usize::from(width));
+    let text = escape(text);
+    let width = usize::from(width);
     let ellipsis = usize::from(text.chars().count() > width);
     escape_truncated(&text, width.saturating_sub(ellipsis))
 }
@@ -357,7 +359,8 @@ impl Screen {
         let height = usize::from(body.height.saturating_sub(1));
         let visible = self.viewport.resize(rows, height);
         let footer = if rows > height {
-            let (first, last) = (visible.start + 1, visible.end);
+            let first = visible.start + 1;
+            let last = visible.end;
             format!("q: quit   ↑/↓/PgUp/PgDn: scroll   rows {first} to {last} of {rows}")
         } else {
             "q: quit".to_owned()
@@ -427,7 +430,8 @@ mod tests {
 
     /// One node's traffic: 30 policies and a flood of `api`, next to a few denied logins.
     fn node_traffic() -> (NodeActivity, HotKeys) {
-        let (mut activity, mut hot) = (NodeActivity::default(), HotKeys::default());
+        let mut activity = NodeActivity::default();
+        let mut hot = HotKeys::default();
         let mut sample = ActivitySample::default();
         for n in 0..30 {
             let mut policy = PolicyActivity::default();

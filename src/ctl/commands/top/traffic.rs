@@ -76,7 +76,9 @@ impl Traffic {
         }
         traffic.policies.extend(policies);
         let checks = |rates: &Rates| rates.0.into_iter().fold(0, u64::saturating_add);
-        (traffic.policies).sort_by_key(|(_, rates)| Reverse(checks(rates)));
+        traffic
+            .policies
+            .sort_by_key(|(_, rates)| Reverse(checks(rates)));
         traffic.policies.truncate(MAX_ROWS);
         traffic.hot = HotKeys::merge(nodes.iter().map(|(_, hot)| hot), MAX_ROWS);
         traffic

@@ -50,7 +50,8 @@ impl HeapBuckets {
 
     #[inline]
     pub(super) fn range(&self, list: usize) -> Range<usize> {
-        let (head, range) = (usize::from(self.head), self.bounds.range(list));
+        let head = usize::from(self.head);
+        let range = self.bounds.range(list);
         head + range.start..head + range.end
     }
 

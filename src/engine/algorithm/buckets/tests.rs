@@ -60,7 +60,8 @@ fn apply(lists: &mut BucketLists, list: usize, model: &mut ModelList, step: &Ste
 }
 
 fn assert_matches(lists: &BucketLists, list: usize, model: &ModelList) {
-    let expected: Vec<Bucket> = (model.iter())
+    let expected: Vec<Bucket> = model
+        .iter()
         .map(|(&start, &permits)| Bucket {
             start: SlotTime::from_ms(start),
             permits,
@@ -98,7 +99,9 @@ proptest! {
     fn a_growing_list_matches_the_model(
         steps in prop::collection::vec((1..4u64, 1..9u64, 0..150u64), 1..150),
     ) {
-        let (mut lists, mut model, mut now) = (BucketLists::new(), ModelList::new(), 0);
+        let mut lists = BucketLists::new();
+        let mut model = ModelList::new();
+        let mut now = 0;
         for (gap, permits, window) in steps {
             now += gap * 1000;
             apply(&mut lists, 0, &mut model, &Step::Add { start: now, permits });
@@ -115,7 +118,9 @@ proptest! {
         steps in prop::collection::vec((1..4u64, 1..9u64, 0..200u64, prop::option::of(0..9u64)), 1..600),
         width in prop_oneof![Just(1), Just(500)],
     ) {
-        let (mut lists, mut model, mut now) = (BucketLists::new(), ModelList::new(), 0);
+        let mut lists = BucketLists::new();
+        let mut model = ModelList::new();
+        let mut now = 0;
         for (gap, permits, window, replicated_age) in steps {
             now += gap * width;
             let oldest = now.saturating_sub(window * width);

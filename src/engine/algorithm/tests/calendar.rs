@@ -13,7 +13,8 @@ proptest! {
     ) {
         let mut key = Key::new(&format!("{limit}/calendar-minute"));
         key.clocks.wall.max_error_ms = error_ms;
-        let (mut log, mut now) = (GrantLog::default(), key.clocks.wall.unix_ms);
+        let mut log = GrantLog::default();
+        let mut now = key.clocks.wall.unix_ms;
         for (wait_s, skew, slot_clock_paused, step) in steps {
             key.wait(if slot_clock_paused { 1 } else { wait_s * 1000 });
             now += wait_s * 1000;

@@ -16,7 +16,8 @@ proptest! {
         let (mut holders, mut now) = (BTreeMap::<u64, (u64, u64)>::new(), 0);
         for (wait_ms, action, id, amount) in steps {
             // Whole tenths of a second, so that steps often fall on an expiry.
-            let (wait_ms, ttl_ms) = (wait_ms / 100 * 100, amount * 100);
+            let wait_ms = wait_ms / 100 * 100;
+            let ttl_ms = amount * 100;
             key.wait(wait_ms);
             now += wait_ms;
             holders.retain(|_, &mut (_, expiry)| expiry > now);

@@ -170,7 +170,9 @@ fn sample() -> Key {
 #[test]
 fn the_encoding_is_stable() {
     let bytes = sample().encode();
-    let hex = (bytes.iter()).fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
+    let hex = bytes
+        .iter()
+        .fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
     let expected = [
         "04",                                         // counters
         "00e0d4030101e80703",                         // sliding window
@@ -221,7 +223,8 @@ proptest! {
                 Step::Reserve(cost) => drop(log.reserve(&mut key, cost, 0)),
                 Step::Settle(which, actual) => log.settle(&mut key, which, actual, 0),
             }
-            let (bytes, mut copy) = (key.encode(), key.clone());
+            let bytes = key.encode();
+            let mut copy = key.clone();
             prop_assert!(copy.load(&bytes));
             prop_assert_eq!((copy.used(), copy.peek(9)), (key.used(), key.peek(9)));
             prop_assert_eq!(copy.encode(), bytes);

@@ -89,7 +89,8 @@ impl Key {
         let layout = WindowLayout::from_limits(&self.limits);
         if self.state.expires_at(&layout) <= self.clocks.now {
             self.state = KeyState::new();
-            (self.state).adopt(&layout, &self.limits, &self.clocks.now.into());
+            self.state
+                .adopt(&layout, &self.limits, &self.clocks.now.into());
         }
     }
 
@@ -123,9 +124,12 @@ impl Key {
 
     /// Returns whether the reservation was open.
     fn settle(&mut self, id: u64, actual: u64) -> bool {
-        let (id, limits) = (ReservationId(id), &self.limits);
+        let id = ReservationId(id);
+        let limits = &self.limits;
         let context = self.clocks.context(limits, &self.open);
-        let settled = (self.open).settle(&mut self.state, limits, id, actual, context);
+        let settled = self
+            .open
+            .settle(&mut self.state, limits, id, actual, context);
         settled.is_ok()
     }
 

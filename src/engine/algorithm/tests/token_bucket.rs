@@ -14,7 +14,8 @@ proptest! {
         steps in prop::collection::vec((prop_oneof![Just(0), 0..60u64], any_step()), 1..50),
     ) {
         let mut key = Key::new(&format!("{rate}/{period_ms}ms burst {burst}"));
-        let (mut log, mut now) = (GrantLog::default(), 0);
+        let mut log = GrantLog::default();
+        let mut now = 0;
         for (wait_ms, step) in steps {
             key.wait(wait_ms);
             now += wait_ms;

@@ -118,7 +118,10 @@ impl WindowCounts {
         now: SlotTime,
     ) -> Result<Verdict, CostAboveLimit> {
         CostAboveLimit::check(limits, cost)?;
-        let strictest = (limits.as_slice().iter().enumerate())
+        let strictest = limits
+            .as_slice()
+            .iter()
+            .enumerate()
             .map(|(list, &limit)| self.peek_limit(list, limit, cost, now))
             .min_by_key(Verdict::rank);
         Ok(strictest.expect("there is at least one limit"))

@@ -67,7 +67,9 @@ impl Log {
 /// Runs `steps`. `observe` receives the log before each check, and the check's verdict, cost and
 /// time.
 fn run(limits: &Limits, steps: &[Step], mut observe: impl FnMut(&Log, &Verdict, u64, u64)) -> Log {
-    let (mut state, mut log, mut now) = (WindowCounts::new(), Log::default(), SlotTime::ZERO);
+    let mut state = WindowCounts::new();
+    let mut log = Log::default();
+    let mut now = SlotTime::ZERO;
     for step in steps {
         match *step {
             Step::Wait(ms) => now = now.plus_ms(ms),
@@ -137,7 +139,8 @@ proptest! {
     fn retry_after_is_exact_to_a_millisecond(
         limits in any_limits(), steps in steps(), cost in 1..100u64, overshoot in 0..100u64,
     ) {
-        let (mut state, mut now) = (WindowCounts::new(), SlotTime::ZERO);
+        let mut state = WindowCounts::new();
+        let mut now = SlotTime::ZERO;
         for step in steps {
             match step {
                 Step::Wait(ms) => now = now.plus_ms(ms),
@@ -172,7 +175,9 @@ proptest! {
         wait in 0..20_000u64, more in steps(),
     ) {
         let steps: Vec<_> = steps.into_iter().filter(|s| !matches!(s, Step::Refund(_))).collect();
-        let (mut state, mut log, mut now) = (WindowCounts::new(), Log::default(), SlotTime::ZERO);
+        let mut state = WindowCounts::new();
+        let mut log = Log::default();
+        let mut now = SlotTime::ZERO;
         let play = |state: &mut WindowCounts, limits: &Limits, log: &mut Log, now: &mut SlotTime, steps: &[Step]| {
             for step in steps {
                 match *step {
@@ -209,8 +214,10 @@ proptest! {
 /// windows, after a warm-up of four, by a [`WindowCounts`] and by an exact log.
 fn granted_at_a_steady_rate(limit: Limit, per_mille: u64) -> (u64, u64) {
     let limits = Limits::from(limit);
-    let (mut state, mut log) = (WindowCounts::new(), std::collections::VecDeque::new());
-    let (mut by_state, mut by_log) = (0, 0);
+    let mut state = WindowCounts::new();
+    let mut log = std::collections::VecDeque::new();
+    let mut by_state = 0;
+    let mut by_log = 0;
     let window_us = limit.window_ms() * 1000;
     let every_us = window_us * 1000 / (limit.permits() * per_mille);
     for n in 0..20 * window_us / every_us {
@@ -256,7 +263,8 @@ fn sustained_overload_gets_98_percent_of_what_an_exact_log_grants() {
 #[test]
 fn a_denial_by_one_limit_costs_the_others_nothing() {
     let limits = Limits::new(vec!["2/s".parse().unwrap(), "100/hour".parse().unwrap()]).unwrap();
-    let (mut state, now) = (WindowCounts::new(), SlotTime::from_ms(5000));
+    let mut state = WindowCounts::new();
+    let now = SlotTime::from_ms(5000);
     let granted = (0..10)
         .filter(|_| state.check(&limits, 1, now).unwrap().granted)
         .count();
@@ -348,7 +356,9 @@ proptest! {
     #[test]
     fn refunding_a_live_grant_without_its_time_never_over_admits(limits in any_limits(), steps in steps()) {
         let longest_ms = limits.as_slice().iter().map(|limit| limit.window_ms()).max().unwrap();
-        let (mut state, mut log, mut now) = (WindowCounts::new(), Log::default(), SlotTime::ZERO);
+        let mut state = WindowCounts::new();
+        let mut log = Log::default();
+        let mut now = SlotTime::ZERO;
         for step in steps {
             match step {
                 Step::Wait(ms) => now = now.plus_ms(ms),
@@ -406,7 +416,9 @@ proptest! {
     ) {
         let limit = Limit::from_millis(permits, 10_000).unwrap();
         let limits = Limits::from(limit);
-        let (mut now, mut state, mut fast_grants) = (SlotTime::ZERO, WindowCounts::new(), 0);
+        let mut now = SlotTime::ZERO;
+        let mut state = WindowCounts::new();
+        let mut fast_grants = 0;
         for (wait, cost) in steps {
             now = now.plus_ms(wait);
             let mut slow = state.clone();
@@ -431,7 +443,8 @@ proptest! {
         long_pause_at in 0..200usize,
     ) {
         let spec = WindowSpec { window_ms: 60_000, bucket_ms: 1000 };
-        let (mut state, mut now) = (WindowCounts::new(), SlotTime::from_ms(100_000));
+        let mut state = WindowCounts::new();
+        let mut now = SlotTime::from_ms(100_000);
         let mut model = std::collections::BTreeMap::new();
         for (index, (gap, age, permits)) in updates.into_iter().enumerate() {
             now = now.plus_ms(gap * 1000 + if index == long_pause_at { 100_000 } else { 0 });

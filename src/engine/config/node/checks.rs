@@ -82,7 +82,8 @@ impl Origins {
 
     pub(super) fn diagnose(&self, problems: Vec<SettingProblem>) -> Vec<Diagnostic> {
         let diagnose = |problem: SettingProblem| {
-            let (mut message, hint) = (problem.message, problem.hint.as_deref());
+            let mut message = problem.message;
+            let hint = problem.hint.as_deref();
             if let Some(key) = problem.other_key
                 && let Some(name) = self.overrides.get(key)
             {

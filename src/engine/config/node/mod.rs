@@ -297,7 +297,8 @@ impl NodeConfig {
         if !self.is_public() {
             return None;
         }
-        let (listen, certs) = (self.listen, self.certs_dir());
+        let listen = self.listen;
+        let certs = self.certs_dir();
         if self.insecure {
             let message =
                 format!("`insecure` lets anyone who can reach {listen} consume and refund permits");

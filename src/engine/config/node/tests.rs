@@ -215,7 +215,8 @@ fn the_sample_shows_every_key_with_its_default() {
 
     let source = uncommented_sample();
     assert_eq!(validate(&source).unwrap(), []);
-    let (config, default) = (parse(&source).unwrap().0, NodeConfig::default());
+    let config = parse(&source).unwrap().0;
+    let default = NodeConfig::default();
     assert_eq!(config.certs_dir(), default.certs_dir());
     assert_eq!(config.advertised_address(), default.advertised_address());
 

@@ -331,7 +331,8 @@ impl<'a> PolicyParser<'a> {
 
     fn warn_about_redundant<'s>(&mut self, limits: &[Limit], span_of: impl Fn(usize) -> &'s Span) {
         for (index, stricter) in redundant_limits(limits) {
-            let (limit, stricter) = (limits[index], limits[stricter]);
+            let limit = limits[index];
+            let stricter = limits[stricter];
             let message = if limit == stricter {
                 format!("duplicate limit `{limit}`")
             } else {
@@ -415,7 +416,8 @@ impl<'a> PolicyParser<'a> {
         });
         let names = tables.iter().filter_map(|t| t.get("name")?.value.as_str());
         let names: BTreeSet<&str> = names.collect();
-        let (mut rules, mut spans) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut spans = Vec::new();
         let mut seen = BTreeSet::new();
         for table in &tables {
             let (Some(rule), Some(field)) = (self.rule(table, &names), table.get("match")) else {
@@ -444,13 +446,15 @@ impl<'a> PolicyParser<'a> {
     fn rule(&mut self, table: &TomlTable<'a>, names: &BTreeSet<&str>) -> Option<DescriptorRule> {
         let others = [("envoy", DOMAIN_KEYS), ("", TOP_LEVEL_KEYS)];
         table.deny_unknown_keys(&mut self.reporter, RULE_KEYS, &others);
-        let (entries, action) = (self.rule_entries(table), self.rule_action(table));
+        let entries = self.rule_entries(table);
+        let action = self.rule_action(table);
         let name = table.get("name");
         let name = name.and_then(|field| field.non_empty_string(&mut self.reporter));
         let replaces = table.get("replaces");
         let replaces = replaces.map_or_else(Vec::new, |field| self.replaces(&field, name, names));
         let allow_refunds = self.flag(table, "allow_refunds");
-        let (entries, mut action) = (entries?, action?);
+        let entries = entries?;
+        let mut action = action?;
         match (&mut action, table.get("key")) {
             (_, None) => {}
             (RuleAction::Limit { key, .. }, Some(field)) => {
@@ -499,7 +503,8 @@ impl<'a> PolicyParser<'a> {
 
     fn rule_action(&mut self, table: &TomlTable<'a>) -> Option<RuleAction> {
         let policy = table.get("policy").map(|field| self.policy_name(&field));
-        let (unlimited, blocked) = (self.flag(table, "unlimited"), self.flag(table, "blocked"));
+        let unlimited = self.flag(table, "unlimited");
+        let blocked = self.flag(table, "blocked");
         match (policy, unlimited, blocked) {
             (Some(policy), false, false) => Some(RuleAction::Limit {
                 policy: policy?.to_owned(),

@@ -94,7 +94,8 @@ fn the_sample_has_no_warnings_and_shows_the_defaults() {
     let sample = include_str!("../../../../config/limits.toml");
     let parsed = parse_text(sample).unwrap();
     assert_eq!(parsed.warnings, []);
-    let (set, default) = (parsed.value, PolicySet::default());
+    let set = parsed.value;
+    let default = PolicySet::default();
     assert_eq!(set.max_policies, default.max_policies);
     assert_eq!(set.ipv6_prefix, default.ipv6_prefix);
     assert_eq!(set.allow_request_limits, default.allow_request_limits);
@@ -312,7 +313,8 @@ fn overrides_of_addresses_are_canonical() {
     );
     let parsed = parsed.unwrap();
     assert_eq!(parsed.warnings, []);
-    let (policy, prefix) = (&parsed.value.policies["a"], parsed.value.ipv6_prefix);
+    let policy = &parsed.value.policies["a"];
+    let prefix = parsed.value.ipv6_prefix;
     for (key, expected) in [
         ("172.31.0.9", "10/s, 500/hour"),
         ("192.0.2.1", "unlimited"),

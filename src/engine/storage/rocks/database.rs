@@ -250,7 +250,8 @@ impl Database {
         let mut batch = WriteBatch::default();
         // Range deletions must not overlap. For each fragment of a range RocksDB stores all the
         // deletions that cover it, which takes gigabytes after thousands of small checkpoints.
-        let (start, end) = (floor + 1, through.saturating_add(1));
+        let start = floor + 1;
+        let end = through.saturating_add(1);
         batch.delete_range_cf(journal, start.to_be_bytes(), end.to_be_bytes());
         self.batch_meta(&mut batch, meta::JOURNAL_FLOOR, &through.to_le_bytes())?;
         // The sync also covers the rows that replace the records. It must come before the files are
@@ -306,7 +307,8 @@ impl Database {
         self.wait_for_flushes()?;
         // If a memtable still overlapped the range, RocksDB would wait for its flush.
         if is_flushing && self.property(journal, NUM_IMMUTABLE_MEM_TABLE)? == 0 {
-            let (start, end) = (0_u64.to_be_bytes(), self.journal_floor()?.to_be_bytes());
+            let start = 0_u64.to_be_bytes();
+            let end = self.journal_floor()?.to_be_bytes();
             self.db.compact_range_cf(journal, Some(start), Some(end));
         }
         Ok(())
@@ -385,7 +387,8 @@ impl Database {
         let mut iter = self.db.raw_iterator_cf_opt(self.family(STATE)?, options);
         let start = after.unwrap_or_else(|| StateId::first_in_slot(slot));
         iter.seek(start.to_bytes());
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while let Some((key, row)) = iter.item() {
             let id = parse_state_id(key).ok_or_else(bad_key_length)?;
             if after != Some(id) {
@@ -555,7 +558,8 @@ impl Database {
         to: &str,
         replacements: &mut ReplacementRows<'_>,
     ) -> Result<ScanOutcome<StateId>, StoreError> {
-        let (from, to) = (self.family(from)?, self.family(to)?);
+        let from = self.family(from)?;
+        let to = self.family(to)?;
         let mut without_wal = WriteOptions::default();
         without_wal.disable_wal(true);
         let mut batch = WriteBatch::default();

@@ -11,7 +11,8 @@ use crate::storage::store::{StoreError, StoreOp};
 pub(super) fn from_rocksdb(operation: StoreOp) -> impl Fn(rocksdb::Error) -> StoreError {
     move |error| {
         // RocksDB exposes the operating system's error only as text.
-        let (kind, message) = (error.kind(), error.to_string());
+        let kind = error.kind();
+        let message = error.to_string();
         let source = error.into();
         if message.contains("No space left on device") || message.contains("Disk quota exceeded") {
             StoreError::Full { operation, source }

@@ -107,10 +107,12 @@ mod tests {
     #[test]
     fn requests_are_coalesced_and_each_is_followed_by_a_flush() {
         let flusher = MetaFlusher::default();
-        let (written, flushed) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+        let written = Arc::new(AtomicU32::new(0));
+        let flushed = Arc::new(AtomicU32::new(0));
         let (done, flushes) = bounded(1000);
         let flush = {
-            let (written, flushed) = (Arc::clone(&written), Arc::clone(&flushed));
+            let written = Arc::clone(&written);
+            let flushed = Arc::clone(&flushed);
             move || {
                 flushed.store(written.load(Ordering::SeqCst), Ordering::SeqCst);
                 done.send(()).unwrap();

@@ -74,7 +74,8 @@ impl RecoverySink for Replayed {
 }
 
 fn start(store: MemoryStore) -> (Arc<MemoryStore>, Arc<FailStop>, Committer<ByteSource>) {
-    let (store, fail_stop) = (Arc::new(store), Arc::new(FailStop::new()));
+    let store = Arc::new(store);
+    let fail_stop = Arc::new(FailStop::new());
     let committer = Committer::start(
         ByteSource::after(0),
         store.clone(),
@@ -277,7 +278,8 @@ fn each_commit_write_and_sync_is_timed_once_and_empty_commits_are_not() {
 
 #[test]
 fn a_tick_syncs_and_writes_the_watermark_without_any_waiter() {
-    let (store, fail_stop) = (Arc::new(MemoryStore::new()), Arc::new(FailStop::new()));
+    let store = Arc::new(MemoryStore::new());
+    let fail_stop = Arc::new(FailStop::new());
     let tick = Duration::from_millis(1);
     let committer = Committer::start(
         ByteSource::after(0),
@@ -308,7 +310,8 @@ fn a_sync_interval_of_zero_does_not_spin() {
         CLOCK_READS.fetch_add(1, Ordering::Relaxed);
         MonoTime::default()
     };
-    let (store, fail_stop) = (Arc::new(MemoryStore::new()), Arc::new(FailStop::new()));
+    let store = Arc::new(MemoryStore::new());
+    let fail_stop = Arc::new(FailStop::new());
     let committer = Committer::start(
         ByteSource::after(0),
         store,

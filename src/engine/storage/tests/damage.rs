@@ -203,7 +203,8 @@ fn no_flipped_byte_in_the_manifest_goes_unnoticed() {
 
 /// The offsets of all frame header bytes in a file of one block.
 fn header_offsets(wal: &[u8]) -> Vec<usize> {
-    let (mut header_offsets, mut offset) = (Vec::new(), 0);
+    let mut header_offsets = Vec::new();
+    let mut offset = 0;
     while let Some(header) = wal.get(offset..offset + 7) {
         header_offsets.extend(offset..offset + 7);
         offset += 7 + usize::from(u16::from_le_bytes([header[4], header[5]]));

@@ -65,7 +65,8 @@ fn no_checkpoint_brings_a_replaced_or_dropped_row_back() {
         lock: &RowLock::default(),
         fail_stop: &FailStop::new(),
     };
-    let (table, done) = (GenerationTable::default(), AtomicBool::new(false));
+    let table = GenerationTable::default();
+    let done = AtomicBool::new(false);
     let checkpoints = AtomicU16::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {

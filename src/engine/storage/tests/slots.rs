@@ -149,7 +149,8 @@ fn slot_rows_pages_through_exactly_one_slot<H: StoreHarness>() {
     }
     let row_bytes = 16 + 5;
     for (max_bytes, page) in [(0, 1), (2 * row_bytes, 2), (1 << 20, 5)] {
-        let (mut seen, mut after) = (Vec::new(), None);
+        let mut seen = Vec::new();
+        let mut after = None;
         loop {
             let rows = harness
                 .store()
@@ -207,10 +208,8 @@ fn large(byte: u8) -> Vec<SlotInstall> {
 
 /// How many slots match `new`. Asserts that all others match `old`.
 fn count_new(store: &impl Store, old: &[SlotInstall], new: &[SlotInstall]) -> usize {
-    let (acceptor_states, manifests) = (
-        store.acceptor_states().unwrap(),
-        store.slot_manifests().unwrap(),
-    );
+    let acceptor_states = store.acceptor_states().unwrap();
+    let manifests = store.slot_manifests().unwrap();
     let rows = states(store);
     let found = acceptor_states
         .into_iter()
@@ -247,7 +246,8 @@ fn installs_are_batched_without_splitting_a_slot() {
 
 #[test]
 fn a_crash_at_any_point_of_an_installation_leaves_each_slot_old_or_new() {
-    let (old, new) = (large(1), large(2));
+    let old = large(1);
+    let new = large(2);
     let writes = install_batches(&new).count() as u64;
     let mut counts = std::collections::BTreeSet::new();
     for failing in 1..=writes + 1 {
@@ -318,7 +318,8 @@ fn a_wal_torn_anywhere_leaves_each_slot_old_or_new() {
         let slots = (0..4).map(|slot_number| install_of(slot_number, byte, rows(slot_number)));
         slots.collect::<Vec<_>>()
     };
-    let (old, new) = (small(1), small(2));
+    let old = small(1);
+    let new = small(2);
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(&options(dir.path().to_owned(), true)).unwrap();
     store.install(&old).unwrap();

@@ -360,7 +360,8 @@ fn read_list<T>(
 }
 
 fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, MalformedBytes> {
-    let (id, flags) = (ReservationId(reader.u64()?), reader.u8()?);
+    let id = ReservationId(reader.u64()?);
+    let flags = reader.u8()?;
     if flags & !(SHARED | HAS_KEY) != 0 {
         return Err(MalformedBytes);
     }

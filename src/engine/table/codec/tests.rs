@@ -243,7 +243,8 @@ proptest! {
         window_ms in 1..100_000u64,
     ) {
         let limits = Limits::from(Limit::from_millis(permits, window_ms).unwrap());
-        let (mut state, mut now) = (KeyState::new(), SlotTime::ZERO);
+        let mut state = KeyState::new();
+        let mut now = SlotTime::ZERO;
         for (wait, cost) in checks {
             now = now.plus_ms(wait);
             state.check(&limits, cost, now).ok();

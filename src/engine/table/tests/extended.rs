@@ -587,9 +587,11 @@ fn a_replica_reaches_the_owners_extended_state_even_if_it_evicts_it() {
     for record in owner.history.values() {
         let (_, groups) = commit_record::parse(record).unwrap();
         let groups = commit_record::collect_groups(groups).unwrap();
-        (replica.table).apply_groups(&groups, &replica.disk, |_, outcome| {
-            assert_eq!(outcome, Ok(GroupOutcome::Applied));
-        });
+        replica
+            .table
+            .apply_groups(&groups, &replica.disk, |_, outcome| {
+                assert_eq!(outcome, Ok(GroupOutcome::Applied));
+            });
         replica.checkpoint();
         assert_eq!(replica.table.evict_all(replica.now), 1);
     }

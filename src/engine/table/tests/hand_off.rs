@@ -208,10 +208,13 @@ proptest! {
         let node_time = |node: usize, real_us: u64| ms((offsets_us[node] + real_us) / 1000);
         let slot = SLOTS[0];
         let mut nodes = [1, 2, 3].map(|id| TestNode::new(NodeId(id), limits("1/s"), capacity(1)));
-        let (mut real_us, mut clock, mut owner) = (0, SlotTime::ZERO, None::<usize>);
+        let mut real_us = 0;
+        let mut clock = SlotTime::ZERO;
+        let mut owner = None::<usize>;
         for (counter, (to, wait_us)) in (0..).zip(moves) {
             if let Some(from) = owner {
-                let (table, now) = (&nodes[from].table, node_time(from, real_us));
+                let table = &nodes[from].table;
+                let now = node_time(from, real_us);
                 table.freeze(&slot_set(&[slot]), now);
                 let previous = std::mem::replace(&mut clock, table.slot_now(slot, now));
                 prop_assert!(clock >= previous);

@@ -226,7 +226,8 @@ impl TestNode {
 
     pub(super) fn checkpoint(&mut self) {
         let open_seq = self.table.open_commit_seq();
-        let (mut cursor, mut rows) = (CheckpointCursor::default(), Vec::new());
+        let mut cursor = CheckpointCursor::default();
+        let mut rows = Vec::new();
         while self.table.collect_unsaved(&mut cursor, &mut rows) {
             assert!(rows.is_sorted_by_key(|(id, _)| *id));
             self.disk.rows.extend(rows.iter().cloned());
@@ -309,7 +310,8 @@ impl TestNode {
 
     /// Takes a snapshot of a slot and verifies it. Returns its rows and the slot's time.
     pub(super) fn snapshot(&self, slot: Slot) -> (Vec<Row>, SlotTime) {
-        let (mut snapshot, mut rows) = (FuzzySnapshot::new(slot_set(&[slot])), Vec::new());
+        let mut snapshot = FuzzySnapshot::new(slot_set(&[slot]));
+        let mut rows = Vec::new();
         while self
             .table
             .export_fuzzy(&mut snapshot, &self.disk, &mut rows)
@@ -387,7 +389,9 @@ impl TestNode {
         cost: u64,
         mut operation: impl FnMut(&Table, SlotTime, &KeyQuery<'_>) -> CheckOutcome,
     ) -> CheckOutcome {
-        let (id, limits, policy) = (state_id(key), self.limits.clone(), self.policy.clone());
+        let id = state_id(key);
+        let limits = self.limits.clone();
+        let policy = self.policy.clone();
         let mut query = KeyQuery {
             cost,
             policy: &policy,

@@ -82,7 +82,8 @@ fn an_expired_row_does_not_register_its_layout() {
     let TestNode { table, limits, .. } = TestNode::standalone(limits("5/s"), capacity(100));
     let mut state = KeyState::new();
     state.count(&limits, 1, SlotTime::ZERO);
-    let (id, now) = (state_id(1), ms(1001));
+    let id = state_id(1);
+    let now = ms(1001);
     let row = encode_row(id, &state, &layout(1000), &Reservations::new());
     assert_eq!(table.load_row(id, &row, now), Ok(()));
     assert_eq!(

@@ -35,7 +35,8 @@ impl Model {
     /// Applies an operation on `key` to the model and to `node`, and asserts that the results
     /// match.
     pub(super) fn apply(&mut self, node: &mut TestNode, key: u8, step: Step) {
-        let (now, limits) = (slot_time(node, key), node.limits.clone());
+        let now = slot_time(node, key);
+        let limits = node.limits.clone();
         let ModelKey {
             state,
             reservations,
@@ -110,7 +111,8 @@ fn assert_decided(outcome: CheckOutcome, expected: Verdict, now: SlotTime) {
 
 /// Recomputes the table's running totals from its records.
 fn assert_totals_are_accurate(table: &Table) {
-    let (mut unsaved, mut bytes) = (0, 0);
+    let mut unsaved = 0;
+    let mut bytes = 0;
     for stripe in table.stripes().lock_each() {
         bytes += stripe.records().capacity() * RECORD_BYTES;
         for record in stripe.records().iter() {

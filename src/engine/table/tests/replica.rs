@@ -244,7 +244,8 @@ proptest! {
         let start_positions = SLOTS.map(|slot| owner.position(slot));
 
         let mut snapshot = FuzzySnapshot::new(slot_set(&SLOTS));
-        let (mut rows, mut during) = (Vec::new(), during.into_iter());
+        let mut rows = Vec::new();
+        let mut during = during.into_iter();
         while owner.node.table.export_fuzzy(&mut snapshot, &owner.node.disk, &mut rows).unwrap() {
             for (step, export_next_chunk) in during.by_ref() {
                 owner.apply(step);
@@ -343,7 +344,9 @@ fn a_slot_that_is_served_frozen_or_at_another_epoch_rejects_groups() {
 fn a_replicas_clock_shows_the_latest_time_reported_in_its_epoch() {
     let mut owner = TestOwner::new(100);
     let replica = owner.new_replica(100);
-    let (table, start, much_later) = (&replica.table, owner.node.now, ms(1_000_000));
+    let table = &replica.table;
+    let start = owner.node.now;
+    let much_later = ms(1_000_000);
     let clocks = || {
         (
             table.slot_now(SLOT, much_later),
@@ -400,7 +403,9 @@ fn adopting_an_epoch_requires_the_exact_position_to_be_durable() {
     let table = &replica.table;
     let before = table.position(SLOT);
     apply_once(table, group(&owner.grant(2, 3)), &replica.disk).unwrap();
-    let (current, next_epoch, clock) = (owner.position(SLOT), epoch(9), ms(123));
+    let current = owner.position(SLOT);
+    let next_epoch = epoch(9);
+    let clock = ms(123);
     let try_adopt = |position| {
         let expected = SlotPosition {
             slot: SLOT,
@@ -500,7 +505,8 @@ impl RowStore for FailingStore {
 fn an_unreadable_row_is_not_treated_as_an_empty_state() {
     let mut owner = TestOwner::new(100);
     let replica = owner.new_replica(100);
-    let (raw, before) = (owner.grant(2, 3), replica.table.position(SLOT));
+    let raw = owner.grant(2, 3);
+    let before = replica.table.position(SLOT);
     let mut stripe = replica.table.stripes().lock(SLOT);
     stripe
         .slots_mut()
@@ -517,7 +523,8 @@ fn an_unreadable_row_is_not_treated_as_an_empty_state() {
 fn a_reset_ends_the_keys_quarantine_on_replicas() {
     let mut owner = TestOwner::new(100);
     let mut replica = owner.new_replica(100);
-    let (id, now) = (state_id(2), owner.node.now);
+    let id = state_id(2);
+    let now = owner.node.now;
     let row = quarantine_row(id, owner.node.table.quarantine(id, now));
     follow_from(&mut replica, SLOT, owner.position(SLOT), &[(id, row)], now);
     assert_eq!(replica.table.quarantined_count(now, 1000), 1);

@@ -167,7 +167,8 @@ proptest! {
     fn a_crash_undoes_no_committed_change_and_leaves_no_reservation_uncounted(
         actions in prop::collection::vec(any_action(), 1..120),
     ) {
-        let (mut node, mut model) = (new_node(), Ledger::default());
+        let mut node = new_node();
+        let mut model = Ledger::default();
         // The states since the last commit, starting with the committed one.
         let mut versions = vec![model.clone()];
         for action in actions {
@@ -251,7 +252,8 @@ fn a_cancellation_that_only_the_row_recorded_reaches_the_replicas() {
 
 #[test]
 fn a_key_with_the_most_reservations_has_small_commits_and_a_row_that_fits_a_frame() {
-    let (mut node, max) = (new_node(), MAX_RESERVATIONS as u64);
+    let mut node = new_node();
+    let max = MAX_RESERVATIONS as u64;
     let commit_bytes = |node: &mut TestNode| {
         node.commit();
         node.history.values().last().unwrap().len()
@@ -324,7 +326,8 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
         },
     ];
     for (index, send) in requests.into_iter().enumerate() {
-        let (mut node, long) = (new_node(), limits("3/hour"));
+        let mut node = new_node();
+        let long = limits("3/hour");
         let table = &node.table;
         let (outcome, _) = table.reserve(ms(0), &inline(table, &long, 3), request(1, None));
         assert!(is_granted(outcome));

@@ -78,7 +78,8 @@ fn a_dropped_slot_leaves_nothing_behind() {
     assert!(odd_keys.iter().all(|&id| node.is_in_memory(id)));
     assert_eq!(node.table.counters().keys, 10);
     assert!(!has_quarantines(&node));
-    let (mut record, mut committed) = (Vec::new(), Vec::new());
+    let mut record = Vec::new();
+    let mut committed = Vec::new();
     node.table.take_commit(START, &mut record);
     commit_record::for_each_entry(&record, |entry| committed.push(entry.id)).unwrap();
     assert_eq!(committed, odd_keys);
@@ -89,7 +90,8 @@ fn a_dropped_slot_leaves_nothing_behind() {
 fn a_quarantine_is_purged_only_after_the_longest_possible_window() {
     const HOUR_MS: u64 = 3_600_000;
     let node = new_node();
-    let (table, hour_later) = (&node.table, START.plus_ms(HOUR_MS + MAX_LEASE_MS));
+    let table = &node.table;
+    let hour_later = START.plus_ms(HOUR_MS + MAX_LEASE_MS);
     table.quarantine_slot(SLOT, MAX_WINDOW_MS, START);
     table.quarantine(state_id(1), START);
     assert_eq!(table.quarantined_count(hour_later, HOUR_MS), 2);
@@ -187,7 +189,8 @@ fn a_quarantined_slot_denies_all_its_keys_for_one_window_and_a_lease() {
 #[test]
 fn a_row_read_before_its_slot_was_reinstalled_is_not_loaded() {
     let mut node = new_node();
-    let (id, limits) = (state_id(2), node.limits.clone());
+    let id = state_id(2);
+    let limits = node.limits.clone();
     let mut exhausted = KeyState::new();
     exhausted.check(&limits, 5, START).unwrap();
     let layout = WindowLayout::from_limits(&limits);

@@ -177,7 +177,9 @@ impl EnvoyService {
         actions: &[DescriptorAction],
         mut deadline: MonoTime,
     ) -> Result<Vec<DescriptorOutcome>, Status> {
-        let (mut reports, mut checks, mut refunds) = (Vec::new(), Vec::new(), Vec::new());
+        let mut reports = Vec::new();
+        let mut checks = Vec::new();
+        let mut refunds = Vec::new();
         for action in actions {
             match action {
                 DescriptorAction::Report(check) => reports.push(check),
@@ -231,8 +233,9 @@ impl EnvoyService {
         }
         let after_refunds = self.peek_all(&refunds, |_| 0, deadline).await;
 
-        let (mut reported, mut decided, mut after_refunds) =
-            (reported.iter(), decided.iter(), after_refunds.iter());
+        let mut reported = reported.iter();
+        let mut decided = decided.iter();
+        let mut after_refunds = after_refunds.iter();
         let outcomes = actions.iter().map(|action| {
             let (check, result, was_peek) = match action {
                 DescriptorAction::Unmatched => return DescriptorOutcome::allowed(),
@@ -429,7 +432,9 @@ fn plan_request(
         let entries: Vec<_> = entries.map(|e| (&*e.key, &*e.value)).collect();
         rules.find(&entries)
     };
-    let matched: Vec<_> = (request.descriptors.iter())
+    let matched: Vec<_> = request
+        .descriptors
+        .iter()
         .map(|descriptor| (descriptor, find_rule(descriptor)))
         .collect();
     // As in envoyproxy/ratelimit, a rule that is replaced still replaces others, and a descriptor
@@ -462,10 +467,15 @@ fn plan(
     ipv6_prefix: Ipv6Prefix,
 ) -> Result<DescriptorAction, Status> {
     // The engine groups only a key that is an address as a whole.
-    let values: Vec<Cow<'_, str>> = (descriptor.entries.iter())
+    let values: Vec<Cow<'_, str>> = descriptor
+        .entries
+        .iter()
         .map(|entry| ipv6_prefix.group(&entry.value))
         .collect();
-    let entries: Vec<(&str, &str)> = (descriptor.entries.iter().zip(&values))
+    let entries: Vec<(&str, &str)> = descriptor
+        .entries
+        .iter()
+        .zip(&values)
         .map(|(entry, value)| (&*entry.key, &**value))
         .collect();
     let (policy, key) = if let Some(limit) = descriptor.limit {

@@ -225,7 +225,8 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
     let limits = outcomes
         .iter()
         .filter_map(|outcome| Some((outcome, outcome.limit.as_ref()?)));
-    let quotas: Vec<_> = (limits.clone())
+    let quotas: Vec<_> = limits
+        .clone()
         .filter(|(_, limit)| !limit.degraded)
         .map(|(outcome, limit)| Quota {
             name: limit.policy.as_str(),

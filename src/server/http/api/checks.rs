@@ -55,7 +55,8 @@ impl SingleCheck {
     ) -> Result<Self, ApiError> {
         let policy = decode_path(policy)?;
         caller.may_check(&policy)?;
-        let (timeout, inline) = (api.timeout(&params), params.inline_limits()?);
+        let timeout = api.timeout(&params);
+        let inline = params.inline_limits()?;
         let key = match params.key {
             Some(key) => key.into_owned(),
             None => api.key_source.extract(headers, remote)?.into_owned(),
@@ -111,7 +112,8 @@ pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Bo
         params.limit = query_or_body("limit", params.limit, limit)?;
     }
     let policy = request.path_after(SingleCheck::PATH);
-    let (caller, headers) = (&request.caller, &request.headers);
+    let caller = &request.caller;
+    let headers = &request.headers;
     let check = SingleCheck::new(api, caller, policy, params, headers, request.remote)?;
     Ok(check.decide(api).await.map(Body::from))
 }
@@ -127,18 +129,21 @@ fn query_or_body<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Opt
 
 /// `POST /v1/check`.
 pub(in crate::http) async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
-    let (api, timeout) = (&request.api, request.timeout()?);
+    let api = &request.api;
+    let timeout = request.timeout()?;
     let body = request.read_json(body).await?;
     let ChecksBody { mut checks } = parse_json(body.bytes())?;
     let (checks, limits) = validate_group(&request, &mut checks)?;
     let outcome = api.dispatcher.check_all(&checks, timeout).await;
-    let (view, outcome) = (GroupView::new(&checks, &limits), outcome.into_result()?);
+    let view = GroupView::new(&checks, &limits);
+    let outcome = outcome.into_result()?;
     Ok(api.renderer.group(view, &outcome, None).map(Body::from))
 }
 
 /// `POST /v1/batch`.
 pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult {
-    let (api, timeout) = (&request.api, request.timeout()?);
+    let api = &request.api;
+    let timeout = request.timeout()?;
     require_json(&request.headers)?;
     let body = request.read(body, api.limits.max_bulk_body_bytes).await?;
     let BatchBody { requests } = parse_json(body.bytes())?;

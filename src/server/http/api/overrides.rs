@@ -70,9 +70,11 @@ pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
     })?;
     let first = first.unwrap_or(OverrideCursor(0));
 
-    let (dispatcher, timeout) = (&request.api.dispatcher, request.api.timeout(&query));
+    let dispatcher = &request.api.dispatcher;
+    let timeout = request.api.timeout(&query);
     let deadline = dispatcher.now().plus(timeout);
-    let (mut overrides, mut next) = (Vec::new(), Some(first));
+    let mut overrides = Vec::new();
+    let mut next = Some(first);
     while let Some(cursor) = next {
         let command = RequestBody::ListOverrides { cursor: cursor.0 };
         let page = match read(&request, &command, dispatcher.time_until(deadline)).await {

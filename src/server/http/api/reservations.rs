@@ -21,7 +21,8 @@ const MAX_ID_BYTES: usize = 256;
 
 /// `POST /v1/reservations`.
 pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
-    let (api, timeout) = (&request.api, request.timeout()?);
+    let api = &request.api;
+    let timeout = request.timeout()?;
     let body = request.read_json(body).await?;
     let ReserveBody {
         mut checks,
@@ -45,7 +46,8 @@ pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResu
     let (checks, limits) = validate_group(&request, &mut checks)?;
     let (outcome, reservation) = api.dispatcher.reserve_all(&checks, ttl, id, timeout).await;
     let token = reservation.map(|reservation| api.dispatcher.token_key().seal(&reservation));
-    let (view, outcome) = (GroupView::new(&checks, &limits), outcome.into_result()?);
+    let view = GroupView::new(&checks, &limits);
+    let outcome = outcome.into_result()?;
     let response = api.renderer.group(view, &outcome, token.as_deref());
     Ok(response.map(Body::from))
 }
@@ -55,7 +57,8 @@ pub(in crate::http) async fn settle(
     request: ApiRequest,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
-    let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
+    let dispatcher = &request.api.dispatcher;
+    let timeout = request.timeout()?;
     let SettleBody { costs } = parse_json(request.read_json(body).await?.bytes())?;
     let reservation = open_token(&request)?;
     let expected = reservation.check_count();
@@ -71,14 +74,16 @@ pub(in crate::http) async fn settle(
 
 /// `POST /v1/reservations/{token}/renew`.
 pub(in crate::http) async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
+    let dispatcher = &request.api.dispatcher;
+    let timeout = request.timeout()?;
     dispatcher.renew(&open_token(&request)?, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `DELETE /v1/reservations/{token}`.
 pub(in crate::http) async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
+    let dispatcher = &request.api.dispatcher;
+    let timeout = request.timeout()?;
     dispatcher.cancel(&open_token(&request)?, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }

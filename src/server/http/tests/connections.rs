@@ -337,7 +337,8 @@ pub(super) async fn next_frame(connection: &mut RawConnection) -> (u8, u8, Vec<u
     }
     let bytes = &connection.buffer;
     let length = usize::from(bytes[1]) << 8 | usize::from(bytes[2]);
-    let (kind, stream) = (bytes[3], bytes[8]);
+    let kind = bytes[3];
+    let stream = bytes[8];
     while connection.buffer.len() < 9 + length {
         connection.read_more().await.unwrap();
     }

@@ -145,7 +145,8 @@ async fn request_that_is_invalid_in_any_part_is_never_counted() {
 #[tokio::test]
 async fn requests_of_a_batch_succeed_or_fail_by_themselves() {
     let node = TestNode::start(POLICIES);
-    let (mut requests, mut expected) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut expected = Vec::new();
     let above = (check("tiers", "k", 6), "cost-above-limit");
     for (invalid, code) in invalid_checks().into_iter().chain([above]) {
         requests.push(json!({"checks": [check("user", "never", 1), invalid]}));

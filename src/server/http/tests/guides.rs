@@ -14,7 +14,8 @@ fn code_blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a
 
 fn assert_guide_works(page: &str) {
     let node = TestNode::start(&code_blocks(page, "toml").collect::<String>());
-    let (mut script, mut expected) = (String::new(), String::new());
+    let mut script = String::new();
+    let mut expected = String::new();
     // A command starts with a prompt and continues on indented lines. All other lines are output.
     for line in code_blocks(page, "console").flat_map(str::lines) {
         match line.strip_prefix("$ ").or_else(|| line.strip_prefix("  ")) {

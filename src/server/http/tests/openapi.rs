@@ -178,7 +178,8 @@ async fn real_responses_are_documented() {
         .json();
     let authorization = format!("Authorization: Bearer {TOKEN}");
     let authorization = &[authorization.as_str()][..];
-    let (one, key) = ("/v1/check/{policy}", "/v1/keys/{policy}/{key}");
+    let one = "/v1/check/{policy}";
+    let key = "/v1/keys/{policy}/{key}";
     let gateway = "/v1/GetRateLimits";
     for (path, start, headers) in [
         (one, "GET /v1/check/free?key=a", &[][..]),

@@ -17,14 +17,16 @@ policy.login = { limit = "1/hour", block_for = "2day" }
 impl TestNode {
     /// Sends an admin's `PUT /v1/{path}`.
     async fn put(&self, path: &str, body: &Value) -> Reply {
-        let (start, head) = (format!("PUT /v1/{path}"), format!("{JSON}\r\n{ADMIN}"));
+        let start = format!("PUT /v1/{path}");
+        let head = format!("{JSON}\r\n{ADMIN}");
         self.request(&with_body(&start, &head, &body.to_string()))
             .await
     }
 
     /// Returns `POLICY/KEY` of each listed override, following the cursors.
     async fn list(&self, filter: &str) -> Vec<String> {
-        let (mut listed, mut cursor) = (Vec::new(), String::new());
+        let mut listed = Vec::new();
+        let mut cursor = String::new();
         loop {
             let start = format!("GET /v1/overrides?{filter}&{cursor}");
             let page = self.send(&start, &[ADMIN]).await.json();
@@ -122,7 +124,8 @@ async fn listing_joins_pages_and_filters_by_policy() {
     let policy = |n: u32| if n < 5 { "login" } else { "api" };
     let paths: BTreeSet<_> = (0..20).map(|n| format!("{}/{n}", policy(n))).collect();
     for path in &paths {
-        let (path, body) = (format!("overrides/{path}"), json!({"limits": "blocked"}));
+        let path = format!("overrides/{path}");
+        let body = json!({"limits": "blocked"});
         assert_eq!(node.put(&path, &body).await.status, 204);
     }
     for (filter, prefix) in [("", ""), ("policy=login", "login/"), ("policy=log", "log/")] {

@@ -89,7 +89,8 @@ async fn checks_with_the_key_in_a_header_stay_on_the_fast_path() {
     };
     let server = TestServer::with(&settings, HttpLimits::default()).await;
     let mut connection = server.connect().await;
-    let (key, cookie) = ("X-Api-Key: four", format!("Cookie: {}", "c".repeat(20_000)));
+    let key = "X-Api-Key: four";
+    let cookie = format!("Cookie: {}", "c".repeat(20_000));
     for (start, headers, status) in [
         ("GET /v1/check/free", &[key][..], 200),
         ("GET /v1/check/free?", &[&cookie, key], 200),

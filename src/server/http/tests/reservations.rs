@@ -121,7 +121,8 @@ async fn expired_reservation_stays_counted() {
 
 #[tokio::test]
 async fn token_of_another_cluster_is_unknown() {
-    let (node, other) = (TestNode::start(POLICIES), TestNode::start(POLICIES));
+    let node = TestNode::start(POLICIES);
+    let other = TestNode::start(POLICIES);
     reserve(&node, &request(60)).await;
     let foreign = reserve(&other, &request(60)).await;
     for path in [&foreign, "/v1/reservations/x", "/v1/reservations/%ff"] {
@@ -134,7 +135,8 @@ async fn token_of_another_cluster_is_unknown() {
 async fn largest_reservation_has_a_token_that_fits_in_a_request() {
     let node = TestNode::start(POLICIES);
     let limit = ["9/hour", "9/2hour", "9/3hour", "9/day"];
-    let (policy, key) = ("p".repeat(64), |n: usize| format!("{n:0256}"));
+    let policy = "p".repeat(64);
+    let key = |n: usize| format!("{n:0256}");
     let check = |n| json!({"policy": policy, "key": key(n), "limit": limit});
     let checks: Vec<_> = (0..16).map(check).collect();
     let path = reserve(&node, &json!({"checks": checks})).await;

@@ -111,7 +111,8 @@ async fn scripting_commands_say_what_to_use_instead() {
 #[tokio::test]
 async fn client_name_length_is_limited() {
     let server = TestServer::start(ServerLimits::default(), None).await;
-    let (longest, longer) = ("n".repeat(256), "n".repeat(257));
+    let longest = "n".repeat(256);
+    let longer = "n".repeat(257);
     let input =
         format!("CLIENT SETNAME {longest}\r\nCLIENT SETNAME {longer}\r\nCLIENT GETNAME\r\n");
     let expected = format!(

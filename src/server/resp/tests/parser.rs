@@ -15,7 +15,8 @@ type Commands = (Vec<Vec<Vec<u8>>>, Result<usize, ParseError>);
 /// commands, and either the number of leftover bytes or the error.
 fn commands(bytes: &[u8], chunks: &[usize]) -> Commands {
     let mut parser = Parser::default();
-    let (mut buffer, mut all) = (Vec::new(), Vec::new());
+    let mut buffer = Vec::new();
+    let mut all = Vec::new();
     let mut unsent = bytes;
     for length in chunks.iter().copied().chain([usize::MAX]) {
         let (chunk, rest) = unsent.split_at(length.min(unsent.len()));

@@ -106,7 +106,9 @@ async fn large_batches_are_split_into_several_requests() {
 #[tokio::test]
 async fn a_not_owner_redirect_is_followed_and_remembered() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
-    let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    let one = cluster.node(1);
+    let two = cluster.node(2);
+    let three = cluster.node(3);
     two.limiter.freeze(20);
     two.set_owner(20, 9, 3);
     three.set_owner(20, 9, 3);
@@ -134,7 +136,9 @@ async fn a_not_owner_redirect_is_followed_and_remembered() {
 #[tokio::test]
 async fn nodes_that_redirect_to_each_other_are_retried_with_a_backoff() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
-    let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    let one = cluster.node(1);
+    let two = cluster.node(2);
+    let three = cluster.node(3);
     two.limiter.freeze(20);
     two.set_owner(20, 9, 3);
     let started = clock::mono_now();

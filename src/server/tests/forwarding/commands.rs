@@ -61,7 +61,9 @@ async fn commands_are_executed_by_the_owner() {
 #[tokio::test]
 async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_frozen() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
-    let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    let one = cluster.node(1);
+    let two = cluster.node(2);
+    let three = cluster.node(3);
     two.limiter.freeze(20);
     two.set_owner(20, 9, 3);
     three.set_owner(20, 9, 3);

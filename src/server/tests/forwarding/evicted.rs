@@ -77,7 +77,8 @@ async fn a_slow_read_times_out() {
 async fn a_slow_commit_times_out() {
     let cluster = Cluster::with_owners(1, ProxyOptions::default());
     let one = cluster.node(1);
-    let (held, timeout) = ([request("held", "10:a")], Duration::from_millis(5));
+    let held = [request("held", "10:a")];
+    let timeout = Duration::from_millis(5);
     let results = one.decide_all(&held, CheckMode::Consume, timeout, Hop::Client);
     assert_eq!(results.await, [Err(WireError::ResponseLost)]);
     let refund = RequestBody::Refund {

@@ -27,7 +27,8 @@ async fn checks_wait_until_a_frozen_slot_is_served_again() {
 #[tokio::test]
 async fn checks_follow_a_frozen_slot_to_its_new_owner() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
-    let (one, two) = (cluster.node(1), cluster.node(2));
+    let one = cluster.node(1);
+    let two = cluster.node(2);
     one.limiter.freeze(10);
     let checks = one.decide(&["10:a"], LONG, Hop::Client);
     let hand_off = async {
@@ -115,7 +116,8 @@ async fn checks_follow_a_slot_through_any_number_of_owners() {
 #[tokio::test]
 async fn checks_that_wait_together_continue_separately() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
-    let (one, two) = (cluster.node(1), cluster.node(2));
+    let one = cluster.node(1);
+    let two = cluster.node(2);
     one.limiter.freeze(10);
     one.limiter.freeze(11);
     let checks = one.decide(&["10:a", "11:bb"], LONG, Hop::Client);

@@ -231,7 +231,8 @@ async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
     let one = cluster.node(1);
     // Establish the connection first.
     one.decide(&["20:a"], LONG, Hop::Client).await;
-    let (requests, timeout) = ([request("held", "20:b")], Duration::from_millis(500));
+    let requests = [request("held", "20:b")];
+    let timeout = Duration::from_millis(500);
     let deferred = one
         .decide_all(&requests, CheckMode::Consume, timeout, Hop::Client)
         .await;
@@ -259,7 +260,8 @@ async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
 /// Three replicas of slot 20. Node 2 owns it, and node 1 cannot reach node 2.
 fn with_broken_link(relay_reaches_owner: bool) -> Cluster {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
-    let (one, three) = (cluster.node(1), cluster.node(3));
+    let one = cluster.node(1);
+    let three = cluster.node(3);
     let replicas = [2, 1, 3].map(NodeId);
     one.set_replicas(20, 2, &replicas);
     three.set_replicas(20, 2, &replicas);
@@ -280,7 +282,9 @@ fn with_broken_link(relay_reaches_owner: bool) -> Cluster {
 async fn checks_for_an_unreachable_owner_are_relayed_through_one_other_replica() {
     for relay_reaches_owner in [true, false] {
         let cluster = with_broken_link(relay_reaches_owner);
-        let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
+        let one = cluster.node(1);
+        let two = cluster.node(2);
+        let three = cluster.node(3);
         let results = one.decide(&["20:a"], LONG, Hop::Client).await;
         let expected = if relay_reaches_owner {
             granted("20:a", WireSource::Proxied)
@@ -360,7 +364,8 @@ async fn a_check_follows_a_slot_that_a_stopped_owner_handed_off() {
 #[tokio::test]
 async fn after_a_failover_a_check_leaves_a_hung_owner_and_a_refund_is_in_doubt() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
-    let (one, two) = (cluster.node(1), cluster.node(2));
+    let one = cluster.node(1);
+    let two = cluster.node(2);
     // The owner blocks until the reads are allowed.
     two.limiter.evict("20:a");
     let check = one.decide(&["20:a"], LONG, Hop::Client);
@@ -383,7 +388,8 @@ async fn after_a_failover_a_check_leaves_a_hung_owner_and_a_refund_is_in_doubt()
 #[tokio::test]
 async fn requests_that_are_queued_for_a_dead_owner_go_to_its_successor() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
-    let (one, two) = (cluster.node(1), cluster.node(2));
+    let one = cluster.node(1);
+    let two = cluster.node(2);
     let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let dead = (NodeId(9), silent.local_addr().unwrap().to_string());
     one.forwarder
@@ -434,7 +440,8 @@ async fn requests_wait_only_for_a_failover_that_can_still_happen() {
         (51, 0, false, false),
     ] {
         one.forwarder.set_partitioned(is_partitioned);
-        let (slot, down_for) = (Slot::new(slot).unwrap(), Duration::from_secs(down_for_s));
+        let slot = Slot::new(slot).unwrap();
+        let down_for = Duration::from_secs(down_for_s);
         let can_fail_over = one.forwarder.can_fail_over(slot, NodeId(7), down_for);
         assert_eq!(can_fail_over, waits, "{slot} {down_for:?} {is_partitioned}");
     }

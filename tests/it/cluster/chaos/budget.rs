@@ -119,7 +119,8 @@ impl Budget {
             .iter()
             .find(|(phase, per_mille, _)| self.count(*phase) * 1000 > self.decisions * per_mille);
         over.map(|(phase, _, when)| {
-            let (count, unexpected) = (self.count(*phase), self.unexpected.join("\n"));
+            let count = self.count(*phase);
+            let unexpected = self.unexpected.join("\n");
             format!(
                 "{count} errors {when}, against {} decisions:\n{unexpected}",
                 self.decisions

@@ -31,10 +31,8 @@ impl Fault {
     /// Returns one fault of each kind in random order, or those whose name contains
     /// `RATELIMIT_CHAOS_ONLY`.
     pub(super) fn round(random: &mut StdRng) -> Vec<Self> {
-        let (killed, partitioned) = (
-            [Self::Killed, Self::Lost],
-            [Self::Partitioned, Self::Isolated],
-        );
+        let killed = [Self::Killed, Self::Lost];
+        let partitioned = [Self::Partitioned, Self::Isolated];
         let others = [Self::Stopped, Self::Wiped, Self::DiskFull];
         let mut round = others.to_vec();
         if let Ok(only) = std::env::var("RATELIMIT_CHAOS_ONLY") {

@@ -49,13 +49,12 @@ async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() 
         new_quorum: |node, slots| TruncatingReplicator(Replicator::new(node, slots)),
         decode_slot_state,
     };
-    let (options, policies) = (
-        options(None, NodeRole::Standalone),
-        policies(Durability::Process),
-    );
+    let options = options(None, NodeRole::Standalone);
+    let policies = policies(Durability::Process);
     let store = ratelimit_engine::open_store(&options).unwrap();
     let (engine, quorum) = Engine::open_in_cluster(store, &options, &policies, &hooks).unwrap();
-    let (owner, slot) = (engine.info().node, engine.slot_of("key"));
+    let owner = engine.info().node;
+    let slot = engine.slot_of("key");
     let chosen = SlotConfig {
         version: 1,
         epoch: engine.table().position(slot).epoch,

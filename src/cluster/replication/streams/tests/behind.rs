@@ -23,7 +23,8 @@ async fn a_slot_that_is_following_by_now_is_reported_as_behind_only_if_its_owner
     link.send.write_all(&commit(1, &GROUP)).await.unwrap();
     // By the time of the acknowledgement, the commit is buffered and the event is queued.
     assert!(link.stream.read_chunk(1, true).await.unwrap().is_some());
-    let (slot, epoch) = (Slot::new(5).unwrap(), epoch_of(owner.id()));
+    let slot = Slot::new(5).unwrap();
+    let epoch = epoch_of(owner.id());
     replica.install(epoch, vec![(slot, 0, Some(Vec::new()))]);
     replica.streams.follow(&[(slot, epoch)]);
     let position = replica.engine.table().position(slot);

@@ -137,7 +137,8 @@ async fn a_replica_that_waits_for_its_disk_does_not_block_its_worker() {
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, test_keys) = full_replica(&authority, dir.path()).await;
-    let (table, slot) = (replica.engine.table(), owner.engine.slot_of(&test_keys[0]));
+    let table = replica.engine.table();
+    let slot = owner.engine.slot_of(&test_keys[0]);
     let (release, blocker) = block_row_writes(&replica.engine).await;
     let before = table.position(slot);
     let other_work = async {
@@ -162,7 +163,8 @@ async fn a_stream_that_waits_for_its_predecessor_does_not_block_its_worker() {
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, test_keys) = full_replica(&authority, dir.path()).await;
-    let (table, slot) = (replica.engine.table(), owner.engine.slot_of(&test_keys[0]));
+    let table = replica.engine.table();
+    let slot = owner.engine.slot_of(&test_keys[0]);
     let (release, blocker) = block_row_writes(&replica.engine).await;
     let before = table.position(slot);
     owner.grant_and_commit_locally(&test_keys).await;
@@ -204,7 +206,8 @@ async fn a_replicas_higher_promise_is_reported_at_the_owner() {
     replica
         .streams
         .send_stale_epoch(owner.id(), &[(slot, promised)]);
-    let (peer, slots) = (replica.id(), frozen);
+    let peer = replica.id();
+    let slots = frozen;
     let events = [
         owner.streams.next_event().await,
         owner.streams.next_event().await,

@@ -65,7 +65,8 @@ fn matches(pattern: &str, value: &str) -> bool {
 
 /// Returns the permits and the counter's key, if a limit applies.
 fn lookup(mut level: &[Descriptor], entries: &[(String, String)]) -> Option<(u32, String)> {
-    let (mut permits, mut counter) = (None, Vec::new());
+    let mut permits = None;
+    let mut counter = Vec::new();
     for (key, value) in entries {
         let siblings = || level.iter().filter(|d| d.key == *key);
         let found = (siblings().find(|d| !value.is_empty() && d.value == *value))

@@ -63,7 +63,8 @@ fn descriptor(text: &str) -> RateLimitDescriptor {
     let mut out = RateLimitDescriptor::default();
     for word in text.split(' ') {
         if let Some((key, value)) = word.split_once('=') {
-            let (key, value) = (key.to_owned(), value.to_owned());
+            let key = key.to_owned();
+            let value = value.to_owned();
             out.entries.push(Entry { key, value });
         } else if let Some(hits) = word.strip_prefix("hits:") {
             let value = hits.parse().unwrap();

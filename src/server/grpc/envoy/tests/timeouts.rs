@@ -153,7 +153,8 @@ async fn denial_does_not_wait_for_its_rollback_to_be_durable() {
 #[tokio::test]
 async fn degraded_denial_applies_only_to_descriptors_that_consume() {
     let (_backend, service) = service();
-    let (over, ok) = (Code::OverLimit, Code::Ok);
+    let over = Code::OverLimit;
+    let ok = Code::Ok;
     assert_eq!(descriptor_codes(&service, &["degraded=a"]).await, [over]);
     assert_eq!(
         descriptor_codes(&service, &["bot=1", "degraded=a"]).await,

@@ -249,7 +249,8 @@ const OVER_TIME: &[(&str, &str, &[TimedStep])] = &[
 fn timed_cases_match() {
     for (case, limit, steps) in OVER_TIME {
         let limits: Limits = limit.parse().unwrap();
-        let (mut state, mut now) = (KeyState::new(), SlotTime::from_ms(1_000_000));
+        let mut state = KeyState::new();
+        let mut now = SlotTime::from_ms(1_000_000);
         for (n, &(wait_ms, hits, expected)) in steps.iter().enumerate() {
             let verdict = state.check(&limits, hits, now).unwrap();
             let status = if verdict.granted { "UNDER" } else { "OVER" };
