@@ -165,7 +165,7 @@ impl AdminApi {
             peers_refused: view.rejected_messages,
             freezes,
             longest_freeze_ms: u64::try_from(longest_freeze.as_millis()).unwrap_or(u64::MAX),
-            evicted_from_cluster: view.eviction_reason.clone().unwrap_or_default(),
+            removed_from_cluster: view.removal_reason.clone().unwrap_or_default(),
             replacement_blocked: view.replacement_obstacle.clone().unwrap_or_default(),
             replica_links: replica_links(&self.replicator.replica_lags(), &view.nodes),
             without_majority: self.replicator.slots_without_quorum(),

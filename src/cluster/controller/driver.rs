@@ -226,8 +226,8 @@ impl ConsensusDriver {
     }
 
     /// Stops serving and following all slots for the rest of this incarnation.
-    pub(super) async fn evict(&mut self) {
-        self.forwarder.mark_evicted();
+    pub(super) async fn on_removed(&mut self) {
+        self.forwarder.mark_removed();
         let all: SlotSet = Slot::all().collect();
         // If this fails, the fail-stop latch has tripped, which also stops all grants.
         self.engine.slots().freeze(&all).await.ok();
@@ -537,7 +537,7 @@ impl ConsensusDriver {
     fn serve(&mut self, slots: &[(Slot, SlotConfig)]) {
         self.downtime
             .end_freeze(slots.iter().map(|(slot, _)| *slot), clock::mono_now());
-        if self.forwarder.is_evicted() {
+        if self.forwarder.is_removed() {
             return;
         }
         // The replicator must know a slot before the table grants in it.

@@ -98,8 +98,8 @@ pub struct ClusterView {
     pub(crate) rejected_messages: u64,
     /// The number of completed slot freezes, and the longest of them.
     pub(crate) freezes: (u64, Duration),
-    /// Set if the cluster has evicted this node.
-    pub(crate) eviction_reason: Option<String>,
+    /// Set if the cluster has removed this node.
+    pub(crate) removal_reason: Option<String>,
     /// Why this node cannot replace the member that had its address.
     pub(crate) replacement_obstacle: Option<String>,
     /// Whether this node can tell who owns each slot. After a restart it must ask a peer, unless it

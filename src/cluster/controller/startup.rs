@@ -46,7 +46,8 @@ pub(super) const ROSTER_KEY: &str = "roster";
 pub(super) const CLUSTER_SETTINGS_KEY: &str = "cluster_settings";
 
 /// Metadata key of the reason for which peers rejected this data directory as a stale copy.
-pub(super) const EVICTED_KEY: &str = "evicted";
+/// The spelling is part of the stored format.
+pub(super) const REMOVED_KEY: &str = "evicted";
 
 /// Stands in for the file name in diagnostics about a rendered policy set.
 const POLICY_SOURCE_NAME: &str = "the policies";
@@ -67,7 +68,7 @@ pub enum ClusterStartError {
     Damaged { what: String },
     Policies(Box<dyn Error + Send + Sync>),
     NoStoredPolicies,
-    Evicted { reason: String },
+    Removed { reason: String },
     Stale { reason: String },
     NotReady,
     Thread(std::io::Error),
@@ -276,11 +277,11 @@ pub(super) fn load_generations(engine: &Engine) -> Result<Generations, ClusterSt
 
 /// Fails if an earlier incarnation learned that this node was removed, or runs on a stale copy of a
 /// data directory.
-pub(super) fn ensure_not_evicted(
+pub(super) fn ensure_not_removed(
     engine: &Engine,
     roster: &Roster,
 ) -> Result<(), ClusterStartError> {
-    if let Some(reason) = engine.store().meta(EVICTED_KEY)? {
+    if let Some(reason) = engine.store().meta(REMOVED_KEY)? {
         let reason = String::from_utf8_lossy(&reason).into_owned();
         return Err(ClusterStartError::Stale { reason });
     }
@@ -288,7 +289,7 @@ pub(super) fn ensure_not_evicted(
     let mut entries = roster.entries();
     if entries.any(|entry| entry.node == local && entry.status == MemberStatus::Removed) {
         let reason = PeerRejection::Removed { node: local.0 }.to_string();
-        return Err(ClusterStartError::Evicted { reason });
+        return Err(ClusterStartError::Removed { reason });
     }
     Ok(())
 }

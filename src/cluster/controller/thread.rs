@@ -94,8 +94,8 @@ impl ControllerThread {
             .iter()
             .any(|slot| map.is_local(slot) && !engine.table().is_served(slot))
         {
-            if let Some(reason) = self.cluster.view().eviction_reason.clone() {
-                return Err(ClusterStartError::Evicted { reason });
+            if let Some(reason) = self.cluster.view().removal_reason.clone() {
+                return Err(ClusterStartError::Removed { reason });
             }
             if clock::mono_now() > deadline || engine.fail_stop().is_tripped() {
                 return Err(ClusterStartError::NotReady);

@@ -291,9 +291,9 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
 /// Returns why a node that responds grants nothing.
 fn node_failure(node: &NodeSummary<'_>, status: &NodeStatus) -> Option<Fault> {
     let name = node.name();
-    if !status.evicted_from_cluster.is_empty() {
-        let reason = sentence(&escape(&status.evicted_from_cluster));
-        let cause = format!("{name} was evicted from the cluster");
+    if !status.removed_from_cluster.is_empty() {
+        let reason = sentence(&escape(&status.removed_from_cluster));
+        let cause = format!("{name} was removed from the cluster");
         return Some(Fault::new(cause, reason));
     }
     let StorageHealth::Failed(reason) = &status.storage else {
@@ -545,8 +545,8 @@ mod tests {
                  (disk full).",
             ),
             (
-                |n| status_mut(&mut n[1]).evicted_from_cluster = "it was removed".into(),
-                "33 % of keys are unavailable, because 10.0.0.2:7400 was evicted from the cluster.",
+                |n| status_mut(&mut n[1]).removed_from_cluster = "it was removed".into(),
+                "33 % of keys are unavailable, because 10.0.0.2:7400 was removed from the cluster.",
             ),
             (
                 |n| status_mut(&mut n[1]).quarantined_slots = 2,

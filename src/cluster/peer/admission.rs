@@ -1,7 +1,7 @@
 //! Verifies the identity of peers, on both inbound and outbound connections.
 //!
 //! A process on a restored or copied data directory has forgotten promises and grants. Its
-//! [generation](crate::gossip::generations) gives it away, and the rejection evicts it.
+//! [generation](crate::gossip::generations) gives it away, and the rejection removes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -177,7 +177,7 @@ impl PeerAdmission {
     /// Rejects a peer that has this node's id.
     ///
     /// If it also has this node's address, it is this node. Otherwise one of the two runs on a copy,
-    /// and the other members decide which. Without any, whichever dials the other is evicted.
+    /// and the other members decide which. Without any, whichever dials the other is removed.
     fn reject_duplicate_id(&self, identity: MemberId, hello: &PeerHello) -> PeerRejection {
         let local = &self.local.identity;
         if identity.address == local.address {

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Only the node with the lower id dials the connection, so a pair never has two to choose from.
-//! The other node still has to dial a probe, for two reasons. A node learns that it was evicted
+//! The other node still has to dial a probe, for two reasons. A node learns that it was removed
 //! only from a rejected hello. And a node that cannot be reached at its advertised address must not
 //! connect, because it would take slots that nobody can forward requests to.
 

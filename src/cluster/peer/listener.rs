@@ -160,7 +160,7 @@ impl PeerListener {
             Err(ReadFrameError::Closed) => return Err(CloseCode::NoHello),
         };
         match admitted {
-            // This node is evicted or stopping, so peers must not join through it or consider it
+            // This node is removed or stopping, so peers must not join through it or consider it
             // alive. Forwarded requests are still served, according to `on_failure`.
             Ok((_, kind, _)) if kind != ConnectionKind::Requests && self.events.is_closed() => {
                 Err(CloseCode::ShuttingDown)

@@ -98,8 +98,8 @@ pub struct Forwarder {
     peers: PeerPool,
     /// Connections to replicas that forward requests to the owner on this node's behalf.
     relays: PeerPool,
-    /// The cluster has evicted this node, so it can neither grant nor forward.
-    evicted: AtomicBool,
+    /// The cluster has removed this node, so it can neither grant nor forward.
+    removed: AtomicBool,
     /// This node reaches no other node, so its routes may be stale.
     partitioned: AtomicBool,
     /// Local slots that have been unavailable for so long that requests no longer wait for them.
@@ -129,7 +129,7 @@ impl Forwarder {
             retrying: Mutex::default(),
             peers: PeerPool::new(peer_config, options.max_checks_per_owner),
             relays: PeerPool::new(relay_config, options.max_checks_per_owner),
-            evicted: AtomicBool::new(false),
+            removed: AtomicBool::new(false),
             partitioned: AtomicBool::new(false),
             ownerless: Mutex::new(SlotSet::EMPTY),
             ipv6_prefix: Mutex::default(),
@@ -196,8 +196,8 @@ impl Forwarder {
     }
 
     /// From now on, treats the owner of every key as unreachable.
-    pub(crate) fn mark_evicted(&self) {
-        self.evicted.store(true, Ordering::Release);
+    pub(crate) fn mark_removed(&self) {
+        self.removed.store(true, Ordering::Release);
         self.notify_changed();
     }
 
@@ -219,8 +219,8 @@ impl Forwarder {
         self.ownerless.lock().contains(slot)
     }
 
-    pub(crate) fn is_evicted(&self) -> bool {
-        self.evicted.load(Ordering::Acquire)
+    pub(crate) fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::Acquire)
     }
 
     fn is_partitioned(&self) -> bool {
@@ -387,7 +387,7 @@ impl Forwarder {
     /// shortly before `timeout`.
     ///
     /// # Errors
-    /// [`WireError::Unavailable`] as soon as this node is partitioned or evicted.
+    /// [`WireError::Unavailable`] as soon as this node is partitioned or removed.
     pub(super) fn watch_routes(
         self: &Arc<Self>,
         known_tag: u64,
@@ -405,7 +405,7 @@ impl Forwarder {
             let mut timeout = pin!(tokio::time::sleep(with_margin(timeout)));
             loop {
                 changes.borrow_and_update();
-                if this.is_partitioned() || this.is_evicted() {
+                if this.is_partitioned() || this.is_removed() {
                     return Err(WireError::Unavailable);
                 }
                 if this.map.tag() != known_tag {

@@ -9,7 +9,7 @@
 //! | any other response | | pass it on |
 //!
 //! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
-//! waiting cannot help: this node is evicted, the slot has long been [ownerless], or its owner is
+//! waiting cannot help: this node is removed, the slot has long been [ownerless], or its owner is
 //! unreachable and [will not be replaced].
 //!
 //! [ownerless]: Forwarder::set_ownerless
@@ -56,7 +56,7 @@ enum Destination {
     Local,
     /// The slot is frozen, or its owner is not known yet.
     Unserved,
-    /// This node is evicted or the slot has long had no owner, so waiting cannot help.
+    /// This node is removed or the slot has long had no owner, so waiting cannot help.
     Nowhere,
 }
 
@@ -286,7 +286,7 @@ impl RetryLoop {
 
     fn destination(&self, slot: Slot) -> Destination {
         match self.forwarder.route(slot) {
-            _ if self.forwarder.is_evicted() => Destination::Nowhere,
+            _ if self.forwarder.is_removed() => Destination::Nowhere,
             SlotRoute::Proxy(owner) => Destination::Remote(owner),
             _ if self.local.limiter().serves(slot) => Destination::Local,
             _ if self.forwarder.is_ownerless(slot) => Destination::Nowhere,

@@ -283,7 +283,7 @@ impl Follower {
             bytes: bytes.to_vec(),
         });
         while self.buffered_bytes > MAX_BUFFERED_BYTES {
-            if self.evict_backlog() == slot {
+            if self.drop_one_backlog() == slot {
                 return GroupAction::Rejected;
             }
         }
@@ -292,7 +292,7 @@ impl Follower {
 
     /// Discards the largest backlog and returns its slot. Those that no catch-up waits for go
     /// first: an owner keeps sending the commits of a slot that this node has dropped.
-    fn evict_backlog(&mut self) -> Slot {
+    fn drop_one_backlog(&mut self) -> Slot {
         let backlogs = Slot::all().filter_map(|slot| match &self.slots[slot] {
             Some(FollowState::Behind(backlog)) if backlog.size > 0 => Some((slot, backlog)),
             Some(FollowState::Behind(_) | FollowState::Following(_)) | None => None,

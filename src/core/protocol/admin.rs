@@ -599,9 +599,9 @@ pub struct NodeStatus {
     pub freezes: u64,
     /// The longest freeze, during which checks for the slot had to wait.
     pub longest_freeze_ms: u64,
-    /// Why the cluster has evicted this node and what to do about it, or empty. An evicted node
+    /// Why the cluster has removed this node and what to do about it, or empty. A removed node
     /// serves nothing.
-    pub evicted_from_cluster: String,
+    pub removed_from_cluster: String,
     /// Why the node cannot replace the member that had its address and what to do about it, or
     /// empty.
     pub replacement_blocked: String,

@@ -100,8 +100,8 @@ impl StatusOutput {
         if !status.replacement_blocked.is_empty() {
             fields.push(("replacement", red(&status.replacement_blocked)));
         }
-        if !status.evicted_from_cluster.is_empty() {
-            fields.push(("evicted", red(&status.evicted_from_cluster)));
+        if !status.removed_from_cluster.is_empty() {
+            fields.push(("removed", red(&status.removed_from_cluster)));
         }
         fields.extend(
             status

@@ -232,10 +232,10 @@ fn failures(status: &NodeStatus) -> Vec<String> {
     if !status.replacement_blocked.is_empty() {
         reasons.push(status.replacement_blocked.clone());
     }
-    if !status.evicted_from_cluster.is_empty() {
+    if !status.removed_from_cluster.is_empty() {
         reasons.push(format!(
-            "evicted from the cluster: {}",
-            status.evicted_from_cluster
+            "removed from the cluster: {}",
+            status.removed_from_cluster
         ));
     }
     reasons
@@ -326,14 +326,14 @@ mod tests {
     }
 
     #[test]
-    fn failed_evicted_or_leaving_node_is_not_ready() {
+    fn failed_removed_or_leaving_node_is_not_ready() {
         let mut status = NodeStatus {
             storage: StorageHealth::Ok,
             ..NodeStatus::default()
         };
         assert!(failures(&status).is_empty());
         status.storage = StorageHealth::Failed("disk full".into());
-        status.evicted_from_cluster = "removed".into();
+        status.removed_from_cluster = "removed".into();
         assert_eq!(failures(&status).len(), 2);
         for (state, ready) in [(Alive, true), (Draining, false), (Left, false)] {
             assert_eq!(leaving(&ring(state, &[Alive])).is_none(), ready, "{state}");

@@ -270,8 +270,8 @@ fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingSta
     out.counter("ratelimit_proxied_checks", ring.load.proxied, "Checks forwarded to their owners.")?;
     out.counter("ratelimit_peers_refused", status.peers_refused,
         "Peer connections and messages that were rejected.")?;
-    out.gauge("ratelimit_evicted_from_cluster", (!status.evicted_from_cluster.is_empty()).into(),
-        "1 if this node has been evicted from the cluster.")
+    out.gauge("ratelimit_removed_from_cluster", (!status.removed_from_cluster.is_empty()).into(),
+        "1 if this node has been removed from the cluster.")
 }
 
 #[rustfmt::skip]

@@ -71,15 +71,15 @@ pub enum StartError {
     /// The node did not start serving its own slots in time.
     #[error("the node could not start serving its slots; see the log")]
     NotReady,
-    /// The cluster has evicted this node, which must not grant any more.
-    #[error("this node was evicted from the cluster: {reason}")]
-    Evicted {
+    /// The cluster has removed this node, which must not grant any more.
+    #[error("this node was removed from the cluster: {reason}")]
+    Removed {
         /// The cause, and what to do about it.
         reason: String,
     },
     /// Peers have found that the data directory is an old copy, and the node cannot replace it by
     /// itself, because it has no seeds or its cluster has one replica.
-    #[error("this node was evicted from the cluster: {reason}")]
+    #[error("this node was removed from the cluster: {reason}")]
     Stale {
         /// The cause, and what to do about it.
         reason: String,
@@ -139,7 +139,7 @@ impl From<ClusterStartError> for StartError {
             ClusterStartError::Damaged { what } => Self::Damaged { what },
             ClusterStartError::Policies(source) => Self::Policies(source),
             ClusterStartError::NoStoredPolicies => Self::NoStoredPolicies,
-            ClusterStartError::Evicted { reason } => Self::Evicted { reason },
+            ClusterStartError::Removed { reason } => Self::Removed { reason },
             ClusterStartError::Stale { reason } => Self::Stale { reason },
             ClusterStartError::NotReady => Self::NotReady,
             ClusterStartError::Thread(source) => Self::Thread(source),

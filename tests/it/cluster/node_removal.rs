@@ -47,10 +47,10 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     assert!(!own.is_empty(), "the node owned none of the keys");
 
     cluster.heal();
-    let eviction_message = "evicted from the cluster";
+    let removal_message = "removed from the cluster";
     let log = || cluster.node(2).log().snapshot();
     eventually_async("the node learns of its removal", || {
-        log().contains(eviction_message)
+        log().contains(removal_message)
     })
     .await;
     for key in own {
@@ -64,7 +64,7 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     let status = cluster.admin(2).await.status().await.unwrap();
     assert!(
         status
-            .evicted_from_cluster
+            .removed_from_cluster
             .contains("was removed from the cluster; stop it"),
         "{status:?}"
     );

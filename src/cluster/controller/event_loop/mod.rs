@@ -26,7 +26,7 @@ use super::members::Members;
 use super::placement::{Placement, holds_slots};
 use super::replacement::Replacement;
 use super::startup::{
-    CLUSTER_SETTINGS_KEY, ClusterOptions, ClusterStartError, EVICTED_KEY, LoadedPolicyFile,
+    CLUSTER_SETTINGS_KEY, ClusterOptions, ClusterStartError, LoadedPolicyFile, REMOVED_KEY,
     ROSTER_KEY, {self},
 };
 use super::{disk_health, status};
@@ -80,7 +80,7 @@ enum Input {
 ///
 /// ```text
 /// Member <-> Leaving     by the operator's `leave` and `resume`
-///    \_________\______> Evicted
+///    \_________\______> Removed
 /// ```
 #[derive(Debug, PartialEq, Eq)]
 enum Lifecycle {
@@ -88,7 +88,7 @@ enum Lifecycle {
     /// The node leaves the cluster once it is drained.
     Leaving,
     /// The cluster has rejected this node. Final for this incarnation.
-    Evicted {
+    Removed {
         reason: String,
     },
 }
@@ -96,17 +96,17 @@ enum Lifecycle {
 impl Lifecycle {
     /// Moves to `next` unless this state is final, and returns whether it did.
     fn enter(&mut self, next: Self) -> bool {
-        let is_final = self.eviction_reason().is_some();
+        let is_final = self.removal_reason().is_some();
         if !is_final {
             *self = next;
         }
         !is_final
     }
 
-    fn eviction_reason(&self) -> Option<&str> {
+    fn removal_reason(&self) -> Option<&str> {
         match self {
             Self::Member | Self::Leaving => None,
-            Self::Evicted { reason } => Some(reason),
+            Self::Removed { reason } => Some(reason),
         }
     }
 }
@@ -163,7 +163,7 @@ impl Controller {
         let local_entry = local_roster_entry(&local.identity, options);
         let acceptor_states = startup::load_acceptor_states(engine)?;
         let roster = startup::load_roster(engine)?;
-        startup::ensure_not_evicted(engine, &roster)?;
+        startup::ensure_not_removed(engine, &roster)?;
         let settings = startup::load_cluster_settings(engine, config.replicas)?;
 
         let peer_config = peer_setup(credentials, &local)?;
@@ -502,7 +502,7 @@ impl Controller {
             hand_offs: status::hand_offs(self.consensus(), self.driver.transfer_bytes_received()),
             rejected_messages: self.network.rejected_count(),
             freezes: self.driver.downtime().freeze_stats(),
-            eviction_reason: self.lifecycle.eviction_reason().map(str::to_owned),
+            removal_reason: self.lifecycle.removal_reason().map(str::to_owned),
             replacement_obstacle: self.replacement.obstacle().map(str::to_owned),
             targets: Arc::clone(self.placement.targets()),
         });
@@ -721,7 +721,7 @@ impl Controller {
                     .broadcast_entry(self.members.local_node(), &mut self.network);
             }
             Ok(false) => {}
-            Err(error @ RosterError::Removed { .. }) => self.evict(&error.to_string()).await,
+            Err(error @ RosterError::Removed { .. }) => self.on_removed(&error.to_string()).await,
             Err(error) => tracing::error!(%error, "failed to add this node to the roster"),
         }
     }
@@ -788,7 +788,7 @@ impl Controller {
         }
     }
 
-    // Eviction and shutdown.
+    // Removal and shutdown.
 
     /// Handles a peer's refusal to accept this node. If the peer says that this node was removed or
     /// is a stale copy, other nodes may be granting in its slots by now, so it must stop.
@@ -799,7 +799,7 @@ impl Controller {
                 if self.members.remove(self.members.local_node()) {
                     self.on_roster_changed().await;
                 }
-                self.evict(&rejection.to_string()).await;
+                self.on_removed(&rejection.to_string()).await;
             }
             PeerRejection::StaleDataDir { .. } => {
                 let reason = rejection.to_string();
@@ -808,8 +808,8 @@ impl Controller {
                 // serves anything. But the only copy of a slot is not given up for a clone that
                 // started later.
                 let is_stored = (will_rejoin || !self.members.was_admitted())
-                    && self.engine.put_meta(EVICTED_KEY, reason.as_bytes()).is_ok();
-                self.evict(&reason).await;
+                    && self.engine.put_meta(REMOVED_KEY, reason.as_bytes()).is_ok();
+                self.on_removed(&reason).await;
                 if will_rejoin && is_stored {
                     self.handle.notify_must_rejoin();
                 }
@@ -833,18 +833,18 @@ impl Controller {
 
     /// Stops granting for the rest of this incarnation. Also disconnects: some peers may still
     /// consider this node a member, and would not fail over while they hear from it.
-    async fn evict(&mut self, reason: &str) {
-        let evicted = Lifecycle::Evicted {
+    async fn on_removed(&mut self, reason: &str) {
+        let removed = Lifecycle::Removed {
             reason: reason.to_owned(),
         };
-        if !self.lifecycle.enter(evicted) {
+        if !self.lifecycle.enter(removed) {
             return;
         }
-        self.driver.evict().await;
+        self.driver.on_removed().await;
         self.leave_network();
         tracing::error!(
             reason,
-            "this node was evicted from the cluster and has stopped granting"
+            "this node was removed from the cluster and has stopped granting"
         );
         self.view_changed = true;
     }

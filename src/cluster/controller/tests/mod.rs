@@ -1,10 +1,10 @@
 //! Tests of whole nodes, most of them against a scripted peer.
 
-mod eviction;
 mod fixture;
 mod node_removal;
 mod policies;
 mod protocol_violations;
+mod rejected_node;
 mod roster_relay;
 mod shutdown;
 mod wall_clock;

@@ -158,7 +158,7 @@ async fn a_clone_is_rejected_while_the_original_is_connected() {
 }
 
 #[tokio::test]
-async fn a_copy_that_lacks_writes_is_evicted_whatever_its_boot_counter_and_certificate() {
+async fn a_copy_that_lacks_writes_is_removed_whatever_its_boot_counter_and_certificate() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut roster = Roster::default();
     roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();

@@ -143,7 +143,7 @@ async fn a_peer_that_changes_address_is_reconnected() {
 }
 
 #[tokio::test]
-async fn a_newer_incarnation_replaces_and_evicts_a_connected_one() {
+async fn a_newer_incarnation_replaces_and_removes_a_connected_one() {
     let authority = CertificateAuthority::create("test").unwrap();
     for lower_id_restarts in [false, true] {
         let (mut observer, mut old) = connected_pair(&authority).await;

@@ -141,7 +141,7 @@ fn the_buffer_is_bounded_and_an_overflow_restarts_catch_up() {
 }
 
 #[test]
-fn an_overflow_evicts_backlogs_that_no_catch_up_waits_for_and_then_the_largest() {
+fn an_overflow_drops_backlogs_that_no_catch_up_waits_for_and_then_the_largest() {
     let mut follower = follower();
     follower.begin_catch_up(&set(&[slot(0), slot(1)]));
     let mut push = |number, index, megabytes: usize| {

@@ -598,7 +598,7 @@ fn status() -> NodeStatus {
         policy_file_error: "e".to_owned(),
         freezes: 34,
         longest_freeze_ms: 35,
-        evicted_from_cluster: "r".to_owned(),
+        removed_from_cluster: "r".to_owned(),
         replacement_blocked: "b".to_owned(),
         replica_links: vec![ReplicaLink {
             node: 36,

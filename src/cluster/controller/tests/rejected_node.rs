@@ -46,8 +46,8 @@ async fn join_once(authority: &CertificateAuthority, dir: &Path, seed: &mut Test
     id
 }
 
-/// Waits until the node reports that it was evicted, and returns the reason.
-async fn eviction_reason(authority: &CertificateAuthority, node: &Node) -> String {
+/// Waits until the node reports that it was removed, and returns the reason.
+async fn removal_reason(authority: &CertificateAuthority, node: &Node) -> String {
     let admin = Client::builder()
         .seeds([node.address()])
         .tls(credentials(authority, Role::Admin, "someone"))
@@ -56,18 +56,18 @@ async fn eviction_reason(authority: &CertificateAuthority, node: &Node) -> Strin
     let reason = async {
         loop {
             let status = admin.status().await.unwrap();
-            if !status.evicted_from_cluster.is_empty() {
-                return status.evicted_from_cluster;
+            if !status.removed_from_cluster.is_empty() {
+                return status.removed_from_cluster;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     let reason = tokio::time::timeout(Duration::from_secs(60), reason).await;
-    reason.expect("the node was not evicted")
+    reason.expect("the node was not removed")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_a_seed_rejects_is_evicted_and_does_not_start_again() {
+async fn a_node_that_a_seed_rejects_is_removed_and_does_not_start_again() {
     let authority = CertificateAuthority::create("test").unwrap();
     // In the second case, the seed has seen the boot counter that the node reaches on its third
     // start.
@@ -86,11 +86,11 @@ async fn a_node_that_a_seed_rejects_is_evicted_and_does_not_start_again() {
             .await;
 
         let node = start(&authority, dir.path(), &address).await.unwrap();
-        let reason = eviction_reason(&authority, &node).await;
+        let reason = removal_reason(&authority, &node).await;
         assert!(reason.contains(expected), "{reason}");
         stop(node).await;
         let again = start(&authority, dir.path(), &address).await;
-        let Err(StartError::Evicted { reason } | StartError::Stale { reason }) = again else {
+        let Err(StartError::Removed { reason } | StartError::Stale { reason }) = again else {
             panic!("the node started again: {again:?}");
         };
         assert!(reason.contains(expected), "{reason}");
@@ -98,7 +98,7 @@ async fn a_node_that_a_seed_rejects_is_evicted_and_does_not_start_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_on_a_copied_data_directory_is_evicted_once_it_reaches_the_original() {
+async fn a_node_on_a_copied_data_directory_is_removed_once_it_reaches_the_original() {
     let authority = CertificateAuthority::create("test").unwrap();
     let start_in = |id: u128| {
         let address = free_address();
@@ -111,7 +111,7 @@ async fn a_node_on_a_copied_data_directory_is_evicted_once_it_reaches_the_origin
     let copy = start(&authority, dir.path(), &original.address)
         .await
         .unwrap();
-    let reason = eviction_reason(&authority, &copy).await;
+    let reason = removal_reason(&authority, &copy).await;
     let expected = "from a copy of the same data directory";
     assert!(reason.contains(expected), "{reason}");
     stop(copy).await;
@@ -123,7 +123,7 @@ async fn a_node_on_a_copied_data_directory_is_evicted_once_it_reaches_the_origin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
+async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
     let authority = CertificateAuthority::create("test").unwrap();
     let start_in = |id| {
         let address = free_address();
@@ -153,8 +153,8 @@ async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
     let disconnected =
         async { while !matches!(one.event().await, PeerEvent::Disconnected { .. }) {} };
     let disconnected = tokio::time::timeout(Duration::from_secs(60), disconnected).await;
-    disconnected.expect("the evicted node stayed connected");
-    let reason = eviction_reason(&authority, &node).await;
+    disconnected.expect("the removed node stayed connected");
+    let reason = removal_reason(&authority, &node).await;
     assert!(reason.contains("was already seen with 9"), "{reason}");
     stop(node).await;
 }
