@@ -33,7 +33,7 @@ const POLICIES: [PolicySpec; 5] = [COUNTER, SYNCED, VOLATILE, TIGHT, CHANGING];
 /// Nothing is asserted about these. Their keys are reset, settled above their limits, or allowed
 /// without being counted.
 const SCRATCH_POLICIES: &str = r#"
-allow_request_limits = true
+allow_inline_limits = true
 
 [policy.scratch]
 limits = ["20/s", "300/min"]

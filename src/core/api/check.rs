@@ -39,7 +39,7 @@ impl<'a> Check<'a> {
     }
 
     /// Uses an inline policy: these limits, counted under the check's policy name. This requires
-    /// `allow_request_limits` in the policy set.
+    /// `allow_inline_limits` in the policy set.
     #[must_use]
     pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
         self.limits = Some(limits.into());

@@ -224,7 +224,7 @@ pub struct PolicySet {
     /// Maximum number of entries in `policies`.
     pub max_policies: usize,
     /// Whether a request may define an inline policy by specifying its own limits.
-    pub allow_request_limits: bool,
+    pub allow_inline_limits: bool,
     /// How keys that are IPv6 addresses are grouped, under all policies.
     pub ipv6_prefix: Ipv6Prefix,
     /// The rules that map Envoy's descriptors to policies.
@@ -236,7 +236,7 @@ impl PolicySet {
     /// policies.
     pub fn is_empty(&self) -> bool {
         let has_domains = self.descriptors.domains().len() > 0;
-        self.policies.is_empty() && !has_domains && !self.allow_request_limits
+        self.policies.is_empty() && !has_domains && !self.allow_inline_limits
     }
 
     /// Returns the name of a policy with an override that can never match, because it is for a
@@ -259,7 +259,7 @@ impl Default for PolicySet {
         Self {
             policies: BTreeMap::new(),
             max_policies: DEFAULT_MAX_POLICIES,
-            allow_request_limits: false,
+            allow_inline_limits: false,
             ipv6_prefix: Ipv6Prefix::default(),
             descriptors: DescriptorRules::default(),
         }

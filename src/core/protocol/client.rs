@@ -226,7 +226,7 @@ impl<'a> PolicyKey<'a> {
 pub enum PolicyRef<'a> {
     /// A policy configured on the node.
     Named(&'a str),
-    /// Limits supplied by the request, if `allow_request_limits` is set. The counts belong to the
+    /// Limits supplied by the request, if `allow_inline_limits` is set. The counts belong to the
     /// namespace and the name, so they carry over when the limits change.
     Inline {
         namespace: Namespace,

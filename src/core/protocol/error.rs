@@ -61,7 +61,7 @@ pub enum WireError {
         reason: String,
     },
     /// The request has inline limits, which the node's configuration does not allow.
-    #[error("inline limits are disabled; set allow_request_limits in limits.toml")]
+    #[error("inline limits are disabled; set allow_inline_limits in limits.toml")]
     InlineLimitsDisabled,
     /// The request's inline limits, or their name, are invalid.
     #[error("the inline limit `{name}` is invalid: {reason}")]

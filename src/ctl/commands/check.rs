@@ -115,7 +115,7 @@ impl CheckList {
 #[derive(Debug, clap::Args)]
 pub(super) struct InlineLimits {
     /// Define POLICY inline with this limit, such as 5/min; may be repeated. Requires
-    /// `allow_request_limits`. It shares no counts with a configured policy of the same name
+    /// `allow_inline_limits`. It shares no counts with a configured policy of the same name
     #[arg(short, long, value_name = "LIMIT")]
     limit: Vec<Limits>,
 }

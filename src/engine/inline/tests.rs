@@ -16,7 +16,7 @@ const DAY: u64 = 24 * HOUR;
 /// `api` at 3 per hour, and inline limits.
 fn set() -> PolicySet {
     PolicySet {
-        allow_request_limits: true,
+        allow_inline_limits: true,
         ..policies(Durability::Process)
     }
 }

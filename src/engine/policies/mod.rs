@@ -18,7 +18,7 @@ use super::response::CommitBarrier;
 use crate::algorithm::layout::{LayoutId, LayoutPins, LayoutRegistry, WindowLayout};
 
 /// The metric label that all inline policies share. It is not a valid policy name.
-pub const INLINE_POLICIES_LABEL: &str = "(from requests)";
+pub const INLINE_POLICIES_LABEL: &str = "(inline)";
 
 /// Limits together with their interned window layout.
 #[derive(Debug, Clone)]
@@ -133,7 +133,7 @@ impl ActivePolicy {
 pub struct PolicySnapshot {
     by_name: BTreeMap<String, Arc<ActivePolicy>>,
     max_policies: usize,
-    allow_request_limits: bool,
+    allow_inline_limits: bool,
     descriptors: Arc<DescriptorRules>,
 }
 
@@ -147,7 +147,7 @@ impl PolicySnapshot {
     }
 
     pub(crate) const fn allows_inline(&self) -> bool {
-        self.allow_request_limits
+        self.allow_inline_limits
     }
 
     /// All policies, sorted by name.
@@ -231,7 +231,7 @@ impl PolicyRegistry {
         self.current.store(Arc::new(PolicySnapshot {
             by_name,
             max_policies: set.max_policies,
-            allow_request_limits: set.allow_request_limits,
+            allow_inline_limits: set.allow_inline_limits,
             descriptors: Arc::new(set.descriptors.clone()),
         }));
     }
@@ -257,7 +257,7 @@ impl PolicyRegistry {
     pub fn metrics(&self) -> Vec<PolicyMetrics> {
         let snapshot = self.current();
         let inline = snapshot
-            .allow_request_limits
+            .allow_inline_limits
             .then(|| self.inline_counters.snapshot(INLINE_POLICIES_LABEL));
         let configured = snapshot
             .all()

@@ -34,7 +34,7 @@ fn short_windows() -> PolicySet {
         "1/s".parse::<ratelimit_core::policy::Limit>().unwrap(),
     );
     set.policies.insert("short".to_owned(), policy);
-    set.allow_request_limits = true;
+    set.allow_inline_limits = true;
     set
 }
 

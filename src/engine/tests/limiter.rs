@@ -64,7 +64,7 @@ async fn inline_limits_must_be_enabled_and_can_be_refunded_and_reset() {
     let check = || limiter.check("login", "user").limits(limit);
     assert_eq!(refusal(check().await), WireError::InlineLimitsDisabled);
     let mut set = policies("5/hour", Durability::None);
-    set.allow_request_limits = true;
+    set.allow_inline_limits = true;
     limiter.set_policies(&set).unwrap();
     let grant = check().await.unwrap().grant.unwrap();
     assert!(!check().await.unwrap().allowed);
@@ -210,7 +210,7 @@ async fn a_reservation_of_several_keys_is_idempotent_and_settled_per_check() {
 #[tokio::test]
 async fn an_inline_policy_can_be_reserved_read_and_reset() {
     let set = PolicySet {
-        allow_request_limits: true,
+        allow_inline_limits: true,
         ..PolicySet::default()
     };
     let limiter = Limiter::open(LimiterOptions::in_memory(set)).unwrap();

@@ -18,7 +18,7 @@ type CheckOption func(*Check)
 // Cost sets the number of permits, which is 1 by default. A cost of 0 counts nothing.
 func Cost(cost uint64) CheckOption { return func(c *Check) { c.cost = cost } }
 
-// Limits sets inline limits such as "100/min". The cluster must have allow_request_limits.
+// Limits sets inline limits such as "100/min". The cluster must have allow_inline_limits.
 func Limits(limits ...string) CheckOption { return func(c *Check) { c.limits = limits } }
 
 // NewCheck returns a check of key, which must be 1 to 256 bytes of UTF-8.

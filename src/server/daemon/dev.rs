@@ -47,8 +47,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The sample policies, with inline limits enabled so that every feature can be tried.
 fn sample() -> String {
     let sample = SAMPLE.replace(
-        "\nallow_request_limits = false\n",
-        "\nallow_request_limits = true\n",
+        "\nallow_inline_limits = false\n",
+        "\nallow_inline_limits = true\n",
     );
     format!("{sample}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
 }
@@ -546,7 +546,7 @@ mod tests {
 
     #[test]
     fn the_sample_allows_inline_limits() {
-        assert!(!SAMPLE.contains("\nallow_request_limits = true\n"));
-        assert!(sample().contains("\nallow_request_limits = true\n"));
+        assert!(!SAMPLE.contains("\nallow_inline_limits = true\n"));
+        assert!(sample().contains("\nallow_inline_limits = true\n"));
     }
 }

@@ -268,7 +268,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         | WireError::NotOwner { .. }
         | WireError::CountsUnavailable { .. } => "UNAVAILABLE",
         WireError::StorageFailed => "STORAGEFAILED",
-        WireError::InlineLimitsDisabled => "NOREQUESTLIMITS",
+        WireError::InlineLimitsDisabled => "NOINLINELIMITS",
         WireError::InvalidInlineLimit { .. } => "BADLIMIT",
         WireError::RoleRefused { .. } => "NOPERM",
         WireError::ResponseLost => "ANSWERLOST",

@@ -45,7 +45,7 @@ impl InProcessNode {
         options.workers = 1;
         change(&mut options);
         let mut set = PolicySet {
-            allow_request_limits: true,
+            allow_inline_limits: true,
             ..PolicySet::default()
         };
         for (name, limits) in policies {

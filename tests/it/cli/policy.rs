@@ -105,7 +105,7 @@ fn commands_name_unlimited_and_blocked_keys_and_grouped_addresses() {
     let server = InProcessNode::start(&[]);
     let dir = TempDir::new().unwrap();
     let policies = r#"
-        allow_request_limits = true
+        allow_inline_limits = true
         policy.api.limit = "blocked"
         policy.api.override = { partner = "unlimited", "2001:db8::/32" = "5/min" }
     "#;

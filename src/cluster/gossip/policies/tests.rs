@@ -197,7 +197,7 @@ fn an_empty_file_does_not_replace_active_policies() {
     for empty in [
         "",
         "# soon",
-        "max_policies = 9\nallow_request_limits = false",
+        "max_policies = 9\nallow_inline_limits = false",
     ] {
         let (mut selector, actual) = PolicySelector::start(
             ClusterSize::SingleNode,
@@ -221,10 +221,7 @@ fn an_empty_file_does_not_replace_active_policies() {
         assert!(matches!(error, PolicyApplyError::Empty), "{error}");
         assert_eq!(selector.active(), &set(5, 20));
     }
-    for non_empty in [
-        "allow_request_limits = true",
-        "[[envoy]]\ndomain = \"edge\"",
-    ] {
+    for non_empty in ["allow_inline_limits = true", "[[envoy]]\ndomain = \"edge\""] {
         let (mut selector, _) =
             PolicySelector::start(ClusterSize::SingleNode, None, set(0, 10), None);
         assert_eq!(

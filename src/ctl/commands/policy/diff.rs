@@ -74,9 +74,9 @@ fn diff_settings(old: &PolicySet, new: &PolicySet) -> Vec<String> {
         &new.max_policies,
     ));
     details.extend(diff_value(
-        "allow_request_limits",
-        &old.allow_request_limits,
-        &new.allow_request_limits,
+        "allow_inline_limits",
+        &old.allow_inline_limits,
+        &new.allow_inline_limits,
     ));
     if let Some(change) = diff_value("ipv6_prefix", &old.ipv6_prefix, &new.ipv6_prefix) {
         details.push(format!("{change}: IPv6 clients start with a fresh budget"));
@@ -339,10 +339,10 @@ mod tests {
         assert_eq!(
             changes(
                 &format!("max_policies = 5\n{policy}\nx = \"2/s\"\ny = \"3/s\"\n\"ip:*\" = \"4/s\""),
-                &format!("allow_request_limits = true\n{policy}\nx = \"5/s\"\nz = \"6/s\""),
+                &format!("allow_inline_limits = true\n{policy}\nx = \"5/s\"\nz = \"6/s\""),
             ),
             [
-                "Changed -: max_policies 5 → 1024; allow_request_limits false → true",
+                "Changed -: max_policies 5 → 1024; allow_inline_limits false → true",
                 "Changed a: override \"x\" 2/s → 5/s; override \"y\" removed: was 3/s; \
                  override \"z\" added: 6/s; override \"ip:*\" removed: was 4/s",
             ]

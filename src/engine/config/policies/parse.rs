@@ -36,7 +36,7 @@ const MAX_BLOCK_FOR: Duration = Duration::from_millis(MAX_WINDOW_MS);
 
 pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] = &[
     "max_policies",
-    "allow_request_limits",
+    "allow_inline_limits",
     "ipv6_prefix",
     "policy",
     "envoy",
@@ -109,7 +109,7 @@ impl<'a> PolicyParser<'a> {
         {
             set.max_policies = max;
         }
-        set.allow_request_limits = self.flag(root, "allow_request_limits");
+        set.allow_inline_limits = self.flag(root, "allow_inline_limits");
         if let Some(field) = root.get("ipv6_prefix") {
             let bounds = Ipv6Prefix::MIN.bits().into()..=Ipv6Prefix::MAX.bits().into();
             let bits = field.integer(&mut self.reporter, bounds);

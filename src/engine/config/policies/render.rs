@@ -23,7 +23,7 @@ impl Display for LimitsToml<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Self(set) = self;
         writeln!(f, "max_policies = {}", set.max_policies)?;
-        writeln!(f, "allow_request_limits = {}", set.allow_request_limits)?;
+        writeln!(f, "allow_inline_limits = {}", set.allow_inline_limits)?;
         writeln!(f, "ipv6_prefix = {}", set.ipv6_prefix)?;
         for (name, policy) in &set.policies {
             write_policy(f, &name.to_toml_key(), policy)?;

@@ -44,7 +44,7 @@ fn parses_every_policy_key() {
     let parsed = parse_text(
         r#"
         max_policies = 7
-        allow_request_limits = true
+        allow_inline_limits = true
         policy.upload.limit = "1_000_000_000/day"
         [policy.api]
         limits = ["10/s", "1000/hour"]
@@ -81,7 +81,7 @@ fn parses_every_policy_key() {
     let expected = PolicySet {
         policies: [("api".to_owned(), api), ("upload".to_owned(), upload)].into(),
         max_policies: 7,
-        allow_request_limits: true,
+        allow_inline_limits: true,
         ..PolicySet::default()
     };
     assert_eq!(parsed.value, expected);
@@ -98,7 +98,7 @@ fn the_sample_has_no_warnings_and_shows_the_defaults() {
     let default = PolicySet::default();
     assert_eq!(set.max_policies, default.max_policies);
     assert_eq!(set.ipv6_prefix, default.ipv6_prefix);
-    assert_eq!(set.allow_request_limits, default.allow_request_limits);
+    assert_eq!(set.allow_inline_limits, default.allow_inline_limits);
 
     // The policy `api` spells out every key with its default.
     let api = set.policies["api"].clone();
@@ -123,7 +123,7 @@ fn the_sample_has_no_warnings_and_shows_the_defaults() {
 fn an_empty_file_causes_a_warning_unless_inline_policies_are_allowed() {
     assert_eq!(parse_text("").unwrap().value, PolicySet::default());
     assert_diagnostics("", &["f: warning: the file defines no policies..."]);
-    assert_diagnostics("allow_request_limits = true", &[]);
+    assert_diagnostics("allow_inline_limits = true", &[]);
 }
 
 #[test]
@@ -155,9 +155,9 @@ fn reports_syntax_errors_and_unknown_keys() {
 #[test]
 #[rustfmt::skip]
 fn reports_wrong_types_and_values() {
-    assert_diagnostics("max_policies = \"12\"\nallow_request_limits = \"true\"\npolicy = 3", &[
+    assert_diagnostics("max_policies = \"12\"\nallow_inline_limits = \"true\"\npolicy = 3", &[
         "1:16: error: `max_policies` must be an integer, not a string | remove the quotes",
-        "2:24: error: `allow_request_limits` must be true or false, not a string | remove the quotes",
+        "2:23: error: `allow_inline_limits` must be true or false, not a string | remove the quotes",
         "3:10: error: `policy` must be a table, not an integer",
     ]);
     assert_diagnostics("policy.a.limit = 100\npolicy.b.limit = [\"1/s\"]\npolicy.c.limits = \"1/s\"\npolicy.d.limits = [1]", &[
@@ -612,9 +612,9 @@ proptest! {
     fn rendered_policies_round_trip(
         policies in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_policy(), 0..4),
         max_policies in 4_usize..1000,
-        allow_request_limits: bool,
+        allow_inline_limits: bool,
     ) {
-        let set = PolicySet { policies, max_policies, allow_request_limits, ..PolicySet::default() };
+        let set = PolicySet { policies, max_policies, allow_inline_limits, ..PolicySet::default() };
         let text = render_policies(&set);
         prop_assert_eq!(parse_text(&text).expect(&text).value, set);
     }

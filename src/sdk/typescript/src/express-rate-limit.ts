@@ -12,7 +12,7 @@ const REFUND_PERIOD_MS = 300_000;
 export interface StoreOptions {
   /**
    * A configured policy to apply; give the middleware the same `limit`, for its headers. By default
-   * the middleware's `limit` and `windowMs` are sent inline, which needs `allow_request_limits`.
+   * the middleware's `limit` and `windowMs` are sent inline, which needs `allow_inline_limits`.
    */
   policy?: string;
   /** Is prepended to keys, to separate limiters that have the same policy or the same numbers. */

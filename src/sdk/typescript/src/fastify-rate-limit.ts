@@ -17,7 +17,7 @@ export interface StoreOptions {
 
 /**
  * Returns the `store` option for `@fastify/rate-limit`. The plugin's `max` and `timeWindow` are
- * sent as an inline limit, so the cluster must set `allow_request_limits`.
+ * sent as an inline limit, so the cluster must set `allow_inline_limits`.
  */
 export function createStore(client: Client, options: StoreOptions = {}): FastifyRateLimitStoreCtor {
   return class Store implements FastifyRateLimitStore {

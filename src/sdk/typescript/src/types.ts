@@ -5,7 +5,7 @@ export interface Check {
   key: string;
   /** The permits to count. Defaults to 1. */
   cost?: number;
-  /** Inline limits such as `"100/min"`. The cluster must set `allow_request_limits`. */
+  /** Inline limits such as `"100/min"`. The cluster must set `allow_inline_limits`. */
   limit?: string | readonly string[];
 }
 

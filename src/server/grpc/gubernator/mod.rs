@@ -1,6 +1,6 @@
 //! `pb.gubernator.V1` over gRPC and as JSON, for existing Gubernator clients.
 //!
-//! An item's `name` names an inline policy, so `allow_request_limits` must be enabled. Its
+//! An item's `name` names an inline policy, so `allow_inline_limits` must be enabled. Its
 //! namespace keeps refunds and resets from reaching any other counts.
 //!
 //! Gubernator's algorithms are not named as ours are:

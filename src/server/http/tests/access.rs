@@ -16,7 +16,7 @@ use super::*;
 use crate::testing;
 
 const POLICIES: &str = r#"
-allow_request_limits = true
+allow_inline_limits = true
 
 [policy.search-eu]
 limit = "2/hour"

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 const POLICIES: &str = r#"
-allow_request_limits = true
+allow_inline_limits = true
 policy.user.limit = "100/day"
 policy.address.limit = "1000/day"
 policy.tiers.limits = ["5/hour", "8/day"]

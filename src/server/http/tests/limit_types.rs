@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 const POLICIES: &str = r#"
-allow_request_limits = true
+allow_inline_limits = true
 policy.mixed.limits = ["100/hour", "1/hour burst 50", "900/calendar-month", "2 concurrent"]
 policy.jobs = { limit = "3 concurrent", max_ttl = "1hour" }
 policy.once.limit = "1/day"

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 const POLICIES: &str = r#"
-allow_request_limits = true
+allow_inline_limits = true
 policy.calls.limit = "10/day"
 policy.tokens.limit = "100/day"
 "#;

@@ -8,11 +8,11 @@ use ratelimit_engine::config::PolicyFile;
 use super::*;
 use crate::testing::Server;
 
-fn server(allow_request_limits: bool) -> Server {
+fn server(allow_inline_limits: bool) -> Server {
     let mut set = PolicySet::default();
     let limit: Limit = "2/min".parse().unwrap();
     set.policies.insert("api".to_owned(), Policy::new(limit));
-    set.allow_request_limits = allow_request_limits;
+    set.allow_inline_limits = allow_inline_limits;
     let listen = "127.0.0.1:0".parse().unwrap();
     Server::start_with(&set, |options| options.resp.listen = Some(listen)).unwrap()
 }
@@ -83,7 +83,7 @@ async fn throttle_replies_like_redis_cell() {
 #[tokio::test]
 async fn addresses_are_grouped_and_can_be_unlimited_or_blocked() {
     let policies = r#"
-        allow_request_limits = true
+        allow_inline_limits = true
         policy.api.limit = "2/min"
         policy.api.override = { "10.0.0.0/8" = "unlimited", "2001:db8:bad::/48" = "blocked" }
     "#;
@@ -200,9 +200,9 @@ async fn throttle_requires_inline_limits_to_be_enabled() {
     let server = server(false);
     let mut stream = connect(&server).await;
     let replies = exchange(&mut stream, b"CL.THROTTLE k 1 60 3600\r\n").await;
-    assert!(replies.starts_with("-NOREQUESTLIMITS "), "{replies}");
+    assert!(replies.starts_with("-NOINLINELIMITS "), "{replies}");
     assert!(
-        replies.contains("allow_request_limits in limits.toml"),
+        replies.contains("allow_inline_limits in limits.toml"),
         "{replies}"
     );
 }

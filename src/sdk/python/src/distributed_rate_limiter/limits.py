@@ -1,7 +1,7 @@
 """A storage for the `limits` package, and so for slowapi and Flask-Limiter.
 
 Importing this module registers the URI `drl://[:token@]host:port[,host:port...]`, and `drls://`
-for HTTPS. The storage options are those of `Client`. The cluster needs `allow_request_limits`.
+for HTTPS. The storage options are those of `Client`. The cluster needs `allow_inline_limits`.
 """
 
 import hashlib

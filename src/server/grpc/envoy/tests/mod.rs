@@ -21,7 +21,7 @@ use tonic::Status;
 use crate::grpc::tests::TestNode;
 
 const LIMITS: &str = r#"
-    allow_request_limits = true
+    allow_inline_limits = true
     [policy.login]
     limit = "3/hour"
     [policy.address]
@@ -301,7 +301,7 @@ async fn limit_override_requires_inline_limits() {
         ],
     )
     .await;
-    let node = TestNode::start(&LIMITS.replace("allow_request_limits = true", "")).await;
+    let node = TestNode::start(&LIMITS.replace("allow_inline_limits = true", "")).await;
     assert_steps(&node, &[(&["any=1 limit:2:2"], 0, "OVER: over")]).await;
     assert_eq!(node.envoy.failures.refusals(), 1);
 }

@@ -4,7 +4,7 @@ use super::{LIMITS, assert_steps};
 use crate::grpc::tests::TestNode;
 
 const RULES: &str = r#"
-    allow_request_limits = true
+    allow_inline_limits = true
     policy.five.limit = "5/hour"
     policy.two.limit = "2/hour"
 

@@ -26,7 +26,7 @@ use crate::auth::Authenticator;
 use crate::grpc::tests::TestNode;
 use crate::{FakeBackend, Server, ServerLimits};
 
-const INLINE_LIMITS_ENABLED: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/hour\"";
+const INLINE_LIMITS_ENABLED: &str = "allow_inline_limits = true\n[policy.own]\nlimit = \"1/hour\"";
 
 const GLOBAL: i32 = 2;
 const GREGORIAN: i32 = 4;
@@ -466,7 +466,7 @@ async fn error_names_the_setting_if_inline_limits_are_disabled() {
             .await
             .unwrap();
         assert!(
-            responses[0].error.contains("allow_request_limits"),
+            responses[0].error.contains("allow_inline_limits"),
             "{}",
             responses[0].error
         );
