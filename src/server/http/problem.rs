@@ -109,7 +109,7 @@ problems! {
     Overloaded => ("overloaded", SERVICE_UNAVAILABLE, "Node overloaded"),
     Unavailable => ("unavailable", SERVICE_UNAVAILABLE, "Rate limiter unavailable"),
     StorageFailed => ("storage-failed", SERVICE_UNAVAILABLE, "Storage failed"),
-    ResponseLost => ("answer-lost", SERVICE_UNAVAILABLE, "Outcome unknown: the request may have been counted"),
+    ResponseLost => ("response-lost", SERVICE_UNAVAILABLE, "Outcome unknown: the request may have been counted"),
     CommandRefused => ("command-refused", CONFLICT, "Command refused"),
     NotReady => ("not-ready", SERVICE_UNAVAILABLE, "Node not ready"),
     Internal => ("internal", INTERNAL_SERVER_ERROR, "Internal error"),

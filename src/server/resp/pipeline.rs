@@ -271,7 +271,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::InlineLimitsDisabled => "NOINLINELIMITS",
         WireError::InvalidInlineLimit { .. } => "BADLIMIT",
         WireError::RoleRefused { .. } => "NOPERM",
-        WireError::ResponseLost => "ANSWERLOST",
+        WireError::ResponseLost => "RESPONSELOST",
         WireError::VersionMismatch { .. }
         | WireError::Malformed { .. }
         | WireError::TooManyReservations { .. }

@@ -53,7 +53,7 @@ async fn checks_that_a_paused_owner_does_not_answer_are_lost_and_not_denied() {
     let closed = join_all((0..5).map(|_| check(node, "closed", key, 500)));
     let (closed, open) = tokio::join!(closed, check(node, "open", key, 500));
     for reply in closed {
-        assert!(is_outage(&reply, "answer-lost"), "{reply:?}");
+        assert!(is_outage(&reply, "response-lost"), "{reply:?}");
     }
     assert!(is_degraded_grant(&open), "{open:?}");
 
@@ -99,7 +99,7 @@ async fn checks_at_a_survivor_wait_for_the_failover_and_are_never_denied() {
         assert!(!is_degraded_grant(&patient), "{patient:?}");
         assert_eq!(open.status, 200, "{open:?}");
         if hasty.status != 200 {
-            let is_outage = is_outage(&hasty, "unavailable") || is_outage(&hasty, "answer-lost");
+            let is_outage = is_outage(&hasty, "unavailable") || is_outage(&hasty, "response-lost");
             assert!(is_outage, "{hasty:?}");
             outages += 1;
         }

@@ -57,7 +57,7 @@ const fn error_label(error: &Error) -> &'static str {
         Error::Timeout { .. } => "timeout",
         Error::ConnectionLost => "connection_lost",
         Error::Unreachable(_) => "unreachable",
-        Error::UnexpectedResponse => "unexpected_answer",
+        Error::UnexpectedResponse => "unexpected_response",
         Error::Closed => "closed",
         Error::Refused(error) => match error {
             WireError::UnknownPolicy { .. } => "unknown_policy",
@@ -78,7 +78,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::RoleRefused { .. } => "role_refused",
             WireError::NotOwner { .. } => "not_owner",
             WireError::CountsUnavailable { .. } => "counts_unavailable",
-            WireError::ResponseLost => "answer_lost",
+            WireError::ResponseLost => "response_lost",
             WireError::CommandRefused { .. } => "command_refused",
             WireError::ReservationRequired => "reservation_required",
             _ => "refused",

@@ -60,7 +60,7 @@ export function connectionError(
   }
   if (NOT_TLS.test(message))
     return new ProtocolError(`${url.origin} does not speak TLS`, { cause });
-  const code = wasSent ? "answer-lost" : "unreachable";
+  const code = wasSent ? "response-lost" : "unreachable";
   return new UnavailableError(message, { code, mayHaveCounted: wasSent, cause });
 }
 

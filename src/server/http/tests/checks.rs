@@ -332,7 +332,7 @@ fn wire_errors_map_to_statuses_and_retry_delays() {
 
 #[test]
 fn outage_after_a_failed_rollback_may_have_counted() {
-    for (unrefunded, code) in [(0, "unavailable"), (3, "answer-lost")] {
+    for (unrefunded, code) in [(0, "unavailable"), (3, "response-lost")] {
         let failure = GroupError {
             index: 1,
             error: WireError::Unavailable,

@@ -100,7 +100,10 @@ async fn grant_that_is_not_durable_in_time_is_an_error() {
     let reply = server
         .request(&bodiless("GET /v1/check/process?key=a&timeout_ms=1", &[]))
         .await;
-    assert_eq!((reply.status, reply.code().as_str()), (503, "answer-lost"));
+    assert_eq!(
+        (reply.status, reply.code().as_str()),
+        (503, "response-lost")
+    );
     let detail = reply.json()["detail"].to_string();
     assert!(detail.contains("may have been carried out"), "{detail}");
     server

@@ -55,7 +55,7 @@ const EXCHANGES: &[(&str, &str)] = &[
         "-UNAVAILABLE the key's counts are unavailable: no owner of the key is reachable; \
          try again in 1000 ms\r\n"),
     ("RATELIMIT lost key",
-        "-ANSWERLOST the response was lost; the request may have been carried out\r\n"),
+        "-RESPONSELOST the response was lost; the request may have been carried out\r\n"),
     ("RATELIMIT failed-open key", "*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"),
     ("RATELIMIT gone key",
         "-NOPOLICY no policy is named `gone`; `ratelimitctl policies` lists them\r\n"),

@@ -372,7 +372,8 @@ class ReservationState:
             if self._path:
                 yield from self._core.call(request, _expect_no_content)
         except UnknownReservationError as error:
-            if not error.may_have_counted:  # Otherwise an attempt whose answer was lost closed it.
+            # An earlier attempt whose response was lost may have closed the reservation.
+            if not error.may_have_counted:
                 raise
         finally:
             self._core.denials.clear()
