@@ -244,7 +244,7 @@ impl Admin {
         let result = tokio::time::timeout(self.timeout, self.round_trip(&encoded)).await;
         let result = result.map_err(|_| Error::Timeout {
             after: self.timeout,
-            maybe_counted: true,
+            may_have_counted: true,
         })?;
         let bytes = result.map_err(|error| {
             tracing::debug!(%error, address = %self.address(), "admin request failed");

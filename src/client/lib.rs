@@ -391,7 +391,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// A refund is not idempotent, so it is sent at most once. If [`Error::maybe_counted`] is true,
+    /// A refund is not idempotent, so it is sent at most once. If [`Error::may_have_counted`] is true,
     /// it may have been applied and must not be repeated.
     pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
         KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
@@ -434,7 +434,7 @@ impl Client {
     /// the override does not suit the policy, as with an unknown tier.
     ///
     /// The request is sent at most once, because a late copy could undo a newer change. If
-    /// [`Error::maybe_counted`] is true, or the future is dropped, it may have been applied.
+    /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.
     pub async fn set_override(
         &self,
         policy: &str,
@@ -507,7 +507,7 @@ impl Client {
     /// `used` does not match the key's limits.
     ///
     /// The request is sent at most once, because a late copy would erase newer grants. If
-    /// [`Error::maybe_counted`] is true, or the future is dropped, it may have been applied.
+    /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.
     pub async fn set_usage(
         &self,
         policy: &str,

@@ -53,7 +53,7 @@ pub(crate) struct RetryState {
     timeout: Duration,
     class: RequestClass,
     /// An earlier attempt may have been counted.
-    maybe_counted: bool,
+    may_have_counted: bool,
     /// The last retry followed a redirect.
     redirected: bool,
     backoffs: u8,
@@ -82,7 +82,7 @@ impl RetryState {
             started_at: now,
             timeout,
             class,
-            maybe_counted: false,
+            may_have_counted: false,
             redirected: false,
             backoffs: 0,
             response_lost_resends: 0,
@@ -123,7 +123,7 @@ impl RetryState {
                 if self.class == RequestClass::Repeatable
                     && self.response_lost_resends < MAX_RESPONSE_LOST_RESENDS =>
             {
-                self.maybe_counted = true;
+                self.may_have_counted = true;
                 self.response_lost_resends += 1;
                 self.next_backoff(RESPONSE_LOST_BACKOFF_MS, jitter)
             }
@@ -147,8 +147,8 @@ impl RetryState {
         // A client that was idle during a cluster restart discovers its dead connections one by
         // one. If this is not the call's first loss and the connection had been silent since before
         // the call, it gets one extra resend, on a connection that is known to be alive.
-        let suspects_restart = self.maybe_counted && last_heard < self.started_at;
-        self.maybe_counted = true;
+        let suspects_restart = self.may_have_counted && last_heard < self.started_at;
+        self.may_have_counted = true;
         if self.class != RequestClass::Repeatable {
             return false;
         }
@@ -185,10 +185,10 @@ impl RetryState {
         Some(delay.mul_f64(1.0 + jitter / 2.0))
     }
 
-    /// Converts the last failure into an error whose `maybe_counted` covers all attempts.
+    /// Converts the last failure into an error whose `may_have_counted` covers all attempts.
     fn final_error(&self, failure: CallFailure) -> Error {
         let error = failure.into_error(self.timeout);
-        if !self.maybe_counted || !error.is_unavailable() {
+        if !self.may_have_counted || !error.is_unavailable() {
             return error;
         }
         match error {
@@ -196,10 +196,10 @@ impl RetryState {
             _ if error.is_outage() || self.response_lost_resends > 0 => {
                 WireError::ResponseLost.into()
             }
-            _ if error.maybe_counted() => error,
+            _ if error.may_have_counted() => error,
             Error::Timeout { after, .. } => Error::Timeout {
                 after,
-                maybe_counted: true,
+                may_have_counted: true,
             },
             _ => Error::ConnectionLost,
         }
@@ -235,7 +235,7 @@ mod tests {
             for delay_ms in expected {
                 assert_eq!(next().unwrap(), MS * delay_ms);
             }
-            assert!(!next().unwrap_err().maybe_counted());
+            assert!(!next().unwrap_err().may_have_counted());
         }
     }
 
@@ -280,9 +280,9 @@ mod tests {
     fn other_requests_are_never_resent_if_they_may_have_taken_effect() {
         for class in [RequestClass::AtMostOnce, RequestClass::Refund] {
             let lost = lose(&mut call(class), Duration::ZERO);
-            assert!(lost.unwrap_err().maybe_counted());
+            assert!(lost.unwrap_err().may_have_counted());
             let refused = refuse(&mut call(class), WireError::ResponseLost);
-            assert!(refused.unwrap_err().maybe_counted());
+            assert!(refused.unwrap_err().may_have_counted());
         }
     }
 
@@ -295,10 +295,10 @@ mod tests {
         ] {
             let mut state = call(RequestClass::Repeatable);
             let first_attempt = state.clone().on_failure(failure.clone(), START, 0.0);
-            assert!(!first_attempt.unwrap_err().maybe_counted());
+            assert!(!first_attempt.unwrap_err().may_have_counted());
             lose(&mut state, START).unwrap();
             let after_loss = state.on_failure(failure, START, 0.0);
-            assert!(after_loss.unwrap_err().maybe_counted());
+            assert!(after_loss.unwrap_err().may_have_counted());
         }
     }
 }

@@ -140,7 +140,7 @@ impl Limiter {
     /// 1.
     ///
     /// The call resolves once the grant is as durable as the policy requires. If it is dropped
-    /// earlier, or fails with [`Error::maybe_counted`], the permits may stay counted.
+    /// earlier, or fails with [`Error::may_have_counted`], the permits may stay counted.
     pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
         RateLimiter::check(self, policy, key)
     }
@@ -226,7 +226,7 @@ impl Limiter {
     /// permits refunded. Not idempotent.
     ///
     /// # Errors
-    /// If [`Error::maybe_counted`] is true, the refund may have been applied and must not be
+    /// If [`Error::may_have_counted`] is true, the refund may have been applied and must not be
     /// repeated.
     pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
         KeyCall::refund(self, NO_TIMEOUT, Check::new(policy, key), grant)

@@ -49,9 +49,9 @@ pub(crate) enum CallFailure {
 impl CallFailure {
     /// Converts the last failure of a call with this `timeout` into the caller's error.
     pub(crate) fn into_error(self, timeout: Duration) -> Error {
-        let timed_out = |maybe_counted| Error::Timeout {
+        let timed_out = |may_have_counted| Error::Timeout {
             after: timeout,
-            maybe_counted,
+            may_have_counted,
         };
         match self {
             Self::Refused(error) => error.into(),

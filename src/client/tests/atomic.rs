@@ -108,7 +108,7 @@ async fn a_lost_response_rolls_back_the_others_and_reports_the_permits_in_doubt(
         expect_request(&mut first, ("refund", &a, 2), REFUNDED).await;
     };
     let (error, ()) = tokio::join!(call, script);
-    assert!(error.maybe_counted() && error.is_unavailable());
+    assert!(error.may_have_counted() && error.is_unavailable());
     let Error::RollbackIncomplete { permits, source } = error else {
         panic!("{error:?}")
     };

@@ -123,7 +123,7 @@ async fn persistent_overload_fails_the_call_after_five_attempts() {
                 matches!(error, Error::Refused(WireError::Overloaded { .. })),
                 "{error:?}"
             );
-            assert!(!error.maybe_counted());
+            assert!(!error.may_have_counted());
         }
         assert_eq!(seen, [5, 10]);
     }
@@ -207,7 +207,7 @@ async fn a_redirected_check_is_not_resent_after_the_batch_deadline() {
     for (n, sent) in [(0, false), (MAX_BATCH_SIZE, true)] {
         let error = results[n].clone().unwrap_err();
         assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
-        assert_eq!(error.maybe_counted(), sent);
+        assert_eq!(error.may_have_counted(), sent);
     }
 }
 

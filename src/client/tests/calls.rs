@@ -113,7 +113,7 @@ async fn a_mismatched_response_fails_every_check_of_the_frame() {
         for caller in callers {
             let error = caller.await.unwrap().unwrap_err();
             assert!(matches!(error, Error::UnexpectedResponse), "{error:?}");
-            assert!(error.maybe_counted());
+            assert!(error.may_have_counted());
         }
     }
 }
@@ -158,7 +158,7 @@ async fn a_timeout_after_sending_reports_that_the_check_may_have_counted() {
     let call = client.check("api", "user").timeout(after);
     let error = call.await.unwrap_err();
     assert!(
-        matches!(error, Error::Timeout { after: reported, maybe_counted: true } if reported == after),
+        matches!(error, Error::Timeout { after: reported, may_have_counted: true } if reported == after),
         "{error:?}"
     );
     assert_eq!(stream.frame().await.keys(), ["user"]);
@@ -195,7 +195,7 @@ async fn calls_beyond_max_pending_are_rejected_at_once() {
     let frame = stream.frame().await;
     let error = client.check("api", "c").await.unwrap_err();
     assert!(matches!(error, Error::Overloaded), "{error:?}");
-    assert!(error.is_unavailable() && !error.maybe_counted());
+    assert!(error.is_unavailable() && !error.may_have_counted());
     let many = client.check_batch([("api", "c"), ("api", "d")]).await;
     assert!(
         many.iter()

@@ -120,7 +120,7 @@ async fn a_timeout_after_a_lost_connection_reports_that_the_check_may_have_count
         matches!(
             error,
             Error::Timeout {
-                maybe_counted: true,
+                may_have_counted: true,
                 ..
             }
         ),
@@ -142,7 +142,7 @@ async fn a_second_lost_connection_fails_the_check() {
     };
     let (error, ()) = tokio::join!(call, script);
     assert!(matches!(error, Error::ConnectionLost), "{error:?}");
-    assert!(error.maybe_counted() && error.is_unavailable());
+    assert!(error.may_have_counted() && error.is_unavailable());
 }
 
 #[tokio::test]
@@ -265,7 +265,7 @@ async fn calls_fail_at_once_while_no_node_is_reachable() {
     };
     let (error, ()) = tokio::join!(lost, node.refuse());
     assert!(matches!(error, Error::Unreachable(_)), "{error:?}");
-    assert!(error.is_unavailable() && !error.maybe_counted());
+    assert!(error.is_unavailable() && !error.may_have_counted());
     assert!(!client.is_connected());
 
     let error = client.refund("api", "user", GRANT).await.unwrap_err();

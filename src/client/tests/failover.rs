@@ -231,7 +231,7 @@ async fn a_dead_node_is_detected_even_if_all_calls_time_out_sooner() {
     // On a busy machine, the first calls may time out before they are sent.
     loop {
         let call = client.check("api", KEY).timeout(Duration::from_millis(10));
-        if call.await.unwrap_err().maybe_counted() {
+        if call.await.unwrap_err().may_have_counted() {
             break;
         }
     }

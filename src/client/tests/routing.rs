@@ -119,7 +119,7 @@ async fn a_redirect_updates_the_routes_and_is_followed_once() {
             matches!(error, Error::Refused(WireError::NotOwner { epoch: 9, .. })),
             "{error:?}"
         );
-        assert!(error.is_unavailable() && !error.maybe_counted());
+        assert!(error.is_unavailable() && !error.may_have_counted());
         assert!(client.check("api", key).await.unwrap().allowed);
     };
     tokio::join!(calls, script);

@@ -159,7 +159,7 @@ mod tests {
 
     fn rejection(policy: &str, key: &str) -> Error {
         let error = Check::new(policy, key).to_request().unwrap_err();
-        assert!(!error.maybe_counted() && !error.is_unavailable());
+        assert!(!error.may_have_counted() && !error.is_unavailable());
         error
     }
 

@@ -12,7 +12,7 @@ use crate::types::KeyError;
 /// The reason why a call failed. A denial is not an error; see [`Decision`](crate::types::Decision).
 ///
 /// Use [`Error::is_unavailable`] to tell an outage from an invalid request, and
-/// [`Error::maybe_counted`] to find out whether the call may have taken effect anyway.
+/// [`Error::may_have_counted`] to find out whether the call may have taken effect anyway.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -31,7 +31,7 @@ pub enum Error {
         /// The timeout of the call.
         after: Duration,
         /// Whether the request had been sent, and so may have been counted.
-        maybe_counted: bool,
+        may_have_counted: bool,
     },
     /// The connection was lost after the request was sent, so it may have been counted. This is
     /// expected when a node is stopped or killed.
@@ -66,9 +66,11 @@ pub enum Error {
 
 impl Error {
     /// Returns whether the call may have taken effect even though it failed.
-    pub const fn maybe_counted(&self) -> bool {
+    pub const fn may_have_counted(&self) -> bool {
         match self {
-            Self::Timeout { maybe_counted, .. } => *maybe_counted,
+            Self::Timeout {
+                may_have_counted, ..
+            } => *may_have_counted,
             Self::ConnectionLost
             | Self::UnexpectedResponse
             | Self::RollbackIncomplete { .. }

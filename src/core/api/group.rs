@@ -537,7 +537,7 @@ enum Counted {
 
 impl Counted {
     fn after(error: &impl BackendError) -> Self {
-        if error.to_error().maybe_counted() {
+        if error.to_error().may_have_counted() {
             Self::Maybe
         } else {
             Self::No

@@ -173,7 +173,7 @@ async fn execute_all<E: BackendError>(
         let classified = error.to_error();
         if classified.refusal() == Some(&WireError::UnknownReservation) {
             responses.any_unknown = true;
-        } else if responses.error.is_none() || classified.maybe_counted() {
+        } else if responses.error.is_none() || classified.may_have_counted() {
             responses.error = Some(error);
         }
     }

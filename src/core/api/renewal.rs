@@ -92,7 +92,7 @@ impl Validity {
     const fn timeout_error(&self) -> Error {
         Error::Timeout {
             after: self.ttl,
-            maybe_counted: true,
+            may_have_counted: true,
         }
     }
 }

@@ -72,7 +72,7 @@ async fn an_invalid_override_or_usage_is_rejected_and_changes_nothing() {
         .await
         .unwrap_err();
     assert!(
-        !error.maybe_counted() && !error.is_unavailable(),
+        !error.may_have_counted() && !error.is_unavailable(),
         "{error:?}"
     );
     assert_eq!(admin.get_override("api", "user").await.unwrap(), None);

@@ -55,11 +55,12 @@ impl BlockArgs {
                 block.expires_in_ms = expires_in_ms;
                 match (client.set_override(policy, key, block).await, old) {
                     // A second attempt would find the block, and no longer know what it replaced.
-                    (Err(error), Some(old)) if error.maybe_counted() => Err(CliError::from(error)
-                        .hint(format!(
+                    (Err(error), Some(old)) if error.may_have_counted() => {
+                        Err(CliError::from(error).hint(format!(
                             "the block may have replaced an override; to restore that, run: {}",
                             printable(&old.set_command())
-                        ))),
+                        )))
+                    }
                     (Err(error), _) => Err(error.into()),
                     (Ok(()), old) => Ok(old),
                 }
