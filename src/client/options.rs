@@ -12,7 +12,7 @@ use super::conn::MAX_RECONNECT_DELAY;
 ///
 /// When a node is reachable but the key's counts are not, for example because their owner is down,
 /// the policy's `on_failure` decides. By default it fails closed with an
-/// [outage error](Error::is_outage), which [`OnUnavailable::Allow`] does not override.
+/// [counting failure](Error::is_counting_failure), which [`OnUnavailable::Allow`] does not override.
 /// **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
 ///
 /// Invalid requests, such as those for an unknown policy, are always errors.
@@ -36,7 +36,9 @@ impl OnUnavailable {
             Some(ratelimit_core::protocol::error::WireError::Overloaded { .. })
         );
         match self {
-            Self::Allow if error.is_unavailable() && !error.is_outage() && !is_overload => {
+            Self::Allow
+                if error.is_unavailable() && !error.is_counting_failure() && !is_overload =>
+            {
                 Ok(Decision::new(true, 0, 0, Source::Degraded))
             }
             Self::Deny if error.is_unavailable() => Ok(Decision {

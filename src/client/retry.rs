@@ -193,7 +193,7 @@ impl RetryState {
         }
         match error {
             // A node has said that the policy fails closed, which `OnUnavailable` must respect.
-            _ if error.is_outage() || self.response_lost_resends > 0 => {
+            _ if error.is_counting_failure() || self.response_lost_resends > 0 => {
                 WireError::ResponseLost.into()
             }
             _ if error.may_have_counted() => error,

@@ -116,7 +116,7 @@ impl From<Error> for CliError {
         }
         let exit = match &error {
             Error::InvalidKey(_) => Exit::Usage,
-            _ if error.is_outage() => Exit::Unreachable,
+            _ if error.is_counting_failure() => Exit::Unreachable,
             Error::Refused(_) => Exit::Rejected,
             Error::Timeout { .. } | Error::ConnectionLost | Error::Unreachable(_) => {
                 Exit::Unreachable

@@ -70,7 +70,7 @@ impl CheckOutcome {
             WireError::Overloaded { .. } | WireError::DeadlineExceeded | WireError::Unavailable => {
                 Self::Unavailable
             }
-            _ if error.is_outage() => Self::Unavailable,
+            _ if error.is_counting_failure() => Self::Unavailable,
             _ => Self::Invalid,
         }
     }

@@ -125,11 +125,11 @@ impl Error {
     }
 
     /// Returns whether the limiter responded that the key's counts could not be read or stored. For
-    /// a check this means that its policy has `on_failure = "deny"`. See [`WireError::is_outage`].
-    pub fn is_outage(&self) -> bool {
+    /// a check this means that its policy has `on_failure = "deny"`. See [`WireError::is_counting_failure`].
+    pub fn is_counting_failure(&self) -> bool {
         match self {
-            Self::Refused(error) => error.is_outage(),
-            Self::RollbackIncomplete { source, .. } => source.is_outage(),
+            Self::Refused(error) => error.is_counting_failure(),
+            Self::RollbackIncomplete { source, .. } => source.is_counting_failure(),
             _ => false,
         }
     }

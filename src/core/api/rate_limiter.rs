@@ -415,7 +415,7 @@ mod tests {
         let mock = Mock::new(vec![outage(1), Ok(ALLOWED), outage(3_600_000)]);
         let wait = mock.wait("api", "a").max_wait(Duration::from_secs(60));
         assert_eq!(wait.clone().await.unwrap(), ALLOWED);
-        assert!(wait.await.unwrap_err().is_outage());
+        assert!(wait.await.unwrap_err().is_counting_failure());
     }
 
     #[tokio::test]

@@ -179,7 +179,7 @@ impl WireError {
     ///
     /// A policy that fails open turns these errors into degraded decisions. So if a check fails
     /// with one, its policy asks for the request to be rejected.
-    pub const fn is_outage(&self) -> bool {
+    pub const fn is_counting_failure(&self) -> bool {
         matches!(
             self,
             Self::CountsUnavailable { .. } | Self::ResponseLost | Self::StorageFailed

@@ -234,7 +234,7 @@ async fn after_power_loss_selects_between_using_the_counts_and_denying_all_keys(
         let decision = engine.check_one("api", "key", 1).decision;
         let decision = decision.map(|decision| (decision.allowed, decision.remaining));
         assert_eq!(
-            decision.map_err(|error| error.is_outage()),
+            decision.map_err(|error| error.is_counting_failure()),
             expected,
             "{after:?}"
         );
@@ -275,7 +275,7 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
         .quarantine_slot(engine.slot_of("key"), MAX_WINDOW_MS, engine.now());
     assert!(stays_denied(reset("api", "key")));
     let quarantined = engine.check_one("api", "key", 1).decision;
-    assert!(quarantined.unwrap_err().is_outage());
+    assert!(quarantined.unwrap_err().is_counting_failure());
     engine.quarantine().begin(engine.now());
     assert!(stays_denied(reset("api", "of another slot")));
     assert_eq!(reset("open", "key"), ResponseBody::Refunded { permits: 0 });

@@ -91,8 +91,16 @@ async fn a_surviving_copy_blocks_at_once_but_is_unlimited_only_after_resuming() 
     let engine = with_evicted_overrides(dir.path()).await;
     serve(&engine, 2, &SlotSource::Lost);
     assert_eq!(source_of(&engine, "blocked"), Ok(WireSource::Blocked));
-    assert!(source_of(&engine, "free").unwrap_err().is_outage());
-    assert!(source_of(&engine, "other").unwrap_err().is_outage());
+    assert!(
+        source_of(&engine, "free")
+            .unwrap_err()
+            .is_counting_failure()
+    );
+    assert!(
+        source_of(&engine, "other")
+            .unwrap_err()
+            .is_counting_failure()
+    );
 
     engine.quarantine().resume_after_loss().await.unwrap();
     assert_eq!(source_of(&engine, "blocked"), Ok(WireSource::Blocked));

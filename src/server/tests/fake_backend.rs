@@ -324,7 +324,7 @@ impl Backend for FakeBackend {
 
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
         match Self::decide_check(check).decision {
-            Err(error) if !error.is_outage() => Err(error),
+            Err(error) if !error.is_counting_failure() => Err(error),
             _ => Ok(Limit::per_minute(1).into()),
         }
     }

@@ -57,7 +57,7 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
         // No node with the counts is reachable, so `on_failure` applies.
         let result = client.check("long", key).await.unwrap_err();
         assert!(
-            result.is_outage() && !result.may_have_counted(),
+            result.is_counting_failure() && !result.may_have_counted(),
             "{key}: {result:?}"
         );
     }

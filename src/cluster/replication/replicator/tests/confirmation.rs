@@ -70,7 +70,10 @@ async fn an_isolated_owner_denies_nothing_because_of_its_unacknowledged_grants()
         on_failure_allow.barrier.as_mut().unwrap().fails_open = true;
         for pending in [pending, on_failure_allow] {
             let error = pending.release(&*pair.owner).unwrap_err();
-            assert!(error.is_outage() && !error.may_fail_open(), "{error}");
+            assert!(
+                error.is_counting_failure() && !error.may_fail_open(),
+                "{error}"
+            );
         }
     }
 }
