@@ -6,7 +6,7 @@ import type { CallOptions, Decision, GroupDecision } from "./types.js";
 const TTL_SHARE = 0.9;
 
 /** The requests that apply to an open reservation. */
-export interface Lease {
+export interface ReservationHandle {
   readonly estimates: readonly number[];
   readonly ttlMs: number;
   /** The `performance.now()` from before the reservation was requested. */
@@ -28,7 +28,7 @@ export class Reservation implements GroupDecision, AsyncDisposable {
   readonly allowed: boolean;
   readonly retryAfterMs: number;
   readonly decisions: readonly Decision[];
-  readonly #lease: Lease | undefined;
+  readonly #handle: ReservationHandle | undefined;
   readonly #lost = new AbortController();
   readonly #ended = new AbortController();
   /** When the latest request that the node confirmed was sent. The node counts from later. */
@@ -38,14 +38,14 @@ export class Reservation implements GroupDecision, AsyncDisposable {
   #deadlineTimer: Timer | undefined;
 
   /** Use `Client.reserve` or `Client.reserveAll`. */
-  constructor(group: GroupDecision, lease?: Lease) {
+  constructor(group: GroupDecision, handle?: ReservationHandle) {
     this.allowed = group.allowed;
     this.retryAfterMs = group.retryAfterMs;
     this.decisions = group.decisions;
-    this.#lease = lease;
-    this.#confirmedAt = lease?.sentAt ?? 0;
-    if (lease?.autoRenew) {
-      this.#scheduleRenewal(lease, lease.sentAt);
+    this.#handle = handle;
+    this.#confirmedAt = handle?.sentAt ?? 0;
+    if (handle?.autoRenew) {
+      this.#scheduleRenewal(handle, handle.sentAt);
       this.#watchDeadline();
     }
   }
@@ -65,20 +65,20 @@ export class Reservation implements GroupDecision, AsyncDisposable {
    */
   async settle(costs: number | readonly number[], options: CallOptions = {}): Promise<void> {
     this.#end();
-    await this.#lease?.settle([costs].flat(), options.signal);
+    await this.#handle?.settle([costs].flat(), options.signal);
   }
 
   /** Refunds the estimates. After an `UnavailableError`, it is safe to call this again. */
   async cancel(options: CallOptions = {}): Promise<void> {
     this.#end();
-    await this.#lease?.cancel(options.signal);
+    await this.#handle?.cancel(options.signal);
   }
 
   /** Restarts the time to live. This is only needed with `autoRenew: false`. */
   async renew(options: CallOptions = {}): Promise<void> {
     const sentAt = performance.now();
     try {
-      await this.#lease?.renew(options.signal);
+      await this.#handle?.renew(options.signal);
       this.#confirmedAt = Math.max(this.#confirmedAt, sentAt);
       this.#lastFailure = undefined;
     } catch (error) {
@@ -90,9 +90,9 @@ export class Reservation implements GroupDecision, AsyncDisposable {
 
   /** Settles at the estimates, unless `settle` or `cancel` has been called. */
   async close(): Promise<void> {
-    if (!this.#lease || this.#ended.signal.aborted) return;
+    if (!this.#handle || this.#ended.signal.aborted) return;
     try {
-      await this.settle(this.#lease.estimates);
+      await this.settle(this.#handle.estimates);
     } catch (error) {
       // A reservation that expires also keeps its estimates counted.
       if (!(error instanceof UnavailableError || error instanceof UnknownReservationError)) {
@@ -121,17 +121,17 @@ export class Reservation implements GroupDecision, AsyncDisposable {
   }
 
   /** Renews a third of the time to live after the previous attempt began, even if that hangs. */
-  #scheduleRenewal(lease: Lease, previousAt: number): void {
-    this.#renewalTimer = backgroundTimer(previousAt + lease.ttlMs / 3, () => {
-      this.#scheduleRenewal(lease, performance.now());
+  #scheduleRenewal(handle: ReservationHandle, previousAt: number): void {
+    this.#renewalTimer = backgroundTimer(previousAt + handle.ttlMs / 3, () => {
+      this.#scheduleRenewal(handle, performance.now());
       // A failure matters only if it leads to a loss, which `signal` reports.
       this.renew({ signal: this.#ended.signal }).catch(() => {});
     });
   }
 
   #watchDeadline(): void {
-    if (!this.#lease || this.#ended.signal.aborted || this.#lost.signal.aborted) return;
-    const deadline = this.#confirmedAt + this.#lease.ttlMs * TTL_SHARE;
+    if (!this.#handle || this.#ended.signal.aborted || this.#lost.signal.aborted) return;
+    const deadline = this.#confirmedAt + this.#handle.ttlMs * TTL_SHARE;
     if (performance.now() < deadline) {
       clearTimeout(this.#deadlineTimer);
       this.#deadlineTimer = backgroundTimer(deadline, () => this.#watchDeadline());
