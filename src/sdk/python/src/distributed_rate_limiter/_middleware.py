@@ -55,7 +55,7 @@ def evaluate(
         return _from_error(error)
 
 
-async def judge_async(
+async def evaluate_async(
     client: AsyncClient, rules: Iterable[Rule], request: object, address: str | None
 ) -> Verdict:
     if not (checks := _checks(rules, request, address)):

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any, TypeAlias
 
 from ._async import AsyncClient
-from ._middleware import Rule, Verdict, judge_async
+from ._middleware import Rule, Verdict, evaluate_async
 
 __all__ = ["RateLimitMiddleware"]
 
@@ -52,7 +52,7 @@ class RateLimitMiddleware:
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
         address = scope["client"][0] if scope.get("client") else None
-        verdict = await judge_async(self._client, self._rules, scope, address)
+        verdict = await evaluate_async(self._client, self._rules, scope, address)
         headers = [(name.lower().encode(), v.encode()) for name, v in verdict.headers.items()]
 
         async def send_with_headers(message: Message) -> None:

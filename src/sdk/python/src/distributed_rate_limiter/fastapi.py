@@ -6,7 +6,7 @@ from fastapi import HTTPException, Response
 from fastapi.requests import HTTPConnection
 
 from ._async import AsyncClient
-from ._middleware import Rule, Verdict, judge_async
+from ._middleware import Rule, Verdict, evaluate_async
 from ._types import Result
 
 __all__ = ["RateLimit"]
@@ -35,7 +35,7 @@ class RateLimit:
 
     async def __call__(self, request: HTTPConnection, response: Response) -> Result | None:
         address = request.client.host if request.client else None
-        verdict = await judge_async(self._client, self._rules, request, address)
+        verdict = await evaluate_async(self._client, self._rules, request, address)
         if not verdict.allowed:
             raise self._on_reject(request, verdict)
         for name, value in verdict.headers.items():
