@@ -45,7 +45,7 @@
 //!    an error, or with a degraded decision if its policy fails open.
 //!
 //! An atomic check sends all of its keys down this path as one batch, and refunds the grants if any
-//! key is denied. HTTP, Envoy, `Client` and `Limiter` all use `src/api/group.rs` for that.
+//! key is denied. HTTP, Envoy, `Client` and `Limiter` all use `src/api/atomic_check.rs` for that.
 //!
 //! ## How a slot gets its owner
 //!

@@ -86,8 +86,9 @@ pub use crate::transport::tls::Credentials;
 ///
 /// The client learns the slot map from a seed and follows its changes. It connects to a node when
 /// one of that node's keys is first used. While an owner is unreachable, requests go through
-/// another node ([`Source::Proxied`](ratelimit_core::types::Source::Proxied)). Denials are cached; see
-/// [`ClientBuilder::denial_cache`]. Hot keys can be granted locally; see [`ClientBuilder::leases`].
+/// another node ([`Source::Proxied`](ratelimit_core::types::Source::Proxied)). Denials are cached;
+/// see [`ClientBuilder::denial_cache`]. Hot keys can be granted locally; see
+/// [`ClientBuilder::leases`].
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -174,7 +175,8 @@ impl Client {
     /// # Errors
     /// The call fails if the request is invalid, or if no node can decide it and
     /// [`OnUnavailable::Error`] is set. A key with a concurrency limit needs [`Client::reserve`],
-    /// and fails with [`ReservationRequired`](ratelimit_core::protocol::error::WireError::ReservationRequired).
+    /// and fails with
+    /// [`ReservationRequired`](ratelimit_core::protocol::error::WireError::ReservationRequired).
     pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
         RateLimiter::check(self, policy, key)
     }
@@ -204,14 +206,15 @@ impl Client {
     ///
     /// # Errors
     /// The call fails as soon as one check fails, except that it waits out
-    /// [`CountsUnavailable`](ratelimit_core::protocol::error::WireError::CountsUnavailable) like a denial.
+    /// [`CountsUnavailable`](ratelimit_core::protocol::error::WireError::CountsUnavailable) like a
+    /// denial.
     pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
         RateLimiter::wait(self, policy, key)
     }
 
     /// Decides many independent checks, and returns their results in the same order.
     ///
-    /// Each check is allowed or denied on its own; for all or nothing, see
+    /// Each check is allowed or denied on its own; for an atomic check, see
     /// [`Client::check_all`]. The owners are contacted concurrently, under one timeout. The
     /// method is cancel safe in the same way as a [`CheckCall`].
     ///
@@ -242,9 +245,9 @@ impl Client {
 
     /// Counts all of the checks if all are allowed, and none of them otherwise.
     ///
-    /// Takes up to [`MAX_ATOMIC_CHECKS`](ratelimit_core::api::MAX_ATOMIC_CHECKS) checks, whose keys may have
-    /// different owners. An empty list is allowed. Checks of the same policy and key are merged by
-    /// adding their costs. One timeout covers the whole call.
+    /// Takes up to [`MAX_ATOMIC_CHECKS`](ratelimit_core::api::MAX_ATOMIC_CHECKS) checks, whose keys
+    /// may have different owners. An empty list is allowed. Checks of the same policy and key are
+    /// merged by adding their costs. One timeout covers the whole call.
     ///
     /// The checks are counted first, in one round trip, and rolled back if one is denied or fails.
     /// Until then they count against other callers, who may be denied because of them. A key that
@@ -300,8 +303,8 @@ impl Client {
     /// The call fails if the request is invalid, or if no node can decide it and
     /// [`OnUnavailable::Error`] is set. A key can have at most 16,384 open reservations; one more
     /// fails with
-    /// [`TooManyReservations`](ratelimit_core::protocol::error::WireError::TooManyReservations), regardless of
-    /// [`OnUnavailable`].
+    /// [`TooManyReservations`](ratelimit_core::protocol::error::WireError::TooManyReservations),
+    /// regardless of [`OnUnavailable`].
     pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {
         let check = Check::new(policy, key).cost(estimate);
         ReserveCall::one(Arc::new(self.clone()), self.options.timeout, check)
@@ -391,8 +394,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// A refund is not idempotent, so it is sent at most once. If [`Error::may_have_counted`] is true,
-    /// it may have been applied and must not be repeated.
+    /// A refund is not idempotent, so it is sent at most once. If [`Error::may_have_counted`] is
+    /// true, it may have been applied and must not be repeated.
     pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
         KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
     }
@@ -404,9 +407,9 @@ impl Client {
     /// other frontends, such as `redis/throttle`, require an admin certificate.
     ///
     /// # Errors
-    /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused), and changes nothing, if the
-    /// key's whole slot is quarantined. The message says for how long, as does the `retry_after` of
-    /// a [`Client::peek`].
+    /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused),
+    /// and changes nothing, if the key's whole slot is quarantined. The message says for how long,
+    /// as does the `retry_after` of a [`Client::peek`].
     pub fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, ()> {
         KeyCall::reset(self, self.options.timeout, Check::new(policy, key))
     }
@@ -430,8 +433,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument), and changes nothing, if
-    /// the override does not suit the policy, as with an unknown tier.
+    /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument),
+    /// and changes nothing, if the override does not suit the policy, as with an unknown tier.
     ///
     /// The request is sent at most once, because a late copy could undo a newer change. If
     /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.
@@ -503,8 +506,8 @@ impl Client {
     /// it is, and in quarantine if it was. A concurrency limit must have `None`.
     ///
     /// # Errors
-    /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument), and changes nothing, if
-    /// `used` does not match the key's limits.
+    /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument),
+    /// and changes nothing, if `used` does not match the key's limits.
     ///
     /// The request is sent at most once, because a late copy would erase newer grants. If
     /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.

@@ -12,8 +12,8 @@ use super::conn::MAX_RECONNECT_DELAY;
 ///
 /// When a node is reachable but the key's counts are not, for example because their owner is down,
 /// the policy's `on_failure` decides. By default it fails closed with an
-/// [counting failure](Error::is_counting_failure), which [`OnUnavailable::Allow`] does not override.
-/// **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
+/// [counting failure](Error::is_counting_failure), which [`OnUnavailable::Allow`] does not
+/// override. **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
 ///
 /// Invalid requests, such as those for an unknown policy, are always errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -65,7 +65,8 @@ pub enum RetryPolicy {
     ///
     /// A check is resent once after a lost connection, once more if the second connection turns
     /// out to have been dead already (as after a cluster restart), and up to twice if a node
-    /// reports [`ResponseLost`](ratelimit_core::protocol::error::WireError::ResponseLost) while the key's slot is moving.
+    /// reports [`ResponseLost`](ratelimit_core::protocol::error::WireError::ResponseLost) while the
+    /// key's slot is moving.
     #[default]
     AtLeastOnce,
     /// Never resend. The call fails, for example with [`Error::ConnectionLost`].

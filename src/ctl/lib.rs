@@ -55,7 +55,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Check a key against a policy, or several keys all or nothing
+    /// Check a key against a policy, or several keys atomically
     Check(commands::check::CheckArgs),
     /// Show or set how much of each limit a key has used
     Usage(commands::usage::UsageArgs),

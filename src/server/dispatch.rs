@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use ratelimit_core::api;
 use ratelimit_core::api::{
-    BoxFuture, DenialHints, GroupOutcome, KeyBackend, ReservationHandle, TokenKey,
+    AtomicOutcome, BoxFuture, DenialHints, KeyBackend, ReservationHandle, TokenKey,
 };
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
@@ -333,30 +333,31 @@ impl Dispatcher {
         &self,
         checks: &[CheckRequest<'_>],
         timeout: Duration,
-    ) -> GroupOutcome<WireError> {
-        let mut outcomes = api::check_groups(Arc::new(self.clone()), &[checks], timeout).await;
+    ) -> AtomicOutcome<WireError> {
+        let mut outcomes =
+            api::check_atomic_batch(Arc::new(self.clone()), &[checks], timeout).await;
         outcomes.swap_remove(0)
     }
 
-    /// Decides independent groups in one batch, each as [`check_all`](Self::check_all) does.
-    pub(crate) async fn check_groups(
+    /// Decides independent atomic checks in one batch, each as [`check_all`](Self::check_all) does.
+    pub(crate) async fn check_atomic_batch(
         &self,
-        groups: &[Vec<CheckRequest<'_>>],
+        atomics: &[Vec<CheckRequest<'_>>],
         timeout: Duration,
-    ) -> Vec<GroupOutcome<WireError>> {
-        let groups: Vec<_> = groups.iter().map(Vec::as_slice).collect();
-        api::check_groups(Arc::new(self.clone()), &groups, timeout).await
+    ) -> Vec<AtomicOutcome<WireError>> {
+        let atomics: Vec<_> = atomics.iter().map(Vec::as_slice).collect();
+        api::check_atomic_batch(Arc::new(self.clone()), &atomics, timeout).await
     }
 
-    /// Reserves all of `checks` or none. See [`api::reserve_group`].
+    /// Reserves all of `checks` or none. See [`api::reserve_atomic`].
     pub(crate) async fn reserve_all(
         &self,
         checks: &[CheckRequest<'_>],
         ttl: Duration,
         id: Option<&str>,
         timeout: Duration,
-    ) -> (GroupOutcome<WireError>, Option<ReservationHandle>) {
-        api::reserve_group(Arc::new(self.clone()), checks, ttl, id, timeout).await
+    ) -> (AtomicOutcome<WireError>, Option<ReservationHandle>) {
+        api::reserve_atomic(Arc::new(self.clone()), checks, ttl, id, timeout).await
     }
 
     /// Replaces a reservation's estimates with `costs`, one per check. Safe to retry.

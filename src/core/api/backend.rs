@@ -1,4 +1,4 @@
-//! The operations on which all-or-nothing checks and reservations are built.
+//! The operations on which atomic checks and reservations are built.
 
 use std::pin::Pin;
 use std::sync::Arc;

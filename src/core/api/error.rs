@@ -9,7 +9,8 @@ use crate::api::{CERT_EXPIRED_HINT, CertError};
 use crate::protocol::error::WireError;
 use crate::types::KeyError;
 
-/// The reason why a call failed. A denial is not an error; see [`Decision`](crate::types::Decision).
+/// The reason why a call failed. A denial is not an error; see
+/// [`Decision`](crate::types::Decision).
 ///
 /// Use [`Error::is_unavailable`] to tell an outage from an invalid request, and
 /// [`Error::may_have_counted`] to find out whether the call may have taken effect anyway.
@@ -125,7 +126,8 @@ impl Error {
     }
 
     /// Returns whether the limiter responded that the key's counts could not be read or stored. For
-    /// a check this means that its policy has `on_failure = "deny"`. See [`WireError::is_counting_failure`].
+    /// a check this means that its policy has `on_failure = "deny"`. See
+    /// [`WireError::is_counting_failure`].
     pub fn is_counting_failure(&self) -> bool {
         match self {
             Self::Refused(error) => error.is_counting_failure(),

@@ -1,4 +1,4 @@
-//! Remembers which keys are likely to be denied, so that an all-or-nothing call can try them first.
+//! Remembers which keys are likely to be denied, so that an atomic check can try them first.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

@@ -1,15 +1,15 @@
 //! The public API that the network `Client` and the embedded `Limiter` share:
 //! the [`RateLimiter`] trait, call builders, reservations, atomic checks and errors. The server's
-//! frontends use the same all-or-nothing implementation, in `group`.
+//! frontends use the same implementation of atomic checks, in `atomic_check`.
 //!
 //! Everything public here is re-exported from the crate root.
 
-mod atomic;
+mod atomic_check;
+mod atomic_decision;
 mod backend;
 mod cert_error;
 mod check;
 mod error;
-mod group;
 mod handle;
 mod hints;
 mod key_call;
@@ -29,12 +29,12 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
-pub use atomic::{AtomicDecision, check_all};
+pub use atomic_check::MAX_ATOMIC_CHECKS;
+pub use atomic_decision::{AtomicDecision, check_all};
 pub use backend::KeyBackend;
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
 pub use check::Check;
 pub use error::{ConnectError, Error};
-pub use group::MAX_ATOMIC_CHECKS;
 pub use hints::DenialHints;
 pub use key_call::KeyCall;
 pub use overrides::{
@@ -46,9 +46,9 @@ pub use reservation::{DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserve
 use tokio::time::Instant;
 pub use usage::Usage;
 
-pub use self::group::{check_groups, reserve_group};
+pub use self::atomic_check::{check_atomic_batch, reserve_atomic};
 pub use self::handle::ReservationHandle;
-pub use self::outcome::{GroupDecision, GroupError, GroupOutcome};
+pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 pub use self::target::OwnedTarget;
 pub use self::token::TokenKey;
 pub use self::usage::read_usage;

@@ -1,44 +1,46 @@
-//! The result of an all-or-nothing group of checks, and which of its parts takes precedence.
+//! The result of an atomic check, and which of its parts takes precedence.
 
 use super::backend::BackendError;
 use crate::protocol::client::WireDecision;
 use crate::types::{Decision, Source};
 
-/// What became of each check of a group. Unless all were allowed, the grants were rolled back.
+/// What became of each check of an atomic check. Unless all were allowed, the grants were rolled
+/// back.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupOutcome<E> {
+pub struct AtomicOutcome<E> {
     /// One result per check. A check that was rolled back is still `allowed`, but its `remaining`
     /// includes the refund.
     pub results: Vec<Result<WireDecision, E>>,
-    /// The permits that may remain counted although the group was not allowed.
+    /// The permits that may remain counted although the atomic check was not allowed.
     pub(crate) unrefunded: u64,
 }
 
-/// A group that was allowed or denied.
+/// An atomic check that was allowed or denied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupDecision {
+pub struct WireAtomicDecision {
     pub allowed: bool,
     /// The longest retry time of the denied checks.
     pub retry_after_ms: u64,
-    /// One decision per check. In a denied group, a check that met an outage is allowed and
+    /// One decision per check. In a denied atomic check, a check that met an outage is allowed and
     /// degraded, with a limit of 0.
     pub decisions: Vec<WireDecision>,
-    /// See [`GroupOutcome::unrefunded`].
+    /// See [`AtomicOutcome::unrefunded`].
     pub unrefunded: u64,
 }
 
-/// A group that could not be decided.
+/// An atomic check that could not be decided.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupError<E> {
+pub struct AtomicError<E> {
     /// The position of the check that failed.
     pub index: usize,
     pub error: E,
-    /// See [`GroupOutcome::unrefunded`].
+    /// See [`AtomicOutcome::unrefunded`].
     pub unrefunded: u64,
 }
 
-impl<E: BackendError> GroupOutcome<E> {
-    /// The outcome of a group of `checks` of which none was tried, because of the one at `index`.
+impl<E: BackendError> AtomicOutcome<E> {
+    /// The outcome of an atomic check of `checks` of which none was tried, because of the one at
+    /// `index`.
     pub(super) fn rejected(checks: usize, index: usize, error: E) -> Self {
         let mut results = vec![Ok(undecided()); checks];
         results[index] = Err(error);
@@ -50,7 +52,7 @@ impl<E: BackendError> GroupOutcome<E> {
 
     /// Combines the results. An invalid check comes first, because the request can never succeed.
     /// A denial comes before an outage, because it holds whatever the missing counts are.
-    pub fn into_result(self) -> Result<GroupDecision, GroupError<E>> {
+    pub fn into_result(self) -> Result<WireAtomicDecision, AtomicError<E>> {
         let unrefunded = self.unrefunded;
         let decided = || self.results.iter().flatten();
         let allowed = decided().all(|decision| decision.allowed);
@@ -64,14 +66,14 @@ impl<E: BackendError> GroupOutcome<E> {
             .find(|(_, error)| !error.to_error().is_unavailable())
             .or_else(|| errors.clone().next().filter(|_| allowed));
         if let Some((index, error)) = failure {
-            return Err(GroupError {
+            return Err(AtomicError {
                 index,
                 error: error.clone(),
                 unrefunded,
             });
         }
         let retry_times = decided().map(|decision| decision.retry_after_ms);
-        Ok(GroupDecision {
+        Ok(WireAtomicDecision {
             allowed,
             retry_after_ms: retry_times.max().unwrap_or(0),
             decisions: (self.results.into_iter())
@@ -82,7 +84,8 @@ impl<E: BackendError> GroupOutcome<E> {
     }
 }
 
-/// Stands for a check whose counts are unknown, and which must not appear to have denied its group.
+/// Stands for a check whose counts are unknown, and which must not appear to have denied its atomic
+/// check.
 fn undecided() -> WireDecision {
     WireDecision::from(&Decision::new(true, 0, 0, Source::Degraded))
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::atomic::AtomicDecision;
+use super::atomic_decision::AtomicDecision;
 use super::check::Check;
 use super::error::Error;
 use super::usage::Usage;

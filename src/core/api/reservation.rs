@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures_util::future::FutureExt;
 use tokio::task::coop::unconstrained;
 
-use super::atomic::{AtomicDecision, to_requests};
+use super::atomic_check::reserve_atomic;
+use super::atomic_decision::{AtomicDecision, to_requests};
 use super::backend::{KeyBackend, SharedBackend};
 use super::check::Check;
 use super::error::Error;
-use super::group::reserve_group;
 use super::handle::ReservationHandle;
 use super::renewal::Renewal;
 use super::{BoxFuture, Stopwatch};
@@ -100,7 +100,7 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
             let backend = Arc::clone(&self.backend);
             let since_request = Stopwatch::start();
             let (outcome, handle) =
-                reserve_group(backend, &requests, self.ttl, self.id, self.timeout).await;
+                reserve_atomic(backend, &requests, self.ttl, self.id, self.timeout).await;
             let decision = AtomicDecision::from_outcome(outcome, &self.checks)?;
             let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
             Ok(Reserved {

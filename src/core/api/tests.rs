@@ -1,4 +1,4 @@
-//! All-or-nothing groups against a model of the owners, whose responses take a turn of the runtime.
+//! Atomic checks against a model of the owners, whose responses take a turn of the runtime.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -9,10 +9,10 @@ use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
 use tokio::task::yield_now;
 
+use super::atomic_check::{check_atomic_batch, reserve_atomic};
 use super::backend::{KeyBackend, SharedBackend};
-use super::group::{check_groups, reserve_group};
 use super::handle::ReservationHandle;
-use super::outcome::{GroupDecision, GroupError, GroupOutcome};
+use super::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 use super::{BoxFuture, DenialHints, coop_yield};
 use crate::policy::RawLimit;
 use crate::protocol::batch::CheckKind;
@@ -25,7 +25,7 @@ use crate::types::Decision;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-type GroupResult = Result<GroupDecision, GroupError<WireError>>;
+type AtomicResult = Result<WireAtomicDecision, AtomicError<WireError>>;
 
 /// A policy's name is its limit, and a denial's retry time in milliseconds. Counts never expire.
 #[derive(Default)]
@@ -189,21 +189,21 @@ impl Owners {
         self.state.lock().failing.insert(key, error);
     }
 
-    async fn batch(self: &Arc<Self>, groups: &[Vec<CheckRequest<'_>>]) -> Vec<GroupResult> {
-        let groups: Vec<_> = groups.iter().map(Vec::as_slice).collect();
-        let outcomes = check_groups(self.shared(), &groups, TIMEOUT).await;
+    async fn batch(self: &Arc<Self>, atomics: &[Vec<CheckRequest<'_>>]) -> Vec<AtomicResult> {
+        let atomics: Vec<_> = atomics.iter().map(Vec::as_slice).collect();
+        let outcomes = check_atomic_batch(self.shared(), &atomics, TIMEOUT).await;
         outcomes
             .into_iter()
-            .map(GroupOutcome::into_result)
+            .map(AtomicOutcome::into_result)
             .collect()
     }
 
-    async fn check(self: &Arc<Self>, checks: &[(&str, &str, u64)]) -> GroupResult {
-        self.batch(&[group(checks)]).await.remove(0)
+    async fn check(self: &Arc<Self>, checks: &[(&str, &str, u64)]) -> AtomicResult {
+        self.batch(&[atomic(checks)]).await.remove(0)
     }
 
     async fn reserve(self: &Arc<Self>, checks: &[(&str, &str, u64)]) -> Option<ReservationHandle> {
-        reserve_group(self.shared(), &group(checks), TIMEOUT, None, TIMEOUT)
+        reserve_atomic(self.shared(), &atomic(checks), TIMEOUT, None, TIMEOUT)
             .await
             .1
     }
@@ -216,23 +216,23 @@ impl Owners {
     }
 }
 
-fn group<'a>(checks: &[(&'a str, &'a str, u64)]) -> Vec<CheckRequest<'a>> {
+fn atomic<'a>(checks: &[(&'a str, &'a str, u64)]) -> Vec<CheckRequest<'a>> {
     let request = |&(policy, key, cost)| CheckRequest::named(policy, key, cost);
     checks.iter().map(request).collect()
 }
 
-fn summary(group: &GroupDecision) -> Vec<(bool, u64)> {
-    let decisions = group.decisions.iter();
+fn summary(atomic: &WireAtomicDecision) -> Vec<(bool, u64)> {
+    let decisions = atomic.decisions.iter();
     decisions
         .map(|decision| (decision.allowed, decision.remaining))
         .collect()
 }
 
 #[tokio::test]
-async fn allowed_groups_take_one_batch_and_no_task() {
+async fn allowed_atomic_checks_take_one_batch_and_no_task() {
     let owners = Owners::with_usage(&[]);
-    let groups = vec![group(&[("100", "user", 1), ("1000", "address", 2)]); 64];
-    for result in owners.batch(&groups).await {
+    let atomics = vec![atomic(&[("100", "user", 1), ("1000", "address", 2)]); 64];
+    for result in owners.batch(&atomics).await {
         assert!(result.unwrap().allowed);
     }
     assert!(owners.check(&[]).await.unwrap().allowed);
@@ -297,46 +297,46 @@ async fn a_key_that_is_allowed_again_goes_back_to_one_batch() {
 }
 
 #[tokio::test]
-async fn a_group_is_not_denied_by_permits_that_another_group_rolls_back() {
+async fn an_atomic_check_is_not_denied_by_permits_that_another_atomic_check_rolls_back() {
     let owners = Owners::with_usage(&[("flooder", 5), ("address", 98)]);
-    let mut groups = vec![group(&[("5", "flooder", 1), ("100", "address", 1)]); 62];
-    groups.push(group(&[("5", "neighbour", 1), ("100", "address", 1)]));
-    groups.push(group(&[("100", "address", 1)]));
-    let results = owners.batch(&groups).await.into_iter().map(Result::unwrap);
-    let allowed: Vec<_> = results.map(|group| group.allowed).collect();
+    let mut atomics = vec![atomic(&[("5", "flooder", 1), ("100", "address", 1)]); 62];
+    atomics.push(atomic(&[("5", "neighbour", 1), ("100", "address", 1)]));
+    atomics.push(atomic(&[("100", "address", 1)]));
+    let results = owners.batch(&atomics).await.into_iter().map(Result::unwrap);
+    let allowed: Vec<_> = results.map(|atomic| atomic.allowed).collect();
     assert_eq!(allowed, [vec![false; 62], vec![true; 2]].concat());
     assert_eq!(
         owners.used(["flooder", "neighbour", "address"]),
         [5, 1, 100]
     );
-    // Two flooding groups held the address, and the neighbour its own key.
+    // Two flooding atomic checks held the address, and the neighbour its own key.
     assert_eq!(owners.state.lock().refunds, 3);
 }
 
 #[tokio::test]
-async fn groups_that_displace_each_other_are_decided_one_at_a_time() {
+async fn atomic_checks_that_displace_each_other_are_decided_one_at_a_time() {
     let owners = Owners::with_usage(&[("b", 5)]);
-    // Each group is denied on a key that the other is granted and then refunds.
-    let groups = [
-        group(&[("10", "a", 6), ("10", "b", 6)]),
-        group(&[("10", "a", 5), ("10", "b", 1)]),
+    // Each atomic check is denied on a key that the other is granted and then refunds.
+    let atomics = [
+        atomic(&[("10", "a", 6), ("10", "b", 6)]),
+        atomic(&[("10", "a", 5), ("10", "b", 1)]),
     ];
-    for (result, allowed) in owners.batch(&groups).await.into_iter().zip([false, true]) {
+    for (result, allowed) in owners.batch(&atomics).await.into_iter().zip([false, true]) {
         assert_eq!(result.unwrap().allowed, allowed);
     }
     assert_eq!(owners.used(["a", "b"]), [5, 6]);
 }
 
 #[tokio::test]
-async fn groups_that_keep_displacing_each_other_take_linear_work() {
+async fn atomic_checks_that_keep_displacing_each_other_take_linear_work() {
     let owners = Owners::with_usage(&[]);
-    // The fake counts by key alone, so each group is denied by its own second check. The first
-    // group holds `shared` meanwhile, and displaces all others.
-    let groups = vec![group(&[("1", "shared", 1), ("2", "own", 2), ("3", "own", 2)]); 200];
-    let results = owners.batch(&groups).await;
+    // The fake counts by key alone, so each atomic check is denied by its own second check. The
+    // first atomic check holds `shared` meanwhile, and displaces all others.
+    let atomics = vec![atomic(&[("1", "shared", 1), ("2", "own", 2), ("3", "own", 2)]); 200];
+    let results = owners.batch(&atomics).await;
     assert!(results.into_iter().all(|result| !result.unwrap().allowed));
     let checks: usize = owners.state.lock().batches.iter().sum();
-    assert!(checks <= 6 * 3 * groups.len(), "{checks} checks");
+    assert!(checks <= 6 * 3 * atomics.len(), "{checks} checks");
 }
 
 #[tokio::test]
@@ -359,7 +359,7 @@ async fn duplicates_are_counted_together() {
 }
 
 #[tokio::test]
-async fn an_invalid_check_counts_nothing_and_fails_only_its_own_group() {
+async fn an_invalid_check_counts_nothing_and_fails_only_its_own_atomic_check() {
     let owners = Owners::with_usage(&[("full", 1)]);
     let inline = |window_ms| CheckRequest {
         target: PolicyKey {
@@ -372,13 +372,13 @@ async fn an_invalid_check_counts_nothing_and_fails_only_its_own_group() {
         },
         cost: 1,
     };
-    let groups = [
-        group(&[("10", "a", 1), ("1", "full", 1), ("unknown", "a", 1)]),
-        group(&[("10", "a", 1), ("10", "b", 11)]),
+    let atomics = [
+        atomic(&[("10", "a", 1), ("1", "full", 1), ("unknown", "a", 1)]),
+        atomic(&[("10", "a", 1), ("10", "b", 11)]),
         vec![inline(1000), inline(60_000)],
-        group(&[("10", "d", 1)]),
+        atomic(&[("10", "d", 1)]),
     ];
-    let results = owners.batch(&groups).await.into_iter();
+    let results = owners.batch(&atomics).await.into_iter();
     let failed: Vec<_> = results.map(|result| Some(result.err()?.index)).collect();
     assert_eq!(failed, [Some(2), Some(1), Some(1), None]);
     assert_eq!(owners.used(["a", "b", "c", "d"]), [0, 0, 0, 1]);
@@ -390,7 +390,7 @@ async fn a_denial_beats_an_outage_and_an_outage_says_what_may_be_counted() {
         let owners = Owners::with_usage(&[("full", 1)]);
         owners.fail("down", outage.clone());
         let failed = owners.check(&[("10", "a", 2), ("10", "down", 3)]).await;
-        let expected = GroupError {
+        let expected = AtomicError {
             index: 1,
             error: outage,
             unrefunded: in_doubt,

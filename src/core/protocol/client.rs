@@ -126,8 +126,8 @@ pub enum RequestBody<'a> {
         /// 0, or the `next` of the previous page. Its top 12 bits are the slot whose owner answers.
         cursor: u128,
     },
-    /// Replaces the usage of limits, and ends their quarantine. Returns [`ResponseBody::Done`] once the
-    /// change is synced. It must not be resent, because a late copy would erase newer grants.
+    /// Replaces the usage of limits, and ends their quarantine. Returns [`ResponseBody::Done`] once
+    /// the change is synced. It must not be resent, because a late copy would erase newer grants.
     SetUsage {
         #[serde(borrow)]
         target: PolicyKey<'a>,

@@ -60,7 +60,7 @@ impl CheckArgs {
                     client.check_all(checks.clone()).await
                 })
                 .await?;
-            output.print(&GroupOutput::new(&checks, &decision))?;
+            output.print(&AtomicOutput::new(&checks, &decision))?;
             decision
         };
         if decision.allowed && decision.decisions.iter().any(|one| one.shadow_denied) {
@@ -198,7 +198,7 @@ impl Render for CheckOutput {
 
 /// The decision on several keys.
 #[derive(Debug, Serialize)]
-pub(super) struct GroupOutput {
+pub(super) struct AtomicOutput {
     allowed: bool,
     retry_after_ms: u64,
     decisions: Vec<KeyOutput>,
@@ -212,23 +212,23 @@ struct KeyOutput {
     decision: CheckOutput,
 }
 
-impl GroupOutput {
-    pub(super) fn new(checks: &[Check<'_>], group: &AtomicDecision) -> Self {
-        let decisions = checks.iter().zip(&group.decisions);
+impl AtomicOutput {
+    pub(super) fn new(checks: &[Check<'_>], atomic: &AtomicDecision) -> Self {
+        let decisions = checks.iter().zip(&atomic.decisions);
         let decisions = decisions.map(|(check, &decision)| KeyOutput {
             policy: check.policy().to_owned(),
             key: check.key().to_owned(),
             decision: decision.into(),
         });
         Self {
-            allowed: group.allowed,
-            retry_after_ms: millis(group.retry_after),
+            allowed: atomic.allowed,
+            retry_after_ms: millis(atomic.retry_after),
             decisions: decisions.collect(),
         }
     }
 }
 
-impl Render for GroupOutput {
+impl Render for AtomicOutput {
     fn render(&self, page: &mut Page) {
         let mut fields = vec![("allowed", yes_or_no(page, self.allowed))];
         if self.retry_after_ms > 0 {

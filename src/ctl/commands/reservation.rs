@@ -6,7 +6,7 @@ use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, Error, Reservation};
 use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 
-use super::check::{CheckList, GroupOutput};
+use super::check::{AtomicOutput, CheckList};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::output::{Output, Page, Render};
@@ -51,8 +51,11 @@ impl ReserveArgs {
                 Ok::<_, Error>((reserved.decision, token))
             })
             .await?;
-        let group = GroupOutput::new(&checks, &decision);
-        output.print(&ReserveOutput { reservation, group })?;
+        let atomic = AtomicOutput::new(&checks, &decision);
+        output.print(&ReserveOutput {
+            reservation,
+            atomic,
+        })?;
         Ok(Exit::success_if(decision.allowed))
     }
 }
@@ -61,7 +64,7 @@ impl ReserveArgs {
 struct ReserveOutput {
     reservation: Option<String>,
     #[serde(flatten)]
-    group: GroupOutput,
+    atomic: AtomicOutput,
 }
 
 impl Render for ReserveOutput {
@@ -69,7 +72,7 @@ impl Render for ReserveOutput {
     fn render(&self, page: &mut Page) {
         match &self.reservation {
             Some(token) => page.line(token),
-            None => self.group.render(page),
+            None => self.atomic.render(page),
         }
     }
 }

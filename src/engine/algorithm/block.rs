@@ -1,6 +1,6 @@
 //! The block that a policy's `block_for` imposes on a key that has exceeded a limit.
 //!
-//! An all-or-nothing call counts its permits first, and rolls them back if another of its keys is
+//! An atomic check counts its permits first, and rolls them back if another of its keys is
 //! denied. The owner cannot know which permits will stay, so a block remembers by how much the
 //! denied request exceeded the limit, and is void once that many permits have been rolled back.
 //!

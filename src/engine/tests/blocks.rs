@@ -1,10 +1,10 @@
-//! `block_for` together with all-or-nothing calls, whose permits may be rolled back.
+//! `block_for` together with atomic checks, whose permits may be rolled back.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use ratelimit_core::api::check_groups;
+use ratelimit_core::api::check_atomic_batch;
 use ratelimit_core::protocol::client::CheckRequest;
 
 use crate::config::PolicyFile;
@@ -33,8 +33,8 @@ async fn log_in(limiter: &Limiter, address: &str, attempts: usize) -> usize {
         CheckRequest::named("account", "alice", 1),
         CheckRequest::named("address", address, 1),
     ];
-    let groups = vec![&checks[..]; attempts];
-    let outcomes = check_groups(Arc::new(limiter.clone()), &groups, DAY).await;
+    let atomics = vec![&checks[..]; attempts];
+    let outcomes = check_atomic_batch(Arc::new(limiter.clone()), &atomics, DAY).await;
     let decisions = outcomes.into_iter().map(|it| it.into_result().unwrap());
     decisions.filter(|decision| decision.allowed).count()
 }

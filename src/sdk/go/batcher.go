@@ -29,7 +29,7 @@ type call struct {
 	batch    *batch // nil while queued; guarded by batcher.mu
 
 	done    chan struct{} // closed once result and failure are set
-	result  Result
+	result  AtomicDecision
 	failure *Error
 }
 
@@ -40,7 +40,7 @@ type batch struct {
 }
 
 // submit sends an encoded request of so many checks. ctx must have a deadline.
-func (b *batcher) submit(ctx context.Context, body []byte, checks int) (Result, *Error) {
+func (b *batcher) submit(ctx context.Context, body []byte, checks int) (AtomicDecision, *Error) {
 	deadline, _ := ctx.Deadline()
 	c := &call{body: body, checks: checks, deadline: deadline, done: make(chan struct{})}
 	b.mu.Lock()
@@ -56,7 +56,7 @@ func (b *batcher) submit(ctx context.Context, body []byte, checks int) (Result, 
 	case <-c.done:
 		return c.result, c.failure
 	case <-ctx.Done():
-		return Result{}, contextError(ctx.Err(), b.abandon(c))
+		return AtomicDecision{}, contextError(ctx.Err(), b.abandon(c))
 	}
 }
 

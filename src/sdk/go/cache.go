@@ -20,20 +20,20 @@ type denialCache struct {
 }
 
 type denial struct {
-	result            Result
+	result            AtomicDecision
 	received, expires time.Time
 }
 
 // get returns a cached denial, or else the generation to pass to put.
-func (c *denialCache) get(body []byte, now time.Time) (result Result, generation uint64, ok bool) {
+func (c *denialCache) get(body []byte, now time.Time) (result AtomicDecision, generation uint64, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	entry, ok := c.entries[string(body)]
 	if !ok || !now.Before(entry.expires) {
-		return Result{}, c.generation, false
+		return AtomicDecision{}, c.generation, false
 	}
 	age := max(now.Sub(entry.received), 0)
-	result = Result{RetryAfter: entry.result.RetryAfter - age, Decisions: slices.Clone(entry.result.Decisions)}
+	result = AtomicDecision{RetryAfter: entry.result.RetryAfter - age, Decisions: slices.Clone(entry.result.Decisions)}
 	for i := range result.Decisions {
 		d := &result.Decisions[i]
 		d.RetryAfter, d.ResetAfter = max(d.RetryAfter-age, 0), max(d.ResetAfter-age, 0)
@@ -46,7 +46,7 @@ func (c *denialCache) get(body []byte, now time.Time) (result Result, generation
 
 // put remembers result if it is a denial that was based on counts, other than by a concurrency
 // limit. That has no window: any holder may release its permit at any moment.
-func (c *denialCache) put(body []byte, result Result, sent time.Time, generation uint64) {
+func (c *denialCache) put(body []byte, result AtomicDecision, sent time.Time, generation uint64) {
 	isUncacheable := func(d Decision) bool {
 		return d.Source == SourceDegraded || d.Source == SourceBlocked || (!d.Allowed && d.Window == 0)
 	}

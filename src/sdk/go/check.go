@@ -57,15 +57,15 @@ type Decision struct {
 	limits []namedLimit // all of the policy's limits, if it has several
 }
 
-// A Result answers checks that were counted all or not at all.
-type Result struct {
+// An AtomicDecision answers checks that were counted all or not at all.
+type AtomicDecision struct {
 	Allowed    bool
 	RetryAfter time.Duration // until all of the checks can succeed
 	Decisions  []Decision    // in the order of the checks
 }
 
 // DeniedByOutage reports whether the denial is that of the [Deny] fallback, and not of a limit.
-func (r Result) DeniedByOutage() bool {
+func (r AtomicDecision) DeniedByOutage() bool {
 	return slices.ContainsFunc(r.Decisions, func(d Decision) bool {
 		return !d.Allowed && d.Source == SourceDegraded
 	})

@@ -99,13 +99,13 @@ func (c *Client) Check(ctx context.Context, policy, key string, options ...Check
 }
 
 // CheckAll counts all of 1 to 16 checks, or none of them.
-func (c *Client) CheckAll(ctx context.Context, checks ...Check) (Result, error) {
+func (c *Client) CheckAll(ctx context.Context, checks ...Check) (AtomicDecision, error) {
 	body, err := encodeChecks(checks, 0, "")
 	if err != nil {
-		return Result{}, err
+		return AtomicDecision{}, err
 	}
 	if err := ctx.Err(); err != nil {
-		return Result{}, contextError(err, false)
+		return AtomicDecision{}, contextError(err, false)
 	}
 	start := time.Now()
 	result, generation, ok := c.denials.get(body, start)
@@ -124,11 +124,11 @@ func (c *Client) CheckAll(ctx context.Context, checks ...Check) (Result, error) 
 }
 
 // degrade applies the client's fallback if err is an outage.
-func (c *Client) degrade(checks []Check, err error) (Result, error) {
+func (c *Client) degrade(checks []Check, err error) (AtomicDecision, error) {
 	if c.fallback == Fail || !errors.Is(err, ErrUnavailable) {
-		return Result{}, err
+		return AtomicDecision{}, err
 	}
-	result := Result{Allowed: c.fallback == Allow}
+	result := AtomicDecision{Allowed: c.fallback == Allow}
 	if !result.Allowed {
 		result.RetryAfter = degradedRetryAfter
 	}

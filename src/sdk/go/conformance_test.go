@@ -103,7 +103,7 @@ func (s step) run(ctx context.Context, client *ratelimit.Client, reservations ma
 			return nil, err
 		}
 		reservations[s.As] = reservation
-		return resultObject(reservation.Result), nil
+		return resultObject(reservation.AtomicDecision), nil
 	case "settle":
 		return nil, reservations[s.Reservation].Settle(ctx, s.Costs...)
 	case "renew":
@@ -166,7 +166,7 @@ func overrideObject(o ratelimit.Override) object {
 	return fields
 }
 
-func resultObject(result ratelimit.Result) object {
+func resultObject(result ratelimit.AtomicDecision) object {
 	var decisions []any
 	for _, d := range result.Decisions {
 		decisions = append(decisions, decisionObject(d))

@@ -36,7 +36,7 @@ func (q quota) compare(other quota) int {
 }
 
 // quotas lists the limits involved, but only the tightest of those that share a name.
-func (r Result) quotas() []quota {
+func (r AtomicDecision) quotas() []quota {
 	var quotas []quota
 	for _, d := range r.Decisions {
 		if d.Source == SourceUnlimited || d.Source == SourceBlocked || d.Source == SourceDegraded {
@@ -65,7 +65,7 @@ func (r Result) quotas() []quota {
 
 // SetHeaders sets RateLimit-Policy, RateLimit and, for a denial, Retry-After, as a node does
 // (draft-ietf-httpapi-ratelimit-headers-10). Unlimited, blocked and degraded decisions are not listed.
-func (r Result) SetHeaders(header http.Header) {
+func (r AtomicDecision) SetHeaders(header http.Header) {
 	var policies, usages []string
 	for _, q := range r.quotas() {
 		policy := fmt.Sprintf("%q;q=%d", q.Name, min(q.Limit, maxHeaderInteger))

@@ -17,8 +17,8 @@ type Middleware struct {
 	Checks func(*http.Request) []Check
 
 	// OnDenied writes the response to a denied request, whose headers are already set. The default
-	// is 429, or 503 if the result is [Result.DeniedByOutage].
-	OnDenied func(http.ResponseWriter, *http.Request, Result)
+	// is 429, or 503 if the result is [AtomicDecision.DeniedByOutage].
+	OnDenied func(http.ResponseWriter, *http.Request, AtomicDecision)
 
 	// OnError writes the response to a request that could not be checked. The default is 503 for
 	// an outage and 400 if [IsCallerError]; any other error is logged and answered with 500.
@@ -68,7 +68,7 @@ func IsCallerError(err error) bool {
 	return errors.As(err, &e) && (e.Code == "key-empty" || e.Code == "key-too-long" || e.Code == "key-not-utf8" || e.Code == "cost-above-limit")
 }
 
-func writeDenial(w http.ResponseWriter, _ *http.Request, result Result) {
+func writeDenial(w http.ResponseWriter, _ *http.Request, result AtomicDecision) {
 	status := http.StatusTooManyRequests
 	if result.DeniedByOutage() {
 		status = http.StatusServiceUnavailable

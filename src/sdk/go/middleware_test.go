@@ -133,7 +133,9 @@ func TestApplicationShapesTheResponse(t *testing.T) {
 			}
 			return nil
 		},
-		OnDenied: func(w http.ResponseWriter, _ *http.Request, _ ratelimit.Result) { w.WriteHeader(http.StatusForbidden) },
+		OnDenied: func(w http.ResponseWriter, _ *http.Request, _ ratelimit.AtomicDecision) {
+			w.WriteHeader(http.StatusForbidden)
+		},
 		OnError: func(w http.ResponseWriter, _ *http.Request, err error) {
 			if errors.Is(err, ratelimit.ErrInvalidRequest) {
 				w.WriteHeader(http.StatusUnauthorized)

@@ -34,7 +34,7 @@ func ID(id string) ReserveOption { return func(c *reserveConfig) { c.id = id } }
 // If it was denied, or allowed by a fallback, it holds nothing and its methods do nothing. It is
 // safe for concurrent use.
 type Reservation struct {
-	Result
+	AtomicDecision
 
 	client        *Client
 	path          string // empty if nothing is held
@@ -71,13 +71,13 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 		if err != nil {
 			return nil, err
 		}
-		return &Reservation{Result: result}, nil
+		return &Reservation{AtomicDecision: result}, nil
 	}
-	result, token, failure := decodeResult(resp, len(checks))
+	result, token, failure := decodeAtomicDecision(resp, len(checks))
 	if failure != nil {
 		return nil, failure
 	}
-	r := &Reservation{Result: result, client: c}
+	r := &Reservation{AtomicDecision: result, client: c}
 	if token == "" {
 		return r, nil
 	}

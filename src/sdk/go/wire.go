@@ -81,17 +81,17 @@ type answer struct {
 }
 
 // result converts the answer to a request of so many checks, which arrived in r.
-func (a *answer) result(r *response, checks int) (Result, *Error) {
+func (a *answer) result(r *response, checks int) (AtomicDecision, *Error) {
 	if a.Allowed == nil && a.Code != "" {
-		return Result{}, a.toError()
+		return AtomicDecision{}, a.toError()
 	}
 	if a.Allowed == nil || len(a.Decisions) != checks {
-		return Result{}, r.garbage()
+		return AtomicDecision{}, r.garbage()
 	}
-	result := Result{*a.Allowed, a.RetryAfter.duration(), make([]Decision, checks)}
+	result := AtomicDecision{*a.Allowed, a.RetryAfter.duration(), make([]Decision, checks)}
 	for i, d := range a.Decisions {
 		if d.Source == "" || d.RetryAfter.duration() < 0 {
-			return Result{}, r.garbage()
+			return AtomicDecision{}, r.garbage()
 		}
 		result.Decisions[i] = Decision{
 			Policy:       d.Policy,
@@ -109,10 +109,10 @@ func (a *answer) result(r *response, checks int) (Result, *Error) {
 	return result, nil
 }
 
-func decodeResult(r *response, checks int) (result Result, reservation string, failure *Error) {
+func decodeAtomicDecision(r *response, checks int) (result AtomicDecision, reservation string, failure *Error) {
 	var a answer
 	if json.Unmarshal(r.body, &a) != nil {
-		return Result{}, "", r.garbage()
+		return AtomicDecision{}, "", r.garbage()
 	}
 	result, failure = a.result(r, checks)
 	return result, a.Reservation, failure

@@ -9,7 +9,7 @@ use http::StatusCode;
 use http::header::{
     CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
 };
-use ratelimit_core::api::GroupError;
+use ratelimit_core::api::AtomicError;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::ceil_seconds;
 use serde::Serialize;
@@ -274,8 +274,8 @@ impl From<WireError> for ApiError {
     }
 }
 
-impl From<GroupError<WireError>> for ApiError {
-    fn from(failure: GroupError<WireError>) -> Self {
+impl From<AtomicError<WireError>> for ApiError {
+    fn from(failure: AtomicError<WireError>) -> Self {
         let mut error = Self::from(failure.error).in_check(failure.index);
         // `unavailable` promises that nothing was counted.
         if error.problem == Problem::Unavailable && failure.unrefunded > 0 {

@@ -7,7 +7,7 @@ use std::fmt::{
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{HeaderName, HeaderValue};
-use ratelimit_core::api::GroupDecision;
+use ratelimit_core::api::WireAtomicDecision;
 use ratelimit_core::policy::{Limit, LimitKind, Limits};
 use ratelimit_core::protocol::client::{CheckRequest, WireDecision, WireSource};
 use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
@@ -54,11 +54,11 @@ impl ResponseRenderer {
         self.add_headers(views, response)
     }
 
-    /// Renders an all-or-nothing decision, with the token of its `reservation` if one was made.
-    pub(super) fn group(
+    /// Renders an atomic decision, with the token of its `reservation` if one was made.
+    pub(super) fn atomic(
         self,
-        view: GroupView<'_>,
-        outcome: &GroupDecision,
+        view: AtomicView<'_>,
+        outcome: &WireAtomicDecision,
         reservation: Option<&str>,
     ) -> BufferedResponse {
         let body = view.body(outcome);
@@ -135,18 +135,18 @@ fn denial<'a, T>(
 
 /// The checks of one request, as far as rendering their decisions needs them.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct GroupView<'a> {
+pub(super) struct AtomicView<'a> {
     checks: &'a [CheckRequest<'a>],
     limits: &'a [Limits],
 }
 
-impl<'a> GroupView<'a> {
+impl<'a> AtomicView<'a> {
     /// `limits` are those of each check's key, unless it has a stored override.
     pub(super) const fn new(checks: &'a [CheckRequest<'a>], limits: &'a [Limits]) -> Self {
         Self { checks, limits }
     }
 
-    pub(super) fn body(self, outcome: &GroupDecision) -> DecisionsBody<'a> {
+    pub(super) fn body(self, outcome: &WireAtomicDecision) -> DecisionsBody<'a> {
         DecisionsBody {
             reservation: None,
             allowed: outcome.allowed,
@@ -155,7 +155,7 @@ impl<'a> GroupView<'a> {
         }
     }
 
-    fn decisions(self, outcome: &GroupDecision) -> impl Iterator<Item = DecisionView<'a>> {
+    fn decisions(self, outcome: &WireAtomicDecision) -> impl Iterator<Item = DecisionView<'a>> {
         let checks = self.checks.iter().zip(self.limits);
         checks
             .zip(&outcome.decisions)

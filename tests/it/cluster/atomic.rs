@@ -1,4 +1,4 @@
-//! All-or-nothing checks over HTTP, whose keys belong to three different nodes.
+//! Atomic checks over HTTP, whose keys belong to three different nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -65,9 +65,9 @@ fn decision_json(decision: &Decision) -> Value {
     })
 }
 
-fn group_json(group: &AtomicDecision) -> Value {
-    let decisions: Value = group.decisions.iter().map(decision_json).collect();
-    json!({"allowed": group.allowed, "decisions": decisions})
+fn atomic_json(atomic: &AtomicDecision) -> Value {
+    let decisions: Value = atomic.decisions.iter().map(decision_json).collect();
+    json!({"allowed": atomic.allowed, "decisions": decisions})
 }
 
 fn override_json(policy: &str, key: &str, value: &KeyOverride) -> Value {
@@ -131,7 +131,7 @@ async fn run(
             }
             return Ok(decision_json(&call.cost(check.permits()).await?));
         }
-        "check_all" => return Ok(group_json(&client.check_all(checks()).await?)),
+        "check_all" => return Ok(atomic_json(&client.check_all(checks()).await?)),
         "usage" => {
             let mut call = client.usage(text(&step["policy"]), text(&step["key"]));
             if let Some(limits) = inline_limits(step) {
@@ -160,7 +160,7 @@ async fn run(
             if let Some(name) = step["as"].as_str() {
                 reservations.insert(name.to_owned(), reserved.reservation.unwrap());
             }
-            return Ok(group_json(&reserved.decision));
+            return Ok(atomic_json(&reserved.decision));
         }
         "settle" => {
             let costs: Vec<u64> = serde_json::from_value(step["costs"].clone()).unwrap();

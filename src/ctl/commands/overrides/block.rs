@@ -122,7 +122,8 @@ impl UnblockArgs {
             .is_some_and(KeyOverride::is_block);
         let lifted = has_block || state.blocked_ms > 0;
         if lifted {
-            // Any write of the override lifts a block by `block_for`, even one that changes nothing.
+            // Any write of the override lifts a block by `block_for`, even one that changes
+            // nothing.
             let kept = state.key_override.take().filter(|_| !has_block);
             connector
                 .with_admin_client(async |client| match kept {

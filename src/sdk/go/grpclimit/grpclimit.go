@@ -29,7 +29,7 @@ type Interceptor struct {
 
 	// OnDenied returns the error of a denied call, or nil to let it proceed. The default is
 	// ResourceExhausted, or Unavailable if the result is DeniedByOutage, with a RetryInfo detail.
-	OnDenied func(context.Context, ratelimit.Result) error
+	OnDenied func(context.Context, ratelimit.AtomicDecision) error
 
 	// OnError returns the error of a call that could not be checked, or nil to let it proceed. The
 	// default is Unavailable for an outage and InvalidArgument if [ratelimit.IsCallerError]; any
@@ -90,7 +90,7 @@ func (i Interceptor) admit(ctx context.Context, method string, request any) erro
 	}
 }
 
-func denialStatus(result ratelimit.Result) error {
+func denialStatus(result ratelimit.AtomicDecision) error {
 	s := status.New(codes.ResourceExhausted, "rate limit exceeded")
 	if result.DeniedByOutage() {
 		s = status.New(codes.Unavailable, "rate limiter unavailable")

@@ -122,7 +122,7 @@ func TestTwoServersPassExactlyTheLimit(t *testing.T) {
 func TestStatusCodes(t *testing.T) {
 	down := []string{"http://127.0.0.1:1"}
 	custom := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
-	custom.OnDenied = func(context.Context, ratelimit.Result) error { return status.Error(codes.PermissionDenied, "") }
+	custom.OnDenied = func(context.Context, ratelimit.AtomicDecision) error { return status.Error(codes.PermissionDenied, "") }
 	custom.OnError = func(context.Context, error) error { return status.Error(codes.Unauthenticated, "") }
 	for _, c := range []struct {
 		name  string

@@ -1,8 +1,8 @@
 import type { Endpoints } from "./endpoints.js";
 import { UnavailableError } from "./errors.js";
-import { decodeBody, decodeGroup, decodeProblem, objects } from "./protocol.js";
+import { decodeAtomicDecision, decodeBody, decodeProblem, objects } from "./protocol.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
-import type { GroupDecision } from "./types.js";
+import type { AtomicDecision } from "./types.js";
 
 const MAX_BATCH_CHECKS = 1024;
 /** In UTF-16 code units. Each takes at most three bytes, so the body stays below 1 MiB. */
@@ -17,10 +17,10 @@ interface Call {
   readonly deadline: number;
   readonly signal: AbortSignal | undefined;
   /** The queue or batch that holds the call until it is settled. */
-  group: Set<Call>;
+  batch: Set<Call>;
   /** Aborts the request of the call's batch. */
   controller?: AbortController;
-  resolve(decision: GroupDecision): void;
+  resolve(decision: AtomicDecision): void;
   reject(error: unknown): void;
 }
 
@@ -38,22 +38,22 @@ export class Batcher {
     this.#timeoutMs = timeoutMs;
   }
 
-  submit(body: string, checkCount: number, signal?: AbortSignal): Promise<GroupDecision> {
+  submit(body: string, checkCount: number, signal?: AbortSignal): Promise<AtomicDecision> {
     return new Promise((resolve, reject) => {
       const leave = () => {
-        call.group.delete(call);
+        call.batch.delete(call);
         signal?.removeEventListener("abort", abort);
       };
       const abort = () => {
         call.reject(signal?.reason);
-        if (call.group.size === 0) call.controller?.abort();
+        if (call.batch.size === 0) call.controller?.abort();
       };
       const call: Call = {
         body,
         checkCount,
         deadline: performance.now() + this.#timeoutMs,
         signal,
-        group: this.#queue,
+        batch: this.#queue,
         resolve(decision) {
           leave();
           resolve(decision);
@@ -94,7 +94,7 @@ export class Batcher {
       // A batch has the deadline of its oldest call, which must not cut a later call short.
       if (batch.size > 0 && (isFull || call.deadline > deadline + MAX_QUEUE_MS)) break;
       this.#queue.delete(call);
-      call.group = batch.add(call);
+      call.batch = batch.add(call);
     }
     return batch;
   }
@@ -139,12 +139,12 @@ function settleCalls(calls: Call[], response: HttpResponse): void {
   for (const [index, result] of results.entries()) {
     const call = calls[index] as Call;
     if ("decisions" in result || !("code" in result)) {
-      call.resolve(decodeGroup(result, call.checkCount));
+      call.resolve(decodeAtomicDecision(result, call.checkCount));
       continue;
     }
     const error = decodeProblem(result);
     if (!(error instanceof UnavailableError)) call.reject(error);
-    else if (call.group.has(call) && !outage?.mayHaveCounted) outage = error;
+    else if (call.batch.has(call) && !outage?.mayHaveCounted) outage = error;
   }
   if (outage) throw outage;
 }

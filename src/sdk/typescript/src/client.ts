@@ -10,8 +10,8 @@ import {
 } from "./errors.js";
 import { createTransport as createFetchTransport } from "./fetch-transport.js";
 import {
+  decodeAtomicDecision,
   decodeBody,
-  decodeGroup,
   decodeOverride,
   decodeOverridePage,
   decodeUsage,
@@ -26,10 +26,10 @@ import { Reservation } from "./reservation.js";
 import { sleep } from "./timers.js";
 import type { HttpRequest, HttpResponse, TlsOptions } from "./transport.js";
 import type {
+  AtomicDecision,
   CallOptions,
   Check,
   Decision,
-  GroupDecision,
   Override,
   OverrideEntry,
   Usage,
@@ -124,16 +124,16 @@ export class Client implements Disposable {
   }
 
   /** Counts all of up to 16 checks, or none if any is denied. */
-  async checkAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<GroupDecision> {
+  async checkAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<AtomicDecision> {
     signal?.throwIfAborted();
     const body = encodeBody({ checks: normalizeChecks(checks) });
     const now = performance.now();
     const cached = this.#denials.get(body, now);
     if (cached) return cached;
     try {
-      const group = await this.#batcher.submit(body, checks.length, signal);
-      this.#denials.add(body, group, now);
-      return group;
+      const result = await this.#batcher.submit(body, checks.length, signal);
+      this.#denials.add(body, result, now);
+      return result;
     } catch (error) {
       return this.#degrade(checks, error);
     }
@@ -175,10 +175,10 @@ export class Client implements Disposable {
     const sentAt = performance.now();
     const decode = (response: HttpResponse) => {
       const result = decodeBody(response, 201);
-      const group = decodeGroup(result, checks.length);
-      if (result.reservation === undefined) return new Reservation(group);
+      const decision = decodeAtomicDecision(result, checks.length);
+      if (result.reservation === undefined) return new Reservation(decision);
       const path = `/v1/reservations/${encodeURIComponent(field(result, "reservation", "string"))}`;
-      return new Reservation(group, {
+      return new Reservation(decision, {
         estimates: estimated.map((check) => check.cost),
         ttlMs,
         sentAt,
@@ -335,7 +335,7 @@ export class Client implements Disposable {
   }
 
   /** Applies `onUnavailable` to an outage, and rethrows any other error. */
-  #degrade(checks: readonly Check[], error: unknown): GroupDecision {
+  #degrade(checks: readonly Check[], error: unknown): AtomicDecision {
     if (this.#onUnavailable === "throw" || !(error instanceof UnavailableError)) throw error;
     const allowed = this.#onUnavailable === "allow";
     const retryAfterMs = allowed ? 0 : DEGRADED_RETRY_AFTER_MS;

@@ -1,4 +1,4 @@
-import type { Decision, GroupDecision } from "./types.js";
+import type { AtomicDecision, Decision } from "./types.js";
 
 /** Bounds how long a reset, refund or override by another client goes unnoticed. */
 const MAX_AGE_MS = 1000;
@@ -6,14 +6,14 @@ const MAX_AGE_MS = 1000;
 /** Remembers denials by request body, so that a client over its limit costs no round trips. */
 export class DenialCache {
   readonly #capacity: number;
-  readonly #entries = new Map<string, { denial: GroupDecision; at: number; expiry: number }>();
+  readonly #entries = new Map<string, { denial: AtomicDecision; at: number; expiry: number }>();
   #clearedAt = Number.NEGATIVE_INFINITY;
 
   constructor(capacity: number) {
     this.#capacity = capacity;
   }
 
-  get(request: string, now: number): GroupDecision | undefined {
+  get(request: string, now: number): AtomicDecision | undefined {
     const entry = this.#entries.get(request);
     if (!entry) return undefined;
     if (now >= entry.expiry) {
@@ -30,17 +30,17 @@ export class DenialCache {
     return { allowed: false, retryAfterMs: age(entry.denial.retryAfterMs), decisions };
   }
 
-  /** Stores `group` if it is a denial by a limit, and was requested since the last `clear`. */
-  add(request: string, group: GroupDecision, requestedAt: number): void {
-    if (group.allowed || this.#capacity <= 0 || requestedAt <= this.#clearedAt) return;
-    if (!group.decisions.every(isCacheable)) return;
+  /** Stores `result` if it is a denial by a limit, and was requested since the last `clear`. */
+  add(request: string, result: AtomicDecision, requestedAt: number): void {
+    if (result.allowed || this.#capacity <= 0 || requestedAt <= this.#clearedAt) return;
+    if (!result.decisions.every(isCacheable)) return;
     this.#entries.delete(request);
     for (const oldest of this.#entries.keys()) {
       if (this.#entries.size < this.#capacity) break;
       this.#entries.delete(oldest);
     }
-    const expiry = requestedAt + Math.min(group.retryAfterMs, MAX_AGE_MS);
-    this.#entries.set(request, { denial: group, at: performance.now(), expiry });
+    const expiry = requestedAt + Math.min(result.retryAfterMs, MAX_AGE_MS);
+    this.#entries.set(request, { denial: result, at: performance.now(), expiry });
   }
 
   /** Forgets all keys, since different ones can share a count, as the addresses of a network do. */

@@ -1,5 +1,5 @@
 import { isCounted } from "./denial-cache.js";
-import type { Decision, GroupDecision, NamedLimit } from "./types.js";
+import type { AtomicDecision, Decision, NamedLimit } from "./types.js";
 
 /** The largest integer allowed in a structured field (RFC 9651). */
 const MAX_INTEGER = 999_999_999_999_999;
@@ -10,7 +10,7 @@ interface Quota extends NamedLimit {
 }
 
 /** Returns the `RateLimit`, `RateLimit-Policy` and `Retry-After` headers, as a node sends them. */
-export function rateLimitHeaders(result: Decision | GroupDecision): Record<string, string> {
+export function rateLimitHeaders(result: Decision | AtomicDecision): Record<string, string> {
   const decisions = "decisions" in result ? result.decisions : [result];
   const tightest = new Map<string, Quota>();
   for (const quota of decisions.filter(isCounted).flatMap(quotasOf)) {

@@ -1,13 +1,13 @@
 import type { Context, Env, MiddlewareHandler } from "hono";
 import type { Client } from "./client.js";
 import { evaluate, type Rejection, type Rule } from "./middleware.js";
-import type { GroupDecision } from "./types.js";
+import type { AtomicDecision } from "./types.js";
 
 export type { Rejection, Rule };
 
 declare module "hono" {
   interface ContextVariableMap {
-    rateLimit: GroupDecision | undefined;
+    rateLimit: AtomicDecision | undefined;
   }
 }
 

@@ -3,7 +3,7 @@
 import type { Client } from "./client.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
 import { rateLimitHeaders } from "./headers.js";
-import type { Check, GroupDecision } from "./types.js";
+import type { AtomicDecision, Check } from "./types.js";
 
 type Computed<Request, T> = (request: Request) => T | Promise<T>;
 
@@ -25,13 +25,13 @@ export interface Rejection {
   status: 400 | 429 | 503;
   /** The body of the default response. */
   message: string;
-  decision?: GroupDecision;
+  decision?: AtomicDecision;
   error?: RateLimiterError;
 }
 
 interface Verdict {
   headers: Record<string, string>;
-  decision?: GroupDecision;
+  decision?: AtomicDecision;
   rejection?: Rejection;
 }
 

@@ -12,9 +12,9 @@ import {
 } from "./errors.js";
 import type { HttpResponse } from "./transport.js";
 import type {
+  AtomicDecision,
   Check,
   Decision,
-  GroupDecision,
   LimitType,
   Override,
   OverrideEntry,
@@ -157,7 +157,7 @@ export function encodeUsage(policy: string, used: readonly (number | null)[]): s
   return encodeBody({ used });
 }
 
-export function decodeGroup(body: Json, checkCount: number): GroupDecision {
+export function decodeAtomicDecision(body: Json, checkCount: number): AtomicDecision {
   return {
     allowed: field(body, "allowed", "boolean"),
     retryAfterMs: field(body, "retry_after_ms", "number"),

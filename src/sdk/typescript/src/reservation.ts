@@ -1,6 +1,6 @@
 import { UnavailableError, UnknownReservationError } from "./errors.js";
 import { backgroundTimer, type Timer } from "./timers.js";
-import type { CallOptions, Decision, GroupDecision } from "./types.js";
+import type { AtomicDecision, CallOptions, Decision } from "./types.js";
 
 /** The part of a time to live that a holder relies on. The rest allows for a late timer. */
 const TTL_SHARE = 0.9;
@@ -24,7 +24,7 @@ export interface ReservationHandle {
  * `await using`, or call `close()` in a `finally` block. If it was denied or is degraded, nothing
  * is reserved and its methods do nothing.
  */
-export class Reservation implements GroupDecision, AsyncDisposable {
+export class Reservation implements AtomicDecision, AsyncDisposable {
   readonly allowed: boolean;
   readonly retryAfterMs: number;
   readonly decisions: readonly Decision[];
@@ -38,10 +38,10 @@ export class Reservation implements GroupDecision, AsyncDisposable {
   #deadlineTimer: Timer | undefined;
 
   /** Use `Client.reserve` or `Client.reserveAll`. */
-  constructor(group: GroupDecision, handle?: ReservationHandle) {
-    this.allowed = group.allowed;
-    this.retryAfterMs = group.retryAfterMs;
-    this.decisions = group.decisions;
+  constructor(result: AtomicDecision, handle?: ReservationHandle) {
+    this.allowed = result.allowed;
+    this.retryAfterMs = result.retryAfterMs;
+    this.decisions = result.decisions;
     this.#handle = handle;
     this.#confirmedAt = handle?.sentAt ?? 0;
     if (handle?.autoRenew) {

@@ -46,7 +46,7 @@ export interface NamedLimit {
 }
 
 /** The outcome of checks that were counted all or not at all. */
-export interface GroupDecision {
+export interface AtomicDecision {
   readonly allowed: boolean;
   readonly retryAfterMs: number;
   /** One for each check, in order. */

@@ -1,4 +1,4 @@
-//! Single checks, all-or-nothing checks and batches.
+//! Single checks, atomic checks and batches.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ use crate::http::request::{
     BufferedBody, Param, QueryParams, bad_request, decode_path, parse_inline_limits, parse_json,
     require_json,
 };
-use crate::http::response::{DecisionView, GroupView, json};
+use crate::http::response::{AtomicView, DecisionView, json};
 
 const DEFAULT_COST: u64 = 1;
 
@@ -133,11 +133,11 @@ pub(in crate::http) async fn check_all(request: ApiRequest, body: Body) -> ApiRe
     let timeout = request.timeout()?;
     let body = request.read_json(body).await?;
     let ChecksBody { mut checks } = parse_json(body.bytes())?;
-    let (checks, limits) = validate_group(&request, &mut checks)?;
+    let (checks, limits) = validate_all(&request, &mut checks)?;
     let outcome = api.dispatcher.check_all(&checks, timeout).await;
-    let view = GroupView::new(&checks, &limits);
+    let view = AtomicView::new(&checks, &limits);
     let outcome = outcome.into_result()?;
-    Ok(api.renderer.group(view, &outcome, None).map(Body::from))
+    Ok(api.renderer.atomic(view, &outcome, None).map(Body::from))
 }
 
 /// `POST /v1/batch`.
@@ -158,31 +158,31 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
             Err(error) => errors[index] = Some(error),
         }
     }
-    let mut groups = Vec::with_capacity(parsed.len());
+    let mut atomics = Vec::with_capacity(parsed.len());
     let mut limits = Vec::with_capacity(parsed.len());
     for (index, checks) in &mut parsed {
-        match validate_group(&request, checks) {
-            Ok((group, group_limits)) => {
-                groups.push(group);
-                limits.push(group_limits);
+        match validate_all(&request, checks) {
+            Ok((atomic, atomic_limits)) => {
+                atomics.push(atomic);
+                limits.push(atomic_limits);
             }
             Err(error) => errors[*index] = Some(error),
         }
     }
-    let total: usize = groups.iter().map(Vec::len).sum();
+    let total: usize = atomics.iter().map(Vec::len).sum();
     if total > MAX_BATCH_SIZE {
         return Err(too_many("checks", total, MAX_BATCH_SIZE));
     }
 
-    let outcomes = api.dispatcher.check_groups(&groups, timeout).await;
-    let mut decided = groups.iter().zip(&limits).zip(outcomes);
+    let outcomes = api.dispatcher.check_atomic_batch(&atomics, timeout).await;
+    let mut decided = atomics.iter().zip(&limits).zip(outcomes);
     let results = errors.into_iter().map(|error| {
         if let Some(error) = error {
             return BatchResult::Failed(error.into_body(()));
         }
         let ((checks, limits), outcome) = decided.next().expect("one outcome per valid request");
         match outcome.into_result() {
-            Ok(outcome) => BatchResult::Decided(GroupView::new(checks, limits).body(&outcome)),
+            Ok(outcome) => BatchResult::Decided(AtomicView::new(checks, limits).body(&outcome)),
             Err(error) => BatchResult::Failed(ApiError::from(error).into_body(())),
         }
     });
@@ -195,19 +195,19 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
 ///
 /// Errors that depend on an override, such as a cost above a configured policy's limit, are left to
 /// the key's owner. The request's other checks are then rolled back.
-pub(super) fn validate_group<'a, 'body>(
+pub(super) fn validate_all<'a, 'body>(
     request: &'body ApiRequest,
     checks: &'a mut [CheckBody<'body>],
 ) -> Result<(Vec<CheckRequest<'a>>, Vec<Limits>), ApiError> {
     check_count("checks", checks.len(), MAX_ATOMIC_CHECKS)?;
-    let mut group = Vec::with_capacity(checks.len());
+    let mut atomic = Vec::with_capacity(checks.len());
     let mut all_limits = Vec::with_capacity(checks.len());
     for (index, check) in checks.iter_mut().enumerate() {
         let (check, limits) = validate(request, check).map_err(|error| error.in_check(index))?;
-        group.push(check);
+        atomic.push(check);
         all_limits.push(limits);
     }
-    Ok((group, all_limits))
+    Ok((atomic, all_limits))
 }
 
 fn validate<'a, 'body>(

@@ -7,12 +7,12 @@ use http::StatusCode;
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 use ratelimit_core::protocol::error::WireError;
 
-use super::checks::validate_group;
+use super::checks::validate_all;
 use super::{ApiRequest, ApiResult};
 use crate::http::bodies::{ReserveBody, SettleBody};
 use crate::http::problem::ApiError;
 use crate::http::request::{bad_request, parse_json};
-use crate::http::response::GroupView;
+use crate::http::response::AtomicView;
 
 /// The owner would silently shorten a longer time to live.
 const MAX_TTL_MS: u64 = 24 * 3_600_000;
@@ -43,12 +43,12 @@ pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResu
         let detail = format!("`id` must have 1 to {MAX_ID_BYTES} bytes");
         return Err(bad_request(detail));
     }
-    let (checks, limits) = validate_group(&request, &mut checks)?;
+    let (checks, limits) = validate_all(&request, &mut checks)?;
     let (outcome, reservation) = api.dispatcher.reserve_all(&checks, ttl, id, timeout).await;
     let token = reservation.map(|reservation| api.dispatcher.token_key().seal(&reservation));
-    let view = GroupView::new(&checks, &limits);
+    let view = AtomicView::new(&checks, &limits);
     let outcome = outcome.into_result()?;
-    let response = api.renderer.group(view, &outcome, token.as_deref());
+    let response = api.renderer.atomic(view, &outcome, token.as_deref());
     Ok(response.map(Body::from))
 }
 

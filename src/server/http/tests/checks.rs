@@ -1,6 +1,6 @@
 //! Responses to single checks and resets.
 
-use ratelimit_core::api::GroupError;
+use ratelimit_core::api::AtomicError;
 use ratelimit_core::policy::Limit;
 use ratelimit_core::protocol::client::{WireDecision, WireSource};
 use ratelimit_core::protocol::error::WireError;
@@ -258,8 +258,8 @@ async fn settings_select_headers_status_and_key_source() {
         "{denied:?}"
     );
     assert_eq!(denied.header("retry-after"), Some("0"));
-    let group = r#"{"checks": [{"policy": "deny", "key": "a"}]}"#;
-    assert_eq!(server.post("/v1/check", group).await.status, 429);
+    let atomic = r#"{"checks": [{"policy": "deny", "key": "a"}]}"#;
+    assert_eq!(server.post("/v1/check", atomic).await.status, 429);
     let named = server
         .request(&bodiless("GET /v1/check/free?key=ab", &["X-Api-Key: abc"]))
         .await;
@@ -333,7 +333,7 @@ fn wire_errors_map_to_statuses_and_retry_delays() {
 #[test]
 fn outage_after_a_failed_rollback_may_have_counted() {
     for (unrefunded, code) in [(0, "unavailable"), (3, "response-lost")] {
-        let failure = GroupError {
+        let failure = AtomicError {
             index: 1,
             error: WireError::Unavailable,
             unrefunded,

@@ -2,11 +2,11 @@
 
 mod access;
 mod addresses;
+mod atomic_checks;
 mod bad_input;
 mod checks;
 mod cluster;
 mod connections;
-mod groups;
 mod guides;
 mod limit_types;
 mod metrics;

@@ -14,11 +14,12 @@ from ._errors import (
 )
 from ._middleware import Rule, Verdict
 from ._sync import Client, Reservation
-from ._types import Check, Decision, NamedLimit, Override, Policies, Result, Usage
+from ._types import AtomicDecision, Check, Decision, NamedLimit, Override, Policies, Usage
 
 __all__ = [
     "AsyncClient",
     "AsyncReservation",
+    "AtomicDecision",
     "Check",
     "Client",
     "Decision",
@@ -32,7 +33,6 @@ __all__ = [
     "RateLimitExceededError",
     "RateLimiterError",
     "Reservation",
-    "Result",
     "Rule",
     "UnauthorizedError",
     "UnavailableError",

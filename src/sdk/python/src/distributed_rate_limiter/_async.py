@@ -26,7 +26,16 @@ from ._http import (
     Response,
     ResponseParser,
 )
-from ._types import Check, CheckLike, Decision, InlineLimit, Override, Policies, Result, Usage
+from ._types import (
+    AtomicDecision,
+    Check,
+    CheckLike,
+    Decision,
+    InlineLimit,
+    Override,
+    Policies,
+    Usage,
+)
 
 T = TypeVar("T")
 _Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -49,7 +58,7 @@ class AsyncClient:
         """Counts `cost` permits for `key` if its limits allow it. A denial counts nothing."""
         return (await self._run(self._core.check([Check(policy, key, cost, limit)]))).decisions[0]
 
-    async def check_all(self, checks: Iterable[CheckLike]) -> Result:
+    async def check_all(self, checks: Iterable[CheckLike]) -> AtomicDecision:
         """Counts all of up to 16 checks, or none."""
         return await self._run(self._core.check([Check(*check) for check in checks]))
 
@@ -186,7 +195,7 @@ class AsyncReservation:
         self._on_error = on_error
 
     @property
-    def result(self) -> Result:
+    def result(self) -> AtomicDecision:
         """The decisions that allowed the reservation."""
         return self._state.result
 

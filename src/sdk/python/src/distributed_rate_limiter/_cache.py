@@ -3,7 +3,7 @@ from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
 
-from ._types import Decision, Result
+from ._types import AtomicDecision, Decision
 
 MAX_AGE = 1.0
 """Bounds how long a reset, a refund or an override by another client goes unnoticed."""
@@ -17,10 +17,10 @@ class DenialCache:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._entries: OrderedDict[bytes, tuple[float, float, Result]] = OrderedDict()
+        self._entries: OrderedDict[bytes, tuple[float, float, AtomicDecision]] = OrderedDict()
         self._cleared_at = 0.0
 
-    def get(self, request: bytes) -> Result | None:
+    def get(self, request: bytes) -> AtomicDecision | None:
         entry = self._entries.get(request)
         if entry is None:
             return None
@@ -39,9 +39,9 @@ class DenialCache:
             )
             for decision in result.decisions
         )
-        return Result(False, result.retry_after - age, decisions)
+        return AtomicDecision(False, result.retry_after - age, decisions)
 
-    def put(self, request: bytes, result: Result, sent_at: float) -> None:
+    def put(self, request: bytes, result: AtomicDecision, sent_at: float) -> None:
         if result.allowed or not all(map(_is_cacheable, result.decisions)):
             return
         self._entries[request] = (sent_at, monotonic(), result)

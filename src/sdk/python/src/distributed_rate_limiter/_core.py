@@ -29,6 +29,7 @@ from ._errors import (
 )
 from ._http import JSON, AttemptFailed, Endpoint, Request, Response
 from ._types import (
+    AtomicDecision,
     Check,
     CheckLike,
     Decision,
@@ -36,7 +37,6 @@ from ._types import (
     NamedLimit,
     Override,
     Policies,
-    Result,
     Usage,
 )
 
@@ -97,7 +97,7 @@ class Core:
         self._preferred = random.randrange(len(self._endpoints))
         self.denials = DenialCache(denial_cache_size)
 
-    def check(self, checks: Sequence[Check]) -> Operation[Result]:
+    def check(self, checks: Sequence[Check]) -> Operation[AtomicDecision]:
         body = _encode_body({"checks": _encode_checks(checks)})
         if (cached := self.denials.get(body)) is not None:
             return cached
@@ -259,14 +259,14 @@ class Core:
         finally:
             self.denials.clear()
 
-    def _degrade(self, checks: Sequence[Check], error: UnavailableError) -> Result:
+    def _degrade(self, checks: Sequence[Check], error: UnavailableError) -> AtomicDecision:
         if self._on_unavailable == "raise":
             raise error
         logger.debug("falling back to %s: %s", self._on_unavailable, error)
         allowed = self._on_unavailable == "allow"
         retry = 0 if allowed else DEGRADED_RETRY_AFTER
         decisions = (Decision(c.policy, allowed, "degraded", retry_after=retry) for c in checks)
-        return Result(allowed, retry, tuple(decisions))
+        return AtomicDecision(allowed, retry, tuple(decisions))
 
 
 class ReservationState:
@@ -280,7 +280,7 @@ class ReservationState:
         self,
         core: Core,
         token: str | None,
-        result: Result,
+        result: AtomicDecision,
         estimates: list[int],
         ttl: float,
         sent_at: float,
@@ -463,12 +463,12 @@ def _parse_problem(status: int, problem: Any) -> RateLimiterError:
     return kind(message, code, bool(problem["may_have_counted"]))
 
 
-def _parse_result(response: Response, count: int) -> Result:
+def _parse_result(response: Response, count: int) -> AtomicDecision:
     body = response.json
     decisions = tuple(map(_parse_decision, body["decisions"]))
     if len(decisions) != count or not isinstance(body["allowed"], bool):
         raise ValueError
-    return Result(body["allowed"], body["retry_after_ms"] / 1000, decisions)
+    return AtomicDecision(body["allowed"], body["retry_after_ms"] / 1000, decisions)
 
 
 def _parse_decision(body: Any) -> Decision:

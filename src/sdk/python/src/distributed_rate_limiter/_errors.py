@@ -1,4 +1,4 @@
-from ._types import Result
+from ._types import AtomicDecision
 
 
 class RateLimiterError(Exception):
@@ -52,10 +52,10 @@ class ProtocolError(RateLimiterError):
 class RateLimitExceededError(RateLimiterError):
     """A reservation was denied. `result` has the decisions and the retry time."""
 
-    def __init__(self, result: Result) -> None:
+    def __init__(self, result: AtomicDecision) -> None:
         policies = ", ".join(d.policy for d in result.decisions if not d.allowed)
         super().__init__(f"denied by {policies}; retry in {result.retry_after:g} s", "denied")
         self.result = result
 
-    def __reduce__(self) -> tuple[type["RateLimitExceededError"], tuple[Result]]:
+    def __reduce__(self) -> tuple[type["RateLimitExceededError"], tuple[AtomicDecision]]:
         return type(self), (self.result,)

@@ -10,7 +10,7 @@ from ._async import AsyncClient
 from ._core import logger
 from ._errors import InvalidRequestError, UnavailableError
 from ._sync import Client
-from ._types import Check, InlineLimit, Result
+from ._types import AtomicDecision, Check, InlineLimit
 
 # Keys and costs come from the incoming request, so these are its sender's fault.
 _SENDER_ERRORS = ("key-empty", "key-too-long", "cost-above-limit")
@@ -34,7 +34,7 @@ class Verdict:
     status: HTTPStatus
     """200 to serve it, 429 if denied, 503 in an outage, 400 if its key or cost is invalid."""
     headers: dict[str, str]
-    result: Result | None = None
+    result: AtomicDecision | None = None
 
     @property
     def allowed(self) -> bool:
@@ -77,7 +77,7 @@ def _checks(rules: Iterable[Rule], request: object, address: str | None) -> list
     return checks
 
 
-def _from_result(result: Result) -> Verdict:
+def _from_result(result: AtomicDecision) -> Verdict:
     if result.allowed:
         status = HTTPStatus.OK
     elif all(d.allowed or d.source == "degraded" for d in result.decisions):

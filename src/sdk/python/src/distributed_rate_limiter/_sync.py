@@ -29,7 +29,16 @@ from ._http import (
     Response,
     ResponseParser,
 )
-from ._types import Check, CheckLike, Decision, InlineLimit, Override, Policies, Result, Usage
+from ._types import (
+    AtomicDecision,
+    Check,
+    CheckLike,
+    Decision,
+    InlineLimit,
+    Override,
+    Policies,
+    Usage,
+)
 
 T = TypeVar("T")
 
@@ -49,7 +58,7 @@ class Client:
         """Counts `cost` permits for `key` if its limits allow it. A denial counts nothing."""
         return self._run(self._core.check([Check(policy, key, cost, limit)])).decisions[0]
 
-    def check_all(self, checks: Iterable[CheckLike]) -> Result:
+    def check_all(self, checks: Iterable[CheckLike]) -> AtomicDecision:
         """Counts all of up to 16 checks, or none."""
         return self._run(self._core.check([Check(*check) for check in checks]))
 
@@ -203,7 +212,7 @@ class Reservation:
         self._left_scope = threading.Event()
 
     @property
-    def result(self) -> Result:
+    def result(self) -> AtomicDecision:
         """The decisions that allowed the reservation."""
         return self._state.result
 

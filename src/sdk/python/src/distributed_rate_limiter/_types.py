@@ -65,7 +65,7 @@ class Decision:
 
 
 @dataclass(slots=True)
-class Result:
+class AtomicDecision:
     """The answer to checks that are counted all or not at all. It is true if allowed."""
 
     allowed: bool

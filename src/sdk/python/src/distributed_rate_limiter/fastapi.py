@@ -7,7 +7,7 @@ from fastapi.requests import HTTPConnection
 
 from ._async import AsyncClient
 from ._middleware import Rule, Verdict, evaluate_async
-from ._types import Result
+from ._types import AtomicDecision
 
 __all__ = ["RateLimit"]
 
@@ -33,7 +33,7 @@ class RateLimit:
         self._rules = rules
         self._on_reject = on_reject
 
-    async def __call__(self, request: HTTPConnection, response: Response) -> Result | None:
+    async def __call__(self, request: HTTPConnection, response: Response) -> AtomicDecision | None:
         address = request.client.host if request.client else None
         verdict = await evaluate_async(self._client, self._rules, request, address)
         if not verdict.allowed:

@@ -1,18 +1,18 @@
-//! All-or-nothing checks and reservations across keys and owners. HTTP, Envoy, the client and the
+//! Atomic checks and reservations across keys and owners. HTTP, Envoy, the client and the
 //! embedded limiter all use this implementation.
 //!
-//! The checks of a *group* are counted in one batch. If all are allowed, that is all: one round
-//! trip, and no state beyond the counts. Otherwise the grants are rolled back. No limit is ever
-//! exceeded, because every check is counted before its group is allowed, and no refund is sent
-//! twice. A rollback that is lost leaves its permits counted until they leave the window.
+//! The checks of an *atomic check* are counted in one batch. If all are allowed, that is all: one
+//! round trip, and no state beyond the counts. Otherwise the grants are rolled back. No limit is
+//! ever exceeded, because every check is counted before its atomic check is allowed, and no refund
+//! is sent twice. A rollback that is lost leaves its permits counted until they leave the window.
 //!
 //! Until they are rolled back, grants count against other callers. Two rules keep that rare:
 //!
 //! - A key that [was recently denied](DenialHints) is counted first, alone. If it is denied again,
 //!   the other keys are only peeked at, so a flood of denied requests touches no shared key and
 //!   writes nothing.
-//! - A group that was denied on a key which another group of the same call then refunded is tried
-//!   again.
+//! - An atomic check that was denied on a key which another atomic check of the same call then
+//!   refunded is tried again.
 
 use std::collections::HashSet;
 use std::pin::pin;
@@ -26,7 +26,7 @@ use super::Stopwatch;
 use super::backend::{BackendError, FinishOnDrop, SharedBackend};
 use super::handle::ReservationHandle;
 use super::hints::DenialHints;
-use super::outcome::GroupOutcome;
+use super::outcome::AtomicOutcome;
 use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision};
@@ -40,31 +40,34 @@ pub const MAX_ATOMIC_CHECKS: usize = 16;
 /// A rollback gets at least this long, even if the caller has stopped waiting.
 const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The least remaining time with which a group is tried again. With less, it would probably time
-/// out and leave permits in doubt.
+/// The least remaining time with which an atomic check is tried again. With less, it would probably
+/// time out and leave permits in doubt.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(5);
 
-/// The most times that the groups of one call are tried. Without a bound, groups that keep
-/// displacing each other would take quadratic work.
+/// The most times that the atomic checks of one call are tried. Without a bound, atomic checks that
+/// keep displacing each other would take quadratic work.
 const MAX_ROUNDS: usize = 6;
 
-/// Decides independent groups, each all or nothing, and returns one outcome for each.
+/// Decides independent atomic checks, and returns one outcome for each.
 ///
 /// If the future is dropped, the call finishes in the background.
-pub async fn check_groups<E: BackendError>(
+pub async fn check_atomic_batch<E: BackendError>(
     backend: SharedBackend<E>,
-    groups: &[&[CheckRequest<'_>]],
+    atomics: &[&[CheckRequest<'_>]],
     timeout: Duration,
-) -> Vec<GroupOutcome<E>> {
-    let mut groups: Vec<_> = groups.iter().map(|checks| Group::new(checks)).collect();
-    let call = GroupCall::new(&backend, timeout);
+) -> Vec<AtomicOutcome<E>> {
+    let mut atomics: Vec<_> = atomics
+        .iter()
+        .map(|checks| AtomicCheck::new(checks))
+        .collect();
+    let call = AtomicCall::new(&backend, timeout);
     let task = async move {
-        call.run(groups.iter_mut().flatten().collect()).await;
-        groups
+        call.run(atomics.iter_mut().flatten().collect()).await;
+        atomics
     };
-    let groups = FinishOnDrop::new(&backend, task).await.into_iter();
-    groups
-        .map(|group| group.map_or_else(|rejected| rejected, |group| group.outcome()))
+    let atomics = FinishOnDrop::new(&backend, task).await.into_iter();
+    atomics
+        .map(|atomic| atomic.map_or_else(|rejected| rejected, |atomic| atomic.outcome()))
         .collect()
 }
 
@@ -72,38 +75,38 @@ pub async fn check_groups<E: BackendError>(
 ///
 /// While a reservation with the same `id` and checks is open, that one is returned instead. If the
 /// future is dropped, the call finishes in the background and is then rolled back.
-pub async fn reserve_group<E: BackendError>(
+pub async fn reserve_atomic<E: BackendError>(
     backend: SharedBackend<E>,
     checks: &[CheckRequest<'_>],
     ttl: Duration,
     id: Option<&str>,
     timeout: Duration,
-) -> (GroupOutcome<E>, Option<ReservationHandle>) {
-    let group = validate_size(checks.len())
-        .map_err(|error| GroupOutcome::rejected(checks.len(), MAX_ATOMIC_CHECKS, error.into()))
-        .and_then(|()| Group::new(checks));
-    let mut group = match group {
-        Ok(group) => group.into_reservation(ttl, id),
+) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
+    let atomic = validate_size(checks.len())
+        .map_err(|error| AtomicOutcome::rejected(checks.len(), MAX_ATOMIC_CHECKS, error.into()))
+        .and_then(|()| AtomicCheck::new(checks));
+    let mut atomic = match atomic {
+        Ok(atomic) => atomic.into_reservation(ttl, id),
         Err(rejected) => return (rejected, None),
     };
-    let call = GroupCall::new(&backend, timeout);
+    let call = AtomicCall::new(&backend, timeout);
     let task = async move {
-        call.run(vec![&mut group]).await;
-        (call, group)
+        call.run(vec![&mut atomic]).await;
+        (call, atomic)
     };
-    let task = FinishOnDrop::new(&backend, task).on_abandoned(|(call, mut group)| {
+    let task = FinishOnDrop::new(&backend, task).on_abandoned(|(call, mut atomic)| {
         Box::pin(async move {
-            if group.is_allowed() {
-                call.roll_back(group.parts.iter_mut().collect()).await;
+            if atomic.is_allowed() {
+                call.roll_back(atomic.parts.iter_mut().collect()).await;
             }
         })
     });
-    let (_, group) = task.await;
-    let outcome = group.outcome();
-    (outcome, group.is_allowed().then(|| group.into_handle()))
+    let (_, atomic) = task.await;
+    let outcome = atomic.outcome();
+    (outcome, atomic.is_allowed().then(|| atomic.into_handle()))
 }
 
-/// Fails if a group has more than [`MAX_ATOMIC_CHECKS`] checks.
+/// Fails if an atomic check has more than [`MAX_ATOMIC_CHECKS`] checks.
 pub(super) fn validate_size(checks: usize) -> Result<(), WireError> {
     if checks <= MAX_ATOMIC_CHECKS {
         return Ok(());
@@ -112,15 +115,15 @@ pub(super) fn validate_size(checks: usize) -> Result<(), WireError> {
     Err(WireError::BatchTooLarge { items, max })
 }
 
-/// One call, which decides one or more groups under one timeout.
-struct GroupCall<E> {
+/// One call, which decides one or more atomic checks under one timeout.
+struct AtomicCall<E> {
     backend: SharedBackend<E>,
     /// Started with the call.
     clock: Stopwatch,
     timeout: Duration,
 }
 
-impl<E: BackendError> GroupCall<E> {
+impl<E: BackendError> AtomicCall<E> {
     fn new(backend: &SharedBackend<E>, timeout: Duration) -> Self {
         Self {
             backend: Arc::clone(backend),
@@ -133,13 +136,13 @@ impl<E: BackendError> GroupCall<E> {
         self.timeout.saturating_sub(self.clock.now())
     }
 
-    /// Once a group has failed, further work only refines its response. That gets half of the
-    /// remaining time, so that an unresponsive owner cannot make the caller miss a denial.
+    /// Once an atomic check has failed, further work only refines its response. That gets half of
+    /// the remaining time, so that an unresponsive owner cannot make the caller miss a denial.
     fn time_after_denial(&self) -> Duration {
         self.remaining() / 2
     }
 
-    async fn run(&self, mut pending: Vec<&mut Group<E>>) {
+    async fn run(&self, mut pending: Vec<&mut AtomicCheck<E>>) {
         let mut waiting = Vec::new();
         for _ in 0..MAX_ROUNDS {
             if pending.is_empty() {
@@ -149,13 +152,14 @@ impl<E: BackendError> GroupCall<E> {
             let attempted = pending.len();
             let refunded: HashSet<_> = pending
                 .iter()
-                .flat_map(|group| &group.parts)
+                .flat_map(|atomic| &atomic.parts)
                 .filter(|part| part.counted == Counted::RolledBack)
                 .map(|part| part.target.clone())
                 .collect();
-            pending.retain(|group| group.was_displaced(&refunded));
+            pending.retain(|atomic| atomic.was_displaced(&refunded));
             if pending.len() == attempted {
-                // They have displaced each other. A group that runs alone cannot be displaced.
+                // They have displaced each other. An atomic check that runs alone cannot be
+                // displaced.
                 waiting.extend(pending.drain(1..));
             } else {
                 pending.append(&mut waiting);
@@ -166,40 +170,41 @@ impl<E: BackendError> GroupCall<E> {
         }
     }
 
-    /// Decides every part of `groups`, and rolls back the groups that are not allowed.
+    /// Decides every part of `atomic checks`, and rolls back the atomic checks that are not
+    /// allowed.
     ///
-    /// Groups with a hint take two steps. Each runs by itself, so that another group's slow owner
-    /// cannot use up the time for its second step.
-    async fn attempt(&self, groups: &mut [&mut Group<E>]) {
+    /// Atomic checks with a hint take two steps. Each runs by itself, so that another atomic
+    /// check's slow owner cannot use up the time for its second step.
+    async fn attempt(&self, atomics: &mut [&mut AtomicCheck<E>]) {
         let mut together = Vec::new();
         let mut hinted = Vec::new();
-        for group in groups {
-            match group.begin(self.backend.denial_hints()) {
-                Some(first) => hinted.push(self.attempt_in_two_steps(group, first)),
-                None => together.push(&mut **group),
+        for atomic in atomics {
+            match atomic.begin(self.backend.denial_hints()) {
+                Some(first) => hinted.push(self.attempt_in_two_steps(atomic, first)),
+                None => together.push(&mut **atomic),
             }
         }
         join(self.attempt_together(together), join_all(hinted)).await;
     }
 
-    async fn attempt_together(&self, mut groups: Vec<&mut Group<E>>) {
-        let parts = groups
+    async fn attempt_together(&self, mut atomics: Vec<&mut AtomicCheck<E>>) {
+        let parts = atomics
             .iter_mut()
-            .flat_map(|group| &mut group.parts)
+            .flat_map(|atomic| &mut atomic.parts)
             .collect();
         self.count(parts).await;
-        groups.retain(|group| !group.is_allowed());
-        let parts = groups
+        atomics.retain(|atomic| !atomic.is_allowed());
+        let parts = atomics
             .iter_mut()
-            .flat_map(|group| &mut group.parts)
+            .flat_map(|atomic| &mut atomic.parts)
             .collect();
         self.roll_back(parts).await;
     }
 
-    async fn attempt_in_two_steps(&self, group: &mut Group<E>, first: usize) {
-        self.count(vec![&mut group.parts[first]]).await;
-        let is_allowed = group.is_allowed();
-        let parts = group.parts.iter_mut();
+    async fn attempt_in_two_steps(&self, atomic: &mut AtomicCheck<E>, first: usize) {
+        self.count(vec![&mut atomic.parts[first]]).await;
+        let is_allowed = atomic.is_allowed();
+        let parts = atomic.parts.iter_mut();
         let rest = parts.filter(|part| part.result.is_none()).collect();
         if is_allowed {
             self.count(rest).await;
@@ -207,8 +212,8 @@ impl<E: BackendError> GroupCall<E> {
             let timeout = self.time_after_denial();
             self.decide(rest, CheckKind::Peek, timeout).await;
         }
-        if !group.is_allowed() {
-            self.roll_back(group.parts.iter_mut().collect()).await;
+        if !atomic.is_allowed() {
+            self.roll_back(atomic.parts.iter_mut().collect()).await;
         }
     }
 
@@ -332,14 +337,14 @@ impl<E: BackendError> GroupCall<E> {
 }
 
 /// Checks that are counted together or not at all.
-struct Group<E> {
+struct AtomicCheck<E> {
     parts: Vec<Part<E>>,
     /// For each of the caller's checks, the index of its part.
     part_of_check: Vec<usize>,
 }
 
-impl<E: BackendError> Group<E> {
-    fn new(checks: &[CheckRequest<'_>]) -> Result<Self, GroupOutcome<E>> {
+impl<E: BackendError> AtomicCheck<E> {
+    fn new(checks: &[CheckRequest<'_>]) -> Result<Self, AtomicOutcome<E>> {
         let mut parts: Vec<Part<E>> = Vec::with_capacity(checks.len());
         let mut part_of_check = Vec::with_capacity(checks.len());
         for (index, check) in checks.iter().enumerate() {
@@ -360,7 +365,7 @@ impl<E: BackendError> Group<E> {
                              limits as one list, or use two names"
                         .to_owned(),
                 };
-                return Err(GroupOutcome::rejected(checks.len(), index, error.into()));
+                return Err(AtomicOutcome::rejected(checks.len(), index, error.into()));
             }
             parts[part].cost = parts[part].cost.saturating_add(check.cost);
             part_of_check.push(part);
@@ -371,7 +376,7 @@ impl<E: BackendError> Group<E> {
         })
     }
 
-    /// Makes the group reserve its permits.
+    /// Makes the atomic check reserve its permits.
     ///
     /// An owner counts nothing for a repeated idempotency key, so it is derived from the checks and
     /// their costs as well as from `id`. Each part gets a different one, because two parts can
@@ -411,7 +416,8 @@ impl<E: BackendError> Group<E> {
         results.all(|result| result.as_ref().is_ok_and(|decision| decision.allowed))
     }
 
-    /// Returns whether the group was denied on one of the `refunded` keys, and holds no permits.
+    /// Returns whether the atomic check was denied on one of the `refunded` keys, and holds no
+    /// permits.
     fn was_displaced(&self, refunded: &HashSet<OwnedTarget>) -> bool {
         let is_displaced = |part: &Part<E>| {
             matches!(&part.result, Some(Ok(decision)) if !decision.allowed)
@@ -428,10 +434,10 @@ impl<E: BackendError> Group<E> {
         held.fold(0, |sum, part| sum.saturating_add(part.cost))
     }
 
-    fn outcome(&self) -> GroupOutcome<E> {
+    fn outcome(&self) -> AtomicOutcome<E> {
         let result = |&part: &usize| self.parts[part].result.clone();
         let results = self.part_of_check.iter().map(result);
-        GroupOutcome {
+        AtomicOutcome {
             results: results
                 .map(|result| result.expect("an attempt decides every part"))
                 .collect(),
@@ -452,7 +458,7 @@ impl<E: BackendError> Group<E> {
     }
 }
 
-/// The checks of a group that have the same policy and key, with their costs added.
+/// The checks of an atomic check that have the same policy and key, with their costs added.
 struct Part<E> {
     target: OwnedTarget,
     cost: u64,

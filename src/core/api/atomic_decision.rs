@@ -1,13 +1,13 @@
-//! All-or-nothing checks as the client and the embedded limiter present them.
+//! Atomic checks as the client and the embedded limiter present them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::atomic_check::{check_atomic_batch, validate_size};
 use super::backend::SharedBackend;
 use super::check::Check;
 use super::error::Error;
-use super::group::{check_groups, validate_size};
-use super::outcome::{GroupError, GroupOutcome};
+use super::outcome::{AtomicError, AtomicOutcome};
 use crate::protocol::client::CheckRequest;
 use crate::types::{Decision, Denied};
 
@@ -46,20 +46,20 @@ impl AtomicDecision {
     }
 
     pub(super) fn from_outcome(
-        outcome: GroupOutcome<Error>,
+        outcome: AtomicOutcome<Error>,
         checks: &[Check<'_>],
     ) -> Result<Self, Error> {
         match outcome.into_result() {
-            Ok(group) => Ok(Self {
-                allowed: group.allowed,
-                retry_after: Duration::from_millis(group.retry_after_ms),
-                decisions: (group.decisions.into_iter().zip(checks))
+            Ok(atomic) => Ok(Self {
+                allowed: atomic.allowed,
+                retry_after: Duration::from_millis(atomic.retry_after_ms),
+                decisions: (atomic.decisions.into_iter().zip(checks))
                     .map(|(decision, check)| decision.decision(check.permits()))
                     .collect(),
-                unrefunded: group.unrefunded,
+                unrefunded: atomic.unrefunded,
             }),
             // The error of a lone check says by itself whether it may have been counted.
-            Err(GroupError {
+            Err(AtomicError {
                 error, unrefunded, ..
             }) if unrefunded > 0 && checks.len() > 1 => Err(Error::RollbackIncomplete {
                 permits: unrefunded,
@@ -90,11 +90,11 @@ pub async fn check_all(
     timeout: Duration,
 ) -> Result<AtomicDecision, Error> {
     let requests = to_requests(&checks)?;
-    let mut outcomes = check_groups(backend, &[&requests], timeout).await;
+    let mut outcomes = check_atomic_batch(backend, &[&requests], timeout).await;
     AtomicDecision::from_outcome(outcomes.swap_remove(0), &checks)
 }
 
-/// Validates a group and returns it in wire form.
+/// Validates an atomic check and returns it in wire form.
 pub(super) fn to_requests<'a>(checks: &[Check<'a>]) -> Result<Vec<CheckRequest<'a>>, Error> {
     validate_size(checks.len())?;
     checks.iter().map(Check::to_request).collect()

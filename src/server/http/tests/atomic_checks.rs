@@ -1,4 +1,4 @@
-//! All-or-nothing checks, batches, inline limits and usage, against a real node.
+//! Atomic checks, batches, inline limits and usage, against a real node.
 
 use serde_json::json;
 
