@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Decision, Source};
 
 /// The longest time for which a denial is served without contacting the node, and so the longest
@@ -78,7 +77,7 @@ impl DenialCache {
                 policy_hash: None,
                 cutoff: Duration::ZERO,
                 invalidated_at: vec![Duration::ZERO; INVALIDATION_BUCKETS],
-                max_ttl: Mutation::DenialsCachedUntilRetry.replace(MAX_TTL, Duration::MAX),
+                max_ttl: MAX_TTL,
             }),
         }
     }
@@ -154,7 +153,7 @@ impl DenialCache {
     pub(crate) fn set_policy_hash(&self, hash: u64, now: Duration) {
         let mut validity = self.validity.lock();
         let previous = validity.policy_hash.replace(hash);
-        if previous != Some(hash) && !Mutation::DenialsKept.is_active() {
+        if previous != Some(hash) {
             let propagation = previous.map_or(Duration::ZERO, |_| POLICY_PROPAGATION_TIME);
             validity.cutoff = validity.cutoff.max(now + propagation);
             if let Some(entries) = &self.entries {

@@ -12,7 +12,6 @@ use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
 };
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Decision, KeyHash, Slot};
 use tokio::sync::oneshot;
 
@@ -216,10 +215,8 @@ impl CallDriver {
                 timeout: options.timeout.max(CallOptions::default().timeout),
                 ..options
             };
-            for _ in 0..Mutation::LeaseRefundedTwice.replace(1, 2) {
-                if let Err(error) = driver.execute(&refund, options).await {
-                    tracing::debug!(%error, permits = rest.cost, "failed to refund a lease");
-                }
+            if let Err(error) = driver.execute(&refund, options).await {
+                tracing::debug!(%error, permits = rest.cost, "failed to refund a lease");
             }
         });
         receiver

@@ -15,7 +15,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam::utils::CachePadded;
 use parking_lot::Mutex;
 use ratelimit_core::api::Check;
-use ratelimit_core::runtime::{Mutation, lease_clock};
+use ratelimit_core::runtime::lease_clock;
 use ratelimit_core::types::{Decision, Grant, Source};
 use tokio::sync::watch;
 
@@ -115,7 +115,6 @@ impl LeaseTable {
         };
         demand.last_seen = now;
         let mut was_used = false;
-        let mut carried_over = 0;
         if let Some(lease) = key.lease.load_full() {
             if !lease.answered.is_set() {
                 let joins = lease.deadline <= deadline && now <= lease.started_at + MAX_JOIN_AGE;
@@ -130,7 +129,6 @@ impl LeaseTable {
             }
             key.lease.store(None);
             was_used = demand.adapt(&lease, clock, now);
-            carried_over = Mutation::LeaseSpentAfterRefund.replace(0, lease.end());
         }
         if now < demand.resume_at || !(is_hot || was_used) {
             return LeaseStep::Bypass;
@@ -147,7 +145,6 @@ impl LeaseTable {
         LeaseStep::Request(LeaseHolder {
             lease,
             want: cost.saturating_add(demand.size.max(cost.saturating_mul(GROWTH))),
-            carried_over,
             _registration: self.holders.subscribe(),
         })
     }
@@ -378,8 +375,6 @@ impl Lease {
 pub(crate) struct LeaseHolder {
     lease: Arc<Lease>,
     want: u64,
-    /// Zero, except under [`Mutation::LeaseSpentAfterRefund`].
-    carried_over: u64,
     _registration: watch::Receiver<()>,
 }
 
@@ -393,24 +388,18 @@ impl LeaseHolder {
     /// client's stopwatch.
     pub(crate) fn activate(&self, decision: Decision, extra: u64, valid_for_ms: u64) -> Duration {
         let lease = &self.lease;
-        let valid_for = Duration::from_millis(valid_for_ms);
-        let valid_for = Mutation::LeaseWithoutDriftMargin.replace(valid_for * 9 / 10, valid_for);
-        let mut start = lease.requested_at;
-        let mut started_at = lease.started_at;
-        if Mutation::LeaseTimedFromResponse.is_active() {
-            start = lease_clock().unwrap_or(start);
-            started_at += start.saturating_sub(lease.requested_at);
-        }
-        let extra = decision.grant.map_or(0, |_| extra + self.carried_over);
+        // Give up a tenth, in case this machine's clock is slower than the node's.
+        let valid_for = Duration::from_millis(valid_for_ms) * 9 / 10;
+        let extra = decision.grant.map_or(0, |_| extra);
         let left = i64::try_from(extra).unwrap_or(i64::MAX);
         lease.left.store(left, Ordering::Relaxed);
         lease.terms.get_or_init(|| Terms {
             decision,
             extra,
-            expires_at: start + valid_for,
+            expires_at: lease.requested_at + valid_for,
         });
         lease.answered.set();
-        started_at + valid_for
+        lease.started_at + valid_for
     }
 
     /// Resolves if the lease is ended before it expires. Cancel safe.

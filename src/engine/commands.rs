@@ -6,7 +6,6 @@ use std::sync::Arc;
 use ratelimit_core::policy::{Durability, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideEntry};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
 use ratelimit_core::protocol::error::{Outage, WireError};
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use super::decide::{Decider, OnEvicted};
@@ -228,7 +227,7 @@ impl CommandRunner {
         let commit_seq = self.with_loaded_key(query, on_evicted, change)?;
         Ok(commit_seq.map(|commit| CommitBarrier {
             commit,
-            durability: Mutation::OverrideNotSynced.replace(Durability::Fsync, Durability::Process),
+            durability: Durability::Fsync,
             slot: query.id.slot(),
             fails_open: false,
         }))

@@ -8,7 +8,6 @@
 //! | lost commits | every slot of which this node has the only copy | a checkpoint, then a new WAL |
 
 use ratelimit_core::policy::MAX_WINDOW_MS;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
 
 use super::error::EngineError;
@@ -191,6 +190,6 @@ fn full_quarantine_reason(
         "possible power loss (a reboot without a clean shutdown, or a failed sync): unsynced grants \
          of policies with durability `process` may be missing"
     );
-    (after_power_loss == AfterPowerLoss::Quarantine && !Mutation::QuarantineForgotten.is_active())
+    (after_power_loss == AfterPowerLoss::Quarantine)
         .then(|| "the machine may have lost power".to_owned())
 }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
-use ratelimit_core::runtime::{Mutation, simulation};
 use ratelimit_core::types::{
     Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
 };
@@ -97,9 +97,7 @@ impl SlotManager {
     pub async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
         let table = self.table();
         let now = self.states.now();
-        if !Mutation::OwnerIgnoresItsPromise.is_active() {
-            table.freeze(slots, now);
-        }
+        table.freeze(slots, now);
         self.states.committer().flush().await?;
         let position = |slot| SlotPosition {
             slot,
@@ -144,9 +142,6 @@ impl SlotManager {
                         self.states.damaged().set(install.slot, false);
                     }
                     None => table.install_local_state(install.slot, &install.manifest),
-                }
-                if Mutation::ServeBeforeChosen.is_active() && epoch.node == table.node() {
-                    table.serve(install.slot, epoch).ok();
                 }
             }
         };

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{AtomicSlotSet, MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime};
 
 use super::error::EngineError;
@@ -334,8 +333,7 @@ fn load_states(
 ) -> Result<(RecoveryReport, SlotClock), EngineError> {
     let stamp = clock_stamp::read(store)?;
     // Crediting too much would expire counts and blocks for good; too little only prolongs them.
-    let is_unconfirmed =
-        clock_stamp::needs_confirmation(store)? && !Mutation::NegativeDowntimeCredited.is_active();
+    let is_unconfirmed = clock_stamp::needs_confirmation(store)?;
     let max_clock_error = max_clock_error.filter(|_| !is_unconfirmed);
     let clocks = clock::start_clocks();
     let resume = |at_least| resume_slot_clock(stamp.as_ref(), at_least, &clocks, max_clock_error);

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
 use ratelimit_core::types::{AtomicSlotSet, MonoTime, Slot, SlotTime, StateId};
 use tokio::sync::Notify;
@@ -90,9 +89,6 @@ impl StateStore {
     }
 
     pub(crate) fn now(&self) -> SlotTime {
-        if Mutation::WallClock.is_active() {
-            return SlotTime::from_ms(clock::wall_now_ms());
-        }
         self.clock.read(clock::mono_now())
     }
 

@@ -248,13 +248,8 @@ impl Host for Machine {
         now() - self.booted_at.get()
     }
 
-    fn lease_clock(&self, runs_in_suspend: bool) -> Duration {
-        let missed = if runs_in_suspend {
-            0
-        } else {
-            self.suspended_for.get()
-        };
-        Duration::from_micros((now() - missed) * self.clock_speed.get() * 10)
+    fn lease_clock(&self) -> Duration {
+        Duration::from_micros(now() * self.clock_speed.get() * 10)
     }
 
     fn boot_id(&self) -> String {

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use clap::{Args, ValueEnum};
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{SLOT_COUNT, Slot};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
@@ -85,18 +84,12 @@ pub struct Plan {
     /// Run this sequence of leases and faults, on 3 nodes with 1 replica
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "limit_script", "nodes", "replicas"])]
     lease_script: Option<LeaseScript>,
-    /// Disable this safeguard; some seeds should then fail
-    #[arg(long, value_enum)]
-    mutation: Option<Mutation>,
 }
 
 impl Plan {
     /// Simulates one run. The caller must have made all of the process's randomness depend on
     /// `seed`, and must call this only once per process, on a new thread.
     pub fn run(&self, seed: u64) -> Outcome {
-        if let Some(mutation) = self.mutation {
-            mutation.activate();
-        }
         let is_random = self.scenario == Scenario::Random;
         Slot::set_count(
             self.slots
@@ -155,8 +148,7 @@ impl Plan {
             && self.leases != Some(false)
             && self.script.is_none()
             && self.lease_script.is_none()
-            && self.limit_script.is_none()
-            && self.mutation.is_none();
+            && self.limit_script.is_none();
         if self.scenario == Scenario::Random && is_unrestricted {
             nemesis::missing_coverage(coverage)
         } else {

@@ -14,7 +14,6 @@
 
 use std::collections::BTreeMap;
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotSet};
 
 use super::acceptor::MAX_PENDING_REPLIES;
@@ -167,9 +166,7 @@ impl FollowerRole {
         for slot in Slot::all() {
             self.stop_if(slot, |epoch| epoch.node == peer);
         }
-        if !Mutation::StaleSnapshotInstalled.is_active() {
-            self.catch_ups.retain(|catch_up| catch_up.owner != peer);
-        }
+        self.catch_ups.retain(|catch_up| catch_up.owner != peer);
         for adoption in &mut self.adoptions {
             adoption.reply_to.take_if(|proposer| *proposer == peer);
         }
@@ -317,9 +314,7 @@ impl FollowerRole {
             for snapshot in snapshots.into_iter().flatten() {
                 let slot = snapshot.slot;
                 let epoch = snapshot.position.epoch;
-                if self.states[slot] != FollowerState::Fetching(task, epoch)
-                    && !Mutation::StaleSnapshotInstalled.is_active()
-                {
+                if self.states[slot] != FollowerState::Fetching(task, epoch) {
                     continue;
                 }
                 self.states[slot] = if self.may_install(cx, slot, epoch) && !is_proposing(slot) {
@@ -344,8 +339,7 @@ impl FollowerRole {
     /// It may not if the slot is about to adopt the epoch. The slot may then acknowledge commits
     /// that the older snapshot would undo.
     fn may_install(&self, cx: &Context, slot: Slot, epoch: Epoch) -> bool {
-        (is_current_epoch(cx.slots().state(slot), epoch)
-            || Mutation::StaleSnapshotInstalled.is_active())
+        is_current_epoch(cx.slots().state(slot), epoch)
             && cx.slots().should_hold(slot)
             && !self.is_adopting(slot)
     }

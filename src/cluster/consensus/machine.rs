@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::runtime::{Mutation, simulation};
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Replicas, Slot, SlotConfig, SlotSet};
 
 use super::acceptor::Acceptor;
@@ -312,9 +312,6 @@ impl Consensus {
     /// Re-elects this node for the slots that it owned before the restart (O5). Slots without a
     /// reachable quorum get a re-election timer when they are reconciled.
     fn on_start(&mut self) {
-        if Mutation::EpochResumed.is_active() {
-            self.resume_epochs();
-        }
         let owned = self.cx.slots().owned().iter();
         let (ready, deferred): (Vec<Slot>, Vec<Slot>) = owned.partition(|&slot| {
             self.owner.serving(slot).is_none()
@@ -324,15 +321,6 @@ impl Consensus {
         self.start_reelection(&ready);
         for slot in deferred {
             self.cx.slots_mut().mark_changed(slot);
-        }
-    }
-
-    /// Only for [`Mutation::EpochResumed`]. Version 1 is never served, so it cannot be resumed.
-    fn resume_epochs(&mut self) {
-        for slot in self.cx.slots().owned().clone().iter() {
-            if let Some(chosen) = self.chosen(slot).filter(|chosen| chosen.version > 1) {
-                self.owner.start_serving(&mut self.cx, slot, chosen.epoch);
-            }
         }
     }
 

@@ -49,7 +49,7 @@
 //!
 //! `tests/model` checks every order of a few failovers, power losses and damaged disks, for one
 //! slot on three fixed replicas. It omits changes of the replica set, clocks and forced recovery,
-//! which only the simulator samples. Its mutations verify that breaking a rule is detected.
+//! which only the simulator samples.
 //! Change a rule only with a model that shows the change to be safe. Comments cite the
 //! rules by their codes.
 //!

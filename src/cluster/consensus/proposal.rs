@@ -14,7 +14,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotTime,
 };
@@ -170,13 +169,10 @@ fn evaluate_promises(
         .filter_map(|(_, promise)| promise.accepted)
         .filter(|(_, config)| Some(config.version) == base.version.checked_add(1))
         .max_by_key(|(ballot, _)| *ballot);
-    if let Some((_, config)) = earlier_proposal
-        && !Mutation::AcceptedIgnored.is_active()
-    {
+    if let Some((_, config)) = earlier_proposal {
         return PrepareResult::Finish(config);
     }
 
-    let quorum = Mutation::SingleCompleteReplica.replace(quorum, 1);
     let complete = from_acceptors().filter(|(_, promise)| promise.complete);
     let has_complete_quorum = complete.count() >= quorum;
     let may_still_reply = |replica: &NodeId| {
@@ -195,11 +191,7 @@ fn evaluate_promises(
     let usable = || from_acceptors().filter(|(_, promise)| is_usable(promise));
 
     // T5: take the highest position within a quorum of usable replicas.
-    let positions = || usable().map(|(_, promise)| promise.position);
-    let mut newest = positions().max();
-    if Mutation::EpochIgnoredInPosition.is_active() {
-        newest = positions().max_by_key(|position| (position.index, position.epoch));
-    }
+    let newest = usable().map(|(_, promise)| promise.position).max();
     let Some(position) = newest.filter(|_| usable().count() >= quorum) else {
         let clock = from_acceptors().map(|(_, promise)| promise.clock).max();
         let survivor = usable().max_by_key(|(node, promise)| (promise.position, *node == me));
@@ -210,9 +202,7 @@ fn evaluate_promises(
     };
     // Clocks of lower epochs are ignored, because they may have run ahead of this epoch's clock.
     let clock = usable()
-        .filter(|(_, promise)| {
-            promise.position.epoch == position.epoch || Mutation::ClockOfLowerEpoch.is_active()
-        })
+        .filter(|(_, promise)| promise.position.epoch == position.epoch)
         .map(|(_, promise)| promise.clock)
         .max()
         .unwrap_or(SlotTime::ZERO);
@@ -356,19 +346,7 @@ impl SlotProposal {
             cx.ignore(IgnoreReason::MalformedConfiguration);
             return None;
         }
-        let complete = Mutation::TruncatedDataTrusted.replace(promise.complete, promise.has_data());
-        self.promises.push((
-            from,
-            SlotPromise {
-                complete,
-                ..*promise
-            },
-        ));
-        if Mutation::AcceptedTakenAsChosen.is_active()
-            && let Some((_, accepted)) = promise.accepted
-        {
-            cx.learn_from_peer(self.slot, accepted);
-        }
+        self.promises.push((from, *promise));
         if !is_local {
             // A newer configuration becomes the base when the slot is reconciled (T3).
             if let Some(chosen) = promise.chosen {
@@ -439,9 +417,6 @@ impl SlotProposal {
                 self.clock = clock;
                 let task = cx.outbox().fetch(from, self.ballot, self.slot, position);
                 self.phase = ProposalPhase::Fetching { from, task };
-                if Mutation::ConfigurationBeforeInstall.is_active() {
-                    self.send_accepts(cx, self.own_config(cx.me())?);
-                }
                 None
             }
             PrepareResult::DataLost { survivor, clock } => {
@@ -699,13 +674,8 @@ impl SlotProposal {
     /// The proposed configuration, once a quorum of the *old* replicas has accepted it (T7).
     pub(super) fn chosen(&self) -> Option<SlotConfig> {
         let tally = self.tally()?;
-        let has_accepted = |node| {
-            tally.accepted_by.contains(&node)
-                || (Mutation::QuorumOfNewReplicas.is_active()
-                    && !tally.proposed.replicas.contains(node))
-        };
-        let is_chosen = is_quorum(&self.base.replicas, has_accepted)
-            || (Mutation::ServeOnOwnAcceptance.is_active() && has_accepted(self.ballot.node));
+        let has_accepted = |node| tally.accepted_by.contains(&node);
+        let is_chosen = is_quorum(&self.base.replicas, has_accepted);
         is_chosen.then_some(tally.proposed)
     }
 

@@ -14,7 +14,6 @@
 
 use std::cmp::Ordering;
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{ByteReader, Epoch, MalformedBytes, NodeId, Replicas, SlotConfig};
 
 const FORMAT: u8 = 1;
@@ -96,8 +95,7 @@ impl AcceptorState {
         let accepted = self.accepted.map(|(_, config)| config);
         let mut configs = [self.chosen, accepted].into_iter().flatten();
         let is_follower = data_epoch != Epoch::ZERO && data_epoch.node != me;
-        (is_follower && !Mutation::IncompleteLearnerTrusted.is_active())
-            || configs.any(|config| config.replicas.as_slice().len() > 1)
+        is_follower || configs.any(|config| config.replicas.as_slice().len() > 1)
     }
 
     /// Records that unsynced data may be lost, or with `damaged` that any data may be (R5). Never

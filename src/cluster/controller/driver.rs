@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::protocol::snapshot::SlotRequest;
-use ratelimit_core::runtime::{Mutation, simulation};
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{
     Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet, SlotTime,
 };
@@ -251,9 +251,6 @@ impl ConsensusDriver {
         match effect {
             ConsensusEffect::Persist { task, states } => {
                 self.persist(task, &states);
-                if Mutation::PromiseNotSynced.is_active() {
-                    return self.unsynced.take().next();
-                }
             }
             ConsensusEffect::Freeze { task, slots } => return self.freeze(task, &slots).await,
             ConsensusEffect::Install { task, epoch, slots } => {
@@ -297,10 +294,6 @@ impl ConsensusDriver {
             ConsensusEffect::Drop { slots } => {
                 self.streams.unfollow(&slots);
                 self.engine.slots().drop_slots(&slots).ok();
-                if Mutation::TombstoneDeleted.is_active() {
-                    let empty = slots.iter().map(|slot| (slot, AcceptorState::default()));
-                    self.persist(TaskId(0), &empty.collect::<Vec<_>>());
-                }
             }
             ConsensusEffect::Announce { records } => {
                 let slots = records.iter().map(|record| record.slot);
@@ -339,9 +332,7 @@ impl ConsensusDriver {
         self.downtime.begin_freeze(served, clock::mono_now());
         // This waits for commits that are being applied, so the WAL flush below covers every commit
         // up to the reported positions.
-        if !Mutation::ReplicateBelowPromise.is_active() {
-            self.streams.unfollow(slots);
-        }
+        self.streams.unfollow(slots);
         let frozen = self.engine.slots().freeze(slots).await;
         // Give the last grants a chance to reach a quorum. Those that do not are in doubt: their
         // callers get an error, and they stay counted.
@@ -368,7 +359,6 @@ impl ConsensusDriver {
                 && chosen.owner != local
                 && chosen.replicas.contains(local)
                 && state.promised > chosen.epoch
-                && !Mutation::ReplicateBelowPromise.is_active()
             {
                 self.streams
                     .send_stale_epoch(chosen.owner, &[(slot, state.promised)]);
@@ -434,7 +424,6 @@ impl ConsensusDriver {
             let is_behind = || self.complete_position(slot).is_some_and(|at| at < position);
             // Only the owner's own promise shows that the missing commits are on their way.
             is_waiting |= position.epoch.node == fetch.from
-                && !Mutation::FinalCommitsOmitted.is_active()
                 && is_behind()
                 && self.streams.replay(slot, position)
                 && is_behind();
@@ -448,9 +437,7 @@ impl ConsensusDriver {
         let mut fetched = Vec::new();
         let mut missing = Vec::new();
         for (slot, position) in fetch.slots {
-            if self.complete_position(slot) == Some(position)
-                || (Mutation::FinalCommitsOmitted.is_active() && position.epoch.node == fetch.from)
-            {
+            if self.complete_position(slot) == Some(position) {
                 // The proposal has taken the clock from the promises.
                 let source = SlotSource::Local;
                 let clock = SlotTime::ZERO;

@@ -10,7 +10,6 @@ use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::peer::PeerRejection;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
 use ratelimit_core::types::{BootCounter, NodeId, Slot};
 use ratelimit_engine::config::{ClusterConfig, render_policies};
@@ -126,10 +125,7 @@ impl ClusterOptions<'_> {
 /// # Errors
 /// If an address is invalid, or a seed rejects the node. Nothing has changed on any node.
 pub async fn join_cluster(options: &ClusterOptions<'_>) -> Result<NodeRole, ClusterStartError> {
-    let mut node = NodeId(rand::random());
-    if Mutation::WipedDiskUnderOldId.is_active() {
-        node = NodeId(xxhash_rust::xxh3::xxh3_128(options.advertise.as_bytes()));
-    }
+    let node = NodeId(rand::random());
     let joined = wait_for_seed(options, node).await?;
     tracing::info!(peer = %joined.seed.node, "joined the cluster");
     Ok(NodeRole::Join {
@@ -219,9 +215,7 @@ fn record_data_loss(
     let incomplete = engine.incomplete_slots();
     let mut changed = Vec::new();
     for slot in incomplete.slots.iter() {
-        if let Some(state) = &mut states[slot.index()]
-            && !Mutation::IncompleteTrusted.is_active()
-        {
+        if let Some(state) = &mut states[slot.index()] {
             state.mark_data_loss(!incomplete.truncated.contains(slot));
             changed.push((slot, state.encode()));
         }

@@ -15,7 +15,6 @@ use ratelimit_core::protocol::hello::{VERSIONS, negotiate_version};
 use ratelimit_core::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome,
 };
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{BootCounter, NodeId};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -171,7 +170,6 @@ impl PeerAdmission {
     fn is_stale(&self, hello: &PeerHello) -> bool {
         let generations = self.generations.lock();
         generations.is_stale(NodeId(hello.node), hello.generation)
-            && !Mutation::GenerationIgnored.is_active()
     }
 
     /// Rejects a peer that has this node's id.

@@ -14,7 +14,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotArray, SlotSet, SlotTime};
 
 /// Limit on the groups buffered for one stream: a few seconds of an owner's commits.
@@ -169,7 +168,6 @@ impl Follower {
         }
         let backlog = self.clear_state(slot).unwrap_or_default();
         let received = self.unapplied.get(&slot).copied().unwrap_or_default();
-        let received = Mutation::DroppedCommitsIgnored.replace(received, position);
         if !backlog.continues_from(position) || !backlog.covers(position, received) {
             self.fall_behind(slot);
             return Err(BacklogGap { slot, position });

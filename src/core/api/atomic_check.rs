@@ -31,7 +31,6 @@ use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
-use crate::runtime::Mutation;
 
 /// The maximum number of checks in a `check_all` or a
 /// `reserve_all`.
@@ -310,9 +309,6 @@ impl<E: BackendError> AtomicCall<E> {
             let target = part.target.clone();
             let task = FinishOnDrop::new(&self.backend, async move {
                 let body = rollback.request(target.get());
-                if Mutation::DoubleRollback.is_active() {
-                    backend.roll_back(&body, timeout).await.ok();
-                }
                 backend.roll_back(&body, timeout).await
             });
             rollbacks.push(async move {

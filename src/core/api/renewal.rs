@@ -15,7 +15,6 @@ use super::backend::{KeyBackend, SharedBackend};
 use super::error::Error;
 use super::handle::ReservationHandle;
 use crate::policy::MAX_RESERVATION_TTL;
-use crate::runtime::Mutation;
 
 /// The shortest time between renewals, so that a tiny time to live cannot make the task spin.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
@@ -77,8 +76,10 @@ struct Validity {
 
 impl Validity {
     fn new(ttl: Duration, since_request: Stopwatch) -> Self {
-        let age = Mutation::TtlMeasuredFromResponse.replace(since_request, Stopwatch::start());
-        Self { ttl, age }
+        Self {
+            ttl,
+            age: since_request,
+        }
     }
 
     fn remaining(&self) -> Duration {

@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use super::Mutation;
-
 /// The time since boot, including any time for which the machine was suspended. `None` on systems
 /// that have no such clock.
 #[inline]
 pub fn lease_clock() -> Option<Duration> {
     if let Some(host) = super::simulation::host() {
-        let runs_in_suspend = !Mutation::LeaseClockStopsInSuspend.is_active();
-        return Some(host.lease_clock(runs_in_suspend));
+        return Some(host.lease_clock());
     }
     #[cfg(target_os = "linux")]
     return Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).ok();

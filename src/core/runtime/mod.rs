@@ -4,12 +4,10 @@
 //! one single-threaded runtime, so the order in which they run depends on the seed alone.
 
 mod clock;
-mod mutation;
 pub mod simulation;
 mod thread;
 
 pub use self::clock::lease_clock;
-pub use self::mutation::Mutation;
 pub use self::thread::{Thread, block_on, join_thread, parallelism, spawn_blocking};
 
 /// Runs the calling test, whose name contains `name`, in a process of its own. Returns `true` in

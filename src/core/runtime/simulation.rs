@@ -28,7 +28,7 @@ pub trait Host {
     fn boot_now_ms(&self) -> u64;
 
     /// See [`lease_clock`](super::lease_clock).
-    fn lease_clock(&self, runs_in_suspend: bool) -> Duration;
+    fn lease_clock(&self) -> Duration;
 
     /// Changes whenever the machine has lost power.
     fn boot_id(&self) -> String;

@@ -19,7 +19,6 @@
 use jiff::civil::Date;
 use jiff::{Timestamp, ToSpan};
 use ratelimit_core::policy::CalendarPeriod;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +76,7 @@ impl CalendarQuota {
 
     /// Returns the state with the periods that a grant would now be counted in.
     fn advanced(mut self, context: &Context<'_>) -> Self {
-        let Some(time) = context.calendar.map(mutate_clock_error) else {
+        let Some(time) = context.calendar else {
             let is_live = context.now < self.ended_at;
             return if is_live { self } else { Self::new(self.unit) };
         };
@@ -89,8 +88,7 @@ impl CalendarQuota {
 
         let end_ms = period_end_ms(self.unit, &time, time.wall.latest_ms());
         if end_ms <= self.current.end_ms {
-            self.current.end_ms =
-                Mutation::PeriodEndMovesEarlier.replace(self.current.end_ms, end_ms);
+            // A stored period never ends earlier, even after a change of the zone.
             return self;
         }
         // After a change of the zone or the reset day, the new period can contain earlier grants.
@@ -185,7 +183,6 @@ impl Counter for CalendarQuota {
         });
         let left_ms = self.ms_until_end(self.current, context);
         let keep_ms = left_ms.saturating_add(wall.max_error_ms.saturating_mul(2));
-        let keep_ms = Mutation::QuotaExpiresEarly.replace(keep_ms, left_ms / 2);
         self.ended_at = self.ended_at.max(context.now.plus_ms(keep_ms));
     }
 
@@ -207,15 +204,10 @@ impl Counter for CalendarQuota {
     /// reset day can put that grant in a period that ends later.
     fn expires_at(&self) -> SlotTime {
         let period_ms = self.unit.nominal_ms();
-        let keep_ms = Mutation::QuotaExpiresEarly.replace(period_ms + period_ms / 16, 0);
+        let keep_ms = period_ms + period_ms / 16;
         let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(keep_ms));
         self.ended_at.max(after_last_grant.unwrap_or_default())
     }
-}
-
-fn mutate_clock_error(mut time: CalendarTime<'_>) -> CalendarTime<'_> {
-    time.wall.max_error_ms = Mutation::ClockErrorIgnored.replace(time.wall.max_error_ms, 0);
-    time
 }
 
 /// Returns the time from `age_ms` ago until the period of that moment has certainly ended.

@@ -17,7 +17,6 @@ use ratelimit_core::policy::{
     Algorithm, CalendarPeriod, KeyOverride, Limit, Limits, MAX_LIMITS, OverrideEntry,
     OverrideLimits, RefillRate,
 };
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{ByteReader, Grant, MalformedBytes, SlotTime};
 use serde::{Deserialize, Serialize};
 
@@ -271,8 +270,7 @@ impl ExtendedState {
         if cost == 0 {
             return;
         }
-        let counted = Mutation::OnlyFirstLimitCounts.replace(MAX_LIMITS, 1);
-        for counter in self.counters.iter_mut().take(counted) {
+        for counter in &mut self.counters {
             add(counter.get_mut(), cost, context);
         }
         self.retired.retain(|retired| retired.until > context.now);
@@ -311,9 +309,8 @@ impl ExtendedState {
 
     /// Clears the counts and the block, but keeps the override.
     pub(super) fn reset(&mut self) {
-        let key_override = self.key_override.take();
         *self = Self {
-            key_override: Mutation::ResetClearsOverride.replace(key_override, None),
+            key_override: self.key_override.take(),
             exemptions: std::mem::take(&mut self.exemptions),
             ..Self::default()
         };
@@ -340,12 +337,9 @@ impl ExtendedState {
 
     /// Whether the usage of `limit` was set after the loss of counts at `lost_at`.
     pub(crate) fn is_exempt(&self, limit: Limit, lost_at: SlotTime) -> bool {
-        let applies = |it: &Exemption| {
-            it.spec == limit.into() || Mutation::SetUsageFreesOtherLimits.is_active()
-        };
         self.exemptions
             .iter()
-            .any(|it| it.at > lost_at && applies(it))
+            .any(|it| it.at > lost_at && it.spec == limit.into())
     }
 
     /// When an admin last set the usage of the key while it was quarantined.
@@ -383,13 +377,9 @@ impl ExtendedState {
         self.block = None;
         self.key_override = entry.map(|mut entry| {
             let expires_in_ms = entry.value.expires_in_ms.take();
-            let expires_in_ms = Mutation::OverrideNeverExpires.replace(expires_in_ms, None);
             let expires_at = expires_in_ms.map_or(SlotTime::MAX, |ms| now.plus_ms(ms));
             Box::new(StoredOverride { entry, expires_at })
         });
-        if Mutation::OverrideResetsUsage.is_active() {
-            self.counters.clear();
-        }
     }
 
     pub(crate) const fn stores_override(&self) -> bool {
@@ -643,14 +633,12 @@ impl AnyCounter {
                 *self = Self::Window(SlidingWindow::new(new, &buckets));
             }
             (Self::TokenBucket(old), CounterSpec::TokenBucket(rate)) => {
-                let bucket = old.with_rate(rate, context.now);
-                let full = TokenBucket::new(rate);
-                *self = Self::TokenBucket(Mutation::RateChangeResetsUsage.replace(bucket, full));
+                *self = Self::TokenBucket(old.with_rate(rate, context.now));
             }
             _ => {
                 let mut used = source.get().used(context);
                 if !source.spec().is_same_type(new) {
-                    used = Mutation::TypeChangeResetsUsage.replace(used.min(permits), 0);
+                    used = used.min(permits);
                 }
                 if used > 0 {
                     self.get_mut().count(used, context);

@@ -6,7 +6,6 @@
 //! window moves counts to the end of their bucket, and a quarantine also outlasts the longest lease.
 
 use ratelimit_core::policy::{Limit, LimitKind, Limits, MAX_LEASE_MS};
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::SlotTime;
 
 use super::window::bucket_start;
@@ -33,11 +32,8 @@ impl LeaseTerms {
             let last_ms = bucket_start(limit, now).plus_ms(limit.bucket_ms() - 1);
             last_ms.ms_since(now)
         });
-        let valid_for_ms = Mutation::LeaseLongestBucket
-            .replace(left_in_bucket.clone().min(), left_in_bucket.max())
-            .map_or(0, |ms| ms.min(MAX_LEASE_MS));
-        let valid_for_ms = Mutation::LeaseFixedTtl.replace(valid_for_ms, MAX_LEASE_MS);
-        let extra = wanted.min(Mutation::LeaseTakesAll.replace(remaining / 2, remaining));
+        let valid_for_ms = left_in_bucket.min().map_or(0, |ms| ms.min(MAX_LEASE_MS));
+        let extra = wanted.min(remaining / 2);
         if extra == 0 || valid_for_ms == 0 {
             return Self::default();
         }

@@ -3,7 +3,6 @@
 use ratelimit_core::policy::{
     Algorithm, Limit, MAX_LEASE_MS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy,
 };
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::SlotTime;
 
 use super::calendar;
@@ -57,8 +56,7 @@ impl Quarantine {
     /// The time left, or 0, for a key whose longest sliding window is `window_ms`. That includes
     /// the longest lease even if the key's limits allow none, because earlier limits may have.
     pub(crate) fn left_ms(self, window_ms: u64, now: SlotTime) -> u64 {
-        let lease_ms = Mutation::QuarantineIgnoresLeases.replace(MAX_LEASE_MS, 0);
-        self.left_of(window_ms.saturating_add(lease_ms), now)
+        self.left_of(window_ms.saturating_add(MAX_LEASE_MS), now)
     }
 
     /// The time left, or 0, until `window_ms` have passed since the loss.
@@ -73,19 +71,15 @@ impl Quarantine {
     pub(crate) fn left_for(self, limit: Limit, policy: &Policy, context: &Context<'_>) -> u64 {
         let window_ms = match (limit.algorithm(), &context.calendar) {
             (Algorithm::SlidingWindow, _) => return self.left_ms(limit.window_ms(), context.now),
-            (Algorithm::TokenBucket(_), _) => {
-                Mutation::BucketNotQuarantined.replace(limit.window_ms(), 0)
-            }
+            (Algorithm::TokenBucket(_), _) => limit.window_ms(),
             (Algorithm::CalendarQuota(unit), Some(time)) => {
                 let age_ms = context.now.ms_since(self.since);
-                let window_ms = calendar::ms_to_period_end(unit, time, age_ms);
-                Mutation::QuotaNotQuarantined.replace(window_ms, 0)
+                calendar::ms_to_period_end(unit, time, age_ms)
             }
             (Algorithm::CalendarQuota(_), None) => MAX_WINDOW_MS,
             (Algorithm::Concurrency, _) => {
                 let ttl = policy.max_ttl.unwrap_or(MAX_RESERVATION_TTL);
-                let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-                Mutation::ConcurrencyNotQuarantined.replace(ttl_ms, 0)
+                u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)
             }
         };
         self.left_of(window_ms, context.now)

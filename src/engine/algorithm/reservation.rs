@@ -23,7 +23,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_core::policy::{Limit, Limits, MAX_CONCURRENT};
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
 use super::context::{Context, OpenReservations};
@@ -183,7 +182,7 @@ impl Reservations {
 
     /// Opens a reservation for a `grant` that has just been counted, and drops expired entries.
     pub(crate) fn open(&mut self, state: &mut KeyState, request: ReservationRequest, grant: Grant) {
-        self.drop_expired(Mutation::ExpiredReservationRenewed.replace(grant.at, SlotTime::ZERO));
+        self.drop_expired(grant.at);
         self.put(ReservationEntry {
             id: request.id,
             idempotency_key: request.idempotency_key,
@@ -221,13 +220,7 @@ impl Reservations {
         id: ReservationId,
         now: SlotTime,
     ) -> Result<(), UnknownReservation> {
-        if Mutation::RenewalExtendsOthers.is_active() {
-            for entry in self.open_at(now).copied().collect::<Vec<_>>() {
-                self.restart(entry, now);
-            }
-        }
-        let open_at = Mutation::ExpiredReservationRenewed.replace(now, SlotTime::ZERO);
-        self.get(id, open_at).map(|entry| self.restart(entry, now))
+        self.get(id, now).map(|entry| self.restart(entry, now))
     }
 
     /// Replaces a reservation's estimate with the `actual` cost.

@@ -10,7 +10,6 @@
 
 use std::time::Duration;
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{MonoTime, SlotTime};
 
 /// The monotonic clock is slowed by one part in this many: 500 ppm.
@@ -33,7 +32,6 @@ impl SlotClock {
     }
 
     pub(crate) fn read(&self, now: MonoTime) -> SlotTime {
-        let now = Mutation::FrozenSlotClock.replace(now, self.started);
         self.start.plus_ms(slowed_ms(now.since(self.started)))
     }
 }
@@ -82,8 +80,6 @@ fn downtime_ms(stamp: &ClockStamp, now: &StartupClocks, max_error: Option<Durati
     }
     let Some(max_error) = max_error else { return 0 };
     let wall_ms = now.wall_ms.saturating_sub(stamp.wall_ms);
-    let wall_ms =
-        Mutation::NegativeDowntimeCredited.replace(wall_ms, now.wall_ms.abs_diff(stamp.wall_ms));
     let downtime = Duration::from_millis(wall_ms);
     slowed_ms(downtime.saturating_sub(max_error.saturating_mul(2)))
 }

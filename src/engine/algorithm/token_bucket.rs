@@ -16,7 +16,6 @@
 //! usage since the grant; see [`super::low_water`].
 
 use ratelimit_core::policy::{MAX_WINDOW_MS, RefillRate};
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
@@ -146,9 +145,6 @@ impl Counter for TokenBucket {
         self.full_at = self.full_at.saturating_add(self.ticks_for(cost));
         // No state may be kept for ever.
         self.cap_ticks(u128::from(MAX_WINDOW_MS) * self.ticks_per_ms(), now);
-        if Mutation::ArrivalTimeRounded.is_active() {
-            self.full_at -= self.full_at % self.ticks_per_ms();
-        }
         if now >= self.since {
             self.marks.record_grant(now, self.ticks_until_full(now));
         }
@@ -171,7 +167,7 @@ impl Counter for TokenBucket {
         // What cannot have refilled yet needs no mark, and leaves those of earlier grants alone.
         let mut ticks = 0;
         if grant.at >= self.since {
-            let age_ms = Mutation::RefillRefunded.replace(now.ms_since(grant.at), 0);
+            let age_ms = now.ms_since(grant.at);
             let refilled = u128::from(age_ms) * self.ticks_per_ms();
             ticks = self
                 .ticks_for(grant.cost)

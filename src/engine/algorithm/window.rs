@@ -10,7 +10,6 @@
 //! after `s >= t - window`, so its bucket was part of the sum when the grant at `t` was decided.
 
 use ratelimit_core::policy::{Limit, MAX_LEASE_MS};
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
@@ -135,7 +134,7 @@ pub(super) fn rebucket(
     new: WindowSpec,
     now: SlotTime,
 ) -> Vec<Bucket> {
-    let spent_by = now.plus_ms(Mutation::RebucketClipsAtNow.replace(MAX_LEASE_MS, 0));
+    let spent_by = now.plus_ms(MAX_LEASE_MS);
     let mut moved: Vec<Bucket> = Vec::new();
     for bucket in buckets {
         let last_ms = spent_by.clamp(bucket.start, bucket.start.plus_ms(old.bucket_ms - 1));

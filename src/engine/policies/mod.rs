@@ -10,7 +10,6 @@ use ratelimit_core::policy::longest_prefix::longest_prefix;
 use ratelimit_core::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::Slot;
 
 use super::metrics::{PolicyCounters, PolicyMetrics};
@@ -120,8 +119,8 @@ impl ActivePolicy {
     pub(crate) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
         let durability = self.policy.durability.max(Durability::Process);
         CommitBarrier {
-            commit: Mutation::GrantBeforeWrite.replace(commit_seq, commit_seq.saturating_sub(1)),
-            durability: Mutation::GrantBeforeSync.replace(durability, Durability::Process),
+            commit: commit_seq,
+            durability,
             slot,
             fails_open: self.policy.fails_open(),
         }

@@ -6,7 +6,6 @@
 //! until the table matches it.
 
 use parking_lot::Mutex;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Slot, SlotSet};
 
 use super::checkpoint::{CHUNK_ROWS, CheckpointSource, CheckpointStats, POSITIONS_KEY};
@@ -87,9 +86,6 @@ impl RowWriter<'_> {
         slots: &[SlotInstall],
         update_table: impl FnOnce(),
     ) -> Result<(), StorageFailed> {
-        if Mutation::FailedInstallIgnored.is_active() {
-            self.store.install(slots).map_err(|_| StorageFailed)?;
-        }
         self.write_then(|store| store.install(slots), update_table)
     }
 

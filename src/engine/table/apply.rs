@@ -11,7 +11,6 @@
 
 use std::collections::BTreeMap;
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Position, SlotTime, StateId};
 
 use super::commit_record::{CommitEntry, SingleBucketUpdate, SlotGroup};
@@ -250,13 +249,11 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
 /// Returns the reason why `group` is not the next one of a followed slot, if it is not.
 fn rejection(stripe: &Stripe, group: &SlotGroup<'_>) -> Option<GroupOutcome> {
     let position = stripe.slots().position(group.slot);
-    if Mutation::ReplicateOntoOlderEpoch.is_active() && position.epoch < group.position.epoch {
-        None
-    } else if !stripe.slots().is_followed(group.slot) || position.epoch != group.position.epoch {
+    if !stripe.slots().is_followed(group.slot) || position.epoch != group.position.epoch {
         Some(GroupOutcome::NotFollowing { position })
     } else if group.position.index <= position.index {
         Some(GroupOutcome::Duplicate)
-    } else if group.position.index - position.index > 1 && !Mutation::GapsAccepted.is_active() {
+    } else if group.position.index - position.index > 1 {
         Some(GroupOutcome::Gap { position })
     } else {
         None

@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ratelimit_core::policy::{Limit, Limits, OverrideEntry, OverrideLimits};
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
@@ -123,8 +122,7 @@ impl<'a> LockedKey<'a> {
         }
         let found = self.find()?;
         let effective = self.effective_limits(found);
-        if effective.limits().needs_reservation() && !Mutation::CheckIgnoresConcurrency.is_active()
-        {
+        if effective.limits().needs_reservation() {
             return match self.query.cost {
                 0 => self.peek(),
                 _ => Err(CheckOutcome::ReservationRequired),
@@ -248,7 +246,6 @@ impl<'a> LockedKey<'a> {
         self.stripe
             .modify_with_reservations(index, |state, open| open.open(state, request, grant));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
-        let commit_seq = Mutation::ReservationNotCommitted.replace(commit_seq, None);
         Ok((self.decided(verdict, commit_seq), Some(request.id)))
     }
 
@@ -346,9 +343,6 @@ impl<'a> LockedKey<'a> {
         };
         self.stripe
             .modify_extended(index, |state| state.set_block(block));
-        if Mutation::BlockNotCommitted.is_active() {
-            return self.decided(verdict.blocked_for(blocked_ms), None);
-        }
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
         let verdict = Verdict {
             starts_block: true,
@@ -455,7 +449,6 @@ impl<'a> LockedKey<'a> {
             })?;
         Ok(match update {
             KeyUpdate::Refund(_) if refunded == 0 && !changed_block => (0, None),
-            KeyUpdate::Renew(_) if Mutation::RenewalNotCommitted.is_active() => (0, None),
             _ => (refunded, self.record_rewrite(index)),
         })
     }
@@ -506,7 +499,7 @@ impl<'a> LockedKey<'a> {
                 }
                 Some(used) => changes.push((position, used, own_ms.max(slot_ms))),
                 // The key's own quarantine is one row, so it can end only for all limits.
-                None if own_ms > 0 && !Mutation::SetUsageFreesOtherLimits.is_active() => {
+                None if own_ms > 0 => {
                     let retry_after_ms = own_ms;
                     return Err(UpdateError::Quarantined { retry_after_ms });
                 }
@@ -648,9 +641,6 @@ impl<'a> LockedKey<'a> {
     ) {
         let policy = self.query.policy;
         let stored = state.and_then(|state| state.key_override(self.now));
-        let is_ignored =
-            Mutation::FileBeatsOverride.is_active() && *self.query.limits != policy.limits;
-        let stored = stored.filter(|_| !is_ignored);
         match stored.map(|stored| &stored.limits) {
             Some(OverrideLimits::Limits(limits)) => {
                 effective.override_limits = Some(limits.clone());

@@ -12,7 +12,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
 
 use super::codec::{Row, is_live_at};
@@ -183,7 +182,7 @@ impl FuzzySnapshot {
             return SnapshotStage::Done;
         };
         let quarantined = stripes.lock_index(index).quarantine().rows(&self.slots);
-        for (id, row) in Mutation::QuarantineNotTransferred.replace(quarantined, Vec::new()) {
+        for (id, row) in quarantined {
             self.send(id, row, rows);
         }
         SnapshotStage::Quarantined {
@@ -198,12 +197,6 @@ impl FuzzySnapshot {
     }
 
     fn send(&mut self, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
-        // A state that never expires has an override.
-        if Mutation::OverrideNotTransferred.is_active()
-            && is_live_at(&row, SlotTime::MAX.minus_ms(1))
-        {
-            return;
-        }
         self.digests.entry(id.slot()).or_default().add(id, &row);
         rows.push((id, row));
     }

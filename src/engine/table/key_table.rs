@@ -3,7 +3,6 @@
 use std::sync::{Arc, OnceLock};
 
 use ratelimit_core::policy::OverrideEntry;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{
     AtomicSlotSet, Epoch, NodeId, Position, ReservationId, Slot, SlotPosition, SlotSet, SlotTime,
     StateId,
@@ -94,10 +93,6 @@ impl Table {
     pub(crate) fn set_wall_clock(&self, clock: Arc<dyn WallClock>) {
         let is_first = self.wall_clock.set(clock).is_ok();
         assert!(is_first, "the table already has a wall clock");
-    }
-
-    pub(crate) const fn node(&self) -> NodeId {
-        self.node
     }
 
     pub const fn capacity(&self) -> TableCapacity {
@@ -502,9 +497,6 @@ impl Table {
     pub(crate) fn freeze(&self, slots: &SlotSet, now: SlotTime) {
         for slot in slots.iter() {
             let mut stripe = self.stripes.lock(slot);
-            if Mutation::ReplicateBelowPromise.is_active() && stripe.slots().is_followed(slot) {
-                continue;
-            }
             let now = stripe.advance(now);
             stripe.slots_mut().freeze(slot, now);
         }
@@ -523,7 +515,6 @@ impl Table {
         now: SlotTime,
     ) -> InstalledSlot {
         if position.epoch.node == self.node {
-            let clock = Mutation::NoClockInHandOff.replace(clock, now);
             InstalledSlot::owned(position, replay_after, clock, now)
         } else {
             InstalledSlot::replica(position, replay_after, clock)

@@ -1,6 +1,5 @@
 //! Loads rows into the table: at startup, after an eviction, and when a slot is installed.
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use super::codec::{CodecError, Row, decode_row};
@@ -168,10 +167,6 @@ pub(super) fn reload_evicted(
     let Some(LoadedRow::Live(state)) = loaded.transpose()? else {
         return Ok(ReloadOutcome::Absent);
     };
-    // A state that never expires has an override.
-    if Mutation::EvictedOverrideDropped.is_active() && state.expires_at == SlotTime::MAX {
-        return Ok(ReloadOutcome::Absent);
-    }
     if !evictor.ensure_capacity(&mut stripe, id) {
         return Ok(ReloadOutcome::TableFull);
     }

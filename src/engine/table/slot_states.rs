@@ -13,8 +13,8 @@
 
 use std::sync::Arc;
 
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
-use ratelimit_core::runtime::{Mutation, simulation};
 use ratelimit_core::types::{Epoch, Position, Slot, SlotTime};
 
 use super::manifest::{CLOCK_STOPPED, InstalledSlot};
@@ -229,9 +229,7 @@ impl SlotStates {
     /// until it is installed again, but its clock keeps running.
     pub(super) fn load_manifest(&mut self, slot: Slot, installed: &InstalledSlot) {
         self.install(slot, installed);
-        if !Mutation::EpochResumed.is_active() {
-            self.set_phase(slot, SlotPhase::Frozen);
-        }
+        self.set_phase(slot, SlotPhase::Frozen);
     }
 
     pub(super) fn remove(&mut self, slot: Slot) {

@@ -18,7 +18,6 @@
 use std::collections::BTreeMap;
 
 use ratelimit_core::protocol::admin::ClockHealth;
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -181,7 +180,7 @@ impl ClockTrust {
             self.is_skewed = false;
         } else if disagreeing > votes.len() / 2 {
             self.is_confirmed = false;
-            self.is_skewed = !Mutation::ClockSkewIgnored.is_active();
+            self.is_skewed = true;
         }
         if self.is_skewed {
             ClockHealth::Skewed
@@ -194,7 +193,6 @@ impl ClockTrust {
 /// Whether the wall clock has stepped further than a clock within `max_error_ms` can.
 pub(super) fn has_stepped(now: ClockReading, baseline_ms: i64, max_error_ms: u64) -> bool {
     now.offset_ms().abs_diff(baseline_ms) > tolerance_ms(max_error_ms)
-        && !Mutation::ClockStepIgnored.is_active()
 }
 
 /// How far apart two clocks can appear to be if both are within `max_error_ms` of the true time.

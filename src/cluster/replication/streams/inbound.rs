@@ -10,8 +10,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quinn::Connection;
 use ratelimit_client::transport::CloseCode;
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
-use ratelimit_core::runtime::{Mutation, simulation};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet};
 use ratelimit_engine::Engine;
 use ratelimit_engine::slots::ApplyRejection;
@@ -142,14 +142,10 @@ impl InboundStream {
             groups.retain(|group| {
                 let action =
                     follower.on_group(group.slot, group.position, group.clock, group.raw());
-                let table = engine.table();
                 action == GroupAction::Apply
-                    || (Mutation::GapsAccepted.is_active() && table.is_followed(group.slot))
-                    || (Mutation::ReplicateOntoOlderEpoch.is_active() && table.has_slot(group.slot))
             });
         }
-        let append = apply_groups(engine, follower, &groups);
-        Ok(append.filter(|_| !Mutation::AcknowledgedBeforeAppend.is_active()))
+        Ok(apply_groups(engine, follower, &groups))
     }
 
     /// Starts following `slots` from their current positions, and replays their buffered groups. A

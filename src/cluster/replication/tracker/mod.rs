@@ -17,7 +17,6 @@ mod report;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ratelimit_core::runtime::Mutation;
 use ratelimit_core::types::{
     DurabilityLevel, Epoch, MAX_REPLICAS, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
     SlotSet,
@@ -522,7 +521,6 @@ impl QuorumTracker {
         }
         match &self.slots[slot] {
             _ if seq > self.last_seq => CommitStatus::Pending,
-            _ if Mutation::GrantBeforeQuorum.is_active() => CommitStatus::Durable,
             Some(served) if seq > served.replicated(&self.peers).get(level) => match served.state {
                 QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
                 QuorumState::Lost => CommitStatus::InDoubt,

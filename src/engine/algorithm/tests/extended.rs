@@ -244,13 +244,13 @@ proptest! {
         ),
     ) {
         let mut key = sample();
-        let mut mutated = key.encode();
+        let mut damaged = key.encode();
         for (at, byte, width) in edits {
             // Leading `0xff` bytes make a varint huge.
-            let at = at.index(mutated.len());
-            mutated.splice(at..=at, std::iter::repeat_n(0xff, width).chain([byte]));
+            let at = at.index(damaged.len());
+            damaged.splice(at..=at, std::iter::repeat_n(0xff, width).chain([byte]));
         }
-        for bytes in [garbage, mutated] {
+        for bytes in [garbage, damaged] {
             if key.load(&bytes) {
                 exercise(&key);
             }

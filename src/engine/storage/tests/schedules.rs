@@ -3,7 +3,7 @@
 //! The [`Table`] and the [`GroupCommit`] are real; the journal and the sync thread are models. A
 //! schedule in which a task waits forever fails as a deadlock.
 //!
-//! These tests were verified to catch each of the following mutations of the table: reading the
+//! These tests were verified to catch each of the following bugs in the table: reading the
 //! commit sequence number before locking the stripe, or before marking it dirty; reading the dirty
 //! bitmap before incrementing the sequence number; clearing a stripe's dirty bit after collecting
 //! its changes.
