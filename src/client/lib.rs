@@ -17,7 +17,7 @@ mod builder;
 mod conn;
 mod denial_cache;
 mod driver;
-pub mod layer;
+mod layer;
 mod lease;
 mod options;
 pub mod peer;

@@ -53,12 +53,12 @@ fn boot_now_ms() -> u64 {
 #[derive(Debug, Clone, Copy)]
 pub struct ClockReading {
     pub(crate) wall_ms: u64,
-    pub(crate) boot_ms: u64,
+    pub boot_ms: u64,
 }
 
 impl ClockReading {
     /// The wall clock minus the boot clock. Only a step of the wall clock changes it.
-    pub(crate) const fn offset_ms(self) -> i64 {
+    pub const fn offset_ms(self) -> i64 {
         self.wall_ms.wrapping_sub(self.boot_ms).cast_signed()
     }
 }

@@ -8,7 +8,6 @@ use crate::storage::store::StoreError;
 
 /// Why a limiter could not be opened, or could not activate new policies. No count has changed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum EngineError {
     /// The data directory cannot be opened.
     #[error(transparent)]

@@ -223,7 +223,7 @@ impl Engine {
     /// Returns the indices, in ascending order, of the deferred requests: those whose slot is not
     /// served here, and with [`OnEvicted::Defer`] those that need disk I/O. Nothing was counted for
     /// them and their decisions are placeholders.
-    pub(crate) fn check_batch(
+    pub fn check_batch(
         &self,
         requests: &[CheckRequest<'_>],
         mode: CheckMode,
@@ -271,11 +271,7 @@ impl Engine {
 
     /// Decides one request, blocking on the disk if its key was evicted. Unlike
     /// [`Engine::check_batch`] it does not allocate, and does not update the per-policy metrics.
-    pub(crate) fn check_single(
-        &self,
-        request: &CheckRequest<'_>,
-        mode: CheckMode,
-    ) -> PendingDecision {
+    pub fn check_single(&self, request: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
         let decide = |policy: &ActivePolicy| {
             let query = self.key_query(policy, request.target.key, request.cost)?;
             self.table().prefetch(query.id);
@@ -311,7 +307,7 @@ impl Engine {
     }
 
     /// [`GrantTracker::wait_durable`], without the allocation.
-    pub(crate) async fn wait_durable(
+    pub async fn wait_durable(
         &self,
         barriers: &[CommitBarrier],
         quorum_timeout: Option<Duration>,
@@ -341,7 +337,7 @@ impl Engine {
     ///
     /// An answer that was read from the slot without changing it, such as "unknown reservation",
     /// gets a barrier too: it is true only if this node still owns the slot.
-    pub(crate) fn execute(
+    pub fn execute(
         &self,
         body: &RequestBody<'_>,
         on_evicted: OnEvicted,
@@ -802,7 +798,7 @@ impl Engine {
 
     /// Validates, groups and hashes `key`, and builds the table query for it.
     #[inline]
-    pub(crate) fn key_query<'a>(
+    pub fn key_query<'a>(
         &self,
         policy: &'a ActivePolicy,
         key: &str,
@@ -960,17 +956,17 @@ impl Engine {
 
     /// Consumes `cost` permits of `key` under a named policy.
     #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn check_one(&self, policy: &str, key: &str, cost: u64) -> PendingDecision {
+    pub fn check_one(&self, policy: &str, key: &str, cost: u64) -> PendingDecision {
         self.check_single(&CheckRequest::named(policy, key, cost), CheckMode::Consume)
     }
 
     #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn quorum(&self) -> Arc<dyn CommitQuorum> {
+    pub fn quorum(&self) -> Arc<dyn CommitQuorum> {
         Arc::clone(&self.quorum)
     }
 
-    #[cfg(test)]
-    pub(crate) fn state_id(&self, policy: &ActivePolicy, key: &str) -> StateId {
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn state_id(&self, policy: &ActivePolicy, key: &str) -> StateId {
         self.policies.hasher().key(key).state_id(policy.hash)
     }
 }

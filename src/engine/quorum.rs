@@ -50,7 +50,7 @@ pub struct SyncWaiters(AtomicUsize);
 
 impl SyncWaiters {
     /// Counts the caller until the guard is dropped.
-    pub(crate) fn register(&self) -> SyncWaiterGuard<'_> {
+    pub fn register(&self) -> SyncWaiterGuard<'_> {
         self.0.fetch_add(1, Ordering::AcqRel);
         SyncWaiterGuard(&self.0)
     }
@@ -62,7 +62,7 @@ impl SyncWaiters {
 
 /// Returned by [`SyncWaiters::register`].
 #[derive(Debug)]
-pub(crate) struct SyncWaiterGuard<'a>(&'a AtomicUsize);
+pub struct SyncWaiterGuard<'a>(&'a AtomicUsize);
 
 impl Drop for SyncWaiterGuard<'_> {
     fn drop(&mut self) {

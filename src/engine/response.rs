@@ -62,7 +62,7 @@ pub struct CommitBarrier {
     /// The slot that changed.
     pub slot: Slot,
     /// Whether the policy allows a request even if its grant cannot be made durable.
-    pub(crate) fails_open: bool,
+    pub fails_open: bool,
 }
 
 impl CommitBarrier {

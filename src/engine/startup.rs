@@ -35,20 +35,20 @@ use crate::table::{Table, TableCapacity, positions};
 #[derive(Debug, Clone)]
 pub struct EngineOptions {
     /// `None` keeps all counts in memory.
-    pub(crate) data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Initialize the directory if it is missing or empty.
-    pub(crate) create: bool,
-    pub(crate) max_keys: u64,
-    pub(crate) max_bytes: u64,
-    pub(crate) sync_interval: Duration,
+    pub create: bool,
+    pub max_keys: u64,
+    pub max_bytes: u64,
+    pub sync_interval: Duration,
     /// Maximum error of the wall clock. With `None`, the downtime of a reboot does not advance the
     /// slot clock, and calendar quotas are unavailable.
-    pub(crate) max_clock_error: Option<Duration>,
-    pub(crate) after_power_loss: AfterPowerLoss,
-    pub(crate) max_in_flight: u32,
-    pub(crate) role: NodeRole,
+    pub max_clock_error: Option<Duration>,
+    pub after_power_loss: AfterPowerLoss,
+    pub max_in_flight: u32,
+    pub role: NodeRole,
     /// Whether the node has seeds through which it could join again without its data directory.
-    pub(crate) can_rejoin: bool,
+    pub can_rejoin: bool,
 }
 
 /// How the engine is used, which determines the identity of a new data directory.
@@ -86,7 +86,7 @@ pub struct NodeInfo {
     pub is_bootstrap_node: bool,
     pub boot_counter: u64,
     pub started: MonoTime,
-    pub(crate) data_dir: String,
+    pub data_dir: String,
     pub max_in_flight: u32,
     /// False if there is no data directory. All policies then count in memory only.
     pub persistent: bool,
@@ -103,7 +103,7 @@ pub struct OpenedStore {
 #[cfg(feature = "test-util")]
 impl OpenedStore {
     /// Wraps a simulated disk. `identity` is `None` if the disk is new, and is then filled in.
-    pub(crate) fn simulated(
+    pub fn simulated(
         store: Arc<MemoryStore>,
         identity: &mut Option<NodeIdentity>,
         boot_counter: u64,

@@ -120,7 +120,7 @@ impl StateStore {
         self.recovered_entries
     }
 
-    pub(crate) fn row_writer(&self) -> RowWriter<'_> {
+    pub fn row_writer(&self) -> RowWriter<'_> {
         RowWriter {
             store: &*self.store,
             lock: &self.row_lock,

@@ -21,7 +21,7 @@ pub struct Completions {
 
 impl Completions {
     /// Writes the completion script for `command` to stdout.
-    pub(crate) fn write(&self, mut command: Command) -> io::Result<()> {
+    pub fn write(&self, mut command: Command) -> io::Result<()> {
         let name = command.get_name().to_owned();
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut command, name, &mut script);
@@ -44,12 +44,12 @@ pub struct Man {
 
 impl Man {
     /// Writes the man pages of `command` and its subcommands.
-    pub(crate) fn write(&self, command: Command) -> io::Result<()> {
+    pub fn write(&self, command: Command) -> io::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
         clap_mangen::generate_to(command, &self.dir)
     }
 
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 }

@@ -61,7 +61,7 @@ impl CloseCode {
     }
 
     /// Returns `None` for a code that this build does not know.
-    pub(crate) fn from_number(number: VarInt) -> Option<Self> {
+    pub fn from_number(number: VarInt) -> Option<Self> {
         Self::ALL.into_iter().find(|code| code.number() == number)
     }
 

@@ -169,14 +169,14 @@ pub enum ConsensusEffect {
 /// One slot of a [`ConsensusEffect::Install`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotInstall {
-    pub(crate) slot: Slot,
-    pub(crate) source: SlotSource,
+    pub slot: Slot,
+    pub source: SlotSource,
     /// The data's commit index within the epoch. It is 0 when a proposer installs.
-    pub(crate) index: u64,
+    pub index: u64,
     /// Where the slot clock resumes: the highest slot time that the data has seen (T5).
-    pub(crate) clock: SlotTime,
+    pub clock: SlotTime,
     /// Written atomically with the data.
-    pub(crate) acceptor_state: AcceptorState,
+    pub acceptor_state: AcceptorState,
 }
 
 /// One slot of a [`ConsensusEvent::Fetched`].

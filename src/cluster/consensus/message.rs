@@ -166,22 +166,22 @@ fn zip_padded<A: Default, B: Default>(
 /// No lower ballot can change the slot's data any more, so the proposer can fetch it later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotPromise {
-    pub(crate) slot: Slot,
+    pub slot: Slot,
     /// The newest configuration that the acceptor knows to be chosen.
     pub(crate) chosen: Option<SlotConfig>,
     /// Its last accepted proposal and that proposal's ballot.
-    pub(crate) accepted: Option<(Epoch, SlotConfig)>,
+    pub accepted: Option<(Epoch, SlotConfig)>,
     /// The position of its data, or [`Position::default`] if the data is invalid.
-    pub(crate) position: Position,
+    pub position: Position,
     /// The highest slot time that its data has seen.
-    pub(crate) clock: SlotTime,
+    pub clock: SlotTime,
     /// Whether the data is complete. Incomplete data that has a position is truncated (R5).
-    pub(crate) complete: bool,
+    pub complete: bool,
 }
 
 impl SlotPromise {
     /// Whether the data is complete or truncated.
-    pub(crate) fn has_data(&self) -> bool {
+    pub fn has_data(&self) -> bool {
         self.complete || self.position != Position::default()
     }
 }
@@ -199,9 +199,9 @@ pub struct SlotRejection {
 /// One slot of a [`ConsensusMessage::Accept`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    pub(crate) slot: Slot,
+    pub slot: Slot,
     /// The newest configuration that the proposer knows to be chosen.
     pub(crate) base: SlotConfig,
     /// The proposed successor of `base`.
-    pub(crate) proposed: SlotConfig,
+    pub proposed: SlotConfig,
 }

@@ -33,11 +33,11 @@ const TRUNCATED: u8 = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AcceptorState {
     /// Messages with a lower ballot are rejected.
-    pub(crate) promised: Epoch,
+    pub promised: Epoch,
     /// The newest configuration known to be chosen.
-    pub(crate) chosen: Option<SlotConfig>,
+    pub chosen: Option<SlotConfig>,
     /// The last accepted proposal and its ballot. It may or may not be chosen.
-    pub(crate) accepted: Option<(Epoch, SlotConfig)>,
+    pub accepted: Option<(Epoch, SlotConfig)>,
     /// How much of the slot's data this node has (R5).
     pub(crate) completeness: Completeness,
 }
@@ -56,7 +56,7 @@ pub(crate) enum Completeness {
 
 /// Why stored bytes could not be decoded as an [`AcceptorState`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AcceptorStateError {
+pub enum AcceptorStateError {
     #[error("unknown format {0}; it was written by a newer version")]
     UnknownFormat(u8),
     #[error("malformed contents")]
@@ -109,7 +109,7 @@ impl AcceptorState {
         self.completeness = self.completeness.min(at_best);
     }
 
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.completeness == Completeness::Complete
     }
 
@@ -119,7 +119,7 @@ impl AcceptorState {
     }
 
     /// The version of `chosen`, or 0 if there is none.
-    pub(crate) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.chosen.map_or(0, |chosen| chosen.version)
     }
 
@@ -200,7 +200,7 @@ impl AcceptorState {
     ///
     /// # Errors
     /// Fails on any input that `encode` cannot have produced.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, AcceptorStateError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, AcceptorStateError> {
         let mut reader = ByteReader::new(bytes);
         let format = reader.u8()?;
         if format != FORMAT {

@@ -93,7 +93,7 @@ pub struct ClusterView {
     /// Every node in the roster, ordered by id.
     pub(crate) nodes: Vec<RingNode>,
     /// Hand-offs to this node that are in progress.
-    pub(crate) hand_offs: Vec<HandOff>,
+    pub hand_offs: Vec<HandOff>,
     /// How many messages and connections from peers were rejected.
     pub(crate) rejected_messages: u64,
     /// The number of completed slot freezes, and the longest of them.
@@ -106,7 +106,7 @@ pub struct ClusterView {
     /// has none or serves slots without them.
     pub knows_owners: bool,
     /// The target replicas by slot, with the target owner first. Empty until first computed.
-    pub(crate) targets: Arc<Vec<Replicas>>,
+    pub targets: Arc<Vec<Replicas>>,
 }
 
 /// Shared between the controller and the rest of the node.

@@ -93,11 +93,11 @@ pub struct ClusterOptions<'a> {
     /// The address at which peers reach this node: the configured one, or else the listen address.
     pub advertise: String,
     /// The source address of outbound connections. `None` if the node listens on all interfaces.
-    pub(crate) source_ip: Option<IpAddr>,
+    pub source_ip: Option<IpAddr>,
     /// Limit on the checks that are in flight to any one peer.
-    pub(crate) max_forwarded_checks: usize,
+    pub max_forwarded_checks: usize,
     /// Apply changes of the policy file to the whole cluster.
-    pub(crate) follow_policies: bool,
+    pub follow_policies: bool,
 }
 
 impl ClusterOptions<'_> {

@@ -19,7 +19,7 @@ use ratelimit_core::types::NodeId;
 pub struct Generations(BTreeMap<NodeId, Generation>);
 
 impl Generations {
-    pub(crate) fn get(&self, node: NodeId) -> Option<Generation> {
+    pub fn get(&self, node: NodeId) -> Option<Generation> {
         self.0.get(&node).copied()
     }
 
@@ -49,7 +49,7 @@ impl Generations {
     }
 
     /// Decodes the output of [`Self::to_bytes`], or returns `None` if it is malformed.
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok().map(Self)
     }
 }

@@ -47,9 +47,7 @@ pub(crate) use link::{Link, LinkHandler};
 pub(crate) use listener::PeerListener;
 pub(crate) use local::{ClusterIdentity, LocalPeer, decode_requests_welcome};
 pub(crate) use network::PeerNetwork;
-#[cfg(test)]
 pub use peer_acceptor::ForwardingPeer;
-#[cfg(test)]
 pub use peer_acceptor::PeerSession;
 pub use peer_acceptor::{PeerAcceptor, PeerSessionOutcome, RejectReason};
 pub(crate) use rejections::RejectionCounters;

@@ -25,12 +25,12 @@ pub enum Hop {
 /// A check that could not be decided immediately.
 #[derive(Debug, Clone, Copy)]
 pub struct DeferredCheck<'a> {
-    pub(crate) request: &'a CheckRequest<'a>,
-    pub(crate) mode: CheckMode,
+    pub request: &'a CheckRequest<'a>,
+    pub mode: CheckMode,
     /// Time left until the caller's deadline.
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
     /// The checks that the caller has outstanding. See [`has_room`](ratelimit_core::types::has_room).
-    pub(crate) load: usize,
+    pub load: usize,
 }
 
 /// The output of a task that decides deferred checks.

@@ -40,10 +40,10 @@ const MAX_ROUTES_DEBOUNCE: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy)]
 pub struct ProxyOptions {
     /// Minimum delay before clients are sent changed routes, since a rebalance makes many changes.
-    pub(crate) routes_debounce: Duration,
+    pub routes_debounce: Duration,
     /// Maximum number of checks in flight to one owner, over all workers, and of those that wait
     /// for a retry. It keeps an unresponsive owner from using up the server's in-flight limit.
-    pub(crate) max_checks_per_owner: usize,
+    pub max_checks_per_owner: usize,
 }
 
 impl Default for ProxyOptions {
@@ -57,23 +57,23 @@ impl Default for ProxyOptions {
 
 /// The proxy's counters since the process started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ProxyCounts {
+pub struct ProxyCounts {
     /// Checks and commands forwarded to other nodes.
-    pub(crate) proxied: u64,
+    pub proxied: u64,
     /// `NotOwner` errors sent and received.
-    pub(crate) not_owner: u64,
+    pub not_owner: u64,
     /// Requests that timed out waiting for their slot to get an owner.
-    pub(crate) owner_wait_timeouts: u64,
+    pub owner_wait_timeouts: u64,
 }
 
 /// A batch of checks or a command, ready to be sent to another node.
 pub struct ForwardRequest {
-    pub(super) encoded: EncodedRequest,
+    pub encoded: EncodedRequest,
     /// The slot whose replicas can relay the request.
-    pub(super) slot: Slot,
-    pub(super) deadline: MonoTime,
+    pub slot: Slot,
+    pub deadline: MonoTime,
     /// The checks that the caller has outstanding.
-    pub(super) load: usize,
+    pub load: usize,
 }
 
 impl ForwardRequest {
@@ -115,7 +115,7 @@ pub struct Forwarder {
 
 impl Forwarder {
     /// Creates a forwarder with an empty slot map.
-    pub(crate) fn new(
+    pub fn new(
         local_node: NodeId,
         peer_config: PeerClientConfig,
         relay_config: PeerClientConfig,
@@ -145,7 +145,7 @@ impl Forwarder {
         &self.map
     }
 
-    pub(crate) fn counts(&self) -> ProxyCounts {
+    pub fn counts(&self) -> ProxyCounts {
         ProxyCounts {
             proxied: self.proxied.load(Ordering::Relaxed),
             not_owner: self.not_owner.load(Ordering::Relaxed),
@@ -155,7 +155,7 @@ impl Forwarder {
 
     /// Applies chosen slot configurations. A new owner is evidently alive, so reconnect backoff is
     /// skipped for it.
-    pub(crate) fn apply(&self, records: &[SlotRecord]) {
+    pub fn apply(&self, records: &[SlotRecord]) {
         if self.map.apply(records) {
             let owners: BTreeSet<_> = records.iter().map(|record| record.chosen.owner).collect();
             for owner in owners {
@@ -166,13 +166,13 @@ impl Forwarder {
     }
 
     /// Skips the reconnect backoff for a node that has been heard from.
-    pub(crate) fn mark_reachable(&self, node: NodeId) {
+    pub fn mark_reachable(&self, node: NodeId) {
         self.peers.reconnect_now(node);
         self.relays.reconnect_now(node);
     }
 
     /// Sets the addresses of all nodes, including this one, and closes connections to any others.
-    pub(crate) fn set_nodes(&self, nodes: &[(NodeId, String)]) {
+    pub fn set_nodes(&self, nodes: &[(NodeId, String)]) {
         if self.map.set_nodes(nodes) {
             self.peers.retain(|node| self.map.address(node).is_some());
             self.relays.retain(|node| self.map.address(node).is_some());
@@ -183,7 +183,7 @@ impl Forwarder {
     }
 
     /// Sets what clients learn about the active policies along with the routes.
-    pub(crate) fn set_policies(&self, hash: u64, ipv6_prefix: Ipv6Prefix) {
+    pub fn set_policies(&self, hash: u64, ipv6_prefix: Ipv6Prefix) {
         *self.ipv6_prefix.lock() = ipv6_prefix;
         if self.map.set_policy_hash(hash) {
             self.notify_changed();
@@ -191,7 +191,7 @@ impl Forwarder {
     }
 
     /// Wakes waiting requests. Call it after this node starts or stops serving a slot.
-    pub(crate) fn notify_changed(&self) {
+    pub fn notify_changed(&self) {
         self.changes.send_replace(());
     }
 
@@ -203,14 +203,14 @@ impl Forwarder {
 
     /// While partitioned, this node gives clients no routes, because its slots may have failed
     /// over.
-    pub(crate) fn set_partitioned(&self, partitioned: bool) {
+    pub fn set_partitioned(&self, partitioned: bool) {
         if self.partitioned.swap(partitioned, Ordering::AcqRel) != partitioned {
             self.notify_changed();
         }
     }
 
     /// Sets the slots that have had no owner for so long that requests should not wait for one.
-    pub(crate) fn set_ownerless(&self, slots: SlotSet) {
+    pub fn set_ownerless(&self, slots: SlotSet) {
         *self.ownerless.lock() = slots;
     }
 
@@ -270,7 +270,7 @@ impl Forwarder {
     /// Whether `slot` has or may soon get an owner other than `owner`, which has been unreachable
     /// for `down_for`. Only another replica can take over, and a partitioned node would not learn
     /// of it.
-    pub(super) fn can_fail_over(&self, slot: Slot, owner: NodeId, down_for: Duration) -> bool {
+    pub fn can_fail_over(&self, slot: Slot, owner: NodeId, down_for: Duration) -> bool {
         self.map.owner_info(slot).is_none_or(|current| {
             let is_replicated = current.replicas.quorum() > 1;
             current.node != owner
@@ -279,7 +279,7 @@ impl Forwarder {
     }
 
     /// Fails with `NotOwner` if another node owns `slot`.
-    pub(crate) fn check_not_remote(&self, slot: Slot) -> Result<(), WireError> {
+    pub fn check_not_remote(&self, slot: Slot) -> Result<(), WireError> {
         match self.route(slot) {
             SlotRoute::Proxy(_) => Err(self.not_owner(slot)),
             SlotRoute::Local | SlotRoute::Unknown => Ok(()),
@@ -308,7 +308,7 @@ impl Forwarder {
     }
 
     /// Sends `request` to `owner`. `moved` resolves when one of its slots has another owner.
-    pub(super) async fn forward(
+    pub async fn forward(
         &self,
         owner: NodeId,
         request: &ForwardRequest,
@@ -388,7 +388,7 @@ impl Forwarder {
     ///
     /// # Errors
     /// [`WireError::Unavailable`] as soon as this node is partitioned or removed.
-    pub(super) fn watch_routes(
+    pub fn watch_routes(
         self: &Arc<Self>,
         known_tag: u64,
         timeout: Duration,
@@ -426,7 +426,7 @@ impl Forwarder {
         }
     }
 
-    pub(super) fn routes_debounce(&self) -> Duration {
+    pub fn routes_debounce(&self) -> Duration {
         let clients = Arc::strong_count(&self.route_watchers) - 1;
         let clients = u32::try_from(clients).unwrap_or(u32::MAX);
         let scaled = (ROUTES_DEBOUNCE_PER_CLIENT * clients).min(MAX_ROUTES_DEBOUNCE);

@@ -42,7 +42,7 @@ use self::retry::RetryLoop;
 pub struct RequestRouter {
     limiter: Arc<dyn LocalLimiter>,
     forwarder: Arc<Forwarder>,
-    retry: Arc<RetryLoop>,
+    pub retry: Arc<RetryLoop>,
 }
 
 impl RequestRouter {

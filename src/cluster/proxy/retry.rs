@@ -143,7 +143,7 @@ impl<R: Request> Job<R> {
 
 /// Completes deferred requests by forwarding them, reading their keys, or waiting for their slots.
 #[derive(Debug)]
-pub(super) struct RetryLoop {
+pub struct RetryLoop {
     local: LocalExecutor,
     forwarder: Arc<Forwarder>,
 }
@@ -202,7 +202,7 @@ impl RetryLoop {
     }
 
     /// Returns the task that executes `body`, a command for `key`.
-    pub(super) fn start_command(
+    pub fn start_command(
         self: &Arc<Self>,
         body: &RequestBody<'_>,
         slot: Slot,

@@ -43,9 +43,9 @@ pub fn encode_checks(kind: CheckKind, count: usize, encoded_checks: &[u8], out: 
 /// Serializes like `Response { id, body: ResponseBody::Decisions(items) }`.
 #[derive(Debug)]
 pub struct Decisions<T> {
-    pub(crate) id: u64,
+    pub id: u64,
     /// Must serialize like a `Vec<Result<WireDecision, WireError>>`.
-    pub(crate) items: T,
+    pub items: T,
 }
 
 impl<T: Serialize> Serialize for Decisions<T> {

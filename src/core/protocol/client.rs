@@ -267,7 +267,7 @@ pub enum Namespace {
 }
 
 impl Namespace {
-    pub(crate) const ALL: [Self; 5] = [
+    pub const ALL: [Self; 5] = [
         Self::Native,
         Self::Http,
         Self::Envoy,

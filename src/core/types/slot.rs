@@ -70,7 +70,7 @@ impl Slot {
 
     /// Sets the number of slots for the whole process, rounded down to a power of two.
     #[cfg(feature = "simulator")]
-    pub(crate) fn set_count(count: u16) {
+    pub fn set_count(count: u16) {
         let bits = SLOT_COUNT.ilog2() - count.ilog2();
         UNUSED_SLOT_BITS.set(bits).expect("it is set only once");
     }

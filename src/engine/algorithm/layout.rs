@@ -25,7 +25,7 @@ const MAX_INLINE_LAYOUTS: usize = 1024;
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
-pub(crate) struct WindowSpec {
+pub struct WindowSpec {
     pub(crate) window_ms: u64,
     pub(crate) bucket_ms: u64,
 }
@@ -50,7 +50,7 @@ impl WindowSpec {
     /// Returns a time such that exactly the buckets that start at or after it are live at `now`. It
     /// is not rounded to a bucket boundary, which saves a division.
     #[inline]
-    pub(crate) const fn oldest_live_start(self, now: SlotTime) -> SlotTime {
+    pub const fn oldest_live_start(self, now: SlotTime) -> SlotTime {
         now.minus_ms(self.window_ms + self.bucket_ms - 1)
     }
 }
@@ -67,7 +67,7 @@ impl From<Limit> for WindowSpec {
 
 /// The [`WindowSpec`] of each limit of a policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct WindowLayout {
+pub struct WindowLayout {
     /// Unused entries are zero.
     specs: [WindowSpec; MAX_LIMITS],
 }
@@ -109,7 +109,7 @@ impl WindowLayout {
         self.specs[0].window_ms == 0
     }
 
-    pub(crate) fn specs(&self) -> &[WindowSpec] {
+    pub fn specs(&self) -> &[WindowSpec] {
         let len = self.specs.iter().take_while(|s| s.window_ms > 0).count();
         &self.specs[..len]
     }

@@ -23,7 +23,7 @@ pub struct Quarantine {
 
 impl Quarantine {
     /// A loss of counts whose windows are unknown.
-    pub(crate) const fn new(since: SlotTime) -> Self {
+    pub const fn new(since: SlotTime) -> Self {
         Self::with_window(since, MAX_WINDOW_MS)
     }
 

@@ -195,8 +195,8 @@ impl QuarantineManager {
     }
 
     /// Quarantines all slots, as a single node does when it finds that commits were lost.
-    #[cfg(test)]
-    pub(crate) fn begin(&self, now: SlotTime) {
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn begin(&self, now: SlotTime) {
         let table = self.states.table();
         let window_ms = self.longest_window_ms();
         let rows = Slot::all().map(|slot| table.quarantine_slot(slot, window_ms, now));

@@ -189,7 +189,7 @@ impl<C: CommitSource> Committer<C> {
     ///
     /// # Errors
     /// After [`StorageFailed`] the store is not marked as cleanly closed.
-    pub(crate) async fn close(&self) -> Result<(), StorageFailed> {
+    pub async fn close(&self) -> Result<(), StorageFailed> {
         self.shared.fail_stop.check()?;
         let leader = self.shared.group.lead().await?;
         let last_commit = self.append_pending();

@@ -41,7 +41,7 @@ pub(super) fn parse_slot_name(prefix: &str, name: &str) -> Option<Slot> {
 /// The values that are fixed when a data directory is created.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct NodeIdentity {
-    pub(crate) node: NodeId,
+    pub node: NodeId,
     pub(crate) cluster: u128,
     /// The secret under which the cluster hashes keys.
     pub(crate) key_secret: [u8; 16],

@@ -20,7 +20,7 @@ pub(crate) struct RowLock(Mutex<()>);
 ///
 /// All methods block. When one fails, either the fail-stop latch has tripped or the store is
 /// closed. An `update_table` callback is not called in that case.
-pub(crate) struct RowWriter<'a> {
+pub struct RowWriter<'a> {
     pub(crate) store: &'a dyn Store,
     pub(crate) lock: &'a RowLock,
     pub(crate) fail_stop: &'a FailStop,
@@ -91,7 +91,7 @@ impl RowWriter<'_> {
 
     /// Writes slot manifests and calls `update_table`. It writes no rows, but takes the lock so
     /// that a checkpoint cannot read any between the two steps.
-    pub(crate) fn put_manifests(
+    pub fn put_manifests(
         &self,
         manifests: &[(Slot, Vec<u8>)],
         update_table: impl FnOnce(),

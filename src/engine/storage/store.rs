@@ -208,9 +208,9 @@ impl DiskUsage {
 /// Everything that is written when a slot's state is installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotInstall {
-    pub(crate) slot: Slot,
+    pub slot: Slot,
     /// The slot's Paxos acceptor state, encoded by the consensus module.
-    pub(crate) acceptor_state: Vec<u8>,
+    pub acceptor_state: Vec<u8>,
     /// Which epoch the rows belong to, encoded by the table.
     pub(crate) manifest: Vec<u8>,
     /// Replaces all rows of the slot. `None` leaves the stored rows unchanged.
@@ -247,9 +247,9 @@ pub struct OpenState {
     /// The store did not exist and was created.
     pub(crate) created: bool,
     /// The watermark that the previous process left; `None` if it is missing or unreadable.
-    pub(crate) watermark: Option<Watermark>,
+    pub watermark: Option<Watermark>,
     /// The machine's current boot id.
-    pub(crate) boot: BootId,
+    pub boot: BootId,
     /// RocksDB's WAL was damaged, and the damaged records are lost.
     pub(crate) salvaged: bool,
 }

@@ -31,7 +31,7 @@ const ENTRY_OFFSETS: [u64; 2] = [0, 4096];
 
 /// Identifies one boot of the machine: `/proc/sys/kernel/random/boot_id` as a number.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct BootId(pub(crate) u128);
+pub struct BootId(pub(crate) u128);
 
 impl BootId {
     /// Differs from every real boot id.
@@ -55,13 +55,13 @@ impl fmt::Debug for BootId {
 
 /// The contents of the watermark file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Watermark {
+pub struct Watermark {
     /// The sequence number of the last commit record that survives a power loss, or 0.
     pub(crate) synced: u64,
     /// The store was closed cleanly, and nothing was written after this watermark.
-    pub(crate) clean: bool,
+    pub clean: bool,
     /// The boot during which it was written.
-    pub(crate) boot: BootId,
+    pub boot: BootId,
 }
 
 impl Watermark {

@@ -32,9 +32,9 @@ const MAX_RETAINED_BUFFER_BYTES: usize = 128 << 10;
 /// The result of closing a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TakenCommit {
-    pub(crate) seq: u64,
+    pub seq: u64,
     /// Nothing had changed, so the record does not need to be written.
-    pub(crate) empty: bool,
+    pub empty: bool,
 }
 
 #[derive(Debug)]

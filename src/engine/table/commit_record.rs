@@ -45,11 +45,11 @@ const QUARANTINE: u8 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitHeader {
     /// The commit's sequence number on the node that wrote the record.
-    pub(crate) seq: u64,
+    pub seq: u64,
     /// That node's clock when the commit was taken.
     pub stamp: SlotTime,
     /// The node that owns the slots of all groups.
-    pub(crate) owner: NodeId,
+    pub owner: NodeId,
 }
 
 /// Encodes consecutive groups.
@@ -173,7 +173,7 @@ pub fn write_groups<'g>(
 
 /// The change to one key, or to the quarantine of its slot.
 #[derive(Debug)]
-pub(crate) struct CommitEntry {
+pub struct CommitEntry {
     pub(crate) id: StateId,
     pub(crate) kind: EntryKind,
     pub(crate) state: DecodedState,
@@ -248,9 +248,7 @@ impl<'a> SlotGroup<'a> {
     }
 
     /// Decodes the entries. Ends after the first error, which invalidates the whole group.
-    pub(crate) fn entries(
-        &self,
-    ) -> impl Iterator<Item = Result<CommitEntry, CodecError>> + use<'a> {
+    pub fn entries(&self) -> impl Iterator<Item = Result<CommitEntry, CodecError>> + use<'a> {
         let slot = self.slot;
         let mut reader = ByteReader::new(self.entries);
         std::iter::from_fn(move || read_next(&mut reader, |reader| read_entry(reader, slot)))

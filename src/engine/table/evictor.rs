@@ -26,7 +26,7 @@ const MIN_OVERSHOOT: u64 = if cfg!(test) { 16 } else { 4096 };
 /// The table's size limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TableCapacity {
-    pub(crate) max_keys: u64,
+    pub max_keys: u64,
     pub max_bytes: u64,
     /// Whether there is a store that live states can be evicted to.
     pub(crate) can_evict: bool,

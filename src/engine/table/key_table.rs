@@ -117,7 +117,7 @@ impl Table {
     // Decisions
 
     /// Decides a check, and counts its cost if it is granted.
-    pub(crate) fn check(&self, now: SlotTime, query: &KeyQuery<'_>) -> CheckOutcome {
+    pub fn check(&self, now: SlotTime, query: &KeyQuery<'_>) -> CheckOutcome {
         let key = self.lock_key(now, query);
         key.map_or(CheckOutcome::NotServed, |mut key| {
             key.check().unwrap_or_else(|outcome| outcome)
@@ -311,7 +311,7 @@ impl Table {
 
     /// Closes the open commit, opens the next one, and appends the closed commit's record to `out`.
     /// Calls must not overlap.
-    pub(crate) fn take_commit(&self, now: SlotTime, out: &mut Vec<u8>) -> TakenCommit {
+    pub fn take_commit(&self, now: SlotTime, out: &mut Vec<u8>) -> TakenCommit {
         self.commits.take(&self.stripes, now, out)
     }
 
@@ -661,7 +661,7 @@ impl Table {
     // Quarantine
 
     /// Quarantines a key whose counts were lost. The caller stores the result.
-    pub(crate) fn quarantine(&self, id: StateId, now: SlotTime) -> Quarantine {
+    pub fn quarantine(&self, id: StateId, now: SlotTime) -> Quarantine {
         let mut stripe = self.stripes.lock(id.slot());
         let since = stripe.slots().time(id.slot(), now);
         // Whatever is in memory is incomplete, and must not overwrite the quarantine row.
@@ -709,7 +709,7 @@ impl Table {
     }
 
     /// The time left, or 0, of the quarantine of a whole slot, for a window of `window_ms`.
-    pub(crate) fn slot_quarantine_left_ms(&self, slot: Slot, window_ms: u64, now: SlotTime) -> u64 {
+    pub fn slot_quarantine_left_ms(&self, slot: Slot, window_ms: u64, now: SlotTime) -> u64 {
         let stripe = self.stripes.lock(slot);
         let slot_now = stripe.slots().time(slot, now);
         stripe.quarantine().slot_left_ms(slot, window_ms, slot_now)

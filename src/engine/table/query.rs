@@ -12,8 +12,8 @@ use crate::algorithm::{CostAboveLimit, LimitUsage, Verdict};
 
 /// Identifies a key's state and the limits that apply to it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct KeyQuery<'a> {
-    pub(crate) id: StateId,
+pub struct KeyQuery<'a> {
+    pub id: StateId,
     pub(crate) policy: &'a Policy,
     /// The limits that `policy` has for the key. They apply unless it has a stored override.
     pub(crate) limits: &'a Limits,

@@ -19,7 +19,7 @@ pub(crate) const MAX_CHUNK_BYTES: usize = 256 << 10;
 pub struct SlotDigest(pub u128);
 
 impl SlotDigest {
-    pub(crate) fn add(&mut self, id: StateId, row: &[u8]) {
+    pub fn add(&mut self, id: StateId, row: &[u8]) {
         let chained = self.0 ^ id.0;
         #[expect(clippy::cast_possible_truncation, reason = "the halves are folded")]
         let seed = (chained >> 64) as u64 ^ chained as u64;

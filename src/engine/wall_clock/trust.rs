@@ -37,9 +37,9 @@ const MAX_ROUND_TRIP_MS: i64 = 500;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub struct ClockReport {
-    pub(crate) boot_ms: u64,
+    pub boot_ms: u64,
     /// The sender's wall clock minus its boot clock.
-    pub(crate) offset_ms: i64,
+    pub offset_ms: i64,
     /// The sender's boot clock when it received the peer's last report, minus that report's
     /// `boot_ms`. `None` if there has been none on this connection.
     pub lag_ms: Option<i64>,

@@ -109,7 +109,7 @@ impl Node {
 
     /// Starts a node on the store that `open_store` returns. `is_new` says whether that store does
     /// not exist yet.
-    pub(crate) async fn launch(
+    pub async fn launch(
         options: &NodeOptions,
         policy_file: LoadedPolicyFile<'_>,
         is_new: bool,
@@ -339,7 +339,7 @@ impl Node {
     }
 
     /// The implementation of [`Node::stop`].
-    pub(crate) async fn shut_down(mut self, drain: Duration) -> Result<(), WireError> {
+    pub async fn shut_down(mut self, drain: Duration) -> Result<(), WireError> {
         let started = clock::mono_now();
         let handed_off = self.controller.drain(self.drain_timeout).await;
         if handed_off && self.http.is_some() {
@@ -360,12 +360,12 @@ impl Node {
     }
 
     #[cfg(any(test, feature = "test-util"))]
-    pub(crate) const fn engine(&self) -> &Arc<Engine> {
+    pub const fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
 
     #[cfg(any(test, feature = "test-util"))]
-    pub(crate) const fn cluster(&self) -> &Arc<ratelimit_cluster::controller::ClusterHandle> {
+    pub const fn cluster(&self) -> &Arc<ratelimit_cluster::controller::ClusterHandle> {
         &self.controller.cluster
     }
 }

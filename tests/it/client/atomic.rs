@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Limit, Policy};
+use futures_util::future::join_all;
 
 #[tokio::test]
 async fn hundreds_of_concurrent_calls_can_share_keys() {

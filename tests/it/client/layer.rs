@@ -1,5 +1,6 @@
 //! Tests of the layer in front of a counting service, against a real server.
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::future::{Ready, poll_fn, ready};
 use std::sync::Arc;
@@ -7,9 +8,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{GlobalKey, HeaderKey, RateLimitLayer};
+use distributed_rate_limiter::client::{GlobalKey, HeaderKey, KeyExtractor, RateLimitLayer};
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Client, Decision, Limits, OnUnavailable, Policy};
+use http::request::Parts;
 use http::{HeaderName, Request, Response, StatusCode};
 use tower_layer::Layer;
 use tower_service::Service;

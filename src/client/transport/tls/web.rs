@@ -33,10 +33,10 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebTlsFiles {
     /// The listener's certificate, followed by any intermediates.
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
+    pub cert: PathBuf,
+    pub key: PathBuf,
     /// The CAs of the clients that may connect. If `None`, clients need no certificate.
-    pub(crate) client_ca: Option<PathBuf>,
+    pub client_ca: Option<PathBuf>,
 }
 
 /// Why a listener's TLS files cannot be used.

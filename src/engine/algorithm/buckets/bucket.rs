@@ -4,10 +4,10 @@ use ratelimit_core::types::SlotTime;
 
 /// The permits granted during one bucket width.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Bucket {
+pub struct Bucket {
     /// A multiple of the limit's bucket width.
-    pub(crate) start: SlotTime,
-    pub(crate) permits: u64,
+    pub start: SlotTime,
+    pub permits: u64,
 }
 
 /// Sums buckets. Saturates, because settling a reservation can add any amount.

@@ -286,7 +286,6 @@ impl Default for HttpConfig {
 /// `[[http.tokens]]`: a bearer token and what it permits.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table with `file` and `role`")]
-#[non_exhaustive]
 pub struct TokenConfig {
     /// A file that contains the token.
     #[serde(deserialize_with = "values::path")]

@@ -96,7 +96,7 @@ impl InjectedFault {
 
 impl MemoryStore {
     /// An empty store that retains everything written to it.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self::with_contents(Image::default(), None, BootId::default(), true)
     }
 
@@ -111,7 +111,7 @@ impl MemoryStore {
     /// Closes this store, and returns what a new process would find after `kill -9`: all writes.
     #[cfg(any(test, feature = "test-util"))]
     #[must_use]
-    pub(crate) fn kill(&self) -> Self {
+    pub fn kill(&self) -> Self {
         self.disk.lock().closed = true;
         self.snapshot()
     }
@@ -119,7 +119,7 @@ impl MemoryStore {
     /// A copy with all writes so far, like a snapshot of the volume.
     #[cfg(any(test, feature = "test-util"))]
     #[must_use]
-    pub(crate) fn snapshot(&self) -> Self {
+    pub fn snapshot(&self) -> Self {
         let disk = self.disk.lock();
         Self::with_contents(
             disk.current.clone(),
@@ -133,14 +133,14 @@ impl MemoryStore {
     /// and a prefix of the others that depends on `seed`.
     #[cfg(any(test, feature = "test-util"))]
     #[must_use]
-    pub(crate) fn power_loss(&self, seed: u64) -> Self {
+    pub fn power_loss(&self, seed: u64) -> Self {
         self.power_loss_keeping(|unsynced| StdRng::seed_from_u64(seed).random_range(0..=unsynced))
     }
 
     /// Like [`Self::power_loss`], but `choose` says how many of the unsynced writes survive.
     #[cfg(any(test, feature = "test-util"))]
     #[must_use]
-    pub(crate) fn power_loss_keeping(&self, choose: impl FnOnce(usize) -> usize) -> Self {
+    pub fn power_loss_keeping(&self, choose: impl FnOnce(usize) -> usize) -> Self {
         let mut disk = self.disk.lock();
         disk.closed = true;
         let surviving = choose(disk.unsynced.len());
@@ -166,25 +166,25 @@ impl MemoryStore {
 
     /// Makes the `nth` write from now fail; 1 is the next.
     #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn fail_write(&self, nth: u64) {
+    pub fn fail_write(&self, nth: u64) {
         self.disk.lock().write_fault = InjectedFault::at(nth, 1);
     }
 
     /// Makes the `nth` sync from now fail; 1 is the next.
     #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn fail_sync(&self, nth: u64) {
+    pub fn fail_sync(&self, nth: u64) {
         self.disk.lock().sync_fault = InjectedFault::at(nth, 1);
     }
 
     /// The states that have a stored row.
     #[cfg(feature = "test-util")]
-    pub(crate) fn state_ids(&self) -> Vec<StateId> {
+    pub fn state_ids(&self) -> Vec<StateId> {
         self.disk.lock().current.states.keys().copied().collect()
     }
 
     /// Changes one byte of a stored row, as a failing disk would.
     #[cfg(feature = "test-util")]
-    pub(crate) fn corrupt_row(&self, id: StateId) {
+    pub fn corrupt_row(&self, id: StateId) {
         let disk = &mut *self.disk.lock();
         for image in [&mut disk.current, &mut disk.synced] {
             if let Some(byte) = image.states.get_mut(&id).and_then(|row| row.last_mut()) {
@@ -195,13 +195,13 @@ impl MemoryStore {
 
     /// The acceptor state of `slot` that would survive a power loss.
     #[cfg(feature = "test-util")]
-    pub(crate) fn synced_acceptor_state(&self, slot: Slot) -> Option<Vec<u8>> {
+    pub fn synced_acceptor_state(&self, slot: Slot) -> Option<Vec<u8>> {
         self.synced_meta(&meta::slot_name(meta::ACCEPTOR_PREFIX, slot))
     }
 
     /// The meta value that would survive a power loss.
     #[cfg(feature = "test-util")]
-    pub(crate) fn synced_meta(&self, name: &str) -> Option<Vec<u8>> {
+    pub fn synced_meta(&self, name: &str) -> Option<Vec<u8>> {
         self.disk.lock().synced.meta.get(name).cloned()
     }
 

@@ -76,8 +76,8 @@ impl From<MalformedBytes> for CodecError {
 /// The contents of a row or of a commit entry.
 #[derive(Debug, Default)]
 pub struct DecodedState {
-    pub(crate) layout: WindowLayout,
-    pub(crate) buckets: DecodedBuckets,
+    pub layout: WindowLayout,
+    pub buckets: DecodedBuckets,
     /// Set exactly if the layout of a key's state is empty.
     pub(crate) extended: Option<Box<ExtendedState>>,
     pub(crate) reservations: Reservations,
@@ -87,7 +87,7 @@ pub struct DecodedState {
 
 /// The buckets of all limits. A typical commit entry has one or two, which need no allocation.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DecodedBuckets {
+pub struct DecodedBuckets {
     buckets: SmallVec<[Bucket; 2]>,
     lens: [u8; MAX_LIMITS],
 }
@@ -100,7 +100,7 @@ impl DecodedBuckets {
     }
 
     /// The buckets of the limit with index `list`, oldest first.
-    pub(crate) fn list(&self, list: usize) -> &[Bucket] {
+    pub fn list(&self, list: usize) -> &[Bucket] {
         let start = self.lens[..list].iter().copied().map(usize::from).sum();
         &self.buckets[start..start + usize::from(self.lens[list])]
     }

@@ -36,8 +36,9 @@ use tokio::task::JoinHandle;
 
 use super::request::HttpLimits;
 use super::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
+use crate::tests::fake_backend::FakeBackend;
 use crate::tests::serve_on_loopback;
-use crate::{AccessToken, FakeBackend, Server, ServerLimits, testing};
+use crate::{AccessToken, Server, ServerLimits, testing};
 
 const TOKEN: &str = "0123456789abcdef";
 const ADMIN: &str = "Authorization: Bearer 0123456789abcdef";

@@ -14,8 +14,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use super::RespFrontend;
+use crate::tests::fake_backend::FakeBackend;
 use crate::tests::serve_on_loopback;
-use crate::{FakeBackend, Server, ServerLimits};
+use crate::{Server, ServerLimits};
 
 const LONG: Duration = Duration::from_secs(3600);
 

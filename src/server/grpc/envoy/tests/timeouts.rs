@@ -14,7 +14,8 @@ use tonic::Request;
 use super::request;
 use crate::auth::Authenticator;
 use crate::grpc::envoy::{EnvoyCounters, EnvoyService};
-use crate::{FakeBackend, Server, ServerLimits};
+use crate::tests::fake_backend::FakeBackend;
+use crate::{Server, ServerLimits};
 
 /// The fake backend decides by these policies' names.
 const LIMITS: &str = r#"

@@ -24,7 +24,8 @@ use super::messages::*;
 use super::{GubernatorService, health_response, inline_limit};
 use crate::auth::Authenticator;
 use crate::grpc::tests::TestNode;
-use crate::{FakeBackend, Server, ServerLimits};
+use crate::tests::fake_backend::FakeBackend;
+use crate::{Server, ServerLimits};
 
 const INLINE_LIMITS_ENABLED: &str = "allow_inline_limits = true\n[policy.own]\nlimit = \"1/hour\"";
 
