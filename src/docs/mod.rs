@@ -18,7 +18,7 @@ pages! {
     guarantees: "concepts/guarantees.md",
     inline_limits: "concepts/inline-limits.md",
     limit_types: "concepts/limit-types.md",
-    all_or_nothing: "concepts/all-or-nothing.md",
+    atomic_checks: "concepts/atomic-checks.md",
     policies: "concepts/policies.md",
     getting_started: "getting-started.md",
     addresses: "guides/addresses.md",
