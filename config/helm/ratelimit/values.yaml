@@ -83,7 +83,7 @@ persistence:
   # Default: the cluster's default class.
   storageClass: ""
 
-# See src/docs/operations/node-size.md. A node sizes its key table to fit the memory limit.
+# See src/docs/operations/capacity.md. A node sizes its key table to fit the memory limit.
 resources:
   requests: {cpu: 250m, memory: 1Gi}
   limits: {memory: 4Gi}

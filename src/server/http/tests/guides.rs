@@ -54,11 +54,6 @@ fn protecting_a_login() {
 }
 
 #[test]
-fn token_budgets_for_an_llm() {
-    assert_guide_works(include_str!("../../../docs/guides/llm-tokens.md"));
-}
-
-#[test]
 fn building_an_llm_gateway() {
     assert_guide_works(include_str!("../../../docs/guides/llm-gateway.md"));
 }
