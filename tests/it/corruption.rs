@@ -7,7 +7,7 @@ use std::time::Duration;
 use distributed_rate_limiter::client::{Check, Client};
 use distributed_rate_limiter::{Decision, Error, Outage, WireError};
 
-use crate::support::{Node, Sandbox, now_ns, rows_file};
+use crate::support::{Node, Sandbox, now_ns, rows_file, set_format};
 
 /// `api` stays exhausted for the whole test; `soon` has a quarantine short enough to wait for.
 const POLICIES: &str = "\
@@ -323,17 +323,7 @@ async fn a_corrupt_identity_prevents_the_start_with_advice() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_directory_of_a_newer_format_is_refused_and_left_alone() {
     let sandbox = exhausted_and_flushed().await;
-    {
-        let path = sandbox.data().join("db");
-        let options = rocksdb::Options::default();
-        let families = rocksdb::DB::list_cf(&options, &path).unwrap();
-        let db = rocksdb::DB::open_cf(&options, &path, &families).unwrap();
-        let value = 999u32.to_le_bytes();
-        let checksum = crc32fast::hash(&[b"format\0".as_slice(), &value].concat());
-        let stored = [checksum.to_le_bytes(), value].concat();
-        db.put_cf(db.cf_handle("meta").unwrap(), "format", stored)
-            .unwrap();
-    }
+    set_format(sandbox.data(), 999);
     assert_start_fails(&sandbox, &["has format 999", "run the newer version"]);
 }
 

@@ -11,13 +11,14 @@ use crate::config::PolicyFile;
 use crate::{Limiter, LimiterOptions};
 
 const POLICIES: &str = r#"
-policy.account = { limit = "5/hour", block_for = "2day" }
-policy.address = { limit = "100/hour", override = { attacker = "blocked" } }
+policy.account = { limit = "5/hour", block_for = "2day", durability = "fsync" }
+policy.address.limit = "100/hour"
+policy.address.override = { attacker = "blocked", bot = "blocked", crawler = "blocked" }
 "#;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// With a data directory, a grant waits for its commit, so concurrent calls overlap.
+/// A grant waits for another thread to sync the data directory, so concurrent calls overlap.
 fn open(dir: &tempfile::TempDir) -> Limiter {
     let policies = PolicyFile::parse("limits.toml", POLICIES).unwrap().value;
     let options = LimiterOptions {
@@ -54,12 +55,15 @@ async fn a_batch_from_a_blocked_address_does_not_lock_an_account() {
 }
 
 #[tokio::test]
-async fn concurrent_reservations_from_a_blocked_address_do_not_lock_an_account() {
+async fn concurrent_reservations_from_blocked_addresses_do_not_lock_an_account() {
     let dir = tempfile::tempdir().unwrap();
     let limiter = open(&dir);
     assert_eq!(log_in(&limiter, "home", 3).await, 3);
-    let checks = [("account", "alice", 1), ("address", "attacker", 1)];
-    let attempts = (0..20).map(|_| limiter.reserve_all(checks).into_future());
+    // An address that was just denied is checked first, and its call never counts the account.
+    let attempts = ["attacker", "bot", "crawler"].map(|address| {
+        let checks = [("account", "alice", 1), ("address", address, 1)];
+        limiter.reserve_all(checks).into_future()
+    });
     for reserved in join_all(attempts).await {
         assert!(reserved.unwrap().reservation.is_none());
     }

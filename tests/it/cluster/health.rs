@@ -1,4 +1,4 @@
-//! The health verdict of `GET /v1/cluster` and `ratelimitctl cluster status`.
+//! The health verdict of `GET /v1/cluster` and `ratelimitctl cluster status`, and readiness.
 
 use serde_json::Value;
 
@@ -42,4 +42,20 @@ async fn the_verdict_follows_the_loss_of_one_node_and_then_of_the_quorum() {
     );
     let view = wait_for_verdict(&cluster, &summary).await;
     assert_eq!(view["health"]["unavailable_share"], 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_returning_node_is_not_ready_until_it_knows_the_owners() {
+    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    cluster.kill(2);
+    cluster.isolate(2);
+    cluster.restart(2);
+    let readiness = || get(cluster.http(2), "/readyz", &[]);
+    let reply = readiness();
+    assert_eq!(reply.status, 503, "{reply:?}");
+    assert!(reply.body.contains("who owns each slot"), "{reply:?}");
+
+    cluster.heal();
+    eventually_async("the node is ready", || readiness().status == 200).await;
 }

@@ -162,3 +162,52 @@ async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operato
     let status = cluster.admin(2).await.status().await.unwrap();
     assert_eq!(status.lost_slots, 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_rebuilt_from_a_stopped_node_keeps_its_blocks_and_reports_the_quarantine() {
+    let policy = "[policy.open]\nlimit = \"10/hour\"\non_failure = \"allow\"\n";
+    let mut cluster = Cluster::start_replicated(3, 3, policy).await;
+    cluster.wait_in_sync().await;
+    let keys: Vec<String> = (0..24).map(|n| format!("key-{n}")).collect();
+    let admin = cluster.client_as_admin().await;
+    for key in &keys {
+        let block = || admin.set_override("open", key, KeyOverride::blocked());
+        until_available(async || block().await).await;
+    }
+    drop(admin);
+
+    let mut lost = Vec::new();
+    for index in [1, 2] {
+        lost.push(cluster.admin(index).await.ring().await.unwrap().node);
+    }
+    cluster.wait_in_sync().await;
+    cluster.kill(0);
+    cluster.wipe(1);
+    cluster.wipe(2);
+    cluster.restart(0);
+    for node in lost {
+        let remove = ["node", "remove", &format!("{node:032x}"), "--yes"];
+        eventually("the lost node is removed", || {
+            cluster.ctl(0, &remove).0 == Some(0)
+        });
+    }
+
+    // With three replicas again, only the quarantine is left to make the status fail.
+    cluster.restart(1);
+    cluster.restart(2);
+    cluster.wait_balanced().await;
+    let mut status = (None, String::new());
+    eventually("every slot has three replicas", || {
+        status = cluster.ctl(0, &["cluster", "status"]);
+        status.1.contains("tolerates the loss of any one node")
+    });
+    assert_eq!(status.0, Some(1), "{}", status.1);
+
+    let client = cluster.client_with_seeds(&[0]);
+    let client = connected(async || client.clone().connect().await).await;
+    for key in &keys {
+        let decision = until_available(async || client.check("open", key).await).await;
+        let is_blocked = !decision.allowed && !decision.is_degraded();
+        assert!(is_blocked, "{key}: {decision:?}");
+    }
+}

@@ -8,7 +8,7 @@ use distributed_rate_limiter::client::Client;
 
 use super::policies;
 use crate::support::http::get;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, set_format};
 
 const KEYS: usize = 30;
 
@@ -42,12 +42,30 @@ async fn assert_replaced(cluster: &Cluster, used: u64) {
     }
 }
 
-/// Flips a bit in the middle of the largest database file whose name contains `part`.
-fn damage(data: &Path, part: &str) -> PathBuf {
+/// Starts node 2, and asserts that it exits because of `reason` and sets nothing aside.
+fn assert_stops_in_place(cluster: &mut Cluster, reason: &str) {
+    cluster.spawn(2);
+    assert_eq!(cluster.node_mut(2).wait(), Some(1));
+    let log = cluster.node(2).log().wait_for_end();
+    assert!(log.contains(reason), "{log}");
+    // On a full or read-only disk, an attempt to set the directory aside leaves no other trace.
+    assert!(!log.contains("asking the cluster"), "{log}");
+    let data = cluster.data(2);
+    assert!(data.join("db/CURRENT").exists());
+    assert!(!data.join("set-aside").exists());
+}
+
+/// The largest database file whose name contains `part`.
+fn largest_file(data: &Path, part: &str) -> PathBuf {
     let files = fs::read_dir(data.join("db")).unwrap().map(Result::unwrap);
     let matching = files.filter(|file| file.file_name().to_string_lossy().contains(part));
     let largest = matching.max_by_key(|file| file.metadata().unwrap().len());
-    let path = largest.unwrap().path();
+    largest.unwrap().path()
+}
+
+/// Flips a bit in the middle of the largest database file whose name contains `part`.
+fn damage(data: &Path, part: &str) -> PathBuf {
+    let path = largest_file(data, part);
     let mut bytes = fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -69,6 +87,53 @@ async fn a_damaged_directory_is_set_aside_and_rebuilt_from_peers() {
         assert!(kept.join("CURRENT").exists(), "{}", damaged.display());
         assert!(data.join("certs").exists());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_with_a_truncated_file_is_set_aside_and_rebuilt_from_peers() {
+    let mut cluster = counted_cluster().await;
+    cluster.kill(2);
+    let data = cluster.data(2);
+    let path = largest_file(&data, ".sst");
+    let bytes = fs::read(&path).unwrap();
+    fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
+    cluster.restart(2);
+    assert_replaced(&cluster, 1).await;
+    assert!(data.join("set-aside/1/db/CURRENT").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unknown_format_stops_the_node_and_leaves_its_directory_in_place() {
+    let mut cluster = counted_cluster().await;
+    cluster.kill(2);
+    for format in [999, 1] {
+        set_format(&cluster.data(2), format);
+        assert_stops_in_place(&mut cluster, &format!("has format {format},"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_or_read_only_disk_stops_the_node_and_leaves_its_directory_in_place() {
+    let mut cluster = Cluster::start_on_disks(3, 3, 64, &policies()).await;
+    if cluster.disk(2).is_none() {
+        return;
+    }
+    cluster.wait_in_sync().await;
+    let identity = cluster.admin(2).await.ring().await.unwrap().node;
+
+    // After a kill, the next start could reclaim the space that was preallocated for the WAL.
+    cluster.node_mut(2).stop();
+    cluster.disk(2).unwrap().fill(0);
+    assert_stops_in_place(&mut cluster, "is full; free some space");
+
+    cluster.disk(2).unwrap().free_space();
+    cluster.restart(2);
+    cluster.wait_in_sync().await;
+    assert_eq!(cluster.admin(2).await.ring().await.unwrap().node, identity);
+
+    cluster.kill(2);
+    cluster.disk(2).unwrap().make_read_only();
+    assert_stops_in_place(&mut cluster, "cannot be written");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -20,3 +20,16 @@ pub(crate) fn rows_file(data: &Path) -> PathBuf {
     });
     with_size.max().unwrap().1
 }
+
+/// Overwrites the format version of a stopped node's data directory, with a valid checksum.
+pub(crate) fn set_format(data: &Path, format: u32) {
+    let path = data.join("db");
+    let options = rocksdb::Options::default();
+    let families = rocksdb::DB::list_cf(&options, &path).unwrap();
+    let db = rocksdb::DB::open_cf(&options, &path, &families).unwrap();
+    let value = format.to_le_bytes();
+    let checksum = crc32fast::hash(&[b"format\0".as_slice(), &value].concat());
+    let stored = [checksum.to_le_bytes(), value].concat();
+    db.put_cf(db.cf_handle("meta").unwrap(), "format", stored)
+        .unwrap();
+}
