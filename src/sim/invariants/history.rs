@@ -101,7 +101,12 @@ impl History {
         let grant = &self.grants[grant.0];
         let may_have_expired = now() + 1 >= grant.requested + ttl;
         let was_slot_lost = self.last_slot_lost >= Some(grant.requested);
-        if !may_have_expired && !was_slot_lost && !self.may_be_lost(grant) {
+        // After a power loss, a quarantine stands in for the unsynced counts of a slot's only
+        // copy. Nothing stands in for its unsynced reservations: they no longer exist.
+        let was_unsynced = self.was_unreplicated
+            && grant.policy.durability == Durability::Process
+            && self.machines_that_lost(grant.requested..=grant.acknowledged) > 0;
+        if !may_have_expired && !was_slot_lost && !was_unsynced && !self.may_be_lost(grant) {
             violation("H2: an open reservation is found", describe(grant));
         }
     }
@@ -200,22 +205,27 @@ impl History {
         )
     }
 
+    /// How many machines may have lost a write that was made during `made`.
+    fn machines_that_lost(&self, made: RangeInclusive<Millis>) -> usize {
+        let (earliest, latest) = made.into_inner();
+        let losses = self
+            .lost_writes
+            .iter()
+            .filter(|(_, period)| *period.start() <= latest && earliest <= *period.end());
+        let machines: BTreeSet<_> = losses.map(|(machine, _)| machine).collect();
+        machines.len()
+    }
+
     /// Whether the faults exceeded what `durability` promises for a change made during `made`.
     pub(super) fn may_have_lost(
         &self,
         durability: Durability,
         made: RangeInclusive<Millis>,
     ) -> bool {
-        let (earliest, latest) = made.into_inner();
         match durability {
-            Durability::None => self.was_replicated || self.last_exit >= Some(earliest),
+            Durability::None => self.was_replicated || self.last_exit >= Some(*made.start()),
             Durability::Process if !self.quarantines => {
-                let losses = self
-                    .lost_writes
-                    .iter()
-                    .filter(|(_, period)| *period.start() <= latest && earliest <= *period.end());
-                let machines: BTreeSet<_> = losses.map(|(machine, _)| machine).collect();
-                machines.len() >= if self.was_unreplicated { 1 } else { 2 }
+                self.machines_that_lost(made) >= if self.was_unreplicated { 1 } else { 2 }
             }
             Durability::Process | Durability::Fsync => false,
         }
