@@ -107,7 +107,7 @@ enum Command {
     Wal(commands::wal::WalArgs),
     /// Validate a configuration file
     Config(commands::config::ConfigArgs),
-    /// Convert another rate limiter's configuration to a limits.toml
+    /// Convert the configuration of envoyproxy/ratelimit to a limits.toml
     Import(commands::import::ImportArgs),
     /// Create the cluster's certificate authority and issue certificates
     Certs(commands::certs::CertsArgs),

@@ -17,17 +17,6 @@ descriptors:
     rate_limit: { unit: minute, requests_per_unit: 5 }
 ";
 
-const LIMITADOR: &str = "\
-- namespace: edge
-  max_value: 5
-  seconds: 60
-  conditions: [\"descriptors[0].method != 'GET'\"]
-- namespace: edge
-  max_value: 5
-  seconds: 60
-  variables: [remote_address]
-";
-
 fn fixture(name: &str) -> String {
     let root = env!("CARGO_MANIFEST_DIR");
     format!("{root}/tests/it/cli/import_files/{name}.yaml")
@@ -114,27 +103,10 @@ fn a_file_that_cannot_be_converted_exactly_is_refused() {
                 ":9: error: unknown field `rateLimit`; did you mean `rate_limit`?",
             ][..],
         ),
-        (
-            "limitador-kuadrant-two-limits",
-            true,
-            &[
-                ":3: difference: applies only to descriptors with exactly these entries",
-                ":8: difference: applies only to descriptors with exactly these entries",
-            ],
-        ),
-        (
-            "limitador-not-equal",
-            true,
-            &[
-                ":5: difference: not imported: unsupported expression: descriptors[0].path !=",
-                ":7: difference: not imported: the limit applies to the whole namespace",
-                ":12: difference: applies only to descriptors with exactly these entries",
-            ],
-        ),
+        ("envoy-quota-mode", true, &[":3: difference: `quota_mode`"]),
     ] {
-        let format = name.split('-').next().unwrap();
         let file = fixture(name);
-        let refused = ctl(&["import", format, &file]);
+        let refused = ctl(&["import", "envoy", &file]);
         let printed = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(1), "{printed}");
         assert_eq!(text(&refused.stdout), "");
@@ -142,7 +114,7 @@ fn a_file_that_cannot_be_converted_exactly_is_refused() {
             assert!(printed.contains(note), "{note} in {printed}");
         }
         assert_eq!(printed.contains("--allow-lossy"), is_lossy, "{printed}");
-        let lossy = ctl(&["import", format, &file, "--allow-lossy"]);
+        let lossy = ctl(&["import", "envoy", &file, "--allow-lossy"]);
         assert_eq!(lossy.status.code(), Some(i32::from(!is_lossy)), "{name}");
         assert_eq!(lossy.stdout.is_empty(), !is_lossy, "{name}");
     }
@@ -155,37 +127,34 @@ fn a_lossy_result_is_valid_and_its_differences_are_reported() {
     let limits = dir.path().join("limits.toml");
     let yaml = yaml.to_str().unwrap();
     let limits = limits.to_str().unwrap();
-    for (from, written, notes) in [
-        ("envoy", ENVOY, &["f.yaml:3: difference: `quota_mode`"][..]),
-        (
-            "limitador",
-            LIMITADOR,
-            &[
-                "f.yaml:4: difference: not imported: unsupported expression",
-                "f.yaml:5: difference: applies only to descriptors with exactly these entries, in this order: remote_address",
-            ],
-        ),
-    ] {
-        fs::write(yaml, written).unwrap();
-        let imported = ctl(&["import", from, "--allow-lossy", yaml]);
-        assert!(imported.status.success(), "{}", text(&imported.stderr));
-        let lines: Vec<&str> = text(&imported.stderr).lines().collect();
-        assert_eq!(lines.len(), notes.len(), "{lines:#?}");
-        for (line, notes) in lines.iter().zip(notes) {
-            assert!(line.contains(notes), "{line}");
-        }
-        fs::write(limits, &imported.stdout).unwrap();
-        let valid = ctl(&["config", "validate", limits]);
-        assert!(valid.status.success(), "{}", text(&valid.stdout));
-        let shown = text(&imported.stdout);
-        assert!(
-            shown.contains("match = [{ key = \"remote_address\" }]"),
-            "{shown}"
-        );
-        let json = json_of(&ctl(&["import", from, "--allow-lossy", yaml, "-o", "json"]));
-        assert_eq!(json["limits"], shown);
-        assert_eq!(json["notes"].as_array().unwrap().len(), notes.len());
-    }
+    fs::write(yaml, ENVOY).unwrap();
+    let imported = ctl(&["import", "envoy", "--allow-lossy", yaml]);
+    assert!(imported.status.success(), "{}", text(&imported.stderr));
+    let lines: Vec<&str> = text(&imported.stderr).lines().collect();
+    assert_eq!(lines.len(), 1, "{lines:#?}");
+    assert!(
+        lines[0].contains("f.yaml:3: difference: `quota_mode`"),
+        "{lines:#?}"
+    );
+    fs::write(limits, &imported.stdout).unwrap();
+    let valid = ctl(&["config", "validate", limits]);
+    assert!(valid.status.success(), "{}", text(&valid.stdout));
+    let shown = text(&imported.stdout);
+    assert!(
+        shown.contains("match = [{ key = \"remote_address\" }]"),
+        "{shown}"
+    );
+    let json = json_of(&ctl(&[
+        "import",
+        "envoy",
+        "--allow-lossy",
+        yaml,
+        "-o",
+        "json",
+    ]));
+    assert_eq!(json["limits"], shown);
+    assert_eq!(json["notes"].as_array().unwrap().len(), 1);
+
     fs::write(yaml, "a: [").unwrap();
     let broken = ctl(&["import", "envoy", yaml]);
     assert_eq!(broken.status.code(), Some(2));
@@ -221,23 +190,16 @@ fn several_files_are_merged_and_notes_name_their_file() {
 }
 
 #[test]
-fn a_file_of_the_other_format_is_rejected_with_a_hint() {
+fn a_file_without_limits_is_rejected() {
     let dir = TempDir::new().unwrap();
     let yaml = dir.path().join("f.yaml");
     let yaml = yaml.to_str().unwrap();
-    for (from, written, hint) in [
-        ("envoy", LIMITADOR, Some("ctl import limitador ")),
-        ("limitador", ENVOY, Some("ctl import envoy ")),
-        ("envoy", "colour: red", None),
-        ("limitador", "", None),
-    ] {
+    for written in ["colour: red", ""] {
         fs::write(yaml, written).unwrap();
-        let refused = ctl(&["import", from, yaml]);
+        let refused = ctl(&["import", "envoy", yaml]);
         let printed = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(2), "{printed}");
         assert_eq!(text(&refused.stdout), "");
         assert!(printed.contains("error: nothing in "), "{printed}");
-        assert_eq!(printed.contains("hint: "), hint.is_some(), "{printed}");
-        assert!(printed.contains(hint.unwrap_or_default()), "{printed}");
     }
 }

@@ -55,8 +55,8 @@ pub(super) struct PolicySetBuilder {
     pub(super) report: Report,
     policies: BTreeMap<String, Policy>,
     domains: BTreeMap<String, Vec<DescriptorRule>>,
-    /// The descriptor of every rule, by its domain and entries.
-    descriptors: BTreeMap<(String, Vec<EntryMatch>), Vec<DescriptorEntry>>,
+    /// The domain and entries of every rule, to detect duplicates.
+    rule_ids: BTreeSet<(String, Vec<EntryMatch>)>,
 }
 
 impl PolicySetBuilder {
@@ -65,20 +65,20 @@ impl PolicySetBuilder {
         self.domains.entry(domain.to_owned()).or_default()
     }
 
-    /// Adds a rule for `descriptor`, or notes why that is impossible. Returns whether it was added.
+    /// Adds a rule for `descriptor`, or notes why that is impossible.
     pub(super) fn add_rule(
         &mut self,
         line: usize,
         domain: &str,
         descriptor: &[DescriptorEntry],
         rule: ImportedRule,
-    ) -> bool {
-        let entries = matchers(descriptor);
+    ) {
+        let entries: Vec<_> = descriptor.iter().map(|e| e.matcher.clone()).collect();
         let id = (domain.to_owned(), entries.clone());
-        if self.descriptors.contains_key(&id) {
+        if self.rule_ids.contains(&id) {
             let reason = "an earlier limit has the same entries";
             self.report.skip(line, reason);
-            return false;
+            return;
         }
         let action = match rule.action {
             ImportedAction::Unlimited => RuleAction::Unlimited,
@@ -89,33 +89,19 @@ impl PolicySetBuilder {
                 if is_shared && key.is_none() {
                     let reason = "its entry names cannot be used in a key template";
                     self.report.skip(line, reason);
-                    return false;
+                    return;
                 }
                 let name = policy_name(domain, &entries);
                 self.policies.insert(name.clone(), *policy);
                 RuleAction::Limit { policy: name, key }
             }
         };
-        self.descriptors.insert(id, descriptor.to_vec());
+        self.rule_ids.insert(id);
         self.add_domain(domain).push(DescriptorRule {
             name: rule.name,
             replaces: rule.replaces,
             ..DescriptorRule::new(entries, action)
         });
-        true
-    }
-
-    /// Returns the policy of an earlier rule for `descriptor`.
-    pub(super) fn policy_for(
-        &mut self,
-        domain: &str,
-        descriptor: &[DescriptorEntry],
-    ) -> Option<&mut Policy> {
-        let id = (domain.to_owned(), matchers(descriptor));
-        if self.descriptors.get(&id)? != descriptor {
-            return None;
-        }
-        self.policies.get_mut(&policy_name(domain, &id.1))
     }
 
     pub(super) fn finish(self) -> anyhow::Result<(PolicySet, Vec<ImportNote>)> {
@@ -127,7 +113,7 @@ impl PolicySetBuilder {
         let mut set = PolicySet::default();
         set.max_policies = set.max_policies.max(count);
         set.policies = self.policies;
-        // The originals count each IPv6 address separately.
+        // envoyproxy/ratelimit counts each IPv6 address separately.
         set.ipv6_prefix = Ipv6Prefix::MAX;
         for (domain, mut rules) in self.domains {
             // Replacing a name that no rule has is harmless there, but an error here.
@@ -140,10 +126,6 @@ impl PolicySetBuilder {
         }
         Ok((set, self.report.into_notes()))
     }
-}
-
-pub(super) fn matchers(descriptor: &[DescriptorEntry]) -> Vec<EntryMatch> {
-    descriptor.iter().map(|e| e.matcher.clone()).collect()
 }
 
 /// Builds a key template in which each shared entry contributes its pattern instead of its value.
@@ -181,7 +163,7 @@ fn policy_name(domain: &str, entries: &[EntryMatch]) -> String {
             ValueMatch::Exact(text) => ("exact", Some(text.as_str())),
             ValueMatch::Wildcard(text) => ("wildcard", Some(text.as_str())),
             ValueMatch::Any => ("any", None),
-            ValueMatch::Range(_) => unreachable!("neither format has address ranges"),
+            ValueMatch::Range(_) => unreachable!("envoyproxy/ratelimit has no address ranges"),
         };
         identity.extend([key.as_str(), kind, text.unwrap_or_default()]);
         words.push(key);

@@ -12,17 +12,7 @@ use ratelimit_core::policy::{Limit, Policy};
 
 use super::builder::{DescriptorEntry, ImportedAction, ImportedRule, PolicySetBuilder};
 use super::report::Report;
-use super::search::InputFormat;
 use super::yaml::{YamlField, YamlNode};
-
-pub(super) const ENVOY: InputFormat = InputFormat {
-    command: "envoy",
-    marker: "descriptors:",
-    is_file,
-    is_limit,
-    expected: "a mapping with `domain` and `descriptors`",
-    import,
-};
 
 const DAY: u64 = 86_400;
 
@@ -62,16 +52,20 @@ const LIMIT_FIELDS: &[&str] = &[
 /// Top-level fields that mark a document as Helm values, which have fields of their own.
 const HELM_FIELDS: &[&str] = &["image", "replicaCount", "replicas", "resources", "service"];
 
-fn is_file(node: YamlNode<'_>, is_root: bool) -> bool {
+/// Returns whether `node` is a configuration file. At the root of a document, a lone `domain` is
+/// one too.
+pub(super) fn is_file(node: YamlNode<'_>, is_root: bool) -> bool {
     let has_one_field = || node.fields().is_some_and(|fields| fields.len() == 1);
     node.has("domain") && (node.has("descriptors") || (is_root && has_one_field()))
 }
 
-fn is_limit(node: YamlNode<'_>) -> bool {
+/// Returns whether `node` looks like a descriptor that has limits.
+pub(super) fn is_limit(node: YamlNode<'_>) -> bool {
     node.has("key") && (node.has("rate_limit") || node.has("rateLimit") || node.has("descriptors"))
 }
 
-fn import(file: YamlNode<'_>, is_root: bool, builder: &mut PolicySetBuilder) {
+/// Imports a node for which [`is_file`] holds.
+pub(super) fn import(file: YamlNode<'_>, is_root: bool, builder: &mut PolicySetBuilder) {
     if is_root && !HELM_FIELDS.iter().any(|name| file.has(name)) {
         check_fields(file, &mut builder.report);
     }

@@ -1,8 +1,7 @@
-//! `import`: converts the configuration of another rate limiter to a `limits.toml`.
+//! `import`: converts the configuration of envoyproxy/ratelimit to a `limits.toml`.
 
 mod builder;
 mod envoy;
-mod limitador;
 mod report;
 mod search;
 #[cfg(test)]
@@ -16,11 +15,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use builder::PolicySetBuilder;
 use clap::Subcommand;
-use envoy::ENVOY;
-use limitador::LIMITADOR;
 use ratelimit_engine::config::render_policies;
 use report::{ImportNote, NoteKind};
-use search::InputFormat;
 use serde::Serialize;
 use yaml::YamlText;
 
@@ -34,7 +30,6 @@ const HELP: &str = "\
 Examples:
   ratelimitctl import envoy config/*.yaml > limits.toml
   kubectl get configmap ratelimit -o yaml | ratelimitctl import envoy /dev/stdin > limits.toml
-  ratelimitctl import limitador --allow-lossy limits.yaml > limits.toml
 
 Prints a complete limits.toml that behaves like the input, except that its windows slide and denied
 requests are not counted. If the input is invalid or cannot be converted exactly, it prints the
@@ -61,24 +56,14 @@ enum ImportCommand {
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
     },
-    /// Convert Limitador limits files
-    #[command(after_help = HELP)]
-    Limitador {
-        /// YAML files to convert
-        #[arg(value_name = "FILE", required = true)]
-        files: Vec<PathBuf>,
-    },
 }
 
 impl ImportArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
-        let (paths, format) = match self.command {
-            ImportCommand::Envoy { files } => (files, &ENVOY),
-            ImportCommand::Limitador { files } => (files, &LIMITADOR),
-        };
+        let ImportCommand::Envoy { files: paths } = self.command;
         let files: anyhow::Result<Vec<_>> = paths.iter().map(|p| InputFile::read(p)).collect();
         let files = files.map_err(CliError::usage)?;
-        let result = convert(&files, format).map_err(CliError::usage)?;
+        let result = convert(&files).map_err(CliError::usage)?;
         for note in &result.notes {
             let kind = match note.kind {
                 NoteKind::Error => "error",
@@ -90,26 +75,13 @@ impl ImportArgs {
             output::eprint_line(&format!("{file}:{line}: {kind}: {message}"));
         }
         if result.is_empty && result.notes.is_empty() {
-            return Err(nothing_found(&files));
+            let names = join(files.iter().map(|file| &file.name), " ");
+            let message = format!("nothing in {names} could be imported");
+            return Err(CliError::message(Exit::Usage, message));
         }
         result.accept(self.allow_lossy)?;
         output.print(&result)?;
         Ok(Exit::Success)
-    }
-}
-
-/// Builds the error for input without limits, and suggests the other format if that finds any.
-fn nothing_found(files: &[InputFile]) -> CliError {
-    let names = join(files.iter().map(|file| &file.name), " ");
-    let error = CliError::message(Exit::Usage, format!("nothing in {names} could be imported"));
-    let finds_any = |format: &&InputFormat| {
-        convert(files, format).is_ok_and(|result| !result.is_empty || !result.notes.is_empty())
-    };
-    match [&ENVOY, &LIMITADOR].into_iter().find(finds_any) {
-        Some(InputFormat { command, .. }) => {
-            error.hint(format!("try `ratelimitctl import {command} {names}`"))
-        }
-        None => error,
     }
 }
 
@@ -138,12 +110,12 @@ impl InputFile {
 }
 
 /// Converts all configuration files in `files` to one `limits.toml`.
-fn convert(files: &[InputFile], format: &InputFormat) -> anyhow::Result<ImportOutput> {
+fn convert(files: &[InputFile]) -> anyhow::Result<ImportOutput> {
     let mut builder = PolicySetBuilder::default();
     for InputFile { name, text } in files {
         builder.report.start_file(name);
         let text = YamlText::parse(text).with_context(|| format!("cannot import {name}"))?;
-        format.import_all(&text, &mut builder);
+        search::import_all(&text, &mut builder);
     }
     let (set, notes) = builder.finish()?;
     Ok(ImportOutput {

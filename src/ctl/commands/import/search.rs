@@ -2,60 +2,51 @@
 //! resource, or as a string in a `ConfigMap`.
 
 use super::builder::PolicySetBuilder;
+use super::envoy;
 use super::yaml::{YamlNode, YamlText};
 
-/// The configuration format of another rate limiter.
-#[derive(Debug)]
-pub(super) struct InputFormat {
-    /// The name of its subcommand.
-    pub(super) command: &'static str,
-    /// A string that contains this text but is not YAML is reported, because it may have limits.
-    pub(super) marker: &'static str,
-    /// Whether a node is a file. The flag is set for the root of a document.
-    pub(super) is_file: fn(YamlNode<'_>, bool) -> bool,
-    /// Whether a node is a limit. One that is outside a file is reported, never dropped silently.
-    pub(super) is_limit: fn(YamlNode<'_>) -> bool,
-    /// What a file looks like, for that report.
-    pub(super) expected: &'static str,
-    pub(super) import: fn(YamlNode<'_>, bool, &mut PolicySetBuilder),
-}
-
-impl InputFormat {
-    /// Imports every file in `text`.
-    pub(super) fn import_all(&self, text: &YamlText, builder: &mut PolicySetBuilder) {
-        for document in text.documents() {
-            // A document that is only a string could contain itself.
-            if document.text().is_none() {
-                self.search(document, true, builder);
-            }
+/// Imports every configuration file in `text`.
+pub(super) fn import_all(text: &YamlText, builder: &mut PolicySetBuilder) {
+    for document in text.documents() {
+        // A document that is only a string may parse as that same string, over and over.
+        if document.text().is_none() {
+            search(document, true, builder);
         }
     }
+}
 
-    fn search(&self, node: YamlNode<'_>, is_root: bool, builder: &mut PolicySetBuilder) {
-        if (self.is_file)(node, is_root) {
-            (self.import)(node, is_root, builder);
-        } else if (self.is_limit)(node) {
-            builder
-                .report
-                .skip(node.line(), &format!("it is not in {}", self.expected));
-        } else if let Some(text) = node.text() {
-            if text.contains(['\n', '{']) {
-                match node.parse_embedded() {
-                    Ok(embedded) => self.import_all(&embedded, builder),
-                    Err(error) if text.contains(self.marker) => {
-                        let reason = format!("the embedded file is not YAML: {}", error.info());
-                        builder.report.skip(node.line(), &reason);
-                    }
-                    Err(_) => {}
-                }
-            }
-        } else {
-            // kubectl keeps a second copy of a resource in its annotations.
-            let fields = node.fields().into_iter().flatten();
-            let values = fields.filter(|f| f.name != "annotations").map(|f| f.value);
-            for child in values.chain(node.items().into_iter().flatten()) {
-                self.search(child, false, builder);
-            }
+fn search(node: YamlNode<'_>, is_root: bool, builder: &mut PolicySetBuilder) {
+    if envoy::is_file(node, is_root) {
+        envoy::import(node, is_root, builder);
+    } else if envoy::is_limit(node) {
+        // Perhaps `domain` is misspelt. A limit is never dropped silently.
+        let reason = "it is not in a mapping with `domain` and `descriptors`";
+        builder.report.skip(node.line(), reason);
+    } else if let Some(text) = node.text() {
+        search_string(node, &text, builder);
+    } else {
+        // kubectl keeps a second copy of a resource in its annotations.
+        let fields = node.fields().into_iter().flatten();
+        let values = fields.filter(|f| f.name != "annotations").map(|f| f.value);
+        for child in values.chain(node.items().into_iter().flatten()) {
+            search(child, false, builder);
         }
+    }
+}
+
+/// Imports the files that are embedded in `text`, the content of the string `node`.
+fn search_string(node: YamlNode<'_>, text: &str, builder: &mut PolicySetBuilder) {
+    let may_be_file = text.contains(['\n', '{']);
+    if !may_be_file {
+        return;
+    }
+    match node.parse_embedded() {
+        Ok(embedded) => import_all(&embedded, builder),
+        Err(error) if text.contains("descriptors:") => {
+            let reason = format!("the embedded file is not YAML: {}", error.info());
+            builder.report.skip(node.line(), &reason);
+        }
+        // An unrelated file, such as a shell script.
+        Err(_) => {}
     }
 }

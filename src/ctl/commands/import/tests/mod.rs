@@ -4,7 +4,7 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::policy::descriptors::RuleAction;
 use ratelimit_engine::config::PolicyFile;
 
-use super::{ENVOY, InputFile, InputFormat, LIMITADOR, convert};
+use super::{InputFile, convert};
 
 fn file(text: &str) -> InputFile {
     InputFile {
@@ -13,19 +13,15 @@ fn file(text: &str) -> InputFile {
     }
 }
 
-/// Converts `files`, and returns the parsed output and the line and message of each note.
-fn import_files(files: &[InputFile], format: &InputFormat) -> (PolicySet, Vec<(usize, String)>) {
-    let output = convert(files, format).unwrap();
+/// Converts `text`, and returns the parsed output and the line and message of each note.
+fn import(text: &str) -> (PolicySet, Vec<(usize, String)>) {
+    let output = convert(&[file(text)]).unwrap();
     let parsed = PolicyFile::parse("limits.toml", &output.limits).expect(&output.limits);
     let notes = output
         .notes
         .into_iter()
         .map(|note| (note.line, note.message));
     (parsed.value, notes.collect())
-}
-
-fn import(text: &str, format: &InputFormat) -> (PolicySet, Vec<(usize, String)>) {
-    import_files(&[file(text)], format)
 }
 
 /// Describes the limits and key that apply to a descriptor written as `name=value name=value`.
@@ -105,7 +101,7 @@ descriptors:
 
 #[test]
 fn imports_an_envoy_file() {
-    let (set, notes) = import(ENVOY_FILE, &ENVOY);
+    let (set, notes) = import(ENVOY_FILE);
     let cases = [
         ("generic_key=login remote_address=1", "5/min by login|1"),
         ("generic_key=login remote_address=10.0.0.1", "unlimited"),
@@ -137,7 +133,7 @@ fn imports_an_envoy_file() {
 /// Asserts that the descriptors are refused, and whether `--allow-lossy` accepts them.
 fn assert_refused(descriptors: &str, message: &str, is_lossy: bool) {
     let text = format!("domain: d\ndescriptors:\n- {descriptors}");
-    let output = convert(&[file(&text)], &ENVOY).unwrap();
+    let output = convert(&[file(&text)]).unwrap();
     let mut messages = output.notes.iter().map(|note| &note.message);
     assert!(messages.any(|m| m.contains(message)), "{:?}", output.notes);
     assert!(output.accept(false).is_err(), "{descriptors}");
@@ -203,7 +199,7 @@ fn a_policy_name_depends_only_on_its_own_descriptor() {
             .map(|d| format!("{{{d}, {limit}}}"))
             .collect();
         let text = format!("domain: d\ndescriptors: [{}]", items.join(", "));
-        import(&text, &ENVOY).0.policies.into_keys().collect()
+        import(&text).0.policies.into_keys().collect()
     };
     let mut alone: Vec<String> = descriptors.chunks(1).flat_map(names).collect();
     // Changing how names are made would reset the counts of everybody who imports again.
@@ -238,8 +234,6 @@ items:
         descriptors:
           - { key: k, quota_mode: true, rate_limit: { unit: hour, requests_per_unit: 1 } }
       b.yaml: "domain: quoted\ndescriptors:\n- {key: k, rate_limit: {unit: hour, requests_per_unit: 2}}"
-      limits.yaml: |
-        - { namespace: block, max_value: 5, seconds: 3600, variables: [k] }
       run.sh: "Raise the number of file descriptors\necho: a: b"
       other.yaml: "domain: example.com\nport: 80"
 ---
@@ -253,25 +247,17 @@ replicaCount: 2
 domain: top
 descriptors: [{ key: k, rate_limit: { unit: hour, requests_per_unit: 4 } }]
 ---
-kind: Limitador
-spec: { limits: [{ namespace: resource, max_value: 6, seconds: 3600, variables: [k] }] }
----
 "#;
 
 #[test]
 fn finds_files_in_manifests_and_helm_values() {
-    let (set, notes) = import(MANIFESTS, &ENVOY);
+    let (set, notes) = import(MANIFESTS);
     for (domain, permits) in [("block", 1), ("quoted", 2), ("nested", 3), ("top", 4)] {
         assert_eq!(resolve(&set, domain, "k=v"), format!("{permits}/hour by v"));
     }
     assert_eq!(set.descriptors.domains().len(), 4);
     assert_eq!(resolve(&set, "block", "old=v"), "none");
     assert_eq!(lines(&notes), [17], "{notes:#?}");
-
-    let (set, notes) = import(MANIFESTS, &LIMITADOR);
-    assert_eq!(resolve(&set, "block", "k=v"), "5/hour by v");
-    assert_eq!(resolve(&set, "resource", "k=v"), "6/hour by v");
-    assert_eq!(lines(&notes), [20, 35], "{notes:#?}");
 }
 
 fn lines(notes: &[(usize, String)]) -> Vec<usize> {
@@ -280,8 +266,8 @@ fn lines(notes: &[(usize, String)]) -> Vec<usize> {
 
 #[test]
 fn multibyte_characters_do_not_shift_other_values() {
-    let (set, _) = import(&format!("# ü\n{ENVOY_FILE}"), &ENVOY);
-    assert_eq!(set, import(ENVOY_FILE, &ENVOY).0);
+    let (set, _) = import(&format!("# ü\n{ENVOY_FILE}"));
+    assert_eq!(set, import(ENVOY_FILE).0);
 }
 
 const MERGE_KEYS: &str = "\
@@ -301,116 +287,27 @@ descriptors:
 
 #[test]
 fn expands_merge_keys_and_aliases() {
-    let (set, notes) = import(MERGE_KEYS, &ENVOY);
+    let (set, notes) = import(MERGE_KEYS);
     assert_eq!(resolve(&set, "edge", "b=1"), "5/min shadow by 1");
     assert_eq!(resolve(&set, "edge", "c=1"), "7/min by 1");
     assert_eq!(resolve(&set, "edge", "d=1"), "5/hour by 1");
     assert_eq!(notes, []);
 }
 
-const LIMITADOR_FILE: &str = r#"
-- namespace: shop
-  max_value: 10
-  seconds: 60
-  conditions:
-    - "descriptors[0].req_method == 'POST'"
-  variables:
-    - descriptors[0].user_id
-- namespace: shop
-  max_value: 100
-  seconds: 3600
-  conditions: ["descriptors[0]['req_method'] == \"POST\""]
-  variables: ["descriptors[0].user_id"]
-- namespace: shop
-  max_value: 5
-  seconds: 1
-  conditions:
-    - descriptors[0].path.startsWith('/api')
-  variables:
-- namespace: shop
-  max_value: 5
-  seconds: 1
-  conditions:
-    - descriptors[0].path.startsWith('/own')
-  variables: ["descriptors[0].path"]
-- namespace: shop
-  max_value: 0
-  seconds: 1
-  name: nobody
-  conditions:
-    - banned == yes
-- namespace: shop
-  max_value: 1000000
-  seconds: 60
-  conditions:
-  variables:
-- namespace: shop
-  max_value: 1
-  seconds: 60
-  conditions: ["descriptors[0].a == '1' || descriptors[0].b == '2'"]
-- { namespace: shop, max_value: 9, seconds: 1, variables: [req_method, path] }
-"#;
-
-#[test]
-fn imports_a_limitador_file() {
-    let (set, notes) = import(LIMITADOR_FILE, &LIMITADOR);
-    let cases = [
-        ("req_method=POST user_id=7", "10/min, 100/hour by POST|7"),
-        ("req_method=GET user_id=7", "none"),
-        ("path=/api/x", "5/s by /api*"),
-        ("path=/own/x", "5/s by /own/x"),
-        ("banned=yes", "blocked"),
-    ];
-    for (text, expected) in cases {
-        assert_eq!(resolve(&set, "shop", text), expected, "{text}");
-    }
-    assert_eq!(lines(&notes), [2, 14, 20, 26, 32, 40, 41, 41], "{notes:#?}");
-    assert!(
-        notes[0].1.ends_with("req_method=POST, user_id"),
-        "{}",
-        notes[0].1
-    );
-    assert!(notes[5].1.contains("unsupported expression"), "{notes:#?}");
-    assert!(
-        notes[7]
-            .1
-            .starts_with("overlaps the limit for req_method=POST"),
-        "{notes:#?}"
-    );
-}
-
-#[test]
-fn a_misspelt_limitador_field_is_an_error() {
-    let text = "- { namespace: shop, maxValue: 5, seconds: 1, variables: [user] }
-- { namespace: shop, max_value: 5, seconds: 1, variables: [address] }";
-    let output = convert(&[file(text)], &LIMITADOR).unwrap();
-    assert!(output.notes[1].message.contains("did you mean `max_value`"));
-    assert!(output.accept(true).is_err());
-}
-
-#[test]
-fn merges_limits_for_the_same_entries_across_files() {
-    let files = [(100, 60), (1000, 3600)].map(|(permits, seconds)| {
-        file(&format!(
-            "- {{ namespace: shop, max_value: {permits}, seconds: {seconds}, variables: [user] }}"
-        ))
-    });
-    let (set, _) = import_files(&files, &LIMITADOR);
-    assert_eq!(resolve(&set, "shop", "user=7"), "100/min, 1000/hour by 7");
-}
-
-const ODD_VARIABLE_NAME: &str = "\
-- namespace: shop
-  max_value: 5
-  seconds: 1
-  conditions: [\"descriptors[0].path.startsWith('/api')\"]
-  variables: [\"descriptors[0]['NAME']\"]
+const ODD_ENTRY_NAME: &str = "\
+domain: shop
+descriptors:
+  - key: path
+    value: /api*
+    share_threshold: true
+    descriptors:
+      - { key: 'NAME', rate_limit: { unit: second, requests_per_unit: 5 } }
 ";
 
 #[test]
 fn skips_a_limit_whose_entries_cannot_form_a_key_template() {
     for name in ["a{b}", "a}}", "a#2"] {
-        let (set, notes) = import(&ODD_VARIABLE_NAME.replace("NAME", name), &LIMITADOR);
+        let (set, notes) = import(&ODD_ENTRY_NAME.replace("NAME", name));
         assert_eq!(
             resolve(&set, "shop", &format!("path=/api/x {name}=1")),
             "none"
@@ -422,26 +319,17 @@ fn skips_a_limit_whose_entries_cannot_form_a_key_template() {
 
 #[test]
 fn malformed_input_is_rejected_or_skipped() {
-    for format in [&ENVOY, &LIMITADOR] {
-        for invalid_yaml in ["a: [", "a: 1\na: 2"] {
-            assert!(convert(&[file(invalid_yaml)], format).is_err());
-        }
-        for text in [
-            "",
-            "3",
-            "- 3",
-            "a: {b: c}",
-            "domain: x\ndescriptors: 3",
-            "- namespace: [a]",
-        ] {
-            assert!(import(text, format).0.policies.is_empty(), "{text}");
-        }
+    for invalid_yaml in ["a: [", "a: 1\na: 2"] {
+        assert!(convert(&[file(invalid_yaml)]).is_err());
+    }
+    for text in ["", "3", "- 3", "a: {b: c}", "domain: x\ndescriptors: 3"] {
+        assert!(import(text).0.policies.is_empty(), "{text}");
     }
     let deeply_nested = format!(
         "domain: d\ndescriptors: {}1{}",
         "[{key: k, descriptors: ".repeat(60),
         "}]".repeat(60)
     );
-    let (_, notes) = import(&deeply_nested, &ENVOY);
+    let (_, notes) = import(&deeply_nested);
     assert!(notes[0].1.contains("more than 32 entries"), "{notes:?}");
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use super::{ENVOY, import, resolve};
+use super::{import, resolve};
 
 #[derive(Debug, Clone)]
 struct Descriptor {
@@ -88,7 +88,7 @@ proptest! {
         requests in vec(vec(("[ab]", "[x?*y]{1,3}|x"), 1..4), 60),
     ) {
         let file = json!({"domain": "d", "descriptors": to_yaml(&tree)});
-        let (set, notes) = import(&file.to_string(), &ENVOY);
+        let (set, notes) = import(&file.to_string());
         prop_assert!(notes.is_empty(), "{:?}", notes);
         for entries in requests {
             let text: Vec<_> = entries.iter().map(|(k, v)| format!("{k}={v}")).collect();
