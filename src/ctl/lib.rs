@@ -13,6 +13,7 @@ mod lines;
 mod output;
 mod prompt;
 mod stall;
+mod target;
 mod watch;
 
 use std::process::ExitCode;
@@ -67,7 +68,7 @@ enum Command {
     Renew(commands::reservation::TokenArgs),
     /// Refund a reservation
     Cancel(commands::reservation::TokenArgs),
-    /// Show a key's counts, override and reservations in detail
+    /// Show a key's owner and replicas, and its counts, override and reservations
     Inspect(commands::inspect::InspectArgs),
     /// Set, list, export or import the overrides of individual keys
     Override(commands::overrides::OverrideArgs),
@@ -75,18 +76,10 @@ enum Command {
     Block(commands::overrides::block::BlockArgs),
     /// Lift a key's block
     Unblock(commands::overrides::block::UnblockArgs),
-    /// List the active policies
-    Policies(commands::policies::PoliciesArgs),
-    /// Export, compare or apply the cluster's policy file
+    /// List, export, compare or apply the cluster's policies
     Policy(commands::policy::PolicyArgs),
-    /// Show the health and counters of one node
-    Status(commands::status::StatusArgs),
-    /// Show slot ownership and load across all nodes
+    /// List the nodes, with their slots and their load
     Ring(commands::ring::RingArgs),
-    /// List the cluster's members as one node sees them
-    Members(commands::members::MembersArgs),
-    /// Show which node owns a key
-    Owner(commands::owner::OwnerArgs),
     /// Compare the state of a slot across its replicas
     Slot(commands::slot::SlotArgs),
     /// Create a cluster, check its health, set its replica count, or recover from a data loss
@@ -137,12 +130,8 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
         Command::Override(args) => block_on(args.run(connector, output)),
         Command::Block(args) => block_on(args.run(connector, output)),
         Command::Unblock(args) => block_on(args.run(connector, output)),
-        Command::Policies(args) => block_on(args.run(connector, output)),
         Command::Policy(args) => block_on(args.run(connector, output)),
-        Command::Status(args) => block_on(args.run(connector, output)),
         Command::Ring(args) => block_on(args.run(connector, output)),
-        Command::Members(args) => block_on(args.run(connector, output)),
-        Command::Owner(args) => block_on(args.run(connector, output)),
         Command::Slot(args) => block_on(args.run(connector, output)),
         Command::Cluster(args) => block_on(args.run(connector, output)),
         Command::Hot(args) => block_on(args.run(connector, output)),

@@ -33,7 +33,7 @@ fn the_banner_shows_that_counts_survive_the_loss_of_their_owner() {
     run("ratelimitctl cluster status");
     run(&line("ratelimitctl check"));
     let key = dev.value("ratelimitctl usage demo");
-    let owner = json(&format!("ratelimitctl owner {key}"));
+    let owner = json(&format!("ratelimitctl inspect {key}"));
     let owner = owner["owner_address"].as_str().unwrap();
     let process = format!("pid {}, QUIC {owner},", dev.value("kill -9"));
     assert!(banner.contains(&process), "{process} in {banner}");

@@ -369,8 +369,8 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
     }
     // The error quotes the file, which may contain keys.
     if !status.policy_file_error.is_empty() {
-        let action = "Correct the file; the node's log and `ratelimitctl status` show the error. \
-                      The previous policies stay active.";
+        let action = "Correct the file; the node's log and `ratelimitctl cluster status --node` \
+                      show the error. The previous policies stay active.";
         warn(format!("the policy file of {name} is invalid"), action);
     }
     faults

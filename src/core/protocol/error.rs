@@ -8,7 +8,7 @@ use crate::types::{KeyError, MAX_KEY_BYTES};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WireError {
     /// The node has no policy with this name.
-    #[error("no policy is named `{name}`; `ratelimitctl policies` lists them")]
+    #[error("no policy is named `{name}`; `ratelimitctl policy list` lists them")]
     UnknownPolicy {
         /// The requested name.
         name: String,

@@ -106,7 +106,7 @@ impl UsageArgs {
         let limits = usage.into_iter().map(LimitUsage::from).collect();
         let mut exceptions = None;
         if is_configured && connector.admin_credentials().is_ok() {
-            match inspect_key(connector, &self.policy, &self.key, None).await {
+            match inspect_key(connector, &self.policy, &self.key).await {
                 Ok(state) => exceptions = Some(KeyExceptions::new(&self.policy, &state)),
                 Err(error) => {
                     output::eprint_line(&format!("note: cannot read the key's override: {error}"));
@@ -119,7 +119,7 @@ impl UsageArgs {
 
     async fn set_usage(&self, connector: &Connector) -> Result<(), CliError> {
         let Self { policy, key, .. } = self;
-        let state = inspect_key(connector, policy, key, None).await?;
+        let state = inspect_key(connector, policy, key).await?;
         let limits: Vec<_> = state.limits.iter().map(|it| it.limit.as_str()).collect();
         let used = assign(&self.set, &limits)?;
         connector

@@ -17,6 +17,7 @@ fn invalid_arguments_are_rejected_before_connecting() {
         (&["ring", "--slots", "--diff"], "cannot be used with"),
         (&["ring", "--watch", "0"], "1..=3600"),
         (&["node", "weight", "17"], "1..=16"),
+        (&["inspect"], "no key specified"),
         (&["slot"], "<SLOT>"),
         (&["slot", "4096"], "0..4096"),
         (&["slot", "1", "--key", "a"], "cannot be used with"),

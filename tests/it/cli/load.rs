@@ -160,9 +160,10 @@ fn a_load_closes_its_connections_even_if_it_fails_to_start() {
         let could_begin = max_connections > 300;
         assert_eq!(output.status.success(), could_begin, "{output:?}");
         let ended_ns = now_ns();
-        eventually("only the connection of `status` is open", || {
-            server.json(&["status"])["connections"] == 1
-        });
+        eventually(
+            "only the connection of `cluster status --node` is open",
+            || server.json(&["cluster", "status", "--node"])["connections"] == 1,
+        );
         // An abandoned connection would time out after 30 s.
         assert!(
             now_ns() - ended_ns < 20_000_000_000,

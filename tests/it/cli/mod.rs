@@ -6,6 +6,7 @@ mod certs;
 mod cluster;
 mod config;
 mod import;
+mod inspect;
 mod load;
 pub(crate) mod online;
 mod overrides;

@@ -244,7 +244,7 @@ fn policies_and_status_describe_the_node() {
         server.ctl(&["check", "few", "user-7"]).status.code(),
         Some(0)
     );
-    let policies = server.json(&["policies"]);
+    let policies = server.json(&["policy", "list"]);
     let expected = json!({
         "name": "api", "limits": ["10/min", "1000/hour"], "on_failure": "deny",
         "durability": "process", "shadow": false, "overrides": 0, "tiers": [], "timezone": "UTC",
@@ -252,7 +252,7 @@ fn policies_and_status_describe_the_node() {
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);
-    let status = server.json(&["status"]);
+    let status = server.json(&["cluster", "status", "--node"]);
     for (name, expected) in [
         ("checks", json!(1)),
         ("grants", json!(1)),
@@ -262,9 +262,36 @@ fn policies_and_status_describe_the_node() {
     ] {
         assert_eq!(status[name], expected, "{name} in {status}");
     }
-    for page in [server.ctl(&["policies"]), server.ctl(&["status"])] {
+    for page in [
+        server.ctl(&["policy", "list"]),
+        server.ctl(&["cluster", "status", "--node"]),
+    ] {
         assert!(page.status.success() && !page.stdout.contains(&b'\x1b'));
     }
+}
+
+#[test]
+fn one_node_is_selected_by_its_id_or_without_any_endpoint_by_its_address() {
+    let server = InProcessNode::start(&[]);
+    let ring = server.json(&["ring", "--node"]);
+    let id_prefix = &ring["queried"].as_str().unwrap()[..4];
+    let address = server.address().to_string();
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let silent_address = silent.local_addr().unwrap().to_string();
+
+    for selection in [
+        &["--node", id_prefix][..],
+        &["--node", &address, "--endpoint", &silent_address],
+    ] {
+        let run = |command: &[&str]| server.json(&[command, selection].concat());
+        assert_eq!(run(&["cluster", "status"])["address"], address);
+        assert_eq!(run(&["ring"])["members"][0]["slots"], 4096);
+        assert_eq!(run(&["ring", "--diff"])["to_move"], 0);
+    }
+    assert_eq!(
+        server.ctl(&["ring", "--node", "xyz"]).status.code(),
+        Some(2)
+    );
 }
 
 #[test]
@@ -307,7 +334,7 @@ fn an_unreachable_node_exits_with_3() {
 fn missing_certificates_exit_with_2_and_a_hint() {
     for arguments in [
         &["check", "api", "user-7"][..],
-        &["status"],
+        &["cluster", "status", "--node"],
         &["load", "--policy", "api"],
     ] {
         let output = ctl(arguments);
@@ -324,7 +351,11 @@ fn missing_certificates_exit_with_2_and_a_hint() {
 fn a_single_node_is_not_warned_about_replicas() {
     let server = InProcessNode::start(&[("api", &["10/min"])]);
     assert_eq!(server.json(&["ring"])["replicas_wanted"], 3);
-    for arguments in [&["cluster", "status"][..], &["ring"], &["status"]] {
+    for arguments in [
+        &["cluster", "status"][..],
+        &["ring"],
+        &["cluster", "status", "--node"],
+    ] {
         let printed = text(&server.ctl(arguments).stdout).to_lowercase();
         assert!(
             !printed.is_empty() && !printed.contains("replica"),
@@ -380,7 +411,7 @@ fn changing_the_replica_count_explains_its_effect() {
 fn slot_shows_the_consensus_state() {
     let server = InProcessNode::start(&[("api", &["10/min"])]);
     server.json(&["check", "api", "user-7"]);
-    let owner = server.json(&["owner", "user-7"]);
+    let owner = server.json(&["inspect", "user-7"]);
     assert_eq!(owner["replicas"][0]["in_sync"], true);
     let shown = server.json(&["slot", "--key", "user-7"]);
     assert_eq!(shown["slot"], owner["slot"]);

@@ -22,7 +22,7 @@ fn the_output_of_show_can_be_applied_again() {
     server.json(&["policy", "apply", "--yes", &next]);
     let active = server.json(&["policy", "show"]);
     assert_eq!(active["text"], "policy.api.limit = \"5/min\"\n");
-    let members = server.json(&["members"]);
+    let members = server.json(&["ring", "--node"]);
     assert_eq!(members["members"][0]["policies"], active["policies"]);
     let back = server.json(&["policy", "apply", "--yes", "--force", &before]);
     assert_eq!(back["changes"][1]["details"][0], "limit 5/min → 10/min");

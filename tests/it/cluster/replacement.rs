@@ -187,7 +187,12 @@ async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
     eventually("the node says why it waits", || {
         get(cluster.http(2), "/readyz", &[]).body.contains(reason)
     });
-    assert!(cluster.ctl(2, &["status"]).1.contains(reason));
+    assert!(
+        cluster
+            .ctl(2, &["cluster", "status", "--node"])
+            .1
+            .contains(reason)
+    );
     cluster.restart(1);
     assert_replaced(&cluster, 1).await;
 }

@@ -7,18 +7,19 @@ use std::net::IpAddr;
 
 use clap::Subcommand;
 use drain::{DrainGoal, DrainOutcome};
-use ratelimit_client::{Admin, NodeCommand, RingNode, RingStatus};
+use ratelimit_client::{Admin, NodeCommand, RingStatus};
 use remove::Removal;
 use serde::Serialize;
 
-use crate::cluster::{ClusterClient, find_member, has_departed};
-use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::cluster::{ClusterClient, find_member};
+use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, join, plural};
+use crate::format::{NodeId, plural};
 use crate::output::{
     Output, Page, Render, {self},
 };
 use crate::prompt::confirm;
+use crate::target::{resolve_node, with_member};
 
 const HELP: &str = "\
 Examples:
@@ -245,42 +246,25 @@ impl TargetNode {
         connector: &Connector,
         f: impl AsyncFnOnce(&Admin, &RingStatus) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
+        if let Some(name) = &self.node {
+            return with_member(connector, name, f).await;
+        }
+
+        // These commands change a node, so they must not act on whichever one responds first.
         let ambiguous = |message: String| {
             CliError::message(Exit::Usage, message).hint("select the node with --node")
         };
-        let endpoints = connector.endpoints();
-        if self.node.is_none() && endpoints.len() > 1 {
+        let [endpoint] = connector.endpoints() else {
             return Err(ambiguous("several endpoints were given".to_owned()));
-        }
-        let select_and_run = async |admin: &Admin| {
-            let ring = admin.ring().await?;
-            let Some(name) = &self.node else {
-                let endpoint = &endpoints[0];
-                if ring.nodes.len() > 1 && !identifies_one_node(endpoint, own_address(&ring)) {
-                    return Err(ambiguous(format!("{endpoint} may resolve to any node")));
-                }
-                return f(admin, &ring).await;
-            };
-            let member = resolve_node(&ring, name)?;
-            if member.node == ring.node {
-                return f(admin, &ring).await;
-            }
-            let verify_and_run = async |admin: &Admin| {
-                let ring = admin.ring().await?;
-                if ring.node != member.node {
-                    let expected = NodeId(member.node);
-                    let found = NodeId(ring.node);
-                    let address = &member.address;
-                    let message = format!("expected {expected} at {address}, but found {found}");
-                    return Err(CliError::message(Exit::Unreachable, message));
-                }
-                f(admin, &ring).await
-            };
-            connector
-                .with_admin_at(&member.address, REQUEST_TIMEOUT, verify_and_run)
-                .await
         };
-        connector.with_admin(select_and_run).await
+        let check_and_run = async |admin: &Admin| {
+            let ring = admin.ring().await?;
+            if ring.nodes.len() > 1 && !identifies_one_node(endpoint, own_address(&ring)) {
+                return Err(ambiguous(format!("{endpoint} may resolve to any node")));
+            }
+            f(admin, &ring).await
+        };
+        connector.with_admin(check_and_run).await
     }
 }
 
@@ -294,33 +278,6 @@ fn identifies_one_node(endpoint: &str, advertised: Option<&str>) -> bool {
 
 fn own_address(ring: &RingStatus) -> Option<&str> {
     Some(&find_member(ring, NodeId(ring.node))?.address)
-}
-
-/// Finds the node with the address or unique ID prefix `name`. A departed node matches only if no
-/// current member does.
-fn resolve_node<'r>(ring: &'r RingStatus, name: &str) -> Result<&'r RingNode, CliError> {
-    // Logs print IDs without dashes.
-    let prefix = name.to_lowercase().replace('-', "");
-    let is_match = |node: &&RingNode| {
-        if name.contains(':') {
-            node.address == name
-        } else {
-            format!("{:032x}", node.node).starts_with(&prefix)
-        }
-    };
-    let members = || ring.nodes.iter().filter(|node| !has_departed(node.state));
-    let mut matches: Vec<_> = members().filter(is_match).collect();
-    if matches.is_empty() {
-        matches = ring.nodes.iter().filter(is_match).collect();
-    }
-    let message = match matches[..] {
-        [node] => return Ok(node),
-        [] => format!("no node matches `{name}`"),
-        _ => format!("several nodes match `{name}`"),
-    };
-    let known = members().map(|node| format!("{} at {}", NodeId(node.node), node.address));
-    let hint = format!("the members are {}", join(known, ", "));
-    Err(CliError::message(Exit::Usage, message).hint(hint))
 }
 
 #[derive(Debug, Serialize)]
@@ -356,10 +313,8 @@ impl Render for NodeOutput {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::NodeState;
 
     use super::*;
-    use crate::cluster::fixtures::{node_id, ring};
 
     #[test]
     fn a_shared_host_name_does_not_identify_a_node() {
@@ -376,33 +331,6 @@ mod tests {
                 expected,
                 "{endpoint}"
             );
-        }
-    }
-
-    #[test]
-    fn nodes_are_resolved_by_address_or_id_prefix() {
-        let mut ring = ring(0xaaaa, &[0xaaaa, 0xaabb, 0xcc00, 0xeeee], &[]);
-        // The first node has replaced the last one at the same address.
-        ring.nodes[3].address = ring.nodes[0].address.clone();
-        ring.nodes[3].state = NodeState::Removed;
-        for (name, expected) in [
-            ("0000cc", 0xcc00),
-            ("0000CC00", 0xcc00),
-            ("0000aab", 0xaabb),
-            (&NodeId(node_id(0xaabb)).uuid(), 0xaabb),
-            ("10.0.0.1:7400", 0xaaaa),
-            ("0000ee", 0xeeee),
-        ] {
-            assert_eq!(resolve_node(&ring, name).unwrap().node, node_id(expected));
-        }
-        for (name, expected) in [
-            ("0000aa", "several nodes match"),
-            ("", "several nodes match"),
-            ("dd", "no node matches `dd`"),
-            ("10.0.0.9:7400", "no node matches"),
-        ] {
-            let error = resolve_node(&ring, name).unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -115,7 +115,7 @@ pub(crate) struct UnblockArgs {
 impl UnblockArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Target { policy, key } = &self.target;
-        let mut state = inspect_key(connector, policy, key, None).await?;
+        let mut state = inspect_key(connector, policy, key).await?;
         let has_block = state
             .key_override
             .as_ref()
@@ -131,7 +131,7 @@ impl UnblockArgs {
                     None => client.delete_override(policy, key).await,
                 })
                 .await?;
-            state = inspect_key(connector, policy, key, None).await?;
+            state = inspect_key(connector, policy, key).await?;
         }
         output.print(&UnblockOutput {
             target: self.target,

@@ -1,6 +1,7 @@
-//! `policy`: exports, compares and applies the cluster's policy set.
+//! `policy`: lists, exports, compares and applies the cluster's policy set.
 
 mod diff;
+mod list;
 mod version_line;
 
 use std::fs::File;
@@ -28,6 +29,7 @@ use crate::prompt::confirm;
 
 const HELP: &str = "\
 Examples:
+  ratelimitctl policy list
   ratelimitctl policy show >limits.toml
   ratelimitctl policy diff limits.toml
   ratelimitctl policy apply limits.toml
@@ -38,8 +40,7 @@ The first line from `show` records the active version. `apply` refuses a file wi
 policies have changed since, and updates the line after it has applied the file.
 
 In a cluster of several nodes, applied policies take precedence over each node's own policy file. On
-a single node, they last until the node restarts or its policy file changes. For a short list of
-the active policies, use `policies`.
+a single node, they last until the node restarts or its policy file changes.
 
 Requires an admin certificate.";
 
@@ -61,6 +62,9 @@ pub(crate) struct PolicyArgs {
 
 #[derive(Debug, Subcommand)]
 enum PolicyCommand {
+    /// List the active policies
+    #[command(after_help = list::HELP)]
+    List,
     /// Print the active policies as a limits.toml
     Show,
     /// Compare a file with the active policies; exits with 1 if they differ
@@ -85,6 +89,7 @@ impl PolicyArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let fetch_active = async |admin: &Admin| admin.policy_file().await;
         match self.command {
+            PolicyCommand::List => list::run(connector, output).await,
             PolicyCommand::Show => {
                 let active = connector.with_admin(fetch_active).await?;
                 output.print(&ShowOutput {

@@ -58,9 +58,9 @@ const EXCHANGES: &[(&str, &str)] = &[
         "-RESPONSELOST the response was lost; the request may have been carried out\r\n"),
     ("RATELIMIT failed-open key", "*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"),
     ("RATELIMIT gone key",
-        "-NOPOLICY no policy is named `gone`; `ratelimitctl policies` lists them\r\n"),
+        "-NOPOLICY no policy is named `gone`; `ratelimitctl policy list` lists them\r\n"),
     ("RATELIMIT \"a\\r\\nb\" key",
-        "-NOPOLICY no policy is named `a??b`; `ratelimitctl policies` lists them\r\n"),
+        "-NOPOLICY no policy is named `a??b`; `ratelimitctl policy list` lists them\r\n"),
     ("CL.THROTTLE key 15 30", "-ERR wrong number of arguments for 'cl.throttle' command\r\n"),
     ("CL.THROTTLE key 15 30 x", "-ERR value is not an integer or out of range\r\n"),
     ("CL.THROTTLE key 15 0 60", "-ERR count_per_period and period must be at least 1\r\n"),
@@ -153,7 +153,8 @@ async fn pipeline_is_one_batch_with_replies_in_order() {
             &key,
         ]));
         let reply = if n % 7 == 0 {
-            "-NOPOLICY no policy is named `gone`; `ratelimitctl policies` lists them\r\n".to_owned()
+            "-NOPOLICY no policy is named `gone`; `ratelimitctl policy list` lists them\r\n"
+                .to_owned()
         } else {
             format!("*5\r\n:0\r\n:{n}\r\n:0\r\n:-1\r\n:0\r\n")
         };

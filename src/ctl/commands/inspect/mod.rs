@@ -1,6 +1,11 @@
-//! `inspect`: shows a key's counts, override and reservations.
+//! `inspect`: shows a key's owner and replicas, and its counts, override and reservations.
 
-use ratelimit_client::{Admin, KeyInspection, LimitInspection};
+mod placement;
+
+use std::time::Duration;
+
+use placement::Placement;
+use ratelimit_client::{Admin, Error, KeyInspection, KeyOwner, LimitInspection};
 use ratelimit_core::policy::{LimitKind, Limits};
 use serde::Serialize;
 
@@ -10,12 +15,21 @@ use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{bar, duration, escape, number};
 use crate::output::{Column, Output, Page, RED, Render};
+use crate::watch::WatchArgs;
 
 const HELP: &str = "\
 Examples:
   ratelimitctl inspect api user-7
   ratelimitctl inspect redis/throttle user-7 --limit '30/min burst 16'
   ratelimitctl inspect api user-7 -o json | jq '.limits[0].used'
+  ratelimitctl inspect user-7 -o json | jq -r '.owner_address'
+
+A key has the same owner under all policies. The target is the node that the hash ring selects; if
+it differs from the owner, the key is about to move. A replica that is not in sync is still catching
+up with the owner. For more detail, use `slot --key KEY`.
+
+Only the owner can report the counts. While it is down, the command still shows the owner and the
+replicas, and exits with 3 if you named a policy.
 
 For a sliding window, a chart shows when permits were granted, from the start of the window down to
 now. Inspecting a key consumes no permits.
@@ -25,32 +39,129 @@ Requires an admin certificate.";
 const CHART_ROWS: usize = 12;
 const CHART_WIDTH: u16 = 40;
 
+/// The timeout of a request to the owner, if all that it would add is which replicas are in sync.
+const SYNC_STATE_TIMEOUT: Duration = Duration::from_secs(2);
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
+#[command(after_help = HELP, override_usage = "ratelimitctl inspect [OPTIONS] [POLICY] <KEY>")]
 pub(crate) struct InspectArgs {
-    /// Policy name, or NAMESPACE/NAME for an inline policy
-    policy: String,
+    /// Policy name, or NAMESPACE/NAME for an inline policy; omit it to see only the owner and replicas
+    policy: Option<String>,
     /// Key to inspect
-    key: String,
+    key: Option<String>,
     /// The limit that requests send for an inline policy, such as 5/min; may be repeated
-    #[arg(short, long, value_name = "LIMIT")]
+    #[arg(short, long, value_name = "LIMIT", requires = "key")]
     limit: Vec<Limits>,
+    #[command(flatten)]
+    watch: WatchArgs,
 }
 
 impl InspectArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let limits = if !self.limit.is_empty() {
+        let query = self.query()?;
+
+        // Why the last update has no counts. It is reported after the owner and replicas.
+        let mut outage = None;
+        let fetch = async || {
+            let run = async |endpoint: &Admin| query.run(connector, endpoint).await;
+            let inspection = connector.with_admin(run).await?;
+            outage = inspection.outage;
+            Ok(inspection.output)
+        };
+        self.watch.print(output, fetch).await?;
+        outage.map_or(Ok(Exit::Success), Err)
+    }
+
+    fn query(&self) -> Result<Query<'_>, CliError> {
+        // clap assigns arguments from the left, so a lone key arrives in `policy`.
+        let (policy, key) = match (self.policy.as_deref(), self.key.as_deref()) {
+            (policy, Some(key)) => (policy, key),
+            (Some(key), None) => (None, key),
+            (None, None) => {
+                let error = CliError::message(Exit::Usage, "no key specified");
+                return Err(error.hint("run `ratelimitctl inspect POLICY KEY`"));
+            }
+        };
+
+        let inline_limits = if !self.limit.is_empty() {
             Some(limits_from_flags(&self.limit)?)
-        } else if self.policy.contains('/') {
+        } else if policy.is_some_and(|name| name.contains('/')) {
             let error =
                 CliError::message(Exit::Usage, "nodes do not keep an inline policy's limits");
             return Err(error.hint("pass the limit that its requests send, such as --limit 5/min"));
         } else {
             None
         };
-        let state = inspect_key(connector, &self.policy, &self.key, limits).await?;
-        output.print(&InspectOutput::new(self, &state))?;
-        Ok(Exit::Success)
+        Ok(Query {
+            policy,
+            key,
+            inline_limits,
+        })
+    }
+}
+
+#[derive(Debug)]
+struct Query<'a> {
+    policy: Option<&'a str>,
+    key: &'a str,
+    inline_limits: Option<Limits>,
+}
+
+#[derive(Debug)]
+struct Inspection {
+    output: InspectOutput,
+    /// Why the output lacks the counts that were asked for.
+    outage: Option<CliError>,
+}
+
+impl Query<'_> {
+    async fn run(&self, connector: &Connector, endpoint: &Admin) -> Result<Inspection, CliError> {
+        let endpoint_view = endpoint.owner(self.key).await?;
+
+        // Only the owner has the counts, and knows which replicas are in sync.
+        let mut owner_view = None;
+        let ask = async |owner: &Admin| {
+            let view = owner.owner(self.key).await?;
+            owner_view = view.served.then_some(view);
+            self.read_state(owner).await
+        };
+        let timeout = match self.policy {
+            Some(_) => REQUEST_TIMEOUT,
+            None => SYNC_STATE_TIMEOUT,
+        };
+        let response = with_owner(connector, endpoint, &endpoint_view, timeout, ask).await;
+        let (state, outage) = match response {
+            Ok(state) => (state, None),
+            Err(_) if self.policy.is_none() => (None, None),
+            Err(error) if error.is_unreachable() => (None, Some(error)),
+            Err(error) => return Err(error),
+        };
+
+        // The ring only adds the replicas' addresses.
+        let ring = endpoint.ring().await.unwrap_or_default();
+        let counted_as = state.as_ref().map_or(self.key, |state| &state.key);
+        let output = InspectOutput {
+            policy: self.policy.map(str::to_owned),
+            key: counted_as.to_owned(),
+            placement: Placement::new(&owner_view.unwrap_or(endpoint_view), &ring),
+            state: self
+                .policy
+                .zip(state)
+                .map(|(policy, state)| KeyState::new(policy, &state)),
+        };
+        Ok(Inspection { output, outage })
+    }
+
+    /// Returns `None` if the query has no policy.
+    async fn read_state(&self, owner: &Admin) -> Result<Option<KeyInspection>, Error> {
+        let Some(policy) = self.policy else {
+            return Ok(None);
+        };
+        let state = match self.inline_limits.clone() {
+            Some(limits) => owner.inspect_inline(policy, self.key, limits).await?,
+            None => owner.inspect(policy, self.key).await?,
+        };
+        Ok(Some(state))
     }
 }
 
@@ -59,22 +170,30 @@ pub(super) async fn inspect_key(
     connector: &Connector,
     policy: &str,
     key: &str,
-    inline: Option<Limits>,
 ) -> Result<KeyInspection, CliError> {
-    let inspect = async |admin: &Admin| match inline.clone() {
-        Some(limits) => admin.inspect_inline(policy, key, limits).await,
-        None => admin.inspect(policy, key).await,
-    };
+    let inspect = async |owner: &Admin| owner.inspect(policy, key).await;
     connector
-        .with_admin(async |admin| {
-            let owner = admin.owner(key).await?;
-            if owner.served || owner.owner_address.is_empty() {
-                return Ok(inspect(admin).await?);
-            }
-            connector
-                .with_admin_at(&owner.owner_address, REQUEST_TIMEOUT, inspect)
-                .await
+        .with_admin(async |endpoint| {
+            let owner = endpoint.owner(key).await?;
+            with_owner(connector, endpoint, &owner, REQUEST_TIMEOUT, inspect).await
         })
+        .await
+}
+
+/// Sends `request` to the `owner` that `endpoint` has named. If the endpoint knows no owner, it gets
+/// the request itself, so that its error explains the outage.
+async fn with_owner<T>(
+    connector: &Connector,
+    endpoint: &Admin,
+    owner: &KeyOwner,
+    timeout: Duration,
+    request: impl AsyncFnOnce(&Admin) -> Result<T, Error>,
+) -> Result<T, CliError> {
+    if owner.served || owner.owner_address.is_empty() {
+        return Ok(request(endpoint).await?);
+    }
+    connector
+        .with_admin_at(&owner.owner_address, timeout, request)
         .await
 }
 
@@ -109,10 +228,37 @@ impl KeyExceptions {
 
 #[derive(Debug, Serialize)]
 struct InspectOutput {
-    policy: String,
-    /// For an IPv6 address, its network.
+    policy: Option<String>,
+    /// With `state`, what the key is counted as: for an IPv6 address, its network.
     key: String,
-    slot: u16,
+    #[serde(flatten)]
+    placement: Placement,
+    /// `None` without a policy, or if the owner is unavailable.
+    #[serde(flatten)]
+    state: Option<KeyState>,
+}
+
+impl Render for InspectOutput {
+    fn render(&self, page: &mut Page) {
+        let mut fields = Vec::new();
+        if let Some(policy) = &self.policy {
+            fields.push(("policy", policy.clone()));
+        }
+        fields.push(("key", escape(&self.key)));
+        fields.extend(self.placement.fields(page));
+        page.fields(&fields);
+
+        if let Some(state) = &self.state {
+            state.render(page);
+        } else if self.policy.is_some() {
+            page.styled_line(RED, "the counts are unavailable");
+        }
+    }
+}
+
+/// What the owner stores for a key under one policy.
+#[derive(Debug, Serialize)]
+struct KeyState {
     blocked: bool,
     #[serde(flatten)]
     exceptions: KeyExceptions,
@@ -128,8 +274,8 @@ struct OpenReservation {
     expires_after_ms: u64,
 }
 
-impl InspectOutput {
-    fn new(args: InspectArgs, state: &KeyInspection) -> Self {
+impl KeyState {
+    fn new(policy: &str, state: &KeyInspection) -> Self {
         let usage = |limit| LimitUsage::new(limit, state.now_ms);
         let reservation = |&(id, permits, expires_after_ms)| OpenReservation {
             id,
@@ -137,25 +283,15 @@ impl InspectOutput {
             expires_after_ms,
         };
         Self {
-            exceptions: KeyExceptions::new(&args.policy, state),
-            policy: args.policy,
-            key: state.key.clone(),
+            exceptions: KeyExceptions::new(policy, state),
             blocked: state.blocked,
-            slot: state.slot,
             quarantine_ms: state.quarantine_ms,
             limits: state.limits.iter().map(usage).collect(),
             reservations: state.reservations.iter().map(reservation).collect(),
         }
     }
-}
 
-impl Render for InspectOutput {
     fn render(&self, page: &mut Page) {
-        page.fields(&[
-            ("policy", self.policy.clone()),
-            ("key", escape(&self.key)),
-            ("slot", self.slot.to_string()),
-        ]);
         if self.quarantine_ms > 0 {
             let remaining = duration(self.quarantine_ms);
             page.styled_line(RED, &format!("quarantined for another {remaining}"));

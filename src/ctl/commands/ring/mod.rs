@@ -1,13 +1,20 @@
-//! `ring`: shows slot ownership and load, merged from the views of all nodes.
+//! `ring`: shows slot ownership and load, merged from the views of all nodes or as one node sees
+//! them.
 
-use ratelimit_client::HandOff;
+mod members;
+
+use members::MembersOutput;
+use ratelimit_client::{HandOff, RingStatus};
 use serde::Serialize;
 
-use crate::cluster::{ClusterClient, ClusterSnapshot, NodeSummary, SlotMove, SlotRange, warnings};
+use crate::cluster::{
+    ClusterClient, ClusterSnapshot, NodeSummary, SlotAssignment, SlotMove, SlotRange, warnings,
+};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, PolicyHash, bar, bytes, escape, escape_truncated, number, percent};
 use crate::output::{Column, Output, Page, RED, Render};
+use crate::target::OneNodeArgs;
 use crate::watch::WatchArgs;
 
 const HELP: &str = "\
@@ -16,6 +23,8 @@ Examples:
   ratelimitctl ring --watch
   ratelimitctl ring --diff
   ratelimitctl ring -o json | jq -e '.agreed'
+  ratelimitctl ring --node limits-2.example:7400
+  ratelimitctl ring --node -o json | jq -r '.members[] | select(.state == \"down\") | .address'
 
 Queries the endpoints and every node that they know. For each slot, the table uses the owner that
 most nodes report. Disagreements are listed below it.
@@ -26,6 +35,10 @@ Columns:
   BEHIND    replicated slots that have not caught up
   PROXIED   share of the node's checks that it forwarded to their owners
   UNSYNCED  commits that are not yet fsynced, which a power loss would lose
+
+With --node, lists the members as that node sees them, including former ones:
+  BOOTS     how many times the member has started
+  POLICIES  hash of the member's policies, as also shown by `policy diff` and in the log
 
 Requires an admin certificate.";
 
@@ -44,35 +57,73 @@ pub(crate) struct RingArgs {
     #[arg(long)]
     diff: bool,
     #[command(flatten)]
+    node: OneNodeArgs,
+    #[command(flatten)]
     watch: WatchArgs,
 }
 
 impl RingArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        if self.slots {
-            self.print(connector, output, RangesOutput::new).await
-        } else if self.diff {
-            self.print(connector, output, MovesOutput::new).await
-        } else {
-            self.print(connector, output, RingOutput::new).await
+        if let Some(node) = self.node.selected() {
+            let fetch = async || {
+                let ring = node
+                    .query(connector, async |admin| admin.ring().await)
+                    .await?;
+                Ok(self.view_of_node(&ring))
+            };
+            return self.watch.print(output, fetch).await;
         }
-    }
 
-    async fn print<R: Render>(
-        &self,
-        connector: &Connector,
-        output: Output,
-        view: fn(&ClusterSnapshot<'_>) -> R,
-    ) -> Result<Exit, CliError> {
         ClusterClient::scope(connector, async |cluster| {
             let fetch = async || {
-                Ok(view(&ClusterSnapshot::new(
-                    &cluster.poll_with_rates().await?,
-                )))
+                let replies = cluster.poll_with_rates().await?;
+                Ok(self.view_of_cluster(&ClusterSnapshot::new(&replies)))
             };
             self.watch.print(output, fetch).await
         })
         .await
+    }
+
+    fn view_of_cluster(&self, cluster: &ClusterSnapshot<'_>) -> View {
+        self.view_of_slots(&cluster.slots)
+            .unwrap_or_else(|| View::Nodes(RingOutput::new(cluster)))
+    }
+
+    fn view_of_node(&self, ring: &RingStatus) -> View {
+        self.view_of_slots(&SlotAssignment::from_ring(ring))
+            .unwrap_or_else(|| View::Members(MembersOutput::new(ring)))
+    }
+
+    /// Returns the view that `--slots` or `--diff` selects, if any.
+    fn view_of_slots(&self, slots: &SlotAssignment) -> Option<View> {
+        if self.slots {
+            Some(View::Ranges(RangesOutput::new(slots)))
+        } else if self.diff {
+            Some(View::Moves(MovesOutput::new(slots)))
+        } else {
+            None
+        }
+    }
+}
+
+/// What `ring` prints, depending on its options.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum View {
+    Nodes(RingOutput),
+    Members(MembersOutput),
+    Ranges(RangesOutput),
+    Moves(MovesOutput),
+}
+
+impl Render for View {
+    fn render(&self, page: &mut Page) {
+        match self {
+            Self::Nodes(nodes) => nodes.render(page),
+            Self::Members(members) => members.render(page),
+            Self::Ranges(ranges) => ranges.render(page),
+            Self::Moves(moves) => moves.render(page),
+        }
     }
 }
 
@@ -303,9 +354,9 @@ struct RangesOutput {
 }
 
 impl RangesOutput {
-    fn new(cluster: &ClusterSnapshot<'_>) -> Self {
+    fn new(slots: &SlotAssignment) -> Self {
         Self {
-            ranges: cluster.slots.ranges(),
+            ranges: slots.ranges(),
         }
     }
 }
@@ -346,10 +397,10 @@ struct MovesOutput {
 }
 
 impl MovesOutput {
-    fn new(cluster: &ClusterSnapshot<'_>) -> Self {
-        let moves = cluster.slots.moves();
+    fn new(slots: &SlotAssignment) -> Self {
+        let moves = slots.moves();
         Self {
-            slot_count: cluster.slots.slot_count(),
+            slot_count: slots.slot_count(),
             to_move: moves.iter().map(|m| m.slots).sum(),
             moves,
         }
@@ -501,7 +552,7 @@ mod tests {
     fn ranges_and_moves_show_owners_and_targets() {
         let mut replies = healthy(3);
         assert_eq!(
-            MovesOutput::new(&ClusterSnapshot::new(&replies)).to_plain_text(None),
+            MovesOutput::new(&ClusterSnapshot::new(&replies).slots).to_plain_text(None),
             "every slot is on its target node\n"
         );
         for reply in &mut replies {
@@ -509,7 +560,7 @@ mod tests {
         }
         let cluster = ClusterSnapshot::new(&replies);
         assert_eq!(
-            RangesOutput::new(&cluster).to_plain_text(None),
+            RangesOutput::new(&cluster.slots).to_plain_text(None),
             concat!(
                 "    SLOTS  COUNT  OWNER     TARGET\n",
                 "        0      1  00000001\n",
@@ -518,7 +569,7 @@ mod tests {
                 "2096-4095  2,000  00000003\n",
             )
         );
-        let moves = MovesOutput::new(&cluster);
+        let moves = MovesOutput::new(&cluster.slots);
         assert_eq!(
             moves.to_plain_text(None),
             "FROM      TO        SLOTS\n\

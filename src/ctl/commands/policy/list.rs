@@ -1,4 +1,4 @@
-//! `policies`: lists a node's active policies.
+//! `policy list`: lists a node's active policies.
 
 use ratelimit_client::PolicySummary;
 use serde::Serialize;
@@ -8,27 +8,21 @@ use crate::error::{CliError, Exit};
 use crate::format::{duration, join, number};
 use crate::output::{Column, Output, Page, Render};
 
-const HELP: &str = "\
+pub(super) const HELP: &str = "\
 Examples:
-  ratelimitctl policies
-  ratelimitctl policies -o json | jq -r '.policies[].name'
+  ratelimitctl policy list
+  ratelimitctl policy list -o json | jq -r '.policies[].name'
 
-OVERRIDES counts those in limits.toml; `override list` shows the stored ones.
+OVERRIDES counts the file overrides. `override list` shows those that are stored with keys.
 
 Requires an admin certificate.";
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct PoliciesArgs {}
-
-impl PoliciesArgs {
-    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let policies = connector
-            .with_admin(async |admin| admin.policies().await)
-            .await?;
-        output.print(&PoliciesOutput { policies })?;
-        Ok(Exit::Success)
-    }
+pub(super) async fn run(connector: &Connector, output: Output) -> Result<Exit, CliError> {
+    let policies = connector
+        .with_admin(async |admin| admin.policies().await)
+        .await?;
+    output.print(&PoliciesOutput { policies })?;
+    Ok(Exit::Success)
 }
 
 #[derive(Debug, Serialize)]

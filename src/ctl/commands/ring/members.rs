@@ -1,47 +1,14 @@
-//! `members`: lists the cluster's members as one node sees them.
+//! `ring --node`: lists the cluster's members as one node sees them.
 
 use ratelimit_client::{RingNode, RingStatus};
 use serde::Serialize;
 
-use crate::connect::Connector;
-use crate::error::{CliError, Exit};
+use crate::cluster::SlotAssignment;
 use crate::format::{NodeId, PolicyHash, escape, number};
-use crate::output::{Column, Output, Page, Render};
-use crate::watch::WatchArgs;
-
-const HELP: &str = "\
-Examples:
-  ratelimitctl members
-  ratelimitctl members --endpoint limits-2.example:7400
-  ratelimitctl members -o json | jq -r '.members[] | select(.state == \"down\") | .address'
-
-Shows the view of the first endpoint that responds. To compare the views of all nodes, use `ring`.
-
-Columns:
-  BOOTS     how many times the node has started
-  POLICIES  hash of the node's policies, as also shown by `policy diff` and in the log
-
-Requires an admin certificate.";
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct MembersArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
-}
-
-impl MembersArgs {
-    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let fetch = async || {
-            let ring = connector.with_admin(async |admin| admin.ring().await);
-            Ok(MembersOutput::new(&ring.await?))
-        };
-        self.watch.print(output, fetch).await
-    }
-}
+use crate::output::{Column, Page, Render};
 
 #[derive(Debug, Serialize)]
-struct MembersOutput {
+pub(super) struct MembersOutput {
     /// The node whose view this is.
     queried: NodeId,
     members: Vec<MemberRow>,
@@ -52,17 +19,20 @@ struct MemberRow {
     node: NodeId,
     address: String,
     state: &'static str,
+    slots: u64,
     boots: u64,
     weight: u32,
     policies: Option<PolicyHash>,
 }
 
 impl MembersOutput {
-    fn new(ring: &RingStatus) -> Self {
+    pub(super) fn new(ring: &RingStatus) -> Self {
+        let slots = SlotAssignment::from_ring(ring);
         let row = |member: &RingNode| MemberRow {
             node: NodeId(member.node),
             address: escape(&member.address),
             state: member.state.as_str(),
+            slots: slots.owned_by(NodeId(member.node)),
             boots: member.boot_counter,
             weight: member.weight,
             policies: Some(PolicyHash(member.policies)).filter(|hash| hash.is_known()),
@@ -84,6 +54,7 @@ impl Render for MembersOutput {
             Column::left("NODE"),
             Column::left("ADDRESS"),
             Column::left("STATE"),
+            Column::right("SLOTS").optional(4),
             Column::right("BOOTS").optional(2),
             Column::right("WEIGHT").optional(3),
             Column::left("POLICIES").optional(1),
@@ -95,6 +66,7 @@ impl Render for MembersOutput {
                 member.node.to_string(),
                 member.address.clone(),
                 member.state.to_owned(),
+                number(member.slots),
                 number(member.boots),
                 number(member.weight),
                 member
@@ -116,15 +88,15 @@ mod tests {
 
     #[test]
     fn lists_members_as_the_queried_node_sees_them() {
-        let mut ring = ring(2, &[1, 2], &[]);
+        let mut ring = ring(2, &[1, 2], &[(4096, 1, 1)]);
         ring.nodes[0].state = NodeState::Down;
         ring.nodes[0].policies = 0;
         let members = MembersOutput::new(&ring);
         assert_eq!(
             members.to_plain_text(None),
-            "NODE      ADDRESS        STATE  BOOTS  WEIGHT  POLICIES\n\
-             00000001  10.0.0.1:7400  down       1       1  ?\n\
-             00000002  10.0.0.2:7400  alive      1       1  abcd0000  queried\n"
+            "NODE      ADDRESS        STATE  SLOTS  BOOTS  WEIGHT  POLICIES\n\
+             00000001  10.0.0.1:7400  down       0      1       1  ?\n\
+             00000002  10.0.0.2:7400  alive  4,096      1       1  abcd0000  queried\n"
         );
         let narrow = members.to_plain_text(Some(45));
         assert!(!narrow.contains("WEIGHT  "), "{narrow}");

@@ -1,4 +1,4 @@
-//! `status`: shows the health and counters of one node.
+//! `cluster status --node`: shows the health and counters of one node.
 
 use std::collections::BTreeMap;
 
@@ -7,54 +7,25 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cluster::{SlotAssignment, find_member, has_departed, lost_slots_warning};
-use crate::connect::Connector;
-use crate::error::{CliError, Exit};
 use crate::format::{
     NodeId, PolicyHash, bytes, duration, escape, join, number, plural, with_percent,
 };
-use crate::output::{GREEN, Output, Page, RED, Render};
-use crate::watch::WatchArgs;
-
-const HELP: &str = "\
-Examples:
-  ratelimitctl status
-  ratelimitctl status --watch
-  ratelimitctl status -o json | jq '.denials'
-  ratelimitctl status -o json | jq -e '.storage == \"ok\"'
-
-Shows the first endpoint that responds. To see all nodes, use `ring`. Counters start at zero when
-the node starts.
-
-Requires an admin certificate.";
+use crate::output::{GREEN, Page, RED, Render};
 
 /// Explains a quarantine, whose remaining time is only an upper bound.
 const QUARANTINE_HINT: &str = "each for one window, concurrency limits for max_ttl, and calendar \
     quotas until their period ends, unless `usage` sets a key's usage";
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct StatusArgs {
-    #[command(flatten)]
-    watch: WatchArgs,
-}
-
-impl StatusArgs {
-    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let fetch = async || connector.with_admin(StatusOutput::fetch).await;
-        self.watch.print(output, fetch).await
-    }
-}
-
 #[derive(Debug)]
-struct StatusOutput {
+pub(super) struct NodeStatusOutput {
     address: String,
     status: NodeStatus,
     /// `None` for a single node.
     cluster: Option<ClusterSection>,
 }
 
-impl StatusOutput {
-    async fn fetch(admin: &Admin) -> Result<Self, Error> {
+impl NodeStatusOutput {
+    pub(super) async fn fetch(admin: &Admin) -> Result<Self, Error> {
         let status = admin.status().await?;
         // The status is useful even if the ring is unavailable.
         let ring = admin.ring().await.ok().filter(|ring| ring.nodes.len() > 1);
@@ -117,7 +88,7 @@ impl StatusOutput {
 }
 
 /// The fields of [`NodeStatus`], with tuples turned into objects and node IDs into UUIDs.
-impl Serialize for StatusOutput {
+impl Serialize for NodeStatusOutput {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut status = self.status.clone();
         // A JSON number cannot hold a 128-bit ID.
@@ -141,7 +112,7 @@ impl Serialize for StatusOutput {
     }
 }
 
-impl Render for StatusOutput {
+impl Render for NodeStatusOutput {
     fn render(&self, page: &mut Page) {
         let status = &self.status;
         let mut fields = vec![("node", format!("{} at {}", status.node, self.address))];
@@ -354,8 +325,8 @@ mod tests {
     use crate::cluster::fixtures::{node_id, ring};
     use crate::output::fit_to_screen;
 
-    fn output(status: NodeStatus, ring: Option<&RingStatus>) -> StatusOutput {
-        StatusOutput {
+    fn output(status: NodeStatus, ring: Option<&RingStatus>) -> NodeStatusOutput {
+        NodeStatusOutput {
             address: "a:1".to_owned(),
             status,
             cluster: ring.map(ClusterSection::new),
@@ -363,7 +334,7 @@ mod tests {
     }
 
     /// Returns the lines under `heading`.
-    fn section(output: &StatusOutput, heading: &str) -> String {
+    fn section(output: &NodeStatusOutput, heading: &str) -> String {
         let text = output.to_plain_text(None);
         let (_, rest) = text.split_once(&format!("\n\n{heading}\n")).unwrap();
         rest.split("\n\n").next().unwrap().to_owned()

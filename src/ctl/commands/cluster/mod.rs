@@ -1,32 +1,35 @@
 //! `cluster`: creates a cluster, reports fault tolerance and changes cluster-wide settings.
 
+mod init;
+mod node_status;
+mod status;
+
 use std::time::Duration;
 
 use clap::Subcommand;
-use ratelimit_client::{Admin, ClockHealth, NodeCommand, RingReplicas};
+use init::InitArgs;
+use ratelimit_client::{Admin, NodeCommand, RingReplicas};
 use ratelimit_engine::clock::mono_now;
 use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
+use status::{FaultTolerance, StatusArgs};
 use tokio::time::sleep;
 
-use super::init::InitArgs;
-use crate::cluster::{ClusterClient, ClusterSnapshot, Health, HealthState, NodeReply, NodeSummary};
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, duration, escape, join, millis, number, plural};
+use crate::format::{NodeId, duration, escape, millis, number, plural};
 use crate::output::{
-    GREEN, Output, Page, RED, Render, YELLOW, {self},
+    Output, Page, Render, {self},
 };
 use crate::prompt::confirm;
 use crate::stall::{POLL_INTERVAL, StallDetector};
-use crate::watch::WatchArgs;
 
 const HELP: &str = "\
 Examples:
   ratelimitctl cluster init
   ratelimitctl cluster status
-  ratelimitctl cluster status --watch
-  ratelimitctl cluster status && sudo reboot
+  ratelimitctl cluster status --node limits-2.example:7400
   ratelimitctl cluster set replicas 3
   ratelimitctl cluster end-quarantine 1h
   ratelimitctl cluster acknowledge-loss
@@ -36,9 +39,6 @@ Requires an admin certificate.";
 const MAY_BE_MISSING: &str = "A surviving copy lacks the grants, blocks and override changes that \
     had not reached it, and any rows that were corrupt. A slot without a copy starts from zero. \
     Keys can exceed their limits by the missing grants, and deleted overrides can return.";
-
-/// `cluster status` warns when fewer new nodes than this can still join.
-const LOW_NODE_IDS: u64 = 1024;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -56,13 +56,14 @@ enum ClusterCommand {
     ///
     /// If the cluster already exists, it changes nothing and exits with 0.
     Init(InitArgs),
-    /// Show the cluster's health; exits with 0 if all keys are available and it can lose a node
+    /// Show the health of the cluster, or with --node the health and counters of one node
     ///
-    /// Queries every node. The first line says how the cluster is, and what to do next.
+    /// Queries every node. The first line says how the cluster is, and what to do next. Exits with 0
+    /// if all keys are available and the cluster can lose a node, and otherwise with 1.
     ///
     /// A slot survives the loss of a node if a quorum of in-sync replicas remains. Lagging replicas
     /// do not count, even if they are about to catch up. A single node exits with 0 if it is healthy.
-    Status(WatchArgs),
+    Status(StatusArgs),
     /// Change a cluster-wide setting
     #[command(subcommand)]
     Set(ClusterSetting),
@@ -137,22 +138,7 @@ impl ClusterArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         match self.command {
             ClusterCommand::Init(init) => init.run(connector, output).await,
-            ClusterCommand::Status(watch) => {
-                let status = async |cluster: &mut ClusterClient<'_>| {
-                    let mut tolerant = false;
-                    let fetch = async || {
-                        let status = FaultTolerance::new(&cluster.poll().await?);
-                        let is_healthy = status.health.state == HealthState::Healthy;
-                        let is_available = status.health.state != HealthState::Unavailable;
-                        tolerant = (is_available && status.may_lose_one)
-                            || (is_healthy && status.nodes.len() == 1);
-                        Ok(status)
-                    };
-                    watch.print(output, fetch).await?;
-                    Ok(Exit::success_if(tolerant))
-                };
-                ClusterClient::scope(connector, status).await
-            }
+            ClusterCommand::Status(status) => status.run(connector, output).await,
             ClusterCommand::Set(ClusterSetting::Replicas {
                 replicas,
                 no_wait,
@@ -196,111 +182,6 @@ impl ClusterArgs {
                 output.print(&result)?;
                 Ok(Exit::success_if(result.missed.is_empty()))
             }
-        }
-    }
-}
-
-/// The output of `cluster status`.
-#[derive(Debug, Serialize)]
-struct FaultTolerance {
-    health: Health,
-    may_lose_one: bool,
-    summary: String,
-    /// Names the nodes between which replication is down, if any.
-    broken_links: Option<String>,
-    replicas_wanted: u8,
-    replicas_possible: u8,
-    slot_count: u64,
-    under_replicated: u64,
-    unserved: u64,
-    without_majority: u64,
-    /// Slots that lost data, until `acknowledge-loss`.
-    lost_slots: u64,
-    /// How many more distinct nodes can ever join.
-    new_nodes_possible: Option<u64>,
-    nodes: Vec<NodeHealth>,
-}
-
-#[derive(Debug, Serialize)]
-struct NodeHealth {
-    node: NodeId,
-    address: String,
-    /// The error, if the node did not respond.
-    unreachable: Option<String>,
-    /// The number of slots that the loss of this node would stop.
-    stops: u64,
-    disk_is_slow: bool,
-    clock: ClockHealth,
-}
-
-impl FaultTolerance {
-    fn new(replies: &[NodeReply]) -> Self {
-        let cluster = ClusterSnapshot::new(replies);
-        let redundancy = &cluster.redundancy;
-        let address = |id| cluster.name(id);
-        let health = |node: &NodeSummary<'_>| {
-            let reply = replies.iter().find(|reply| reply.node == node.id);
-            let status = node.report.and_then(|report| report.status.as_ref());
-            NodeHealth {
-                node: node.id,
-                address: escape(&node.address),
-                unreachable: reply.and_then(|reply| Some(escape(reply.result.as_ref().err()?))),
-                stops: redundancy
-                    .critical_slots
-                    .get(&node.id)
-                    .copied()
-                    .unwrap_or(0),
-                disk_is_slow: status.is_some_and(|status| status.disk_is_slow),
-                clock: status.map(|status| status.clock).unwrap_or_default(),
-            }
-        };
-        let statuses = cluster.reports.iter().filter_map(|r| r.status.as_ref());
-        let node_ids = cluster.reports.iter().map(|r| r.ring.remaining_node_ids());
-        Self {
-            health: Health::new(&cluster),
-            may_lose_one: redundancy.tolerates_node_loss(),
-            summary: redundancy.summary(address),
-            broken_links: redundancy.disconnection_warning(address),
-            replicas_wanted: redundancy.wanted,
-            replicas_possible: redundancy.possible,
-            slot_count: cluster.slots.slot_count(),
-            under_replicated: redundancy.under_replicated,
-            unserved: redundancy.unserved,
-            without_majority: redundancy.without_quorum,
-            lost_slots: statuses.map(|status| status.lost_slots).sum(),
-            new_nodes_possible: node_ids.min(),
-            nodes: cluster.nodes.iter().map(health).collect(),
-        }
-    }
-}
-
-impl Render for FaultTolerance {
-    fn render(&self, page: &mut Page) {
-        let health = &self.health;
-        let style = match health.state {
-            HealthState::Healthy => GREEN,
-            HealthState::Warning | HealthState::UnderReplicated => YELLOW,
-            HealthState::Unavailable => RED,
-        };
-        let verdict = [&health.summary].into_iter().chain(&health.action);
-        page.styled_line(style, &join(verdict, " "));
-        for warning in &health.warnings {
-            page.line(warning);
-        }
-        if self.nodes.len() > 1 {
-            page.line(&self.summary);
-        }
-        for node in &self.nodes {
-            if let Some(reason) = &node.unreachable {
-                page.line(&format!("{} is unreachable: {reason}", node.address));
-            }
-        }
-        if let Some(count) = self.new_nodes_possible.filter(|&n| n < LOW_NODE_IDS) {
-            page.line(&format!(
-                "only {} new nodes can join, because the cluster remembers every former member; \
-                 reuse data directories when you replace machines",
-                number(count)
-            ));
         }
     }
 }
@@ -563,71 +444,11 @@ impl Render for AcknowledgeLossOutput {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{NodeState, RingNode};
 
     use super::*;
-    use crate::cluster::fixtures::{
-        disconnect, failed_reply, healthy, replicated, ring_mut, status_mut,
-    };
+    use crate::cluster::fixtures::{failed_reply, healthy, replicated, ring_mut, status_mut};
 
     const HOUR_MS: u64 = 3_600_000;
-
-    #[test]
-    fn status_names_nodes_by_address() {
-        let mut replies = replicated(4);
-        assert!(FaultTolerance::new(&replies).may_lose_one);
-        ring_mut(&mut replies[1]).replicas.sets[0].in_sync = 0b011;
-        disconnect(&mut replies[1], &[1]);
-        status_mut(&mut replies[1]).disk_is_slow = true;
-        replies[3].result = Err("timeout".into());
-        let status = FaultTolerance::new(&replies);
-        assert_eq!(
-            status.to_plain_text(None),
-            "25 % of keys may be unavailable, because 10.0.0.4:7400 does not respond. Check \
-             10.0.0.4:7400, and the network between here and it.\n\
-             Replication is down between 10.0.0.1:7400 and 10.0.0.2:7400. Check the network \
-             between them, and their logs.\n\
-             The disk of 10.0.0.2:7400 is slow. Check the disk: requests that wait for it may \
-             fail.\n\
-             1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
-             than 3 in-sync replicas); losing 10.0.0.2:7400 would stop 1,024 slots, losing \
-             10.0.0.3:7400 would stop 1,024 slots\n\
-             10.0.0.4:7400 is unreachable: timeout\n"
-        );
-        let json = serde_json::to_value(&status).unwrap();
-        assert_eq!(json["health"]["state"], "unavailable");
-        assert_eq!(json["may_lose_one"], false);
-        assert_eq!(json["under_replicated"], 1024);
-        assert_eq!(json["nodes"][1]["stops"], 1024);
-        assert_eq!(json["nodes"][3]["unreachable"], "timeout");
-    }
-
-    #[test]
-    fn status_names_the_node_whose_clock_is_not_trusted() {
-        let mut replies = replicated(3);
-        status_mut(&mut replies[1]).clock = ClockHealth::Stepped;
-        let status = FaultTolerance::new(&replies);
-        let text = status.to_plain_text(None);
-        assert!(
-            text.contains("10.0.0.2:7400, calendar quotas are"),
-            "{text}"
-        );
-        let json = serde_json::to_value(&status).unwrap();
-        assert_eq!(json["nodes"][1]["clock"], "stepped");
-    }
-
-    #[test]
-    fn status_warns_before_node_ids_run_out() {
-        for (known_nodes, warns) in [(3072, false), (3073, true)] {
-            let mut replies = replicated(3);
-            let mut removed = RingNode::default();
-            removed.state = NodeState::Removed;
-            ring_mut(&mut replies[1]).nodes.resize(known_nodes, removed);
-            let text = FaultTolerance::new(&replies).to_plain_text(None);
-            assert_eq!(text.contains("new nodes can join"), warns, "{text}");
-            assert_eq!(text.contains("only 1,023 new"), warns, "{text}");
-        }
-    }
 
     fn set(from: u8, to: u8, members: u32) -> ReplicasOutput {
         let mut current = RingReplicas::default();
@@ -700,15 +521,6 @@ mod tests {
             result: Ok(()),
             ..failed_reply(node)
         }
-    }
-
-    #[test]
-    fn status_adds_up_the_lost_slots_of_all_nodes() {
-        let mut replies = replicated(3);
-        status_mut(&mut replies[0]).lost_slots = 2;
-        status_mut(&mut replies[2]).lost_slots = 3;
-        let text = FaultTolerance::new(&replies).to_plain_text(None);
-        assert!(text.contains("5 slots lost data"), "{text}");
     }
 
     #[test]

@@ -1,70 +1,15 @@
-//! `owner`: shows which node owns a key, and its replicas.
+//! The part of `inspect` that says which nodes hold a key.
 
-use std::time::Duration;
-
-use ratelimit_client::{Admin, KeyOwner, RingStatus};
+use ratelimit_client::{KeyOwner, RingStatus};
 use serde::Serialize;
 
 use crate::cluster::find_member;
-use crate::connect::Connector;
-use crate::error::{CliError, Exit};
 use crate::format::{NodeId, escape};
-use crate::output::{Output, Page, RED, Render};
-use crate::watch::WatchArgs;
-
-const HELP: &str = "\
-Examples:
-  ratelimitctl owner user-7
-  ratelimitctl owner user-7 -o json | jq -r '.owner_address'
-
-A key has the same owner under all policies. The target is the node that the hash ring selects; if
-it differs from the owner, the key is about to move. A replica that is not in sync is still catching
-up with the owner. For more detail, use `slot --key KEY`.
-
-Requires an admin certificate.";
-
-const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub(crate) struct OwnerArgs {
-    /// Key to look up
-    key: String,
-    #[command(flatten)]
-    watch: WatchArgs,
-}
-
-impl OwnerArgs {
-    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let fetch = async || {
-            let lookup = async |admin: &Admin| lookup(connector, admin, &self.key).await;
-            connector.with_admin(lookup).await
-        };
-        self.watch.print(output, fetch).await
-    }
-}
-
-async fn lookup(connector: &Connector, admin: &Admin, key: &str) -> Result<OwnerOutput, CliError> {
-    let mut owner = admin.owner(key).await?;
-    // Only the owner knows which replicas are in sync, so prefer its response.
-    if !owner.served && !owner.owner_address.is_empty() {
-        let query = async |admin: &Admin| admin.owner(key).await;
-        let response = connector.with_admin_at(&owner.owner_address, OWNER_TIMEOUT, query);
-        if let Ok(response) = response.await
-            && response.served
-        {
-            owner = response;
-        }
-    }
-    // The ring only adds the replicas' addresses.
-    let ring = admin.ring().await.unwrap_or_default();
-    Ok(OwnerOutput::new(key, &owner, &ring))
-}
+use crate::output::{Page, RED};
 
 /// Fields are null if unknown.
 #[derive(Debug, Serialize)]
-struct OwnerOutput {
-    key: String,
+pub(super) struct Placement {
     slot: u16,
     owner: Option<NodeId>,
     owner_address: Option<String>,
@@ -84,8 +29,8 @@ struct ReplicaOutput {
     in_sync: Option<bool>,
 }
 
-impl OwnerOutput {
-    fn new(key: &str, owner: &KeyOwner, ring: &RingStatus) -> Self {
+impl Placement {
+    pub(super) fn new(owner: &KeyOwner, ring: &RingStatus) -> Self {
         let known = |node| (node != 0).then_some(NodeId(node));
         let replica = |&node: &u128| ReplicaOutput {
             node: NodeId(node),
@@ -96,7 +41,6 @@ impl OwnerOutput {
                 .then(|| node == owner.owner || owner.in_sync.contains(&node)),
         };
         Self {
-            key: key.to_owned(),
             slot: owner.slot,
             owner: known(owner.owner),
             owner_address: Some(escape(&owner.owner_address)).filter(|a| !a.is_empty()),
@@ -106,10 +50,9 @@ impl OwnerOutput {
             replicas: owner.replicas.iter().map(replica).collect(),
         }
     }
-}
 
-impl Render for OwnerOutput {
-    fn render(&self, page: &mut Page) {
+    /// Returns the labeled values for [`Page::fields`].
+    pub(super) fn fields(&self, page: &Page) -> Vec<(&'static str, String)> {
         let describe = |node: NodeId, address: &Option<String>| match address {
             Some(address) => format!("{} at {address}", node.uuid()),
             None => node.uuid(),
@@ -124,7 +67,6 @@ impl Render for OwnerOutput {
             Some(target) => format!("{} (the slot is about to move)", target.uuid()),
         };
         let mut fields = vec![
-            ("key", escape(&self.key)),
             ("slot", self.slot.to_string()),
             ("owner", owner),
             ("epoch", self.epoch.to_string()),
@@ -140,7 +82,7 @@ impl Render for OwnerOutput {
             let node = describe(replica.node, &replica.address);
             fields.push(("replica", format!("{node}, {state}")));
         }
-        page.fields(&fields);
+        fields
     }
 }
 
@@ -148,6 +90,17 @@ impl Render for OwnerOutput {
 mod tests {
     use super::*;
     use crate::cluster::fixtures::{node_id, ring};
+    use crate::commands::inspect::InspectOutput;
+    use crate::output::Render as _;
+
+    fn inspect(owner: &KeyOwner, ring: &RingStatus) -> InspectOutput {
+        InspectOutput {
+            policy: None,
+            key: "user-7".to_owned(),
+            placement: Placement::new(owner, ring),
+            state: None,
+        }
+    }
 
     #[test]
     fn shows_unknown_owners_and_pending_moves() {
@@ -163,7 +116,7 @@ mod tests {
             let mut owner = KeyOwner::default();
             (owner.epoch, owner.owner, owner.target) = (5, node_id(node), node_id(target));
             owner.owner_address = "a:1".into();
-            let output = OwnerOutput::new("user-7", &owner, &RingStatus::default());
+            let output = inspect(&owner, &RingStatus::default());
             let text = output.to_plain_text(None);
             assert!(text.contains(expected), "{text}");
         }
@@ -184,7 +137,7 @@ mod tests {
             (false, "10.0.0.2:7400, sync state unknown"),
         ] {
             owner.served = served;
-            let output = OwnerOutput::new("user-7", &owner, &ring(1, &[1, 2], &[]));
+            let output = inspect(&owner, &ring(1, &[1, 2], &[]));
             let text = output.to_plain_text(None);
             assert!(text.contains(expected), "{text}");
             let json = serde_json::to_value(&output).unwrap();

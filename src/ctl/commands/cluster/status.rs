@@ -1,0 +1,246 @@
+//! `cluster status`: reports the health of the cluster or of one node.
+
+use ratelimit_client::ClockHealth;
+use serde::Serialize;
+
+use super::node_status::NodeStatusOutput;
+use crate::cluster::{ClusterClient, ClusterSnapshot, Health, HealthState, NodeReply, NodeSummary};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, escape, join, number};
+use crate::output::{GREEN, Output, Page, RED, Render, YELLOW};
+use crate::target::OneNodeArgs;
+use crate::watch::WatchArgs;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl cluster status --watch
+  ratelimitctl cluster status && sudo reboot
+  ratelimitctl cluster status --node limits-2.example:7400
+  ratelimitctl cluster status --node -o json | jq -e '.storage == \"ok\"'
+
+With --node, the command works even if all other nodes are unreachable. It exits with 0 whenever the
+node responds, which does not mean that the node can be stopped safely. Counters start at zero when
+the node starts.
+
+Requires an admin certificate.";
+
+/// `cluster status` warns when fewer new nodes than this can still join.
+const LOW_NODE_IDS: u64 = 1024;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(super) struct StatusArgs {
+    #[command(flatten)]
+    node: OneNodeArgs,
+    #[command(flatten)]
+    watch: WatchArgs,
+}
+
+impl StatusArgs {
+    pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        if let Some(node) = self.node.selected() {
+            let fetch = async || node.query(connector, NodeStatusOutput::fetch).await;
+            return self.watch.print(output, fetch).await;
+        }
+
+        ClusterClient::scope(connector, async |cluster| {
+            // With `--watch`, the last update decides the exit code.
+            let mut exit = Exit::Negative;
+            let fetch = async || {
+                let status = FaultTolerance::new(&cluster.poll().await?);
+                exit = status.exit();
+                Ok(status)
+            };
+            self.watch.print(output, fetch).await?;
+            Ok(exit)
+        })
+        .await
+    }
+}
+
+/// The output of `cluster status`.
+#[derive(Debug, Serialize)]
+pub(super) struct FaultTolerance {
+    health: Health,
+    may_lose_one: bool,
+    summary: String,
+    /// Names the nodes between which replication is down, if any.
+    broken_links: Option<String>,
+    replicas_wanted: u8,
+    replicas_possible: u8,
+    slot_count: u64,
+    under_replicated: u64,
+    unserved: u64,
+    without_majority: u64,
+    /// Slots that lost data, until `acknowledge-loss`.
+    lost_slots: u64,
+    /// How many more distinct nodes can ever join.
+    new_nodes_possible: Option<u64>,
+    nodes: Vec<NodeHealth>,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeHealth {
+    node: NodeId,
+    address: String,
+    /// The error, if the node did not respond.
+    unreachable: Option<String>,
+    /// The number of slots that the loss of this node would stop.
+    stops: u64,
+    disk_is_slow: bool,
+    clock: ClockHealth,
+}
+
+impl FaultTolerance {
+    pub(super) fn new(replies: &[NodeReply]) -> Self {
+        let cluster = ClusterSnapshot::new(replies);
+        let redundancy = &cluster.redundancy;
+        let address = |id| cluster.name(id);
+        let health = |node: &NodeSummary<'_>| {
+            let reply = replies.iter().find(|reply| reply.node == node.id);
+            let status = node.report.and_then(|report| report.status.as_ref());
+            NodeHealth {
+                node: node.id,
+                address: escape(&node.address),
+                unreachable: reply.and_then(|reply| Some(escape(reply.result.as_ref().err()?))),
+                stops: redundancy
+                    .critical_slots
+                    .get(&node.id)
+                    .copied()
+                    .unwrap_or(0),
+                disk_is_slow: status.is_some_and(|status| status.disk_is_slow),
+                clock: status.map(|status| status.clock).unwrap_or_default(),
+            }
+        };
+        let statuses = cluster.reports.iter().filter_map(|r| r.status.as_ref());
+        let node_ids = cluster.reports.iter().map(|r| r.ring.remaining_node_ids());
+        Self {
+            health: Health::new(&cluster),
+            may_lose_one: redundancy.tolerates_node_loss(),
+            summary: redundancy.summary(address),
+            broken_links: redundancy.disconnection_warning(address),
+            replicas_wanted: redundancy.wanted,
+            replicas_possible: redundancy.possible,
+            slot_count: cluster.slots.slot_count(),
+            under_replicated: redundancy.under_replicated,
+            unserved: redundancy.unserved,
+            without_majority: redundancy.without_quorum,
+            lost_slots: statuses.map(|status| status.lost_slots).sum(),
+            new_nodes_possible: node_ids.min(),
+            nodes: cluster.nodes.iter().map(health).collect(),
+        }
+    }
+
+    fn exit(&self) -> Exit {
+        let state = self.health.state;
+        let can_lose_a_node = state != HealthState::Unavailable && self.may_lose_one;
+        let is_healthy_single_node = state == HealthState::Healthy && self.nodes.len() == 1;
+        Exit::success_if(can_lose_a_node || is_healthy_single_node)
+    }
+}
+
+impl Render for FaultTolerance {
+    fn render(&self, page: &mut Page) {
+        let health = &self.health;
+        let style = match health.state {
+            HealthState::Healthy => GREEN,
+            HealthState::Warning | HealthState::UnderReplicated => YELLOW,
+            HealthState::Unavailable => RED,
+        };
+        let verdict = [&health.summary].into_iter().chain(&health.action);
+        page.styled_line(style, &join(verdict, " "));
+        for warning in &health.warnings {
+            page.line(warning);
+        }
+        if self.nodes.len() > 1 {
+            page.line(&self.summary);
+        }
+        for node in &self.nodes {
+            if let Some(reason) = &node.unreachable {
+                page.line(&format!("{} is unreachable: {reason}", node.address));
+            }
+        }
+        if let Some(count) = self.new_nodes_possible.filter(|&n| n < LOW_NODE_IDS) {
+            page.line(&format!(
+                "only {} new nodes can join, because the cluster remembers every former member; \
+                 reuse data directories when you replace machines",
+                number(count)
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_client::{NodeState, RingNode};
+
+    use super::*;
+    use crate::cluster::fixtures::{disconnect, replicated, ring_mut, status_mut};
+
+    #[test]
+    fn status_names_nodes_by_address() {
+        let mut replies = replicated(4);
+        assert!(FaultTolerance::new(&replies).may_lose_one);
+        ring_mut(&mut replies[1]).replicas.sets[0].in_sync = 0b011;
+        disconnect(&mut replies[1], &[1]);
+        status_mut(&mut replies[1]).disk_is_slow = true;
+        replies[3].result = Err("timeout".into());
+        let status = FaultTolerance::new(&replies);
+        assert_eq!(
+            status.to_plain_text(None),
+            "25 % of keys may be unavailable, because 10.0.0.4:7400 does not respond. Check \
+             10.0.0.4:7400, and the network between here and it.\n\
+             Replication is down between 10.0.0.1:7400 and 10.0.0.2:7400. Check the network \
+             between them, and their logs.\n\
+             The disk of 10.0.0.2:7400 is slow. Check the disk: requests that wait for it may \
+             fail.\n\
+             1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
+             than 3 in-sync replicas); losing 10.0.0.2:7400 would stop 1,024 slots, losing \
+             10.0.0.3:7400 would stop 1,024 slots\n\
+             10.0.0.4:7400 is unreachable: timeout\n"
+        );
+        let json = serde_json::to_value(&status).unwrap();
+        assert_eq!(json["health"]["state"], "unavailable");
+        assert_eq!(json["may_lose_one"], false);
+        assert_eq!(json["under_replicated"], 1024);
+        assert_eq!(json["nodes"][1]["stops"], 1024);
+        assert_eq!(json["nodes"][3]["unreachable"], "timeout");
+    }
+
+    #[test]
+    fn status_names_the_node_whose_clock_is_not_trusted() {
+        let mut replies = replicated(3);
+        status_mut(&mut replies[1]).clock = ClockHealth::Stepped;
+        let status = FaultTolerance::new(&replies);
+        let text = status.to_plain_text(None);
+        assert!(
+            text.contains("10.0.0.2:7400, calendar quotas are"),
+            "{text}"
+        );
+        let json = serde_json::to_value(&status).unwrap();
+        assert_eq!(json["nodes"][1]["clock"], "stepped");
+    }
+
+    #[test]
+    fn status_warns_before_node_ids_run_out() {
+        for (known_nodes, warns) in [(3072, false), (3073, true)] {
+            let mut replies = replicated(3);
+            let mut removed = RingNode::default();
+            removed.state = NodeState::Removed;
+            ring_mut(&mut replies[1]).nodes.resize(known_nodes, removed);
+            let text = FaultTolerance::new(&replies).to_plain_text(None);
+            assert_eq!(text.contains("new nodes can join"), warns, "{text}");
+            assert_eq!(text.contains("only 1,023 new"), warns, "{text}");
+        }
+    }
+
+    #[test]
+    fn status_adds_up_the_lost_slots_of_all_nodes() {
+        let mut replies = replicated(3);
+        status_mut(&mut replies[0]).lost_slots = 2;
+        status_mut(&mut replies[2]).lost_slots = 3;
+        let text = FaultTolerance::new(&replies).to_plain_text(None);
+        assert!(text.contains("5 slots lost data"), "{text}");
+    }
+}

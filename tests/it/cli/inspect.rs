@@ -1,0 +1,32 @@
+//! `inspect` in a cluster of real processes.
+
+use serde_json::Value;
+
+use crate::support::Cluster;
+
+#[tokio::test]
+async fn the_owner_and_replicas_are_shown_while_the_owner_is_down() {
+    // With one replica there is no failover, so the dead node remains the owner.
+    let mut cluster = Cluster::start(2, "policy.api.limit = \"5/hour\"").await;
+    let inspect = |cluster: &Cluster, node: usize, target: &[&str]| {
+        let (code, printed) = cluster.ctl(node, &[&["inspect", "-o", "json"], target].concat());
+        let shown: Value = serde_json::from_str(printed.lines().next().unwrap()).expect(&printed);
+        (code, shown)
+    };
+    let (_, before) = inspect(&cluster, 0, &["api", "user-7"]);
+    assert_eq!(before["limits"][0]["used"], 0, "{before}");
+    let owner = (0..2)
+        .find(|&node| before["owner_address"] == cluster.address(node).to_string())
+        .unwrap();
+    let survivor = 1 - owner;
+
+    cluster.kill(owner);
+    for (target, exit) in [(&["user-7"][..], 0), (&["api", "user-7"], 3)] {
+        let (code, shown) = inspect(&cluster, survivor, target);
+        assert_eq!(code, Some(exit), "{shown}");
+        assert_eq!(shown["owner"], before["owner"]);
+        assert_eq!(shown["replicas"][0]["node"], before["owner"]);
+        assert_eq!(shown["replicas"][0]["in_sync"], Value::Null);
+        assert_eq!(shown["limits"], Value::Null);
+    }
+}
