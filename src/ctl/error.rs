@@ -5,9 +5,7 @@ use std::fmt;
 use ratelimit_client::{ConnectError, Error};
 use ratelimit_cluster::overview::PollError;
 
-use crate::output::{
-    StdoutError, {self},
-};
+use crate::output::{self, StdoutError};
 
 pub(crate) const EXIT_CODES_HELP: &str = "\
 Exit codes:

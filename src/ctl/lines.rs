@@ -3,9 +3,7 @@
 //! Gzip is detected by its magic number, and may have several members, as from `cat a.gz b.gz`.
 
 use std::fs::File;
-use std::io::{
-    BufRead, BufReader, Cursor, Read, {self},
-};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;

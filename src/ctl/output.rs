@@ -1,8 +1,6 @@
 //! Prints results to stdout, as text or JSON, and messages to stderr.
 
-use std::io::{
-    IsTerminal, Write as _, {self},
-};
+use std::io::{self, IsTerminal, Write as _};
 
 use anstream::adapter::strip_str;
 use anstream::{AutoStream, ColorChoice};

@@ -1,8 +1,6 @@
 //! Confirmation prompts.
 
-use std::io::{
-    IsTerminal, {self},
-};
+use std::io::{self, IsTerminal};
 
 use crate::error::{CliError, Exit};
 use crate::output;

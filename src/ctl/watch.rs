@@ -7,9 +7,7 @@ use tokio::signal::ctrl_c;
 use tokio::time::sleep;
 
 use crate::error::{CliError, Exit};
-use crate::output::{
-    Output, Render, {self},
-};
+use crate::output::{self, Output, Render};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct WatchArgs {

@@ -8,9 +8,7 @@ use serde::Serialize;
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{duration, escape, millis, number};
-use crate::output::{
-    Column, GREEN, Output, Page, RED, Render, {self},
-};
+use crate::output::{self, Column, GREEN, Output, Page, RED, Render};
 
 const HELP: &str = "\
 Examples:

@@ -1,8 +1,6 @@
 //! `slot`: compares the consensus and replication state of one slot across nodes.
 
-use std::fmt::{
-    Display, {self},
-};
+use std::fmt::{self, Display};
 
 use ratelimit_client::{SlotConfiguration, SlotEpoch, SlotView};
 use serde::Serialize;

@@ -12,9 +12,7 @@ use super::inspect::{KeyExceptions, inspect_key};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{duration, millis, number};
-use crate::output::{
-    Column, Output, Page, Render, {self},
-};
+use crate::output::{self, Column, Output, Page, Render};
 
 const HELP: &str = "\
 Examples:

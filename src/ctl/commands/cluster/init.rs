@@ -12,9 +12,7 @@ use crate::cluster::{ClusterClient, ClusterSnapshot};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, plural};
-use crate::output::{
-    Output, Page, Render, {self},
-};
+use crate::output::{self, Output, Page, Render};
 use crate::stall::{POLL_INTERVAL, StallDetector};
 
 /// Longer than the nodes wait for each other, so that they can report who is missing.

@@ -22,9 +22,7 @@ use yaml::YamlText;
 
 use crate::error::{CliError, Exit};
 use crate::format::{join, plural};
-use crate::output::{
-    Output, Page, Render, {self},
-};
+use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
 Examples:

@@ -4,14 +4,10 @@
 //! unordered. A write error ends the run, because an incomplete history cannot be verified.
 
 use std::fs::File;
-use std::io::{
-    BufWriter, Write, {self},
-};
+use std::io::{self, BufWriter, Write};
 use std::mem;
 use std::path::{Path, PathBuf};
-use std::thread::{
-    JoinHandle, {self},
-};
+use std::thread::{self, JoinHandle};
 
 use tokio::sync::mpsc;
 

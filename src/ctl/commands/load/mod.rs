@@ -30,9 +30,7 @@ use worker::{ThreadContext, Worker, now_ns};
 
 use crate::connect::{Connector, block_on, new_runtime};
 use crate::error::{CliError, Exit};
-use crate::output::{
-    Output, {self},
-};
+use crate::output::{self, Output};
 
 pub(crate) fn run(
     args: &LoadArgs,

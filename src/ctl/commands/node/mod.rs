@@ -15,9 +15,7 @@ use crate::cluster::{ClusterClient, find_member};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, plural};
-use crate::output::{
-    Output, Page, Render, {self},
-};
+use crate::output::{self, Output, Page, Render};
 use crate::prompt::confirm;
 use crate::target::{resolve_node, with_member};
 

@@ -2,9 +2,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::io::{
-    BufRead, {self},
-};
+use std::io::{self, BufRead};
 use std::path::PathBuf;
 
 use futures_util::{StreamExt as _, stream};
@@ -19,12 +17,8 @@ use super::{OverrideObject, retry};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, number, plural};
-use crate::lines::{
-    Line, LineReader, MAX_LINE_BYTES, {self},
-};
-use crate::output::{
-    Output, Page, Render, {self},
-};
+use crate::lines::{self, Line, LineReader, MAX_LINE_BYTES};
+use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
 The whole file is checked against the active policies first, and nothing is set if a line is invalid.

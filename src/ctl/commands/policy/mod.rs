@@ -22,9 +22,7 @@ use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, has_departed};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, PolicyHash, join};
-use crate::output::{
-    BOLD, GREEN, Output, Page, RED, Render, {self},
-};
+use crate::output::{self, BOLD, GREEN, Output, Page, RED, Render};
 use crate::prompt::confirm;
 
 const HELP: &str = "\

@@ -1,8 +1,6 @@
 //! The comment in which a policy file records the version that it was edited from.
 
-use std::io::{
-    Write as _, {self},
-};
+use std::io::{self, Write as _};
 use std::path::Path;
 
 use ratelimit_client::ActivePolicies;

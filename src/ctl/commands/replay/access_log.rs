@@ -4,12 +4,8 @@
 //! prefix or wrapped in a JSON field. A line that fits none is skipped; nothing is guessed.
 
 use std::borrow::Cow;
-use std::fmt::{
-    Write as _, {self},
-};
-use std::str::{
-    FromStr, {self},
-};
+use std::fmt::{self, Write as _};
+use std::str::{self, FromStr};
 
 use ratelimit_core::policy::address::{Ipv6Prefix, parse_address};
 use ratelimit_core::types::MAX_KEY_BYTES;

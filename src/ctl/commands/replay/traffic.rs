@@ -7,9 +7,7 @@ use std::sync::Arc;
 use super::access_log::LineParser;
 use crate::error::{CliError, Exit};
 use crate::format::{escape_truncated, plural};
-use crate::lines::{
-    Line, MAX_LINE_BYTES, OpenError, {self},
-};
+use crate::lines::{self, Line, MAX_LINE_BYTES, OpenError};
 use crate::output;
 
 /// This many requests take 2 GiB.
