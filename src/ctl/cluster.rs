@@ -1,4 +1,4 @@
-//! Queries every node of a cluster, through the library's [`overview`](client::overview).
+//! Queries every node of a cluster, through [`ratelimit_cluster::overview`].
 
 use futures_util::future::join_all;
 use ratelimit_client as client;
@@ -28,8 +28,10 @@ impl<'a> ClusterClient<'a> {
         connector: &'a Connector,
         f: impl AsyncFnOnce(&mut Self) -> T,
     ) -> T {
-        let poller = None;
-        let mut client = Self { connector, poller };
+        let mut client = Self {
+            connector,
+            poller: None,
+        };
         let result = f(&mut client).await;
         if let Some(poller) = &mut client.poller {
             poller.close().await;
@@ -72,6 +74,7 @@ impl<'a> ClusterClient<'a> {
                 Some(admin) => request(admin)
                     .await
                     .map_err(|error| CliError::from(error).to_string()),
+                // The node missed the poll, so repeat the reason for that.
                 None => Err(reply.result.err().unwrap_or_default()),
             },
         });

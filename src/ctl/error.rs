@@ -109,6 +109,7 @@ impl From<StdoutError> for CliError {
 
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
+        // The failure that caused the rollback decides the exit code.
         if let Error::RollbackIncomplete { source, .. } = &error {
             return Self::from(Error::clone(source)).hint(error.to_string());
         }

@@ -13,6 +13,7 @@ pub(crate) fn percent(part: u64, total: u64) -> String {
     if total == 0 {
         return String::new();
     }
+    // Adding half of the divisor rounds to the nearest tenth of a percent.
     let tenths = (u128::from(part) * 1000 + u128::from(total) / 2) / u128::from(total);
     format!("{}.{} %", tenths / 10, tenths % 10)
 }
@@ -22,6 +23,14 @@ pub(crate) fn with_percent(text: &str, part: u64, total: u64) -> String {
     match total {
         0 => text.to_owned(),
         _ => format!("{text}  ({})", percent(part, total)),
+    }
+}
+
+/// Formats the share of a node's checks that it forwarded instead of deciding them itself.
+pub(crate) fn proxied_share(decided: u64, proxied: u64) -> String {
+    match decided.saturating_add(proxied) {
+        0 => "-".to_owned(),
+        total => percent(proxied, total),
     }
 }
 
@@ -37,10 +46,15 @@ pub(crate) fn duration(ms: u64) -> String {
             };
         }
     }
+
+    // Less than a minute.
     match (seconds, ms % 1000) {
         (0, ms) => format!("{ms} ms"),
         (seconds, 0) => format!("{seconds} s"),
-        (seconds, ms) => format!("{seconds}.{} s", format!("{ms:03}").trim_end_matches('0')),
+        (seconds, ms) => {
+            let fraction = format!("{ms:03}");
+            format!("{seconds}.{} s", fraction.trim_end_matches('0'))
+        }
     }
 }
 
@@ -57,9 +71,12 @@ pub(crate) fn bytes(count: u64) -> String {
 /// Draws a bar that is `width` characters long at `max`. Any non-zero value is visible.
 pub(crate) fn bar(value: u64, max: u64, width: u16) -> String {
     const PARTIAL_BLOCKS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
-    let eighths = u128::from(value.min(max)) * u128::from(width) * 8 / u128::from(max.max(1));
-    let eighths = usize::try_from(eighths).unwrap_or(0);
-    let eighths = eighths.max(usize::from(value > 0));
+
+    // Block characters come in eighths of a character's width.
+    let full_eighths = u128::from(width) * 8;
+    let scaled = full_eighths * u128::from(value.min(max)) / u128::from(max.max(1));
+    let min_eighths = usize::from(value > 0);
+    let eighths = usize::try_from(scaled).unwrap_or(0).max(min_eighths);
     "█".repeat(eighths / 8) + PARTIAL_BLOCKS[eighths % 8]
 }
 

@@ -11,6 +11,9 @@ use flate2::bufread::MultiGzDecoder;
 /// Web servers limit the request line to between 8 and 32 KiB.
 pub(crate) const MAX_LINE_BYTES: usize = 64 * 1024;
 
+/// The length of the longest magic number in [`detect_compression`].
+const MAX_MAGIC_BYTES: u64 = 6;
+
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -50,13 +53,16 @@ pub(crate) fn open(path: &Path) -> Result<LineReader<Box<dyn BufRead>>, OpenErro
         Box::new(File::open(path).map_err(io_error)?)
     };
     let mut raw = BufReader::with_capacity(READ_BUFFER_BYTES, raw);
+
+    // Stdin cannot seek, so the bytes that reveal the format are put back in front of the rest.
     let mut head = Vec::new();
     raw.by_ref()
-        .take(6)
+        .take(MAX_MAGIC_BYTES)
         .read_to_end(&mut head)
         .map_err(io_error)?;
     let program = detect_compression(&head);
     let input = Cursor::new(head).chain(raw);
+
     let reader: Box<dyn BufRead> = match program {
         None => Box::new(input),
         Some("gzip") => Box::new(BufReader::with_capacity(
@@ -78,8 +84,10 @@ fn detect_compression(head: &[u8]) -> Option<&'static str> {
         (b"\xfd7zXZ\0", "xz"),
         (b"BZh", "bzip2"),
     ];
-    let known = MAGIC.iter().find(|(magic, _)| head.starts_with(magic));
-    known.map(|(_, program)| *program)
+    MAGIC
+        .iter()
+        .find(|(magic, _)| head.starts_with(magic))
+        .map(|(_, program)| *program)
 }
 
 impl<R: BufRead> LineReader<R> {
@@ -99,6 +107,7 @@ impl<R: BufRead> LineReader<R> {
         if bounded.read_until(b'\n', &mut self.line)? == 0 {
             return Ok(None);
         }
+
         let has_newline = self.line.pop_if(|&mut last| last == b'\n').is_some();
         if has_newline {
             self.line.pop_if(|&mut last| last == b'\r');
@@ -106,6 +115,8 @@ impl<R: BufRead> LineReader<R> {
         if self.line.len() <= MAX_LINE_BYTES {
             return Ok(Some(Line::Text(&self.line)));
         }
+
+        // Discard the rest of the overlong line.
         if !has_newline {
             self.reader.skip_until(b'\n')?;
         }

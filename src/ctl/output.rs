@@ -87,15 +87,16 @@ impl Output {
     /// the terminal's height.
     pub(crate) fn redraw(self, value: &impl Render) -> Result<(), StdoutError> {
         let text = self.format(value)?;
-        write_stdout(&if self.is_interactive() {
-            let (width, height) = terminal_size();
-            let height = height.unwrap_or(usize::MAX);
-            format!("{CLEAR_SCREEN}{}", fit_to_screen(&text, width, height))
+        if self.is_interactive() {
+            let size = TerminalSize::current();
+            let visible = fit_to_screen(&text, size.width, size.height.unwrap_or(usize::MAX));
+            write_stdout(&format!("{CLEAR_SCREEN}{visible}"))
         } else if self.format == OutputFormat::Table {
-            text + "\n"
+            // A blank line separates the updates.
+            write_stdout(&(text + "\n"))
         } else {
-            text
-        })
+            write_stdout(&text)
+        }
     }
 
     fn format(self, value: &impl Render) -> Result<String, StdoutError> {
@@ -103,27 +104,47 @@ impl Output {
             let json = serde_json::to_string(value).map_err(|error| StdoutError(error.into()))?;
             return Ok(json + "\n");
         }
-        let width = self.is_interactive().then(|| terminal_size().0).flatten();
+
+        let width = if self.is_interactive() {
+            TerminalSize::current().width
+        } else {
+            None
+        };
         let mut page = Page::new(self.color, width);
         value.render(&mut page);
         Ok(page.text)
     }
 }
 
-/// Returns the terminal's width and height. Some terminals report 0 for unknown.
-fn terminal_size() -> (Option<usize>, Option<usize>) {
-    let (width, height) = terminal::size().unwrap_or_default();
-    let non_zero = |length: u16| (length > 0).then_some(usize::from(length));
-    (non_zero(width), non_zero(height))
+/// In characters, or `None` if unknown.
+#[derive(Debug)]
+struct TerminalSize {
+    width: Option<usize>,
+    height: Option<usize>,
+}
+
+impl TerminalSize {
+    fn current() -> Self {
+        let (width, height) = terminal::size().unwrap_or_default();
+        // Some terminals report 0 for unknown.
+        let non_zero = |length: u16| (length > 0).then_some(usize::from(length));
+        Self {
+            width: non_zero(width),
+            height: non_zero(height),
+        }
+    }
 }
 
 /// Keeps the leading lines of `text` that fit on the screen, leaving the last row for the cursor.
 pub(crate) fn fit_to_screen(text: &str, width: Option<usize>, height: usize) -> String {
     let available = height.saturating_sub(1);
+    // A line that is wider than the screen wraps onto further rows.
     let rows = |line: &str| width.map_or(1, |width| display_width(line).div_ceil(width).max(1));
     if text.lines().map(rows).sum::<usize>() <= available {
         return text.to_owned();
     }
+
+    // One of the available rows is needed for the note.
     let mut used = 0;
     let fits = |line: &&str| {
         used += rows(line);
@@ -152,12 +173,16 @@ pub(crate) fn eprint_line(line: &str) {
     writeln!(io::stderr(), "{line}").ok();
 }
 
-/// Overwrites the current line of stderr with `text`, if stderr is a terminal. An empty `text`
-/// clears the line.
+/// Overwrites the current line of stderr with `text`, if stderr is a terminal.
 pub(crate) fn eprint_status(text: &str) {
     if io::stderr().is_terminal() {
         write!(io::stderr(), "{CLEAR_LINE}{text}").ok();
     }
+}
+
+/// Erases what [`eprint_status`] has written.
+pub(crate) fn clear_status() {
+    eprint_status("");
 }
 
 /// A column of a table.
@@ -253,6 +278,7 @@ impl Page {
     ) {
         let rows: Vec<_> = rows.into_iter().collect();
         let visible = self.visible_columns(columns, &rows);
+
         let mut table = Table::new();
         table.load_preset(presets::NOTHING);
         table.set_header(visible.iter().map(|&index| columns[index].header));
@@ -267,6 +293,7 @@ impl Page {
         for line in table.lines() {
             self.line(&line);
         }
+
         let hidden: Vec<&str> = (0..columns.len())
             .filter(|index| !visible.contains(index))
             .map(|index| columns[index].header)
@@ -289,13 +316,20 @@ impl Page {
             cells.fold(display_width(columns[index].header), usize::max) + gap
         };
         let mut visible: Vec<usize> = (0..columns.len()).collect();
-        while let Some(width) = self.width
-            && visible.iter().map(padded_width).sum::<usize>() > width + gap
-            && let Some((_, dropped)) = visible
+        let Some(width) = self.width else {
+            return visible;
+        };
+
+        // The gap after the last column is trimmed, so it need not fit.
+        while visible.iter().map(padded_width).sum::<usize>() > width + gap {
+            let least_important = visible
                 .iter()
-                .filter_map(|&index| Some((columns[index].drop_priority?, index)))
-                .max()
-        {
+                .copied()
+                .filter(|&index| columns[index].drop_priority.is_some())
+                .max_by_key(|&index| columns[index].drop_priority);
+            let Some(dropped) = least_important else {
+                break;
+            };
             visible.retain(|&index| index != dropped);
         }
         visible

@@ -17,6 +17,7 @@ pub(crate) async fn confirm(question: &str, yes: bool) -> Result<(), CliError> {
         let message = "confirmation required, but stdin or stderr is not a terminal";
         return Err(CliError::message(Exit::Usage, message).hint("pass --yes to confirm"));
     }
+
     output::eprint_status(&format!("{question} [y/N] "));
     let reply = read_in_background(|| io::stdin().lines().next().transpose()).await?;
     if is_yes(&reply.unwrap_or_default()) {

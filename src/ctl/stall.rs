@@ -19,9 +19,13 @@ pub(crate) struct StallDetector<T> {
 impl<T: PartialEq> StallDetector<T> {
     /// Returns whether `progress` has been the same for a minute.
     pub(crate) fn is_stalled(&mut self, progress: T, now: MonoTime) -> bool {
-        self.last_change.take_if(|(last, _)| *last != progress);
-        let (_, since) = self.last_change.get_or_insert((progress, now));
-        now.since(*since) >= STALL_TIMEOUT
+        if let Some((last, since)) = &self.last_change
+            && *last == progress
+        {
+            return now.since(*since) >= STALL_TIMEOUT;
+        }
+        self.last_change = Some((progress, now));
+        false
     }
 }
 

@@ -34,6 +34,7 @@ impl WatchArgs {
             output.print(&fetch().await?)?;
             return Ok(Exit::Success);
         };
+
         let mut is_first = true;
         loop {
             let result = select! {
@@ -46,6 +47,7 @@ impl WatchArgs {
                 Err(error) => output::eprint_line(&format!("error: {error}")),
             }
             is_first = false;
+
             select! {
                 () = sleep(Duration::from_secs(seconds)) => {}
                 _ = ctrl_c() => return Ok(Exit::Success),

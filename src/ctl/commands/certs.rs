@@ -91,6 +91,7 @@ impl IssueArgs {
         let if_exists = self.destination.if_exists();
         let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir))?;
         let cert = ca.issue(role, &self.name, hosts)?;
+
         let mut files = Vec::new();
         if self.ca.is_some() {
             files.extend(ca.save_cert(dir, if_exists)?);
@@ -119,6 +120,7 @@ impl CertsArgs {
             CertError::Generate(_) | CertError::Tls(_) => CliError::internal(error),
             _ => CliError::usage(error),
         })?;
+
         let files = paths.iter().map(|path| path.display().to_string());
         output.print(&CertsOutput {
             files: files.collect(),

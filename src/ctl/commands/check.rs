@@ -61,6 +61,7 @@ impl CheckArgs {
             output.print(&AtomicOutput::new(&checks, &decision))?;
             decision
         };
+
         if decision.allowed && decision.decisions.iter().any(|one| one.shadow_denied) {
             output::eprint_line("note: this would be denied, but the policy is in shadow mode");
         }
@@ -87,6 +88,7 @@ impl CheckList {
         let count = self.pairs.len() / 2;
         let costs = self.cost.len();
         let pairs = self.pairs.chunks_exact(2);
+
         if let [policy] = pairs.remainder() {
             return invalid(format!("policy {} has no key", escape(policy)));
         }
@@ -99,6 +101,8 @@ impl CheckList {
         if inline.is_some() && count > 1 {
             return invalid("--limit takes only one policy and key".to_owned());
         }
+
+        // A single cost repeats for every key.
         let checks = pairs.zip(self.cost.iter().cycle()).map(|(pair, &cost)| {
             let check = Check::new(&pair[0], &pair[1]).cost(cost);
             match &inline {
@@ -120,10 +124,10 @@ pub(super) struct InlineLimits {
 
 impl InlineLimits {
     pub(super) fn parse(&self) -> Result<Option<Limits>, CliError> {
-        let is_inline = !self.limit.is_empty();
-        is_inline
-            .then(|| limits_from_flags(&self.limit))
-            .transpose()
+        if self.limit.is_empty() {
+            return Ok(None);
+        }
+        limits_from_flags(&self.limit).map(Some)
     }
 }
 
@@ -212,12 +216,14 @@ struct KeyOutput {
 
 impl AtomicOutput {
     pub(super) fn new(checks: &[Check<'_>], atomic: &AtomicDecision) -> Self {
-        let decisions = checks.iter().zip(&atomic.decisions);
-        let decisions = decisions.map(|(check, &decision)| KeyOutput {
-            policy: check.policy().to_owned(),
-            key: check.key().to_owned(),
-            decision: decision.into(),
-        });
+        let decisions = checks
+            .iter()
+            .zip(&atomic.decisions)
+            .map(|(check, &decision)| KeyOutput {
+                policy: check.policy().to_owned(),
+                key: check.key().to_owned(),
+                decision: decision.into(),
+            });
         Self {
             allowed: atomic.allowed,
             retry_after_ms: millis(atomic.retry_after),

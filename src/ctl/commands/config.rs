@@ -59,6 +59,7 @@ impl ConfigArgs {
             }) => (None, diagnostics, omitted),
             Err(error) => return Err(CliError::usage(error)),
         };
+
         let valid = diagnostics.iter().all(|d| d.severity != Severity::Error);
         output.print(&ValidateOutput {
             file: file.display().to_string(),
@@ -80,12 +81,14 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
     if no_files || validated.value != ConfigFileKind::Node {
         return Ok((validated.value, validated.warnings));
     }
+
     let node = NodeConfig::load(NodeOverrides {
         config: Some(file.to_owned()),
         ..NodeOverrides::default()
     })?;
     let config = node.value;
     let mut diagnostics = node.warnings;
+
     let mut problems = credential_problems(&config);
     match PolicyFile::new(&config.policies).load() {
         Ok(policies) => diagnostics.extend(policies.warnings),
@@ -96,6 +99,7 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
         }
         Err(error) => problems.push((Severity::Error, error.into())),
     }
+
     diagnostics.extend(problems.into_iter().map(|(severity, error)| Diagnostic {
         severity,
         file: file.display().to_string(),
@@ -123,6 +127,7 @@ fn credential_problems(config: &NodeConfig) -> Vec<(Severity, anyhow::Error)> {
             problems.push((Severity::Error, error.into()));
         }
     }
+
     if let Err(error) = config.resp.load_password() {
         problems.push((Severity::Error, error.into()));
     }

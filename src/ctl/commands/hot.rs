@@ -41,8 +41,10 @@ impl HotArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         ClusterClient::scope(connector, async |cluster| {
             let fetch = async || {
-                let replies = cluster.broadcast(async |admin| admin.hot_keys().await);
-                Ok(HotOutput::new(&replies.await?, self.limit))
+                let replies = cluster
+                    .broadcast(async |admin| admin.hot_keys().await)
+                    .await?;
+                Ok(HotOutput::new(&replies, self.limit))
             };
             self.watch.print(output, fetch).await
         })
@@ -79,13 +81,15 @@ impl HotOutput {
         let nodes = reports.len();
         let merged = HotKeys::merge(reports, limit);
         let span_ms = merged.span_ms;
+        // Do not extrapolate from a node that has run for less than a second.
+        let rate_span_ms = span_ms.max(1000);
         let rate = |hot: HotKey| KeyRate {
             policy: hot.policy,
             key: hot.key,
             count: hot.checks,
             denied: hot.denied,
-            per_second: per_second(hot.checks, span_ms.max(1000)),
-            denied_per_second: per_second(hot.denied, span_ms.max(1000)),
+            per_second: per_second(hot.checks, rate_span_ms),
+            denied_per_second: per_second(hot.denied, rate_span_ms),
         };
         Self {
             nodes,
@@ -116,6 +120,7 @@ impl Render for HotOutput {
         for node in &self.unreachable {
             page.styled_line(RED, &node.to_string());
         }
+
         let span = duration(self.span_ms);
         let nodes = plural(self.nodes as u64, "node");
         if self.requested.is_empty() && self.denied.is_empty() {
@@ -127,6 +132,7 @@ impl Render for HotOutput {
         page.line(&format!(
             "the last {span} on {nodes}; large numbers are estimates"
         ));
+
         let columns = |title, count| {
             vec![
                 Column::left(title),
@@ -140,6 +146,7 @@ impl Render for HotOutput {
             let rows = self.denied.iter().map(KeyRate::cells);
             page.table(&columns("MOST DENIED", "DENIALS"), rows);
         }
+
         if !self.requested.is_empty() {
             let mut columns = columns("MOST REQUESTED", "CHECKS");
             columns.push(Column::right("DENIED").optional(2));
@@ -165,8 +172,10 @@ mod tests {
         keys.span_ms = span_ms;
         for &(name, checks, denied) in requested {
             let mut key = HotKey::default();
-            (key.policy, key.key) = ("api".into(), name.into());
-            (key.checks, key.denied) = (checks, denied);
+            key.policy = "api".into();
+            key.key = name.into();
+            key.checks = checks;
+            key.denied = denied;
             keys.requested.push(key);
         }
         NodeReply {

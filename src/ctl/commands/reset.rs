@@ -17,8 +17,9 @@ The key can use its full limit again at once, so it may exceed the limit in a wi
 reset. Its open reservations are dropped too, and a block by `block_for` is lifted.
 Its override stays.
 
-An inline policy is named after its frontend: native/NAME, http/NAME, envoy/UNIT, gubernator/NAME or
-redis/throttle. All but the first require an admin certificate.
+The full name of an inline policy starts with the frontend that received its requests: native/NAME,
+http/NAME, envoy/UNIT, gubernator/NAME or redis/throttle. All but native/NAME require an admin
+certificate.
 
 A reset cannot lift the quarantine of a whole slot. In that case it fails and reports the
 remaining time; see `usage --set` and `cluster end-quarantine`.";
@@ -36,7 +37,8 @@ impl ResetArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Self { policy, key } = self;
         let reset = async |client: &Client| client.reset(&policy, &key).await;
-        if policy.contains('/') && !policy.starts_with("native/") {
+        let belongs_to_other_frontend = policy.contains('/') && !policy.starts_with("native/");
+        if belongs_to_other_frontend {
             connector.with_admin_client(reset).await?;
         } else {
             connector.with_client(REQUEST_TIMEOUT, reset).await?;

@@ -62,15 +62,19 @@ impl SlotArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let slot = match &self.key {
             Some(key) => {
-                let owner = connector.with_admin(async |admin| admin.owner(key).await);
-                owner.await?.slot
+                let owner = connector
+                    .with_admin(async |admin| admin.owner(key).await)
+                    .await?;
+                owner.slot
             }
             None => self.slot.expect("clap requires a slot or --key"),
         };
         ClusterClient::scope(connector, async |cluster| {
             let fetch = async || {
-                let replies = cluster.broadcast(async |admin| admin.slot(slot).await);
-                Ok(SlotOutput::new(slot, &replies.await?, self.all))
+                let replies = cluster
+                    .broadcast(async |admin| admin.slot(slot).await)
+                    .await?;
+                Ok(SlotOutput::new(slot, &replies, self.all))
             };
             self.watch.print(output, fetch).await
         })
@@ -88,9 +92,11 @@ struct SlotOutput {
 impl SlotOutput {
     fn new(slot: u16, replies: &[NodeReply<SlotView>], include_all: bool) -> Self {
         let views = || replies.iter().filter_map(NodeReply::response);
+        // A node may have missed a change, so all roles come from the newest configuration.
         let newest = views()
             .filter_map(|view| view.chosen.as_ref())
             .max_by_key(|config| config.version);
+
         let column = |reply: &NodeReply<SlotView>| {
             let view = reply.response()?;
             let role = match newest {
@@ -102,6 +108,7 @@ impl SlotOutput {
             let is_involved = role != SlotRole::None || view.holds || view.accepted.is_some();
             (include_all || is_involved).then(|| NodeColumn::new(view, &reply.address, role))
         };
+
         let mut nodes: Vec<_> = replies.iter().filter_map(column).collect();
         nodes.sort_by_key(|node| (node.role, node.node));
         Self {
@@ -119,6 +126,8 @@ impl Render for SlotOutput {
             let ids: Vec<String> = nodes.iter().map(|node| node.node.to_string()).collect();
             let mut columns = vec![Column::left("")];
             columns.extend(ids.iter().map(|id| Column::left(id)));
+
+            // The table is transposed: each node adds one cell to every row.
             let mut rows = ROW_LABELS.map(|label| vec![label.to_owned()]);
             for node in nodes {
                 for (row, cell) in rows.iter_mut().zip(node.cells(page)) {
@@ -192,6 +201,7 @@ impl NodeColumn {
         }
     }
 
+    /// Returns one cell for each of [`ROW_LABELS`].
     fn cells(&self, page: &Page) -> [String; ROW_LABELS.len()] {
         let role = match self.role {
             _ if self.serves && self.without_majority => page.paint(RED, "owner, no quorum"),
@@ -201,6 +211,7 @@ impl NodeColumn {
             SlotRole::Target => "target".to_owned(),
             SlotRole::None => "none".to_owned(),
         };
+
         let chosen = self.chosen.as_ref();
         let accepted = self.accepted.as_ref().map(|config| {
             let version = config.version;
@@ -288,7 +299,8 @@ mod tests {
 
     fn epoch(counter: u64, node: u16) -> SlotEpoch {
         let mut epoch = SlotEpoch::default();
-        (epoch.counter, epoch.node) = (counter, node_id(node));
+        epoch.counter = counter;
+        epoch.node = node_id(node);
         epoch
     }
 
@@ -296,14 +308,21 @@ mod tests {
     fn replies() -> Vec<NodeReply<SlotView>> {
         let current = epoch(12, 2);
         let mut chosen = SlotConfiguration::default();
-        (chosen.version, chosen.epoch, chosen.owner) = (7, current, node_id(2));
+        chosen.version = 7;
+        chosen.epoch = current;
+        chosen.owner = node_id(2);
         chosen.replicas = [1, 2, 3].map(node_id).to_vec();
         let reply = |node: u16| {
             let mut view = SlotView::default();
-            (view.node, view.slot) = (node_id(node), 5);
-            (view.promised, view.chosen) = (current, Some(chosen.clone()));
-            (view.holds, view.serves, view.complete) = (node != 4, node == 2, node != 3);
-            (view.at, view.n) = (current, if node == 3 { 30 } else { 1234 });
+            view.node = node_id(node);
+            view.slot = 5;
+            view.promised = current;
+            view.chosen = Some(chosen.clone());
+            view.holds = node != 4;
+            view.serves = node == 2;
+            view.complete = node != 3;
+            view.at = current;
+            view.n = if node == 3 { 30 } else { 1234 };
             view.clock_ms = 60_000;
             view.followed = (node == 1).then_some(current);
             view.in_sync.extend(view.serves.then_some(node_id(1)));
@@ -344,7 +363,8 @@ in sync   00000001                    -                           -
         let mut replies = replies();
         let proposer = replies[3].result.as_mut().unwrap();
         let mut proposal = proposer.chosen.clone().unwrap();
-        (proposal.version, proposal.owner) = (8, node_id(4));
+        proposal.version = 8;
+        proposal.owner = node_id(4);
         proposer.accepted = Some((epoch(13, 4), proposal));
         replies[1].result.as_mut().unwrap().without_majority = true;
         replies[2].result = Err("timeout".into());

@@ -65,7 +65,7 @@ impl FromStr for Assignment {
     }
 }
 
-/// Returns the new usage of each of a key's `limits`.
+/// Returns the new usage of each of a key's `limits`, or `None` to leave it unchanged.
 fn assign(assignments: &[Assignment], limits: &[&str]) -> Result<Vec<Option<u64>>, CliError> {
     let invalid = |message: String| {
         CliError::message(Exit::Usage, message).hint(match limits {
@@ -73,6 +73,7 @@ fn assign(assignments: &[Assignment], limits: &[&str]) -> Result<Vec<Option<u64>
             _ => format!("the key's limits are {}", limits.join(", ")),
         })
     };
+
     let mut values = vec![None; limits.len()];
     for Assignment { limit, used } in assignments {
         let index = (0..limits.len())
@@ -91,6 +92,7 @@ impl UsageArgs {
         if !self.set.is_empty() {
             self.set_usage(connector).await?;
         }
+
         let is_configured = inline.is_none();
         let usage = connector
             .with_client(REQUEST_TIMEOUT, async |client| {
@@ -102,6 +104,8 @@ impl UsageArgs {
             })
             .await?;
         let limits = usage.into_iter().map(LimitUsage::from).collect();
+
+        // An inline policy has no overrides, and only an admin may read those of other policies.
         let mut exceptions = None;
         if is_configured && connector.admin_credentials().is_ok() {
             match inspect_key(connector, &self.policy, &self.key).await {
@@ -111,6 +115,7 @@ impl UsageArgs {
                 }
             }
         }
+
         output.print(&UsageOutput { limits, exceptions })?;
         Ok(Exit::Success)
     }
@@ -147,6 +152,7 @@ struct LimitUsage {
 
 impl LimitUsage {
     fn describe_window(&self) -> String {
+        // The response has only the nominal length of a calendar period, not its name.
         let window = Duration::from_millis(self.window_ms);
         let has_window = |&period: &CalendarPeriod| {
             Limit::calendar(1, period).is_ok_and(|limit| limit.window() == window)
@@ -185,6 +191,7 @@ impl Render for UsageOutput {
             }
             Some(_) => {}
         }
+
         let mut columns = vec![Column::left("TYPE")];
         columns.extend(["LIMIT", "WINDOW", "USED", "REMAINING", "RESET AFTER"].map(Column::right));
         let rows = self.limits.iter().map(|usage| {

@@ -88,6 +88,7 @@ impl Render for WalOutput {
         let files = format!("{} ({})", number(report.files), bytes(report.bytes));
         let changes = plural(report.changes, "change");
         let records = format!("{} ({changes})", number(report.records));
+
         page.fields(&[
             ("directory", self.dir.clone()),
             ("state", state),
@@ -101,6 +102,7 @@ impl Render for WalOutput {
             ("last commit", or_unknown(report.last_commit.map(number))),
             ("last synced", or_unknown(report.synced.map(number))),
         ]);
+
         if !self.intact {
             page.heading("damage");
             for problem in &report.damage {

@@ -242,7 +242,8 @@ mod tests {
         ] {
             let mut after = healthy(1);
             let status = status_mut(&mut after[0]);
-            (status.quarantined_keys, status.quarantine_ms) = (keys, ms);
+            status.quarantined_keys = keys;
+            status.quarantine_ms = ms;
             let output = EndQuarantineOutput::new(HOUR_MS, vec![ack(1)], &after);
             assert_eq!(output.is_complete(), keys == 0);
             let text = output.to_plain_text(None);

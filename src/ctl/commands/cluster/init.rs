@@ -19,16 +19,16 @@ use crate::stall::{POLL_INTERVAL, StallDetector};
 const INIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct InitArgs {
+pub(super) struct InitArgs {
     /// How long to wait for the nodes to start
     #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = parse_duration)]
     wait: Duration,
 }
 
 impl InitArgs {
-    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+    pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let result = self.init(connector).await;
-        output::eprint_status("");
+        output::clear_status();
         output.print(&result?)?;
         Ok(Exit::Success)
     }
@@ -52,6 +52,8 @@ impl InitArgs {
                 Err(error) if error.is_unreachable() => error,
                 Err(error) => return Err(error),
             };
+
+            // Some nodes may still be starting.
             if mono_now().since(started) >= self.wait {
                 return Err(error);
             }
@@ -84,6 +86,7 @@ async fn wait_until_formed(
             // The founder may have crashed before it stored the cluster.
             request_init(connector).await.ok();
         }
+
         let snapshot = ClusterSnapshot::new(&replies);
         let nodes = snapshot.reports.len();
         let redundancy = &snapshot.redundancy;
@@ -97,6 +100,7 @@ async fn wait_until_formed(
                 replicas: Some(redundancy.possible),
             });
         }
+
         let progress = if nodes < seeds {
             format!("{nodes} of {seeds} nodes have joined")
         } else {
@@ -123,15 +127,18 @@ struct InitOutput {
 
 impl Render for InitOutput {
     fn render(&self, page: &mut Page) {
-        let (Some(nodes), Some(replicas)) = (self.nodes, self.replicas) else {
+        let Some(nodes) = self.nodes else {
             page.line("the cluster is already initialized; nothing has changed");
             return;
         };
         let created = format!("created a cluster of {}", plural(nodes, "node"));
-        page.line(&match (nodes, replicas) {
-            (1, _) => created,
-            (_, 1) => format!("{created} with one replica of each slot"),
-            _ => format!("{created}; it tolerates the loss of any one"),
-        });
+        let summary = if nodes == 1 {
+            created
+        } else if self.replicas == Some(1) {
+            format!("{created} with one replica of each slot")
+        } else {
+            format!("{created}; it tolerates the loss of any one")
+        };
+        page.line(&summary);
     }
 }

@@ -46,6 +46,7 @@ impl NodeStatusOutput {
             }
             StorageHealth::Ok => page.paint(GREEN, "ok"),
         };
+
         let quarantine = match (status.quarantine_ms, status.quarantined_keys) {
             (0, 0) => "none".to_owned(),
             (0, keys) => red(&format!(
@@ -57,6 +58,7 @@ impl NodeStatusOutput {
                 duration(ms)
             )),
         };
+
         let policy_file = if !status.policy_file_error.is_empty() {
             let error = status.policy_file_error.replace('\n', " ");
             red(&format!(
@@ -67,6 +69,7 @@ impl NodeStatusOutput {
         } else {
             "active".to_owned()
         };
+
         let mut fields = vec![("storage", storage)];
         if !status.replacement_blocked.is_empty() {
             fields.push(("replacement", red(&status.replacement_blocked)));
@@ -74,14 +77,12 @@ impl NodeStatusOutput {
         if !status.removed_from_cluster.is_empty() {
             fields.push(("removed", red(&status.removed_from_cluster)));
         }
-        fields.extend(
-            status
-                .clock
-                .problem()
-                .map(|problem| ("clock", red(problem))),
-        );
-        let lost_slots = lost_slots_warning(status.lost_slots);
-        fields.extend(lost_slots.map(|warning| ("data loss", red(&warning))));
+        if let Some(problem) = status.clock.problem() {
+            fields.push(("clock", red(problem)));
+        }
+        if let Some(warning) = lost_slots_warning(status.lost_slots) {
+            fields.push(("data loss", red(&warning)));
+        }
         fields.extend([("quarantine", quarantine), ("policy file", policy_file)]);
         fields
     }
@@ -91,16 +92,21 @@ impl NodeStatusOutput {
 impl Serialize for NodeStatusOutput {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut status = self.status.clone();
-        // A JSON number cannot hold a 128-bit ID.
-        let links = status.replica_links.drain(..).map(|link| {
-            json!({
-                "node": NodeId(link.node),
-                "linked": link.linked,
-                "unacked": link.unacked,
-                "unsynced": link.unsynced,
+
+        // A JSON number cannot hold a 128-bit ID, so the links must leave `status` first.
+        let links: Value = status
+            .replica_links
+            .drain(..)
+            .map(|link| {
+                json!({
+                    "node": NodeId(link.node),
+                    "linked": link.linked,
+                    "unacked": link.unacked,
+                    "unsynced": link.unsynced,
+                })
             })
-        });
-        let links: Value = links.collect();
+            .collect();
+
         let [none, process, fsync] = status.durability;
         let mut json = serde_json::to_value(&status).map_err(serde::ser::Error::custom)?;
         json["address"] = json!(self.address);
@@ -196,6 +202,7 @@ impl ClusterSection {
         for member in members() {
             *states.entry(member.state.as_str()).or_default() += 1;
         }
+
         let own = find_member(ring, NodeId(ring.node));
         let policies = PolicyHash(own.map_or(0, |own| own.policies));
         let differs = |hash: PolicyHash| policies.is_known() && hash.is_known() && hash != policies;
@@ -231,6 +238,7 @@ impl ClusterSection {
             let others = join(&self.other_policies, ", ");
             page.paint(RED, &format!("{}, different on {others}", self.policies))
         };
+
         page.heading("cluster");
         page.fields(&[
             ("nodes", join(states, ", ")),
@@ -240,6 +248,7 @@ impl ClusterSection {
             ("hand-off pauses", freezes),
             ("policies", policies),
         ]);
+
         let replicas = &self.replicas;
         let expects_replicas = replicas.wanted > 1 && self.nodes > 1;
         if expects_replicas || replicas.held > 0 || !status.replica_links.is_empty() {
@@ -294,6 +303,7 @@ impl ReplicaSection {
                 join(reasons.iter().map(describe), ", ")
             }
         };
+
         let mut fields = vec![
             ("configured", configured),
             ("under-replicated", problem_slots(self.under_replicated)),
@@ -312,6 +322,7 @@ impl ReplicaSection {
             };
             fields.push(("stream to", format!("{}: {state}", NodeId(link.node))));
         }
+
         page.heading("replicas");
         page.fields(&fields);
     }
@@ -356,7 +367,8 @@ mod tests {
     #[test]
     fn an_untrusted_clock_and_lost_slots_are_shown() {
         let mut status = NodeStatus::default();
-        (status.clock, status.lost_slots) = (ClockHealth::Skewed, 2);
+        status.clock = ClockHealth::Skewed;
+        status.lost_slots = 2;
         let text = output(status, None).to_plain_text(None);
         for expected in ["calendar quotas are unavailable", "2 slots lost data"] {
             assert!(text.contains(expected), "{text}");
@@ -372,7 +384,8 @@ mod tests {
             (StorageHealth::Failed("I/O error".into()), true, "I/O error"),
         ] {
             let mut status = NodeStatus::default();
-            (status.storage, status.disk_is_slow) = (storage, disk_is_slow);
+            status.storage = storage;
+            status.disk_is_slow = disk_is_slow;
             let text = output(status, None).to_plain_text(None);
             let expected = format!("storage      {expected}");
             assert_eq!(text.lines().nth(1), Some(expected.as_str()));
@@ -401,7 +414,8 @@ mod tests {
     fn too_few_nodes_for_replication_are_mentioned_unless_there_is_only_one() {
         for (members, is_mentioned) in [(&[1][..], false), (&[1, 2], true)] {
             let mut ring = ring(1, members, &[(4096, 0, 0)]);
-            (ring.replicas.wanted, ring.replicas.possible) = (3, 1);
+            ring.replicas.wanted = 3;
+            ring.replicas.possible = 1;
             let text = output(NodeStatus::default(), Some(&ring)).to_plain_text(None);
             let expected = "3 per slot, but only enough nodes for 1";
             assert_eq!(text.contains(expected), is_mentioned, "{text}");
@@ -413,18 +427,24 @@ mod tests {
         let mut ring = ring(1, &[1, 2], &[(4096, 0, 0)]);
         let groups = [0b001, 0b111].map(|in_sync| {
             let mut group = ReplicaGroup::default();
-            (group.replicas, group.in_sync) = ([1, 2, 3].map(node_id).to_vec(), in_sync);
+            group.replicas = [1, 2, 3].map(node_id).to_vec();
+            group.in_sync = in_sync;
             group
         });
         ring.replicas.sets = groups.to_vec();
         ring.replicas.runs = vec![(1000, 0), (3096, 1)];
-        (ring.replicas.wanted, ring.replicas.possible) = (3, 3);
-        (ring.replicas.held, ring.replicas.behind) = (7, 2);
+        ring.replicas.wanted = 3;
+        ring.replicas.possible = 3;
+        ring.replicas.held = 7;
+        ring.replicas.behind = 2;
         let mut status = NodeStatus::default();
         status.without_majority = 5;
         status.acknowledgements_refused = vec![("stale epoch".to_owned(), 4)];
         let mut link = ReplicaLink::default();
-        (link.node, link.linked, link.unacked, link.unsynced) = (node_id(2), true, 8, 9);
+        link.node = node_id(2);
+        link.linked = true;
+        link.unacked = 8;
+        link.unsynced = 9;
         status.replica_links = vec![link, ReplicaLink::default()];
         let output = output(status, Some(&ring));
         assert_eq!(

@@ -44,7 +44,7 @@ impl ReplicasArgs {
         if should_wait {
             let wait = async |cluster: &mut ClusterClient<'_>| result.wait(cluster).await;
             let waited = ClusterClient::scope(connector, wait).await;
-            output::eprint_status("");
+            output::clear_status();
             waited?;
         }
 
@@ -172,7 +172,8 @@ mod tests {
 
     fn set(from: u8, to: u8, members: u32) -> ReplicasOutput {
         let mut current = RingReplicas::default();
-        (current.wanted, current.members) = (from, members);
+        current.wanted = from;
+        current.members = members;
         ReplicasOutput::new(&current, to)
     }
 

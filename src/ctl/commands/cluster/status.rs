@@ -63,6 +63,7 @@ impl StatusArgs {
 #[derive(Debug, Serialize)]
 pub(super) struct FaultTolerance {
     health: Health,
+    /// Whether every slot survives the loss of any one node.
     may_lose_one: bool,
     summary: String,
     /// Names the nodes between which replication is down, if any.
@@ -97,13 +98,14 @@ impl FaultTolerance {
         let cluster = ClusterSnapshot::new(replies);
         let redundancy = &cluster.redundancy;
         let address = |id| cluster.name(id);
-        let health = |node: &NodeSummary<'_>| {
+        let node_health = |node: &NodeSummary<'_>| {
             let reply = replies.iter().find(|reply| reply.node == node.id);
+            let error = reply.and_then(|reply| reply.result.as_ref().err());
             let status = node.report.and_then(|report| report.status.as_ref());
             NodeHealth {
                 node: node.id,
                 address: escape(&node.address),
-                unreachable: reply.and_then(|reply| Some(escape(reply.result.as_ref().err()?))),
+                unreachable: error.map(|reason| escape(reason)),
                 stops: redundancy
                     .critical_slots
                     .get(&node.id)
@@ -113,6 +115,7 @@ impl FaultTolerance {
                 clock: status.map(|status| status.clock).unwrap_or_default(),
             }
         };
+
         let statuses = cluster.reports.iter().filter_map(|r| r.status.as_ref());
         let node_ids = cluster.reports.iter().map(|r| r.ring.remaining_node_ids());
         Self {
@@ -128,7 +131,7 @@ impl FaultTolerance {
             without_majority: redundancy.without_quorum,
             lost_slots: statuses.map(|status| status.lost_slots).sum(),
             new_nodes_possible: node_ids.min(),
-            nodes: cluster.nodes.iter().map(health).collect(),
+            nodes: cluster.nodes.iter().map(node_health).collect(),
         }
     }
 
@@ -153,6 +156,7 @@ impl Render for FaultTolerance {
         for warning in &health.warnings {
             page.line(warning);
         }
+
         if self.nodes.len() > 1 {
             page.line(&self.summary);
         }
@@ -161,6 +165,7 @@ impl Render for FaultTolerance {
                 page.line(&format!("{} is unreachable: {reason}", node.address));
             }
         }
+
         if let Some(count) = self.new_nodes_possible.filter(|&n| n < LOW_NODE_IDS) {
             page.line(&format!(
                 "only {} new nodes can join, because the cluster remembers every former member; \

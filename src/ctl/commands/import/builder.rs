@@ -80,6 +80,7 @@ impl PolicySetBuilder {
             self.report.skip(line, reason);
             return;
         }
+
         let action = match rule.action {
             ImportedAction::Unlimited => RuleAction::Unlimited,
             ImportedAction::Blocked => RuleAction::Blocked,
@@ -96,6 +97,7 @@ impl PolicySetBuilder {
                 RuleAction::Limit { policy: name, key }
             }
         };
+
         self.rule_ids.insert(id);
         self.add_domain(domain).push(DescriptorRule {
             name: rule.name,
@@ -110,13 +112,14 @@ impl PolicySetBuilder {
             count <= MAX_POLICIES,
             "cannot import {count} limits; the maximum is {MAX_POLICIES}"
         );
+
         let mut set = PolicySet::default();
         set.max_policies = set.max_policies.max(count);
         set.policies = self.policies;
         // envoyproxy/ratelimit counts each IPv6 address separately.
         set.ipv6_prefix = Ipv6Prefix::MAX;
         for (domain, mut rules) in self.domains {
-            // Replacing a name that no rule has is harmless there, but an error here.
+            // Replacing a name that no rule has is harmless in the input, but an error in the output.
             let names: BTreeSet<_> = rules.iter().filter_map(|r| r.name.clone()).collect();
             for rule in &mut rules {
                 rule.replaces.retain(|name| names.contains(name));
@@ -129,6 +132,10 @@ impl PolicySetBuilder {
 }
 
 /// Builds a key template in which each shared entry contributes its pattern instead of its value.
+///
+/// For example, a shared `path=/api*` followed by any `user` gives `/api*|{user}`, so each user has
+/// one counter for all of those paths.
+///
 /// Returns `None` if an entry's name cannot be written as a placeholder.
 fn shared_key(descriptor: &[DescriptorEntry]) -> Option<KeyTemplate> {
     let names = descriptor.iter().map(|entry| entry.matcher.key.as_str());
@@ -137,11 +144,13 @@ fn shared_key(descriptor: &[DescriptorEntry]) -> Option<KeyTemplate> {
         if entry.shared || matches!(value, ValueMatch::Exact(_)) {
             return value.to_string().replace('{', "{{").replace('}', "}}");
         }
+        // The second entry with the same name is written `{name#2}`.
         match names.clone().take(index).filter(|n| n == key).count() {
             0 => format!("{{{key}}}"),
             earlier => format!("{{{key}#{}}}", earlier + 1),
         }
     });
+
     let template = KeyTemplate::parse(&join(segments, "|")).ok()?;
     template
         .first_missing_entry(&names)
@@ -155,6 +164,7 @@ fn shared_key(descriptor: &[DescriptorEntry]) -> Option<KeyTemplate> {
 /// Counts are stored under the name. It must therefore depend on no other rule, and this function
 /// must never change.
 fn policy_name(domain: &str, entries: &[EntryMatch]) -> String {
+    // `name` joins the `words`. Unlike the name, the `identity` tells any two descriptors apart.
     let mut words = vec![domain];
     let mut identity = vec![domain];
     let mut name = domain.to_owned();
@@ -171,11 +181,13 @@ fn policy_name(domain: &str, entries: &[EntryMatch]) -> String {
         name.extend([".", key.as_str()]);
         name.extend(text.into_iter().flat_map(|text| [":", text]));
     }
+
     let is_word_char = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     let is_word = |word: &&str| !word.is_empty() && word.chars().all(is_word_char);
     if words.iter().all(is_word) && name.len() <= MAX_POLICY_NAME_BYTES {
         return name;
     }
+
     let hash = xxh3_64(join_values(identity.into_iter()).as_bytes());
     let suffix = format!("::{hash:016x}");
     let mut name = name.replace(|c| !is_word_char(c) && !".:".contains(c), "-");

@@ -108,12 +108,14 @@ fn import_children(
                 .skip(line, &format!("more than {MAX_ENTRIES} entries"));
             continue;
         }
+
         report_unsupported(node, &mut builder.report);
         let path = [path, &[entry]].concat();
         let shadow = builder.report.flag(node, "shadow_mode");
         let children = node.get("descriptors").and_then(|f| f.value.items());
         let rule = match node.get("rate_limit") {
             Some(field) => read_rate_limit(&field, shadow, &mut builder.report),
+            // A leaf without a limit hides more general descriptors.
             None if children.is_none_or(|items| items.is_empty()) => {
                 Some(ImportedAction::Unlimited.into())
             }
@@ -134,12 +136,14 @@ fn read_entry(node: YamlNode<'_>, report: &mut Report) -> Option<DescriptorEntry
         let message = "a `*` in a key is a wildcard in envoyproxy/ratelimit, but literal here";
         report.difference(node.line(), message);
     }
+
     // The original has no address ranges: a value that looks like one matches only its own text.
     let value = match value {
         None => ValueMatch::Any,
         Some(text) if text.contains('*') => ValueMatch::Wildcard(text),
         Some(text) => ValueMatch::Exact(text),
     };
+
     let shared = report.flag(node, "share_threshold");
     if shared && !matches!(value, ValueMatch::Wildcard(_)) && !key.contains('*') {
         report.error(node.line(), "`share_threshold` needs a `*` in the value");
@@ -180,10 +184,14 @@ fn read_rate_limit(
     if name.as_ref().is_some_and(|name| replaces.contains(name)) {
         report.error(field.line, "a limit cannot replace itself");
     }
-    let unit = report.text(node, "unit").unwrap_or_default();
-    let unit = UNITS.iter().find(|(n, _)| n.eq_ignore_ascii_case(&unit));
+
+    let unit_name = report.text(node, "unit").unwrap_or_default();
+    let unit = UNITS
+        .iter()
+        .find(|(n, _)| n.eq_ignore_ascii_case(&unit_name));
     let permits = report.integer(node, "requests_per_unit").unwrap_or(0);
     let multiplier = report.integer(node, "unit_multiplier").unwrap_or(1).max(1);
+
     let action = match (report.flag(node, "unlimited"), unit) {
         (true, None) => ImportedAction::Unlimited,
         (true, Some(_)) => {
@@ -196,6 +204,7 @@ fn read_rate_limit(
             report.error(field.line, message);
             return None;
         }
+        // In shadow mode, even a limit of zero denies nothing.
         (false, Some(_)) if permits == 0 && shadow => ImportedAction::Unlimited,
         (false, Some(_)) if permits == 0 => ImportedAction::Blocked,
         (false, Some((_, seconds))) => {

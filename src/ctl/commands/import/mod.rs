@@ -59,9 +59,13 @@ enum ImportCommand {
 impl ImportArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
         let ImportCommand::Envoy { files: paths } = self.command;
-        let files: anyhow::Result<Vec<_>> = paths.iter().map(|p| InputFile::read(p)).collect();
-        let files = files.map_err(CliError::usage)?;
+        let files = paths
+            .iter()
+            .map(|path| InputFile::read(path))
+            .collect::<anyhow::Result<Vec<_>>>()
+            .map_err(CliError::usage)?;
         let result = convert(&files).map_err(CliError::usage)?;
+
         for note in &result.notes {
             let kind = match note.kind {
                 NoteKind::Error => "error",
@@ -72,6 +76,7 @@ impl ImportArgs {
             let message = &note.message;
             output::eprint_line(&format!("{file}:{line}: {kind}: {message}"));
         }
+
         if result.is_empty && result.notes.is_empty() {
             let names = join(files.iter().map(|file| &file.name), " ");
             let message = format!("nothing in {names} could be imported");
@@ -136,17 +141,22 @@ impl ImportOutput {
     /// Fails unless the result may be used.
     fn accept(&self, allow_lossy: bool) -> Result<(), CliError> {
         let refuse = |message: String| CliError::message(Exit::Negative, message);
-        let errors = self.notes.iter().filter(|n| n.kind == NoteKind::Error);
-        match (errors.count() as u64, self.notes.len() as u64) {
-            (errors @ 1.., _) => Err(refuse(format!("the input has {}", plural(errors, "error")))),
-            _ if self.is_empty => Err(refuse("none of the limits can be imported".to_owned())),
-            (_, differences @ 1..) if !allow_lossy => {
-                let differences = plural(differences, "difference");
-                let error = refuse(format!("the result would have {differences} in behaviour"));
-                Err(error.hint("change the input, or accept the result with --allow-lossy"))
-            }
-            _ => Ok(()),
+        let count = |kind| self.notes.iter().filter(|note| note.kind == kind).count() as u64;
+        let errors = count(NoteKind::Error);
+        let differences = count(NoteKind::Difference);
+
+        if errors > 0 {
+            return Err(refuse(format!("the input has {}", plural(errors, "error"))));
         }
+        if self.is_empty {
+            return Err(refuse("none of the limits can be imported".to_owned()));
+        }
+        if differences > 0 && !allow_lossy {
+            let differences = plural(differences, "difference");
+            let error = refuse(format!("the result would have {differences} in behaviour"));
+            return Err(error.hint("change the input, or accept the result with --allow-lossy"));
+        }
+        Ok(())
     }
 }
 

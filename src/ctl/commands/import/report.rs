@@ -27,7 +27,10 @@ pub(super) struct ImportNote {
     pub(super) message: String,
 }
 
-/// The readers report a value of the wrong type, and then treat its field as absent.
+/// The notes of an import.
+///
+/// The methods that read a field, such as [`Self::text`], note a value of the wrong type as an error
+/// and then treat the field as absent. One run therefore reports all errors.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     current_file: String,
@@ -102,8 +105,8 @@ impl Report {
 
     /// Reads a scalar. An empty one counts as absent.
     pub(super) fn text(&mut self, node: YamlNode<'_>, name: &str) -> Option<String> {
-        let text = self.read(node, name, "a string", YamlNode::text);
-        text.filter(|text| !text.is_empty())
+        self.read(node, name, "a string", YamlNode::text)
+            .filter(|text| !text.is_empty())
     }
 
     pub(super) fn required_text(&mut self, node: YamlNode<'_>, name: &str) -> Option<String> {
@@ -124,7 +127,7 @@ impl Report {
     }
 
     pub(super) fn list<'y>(&mut self, node: YamlNode<'y>, name: &str) -> Vec<YamlNode<'y>> {
-        let items = self.read(node, name, "a list", YamlNode::items);
-        items.unwrap_or_default()
+        self.read(node, name, "a list", YamlNode::items)
+            .unwrap_or_default()
     }
 }

@@ -29,7 +29,9 @@ impl YamlText {
             .map(|yaml| YamlNode { yaml, source: self })
     }
 
-    /// Converts a line of the text to one of the file. A quoted string has fewer lines there.
+    /// Converts a line number of this text to a line number of the file.
+    ///
+    /// An embedded `"a\nb"` has two lines but takes only one of the file, so the result is capped.
     fn line_in_file(&self, line: usize) -> usize {
         (self.first_line + line.saturating_sub(1)).min(self.last_line)
     }
@@ -83,7 +85,7 @@ impl<'y> YamlNode<'y> {
         Some(self.source_text().unwrap_or(normalized))
     }
 
-    /// Also accepts the spellings of YAML 1.1.
+    /// Returns a boolean, which may also be spelt as in YAML 1.1.
     pub(super) fn boolean(self) -> Option<bool> {
         match self.text()?.to_lowercase().as_str() {
             "true" | "yes" | "on" | "y" => Some(true),
@@ -101,8 +103,10 @@ impl<'y> YamlNode<'y> {
 
     /// Returns whether this is a mapping with such a field, even a null one.
     pub(super) fn has(self, name: &str) -> bool {
-        let mut fields = self.fields().into_iter().flatten();
-        fields.any(|field| field.name == name)
+        self.fields()
+            .into_iter()
+            .flatten()
+            .any(|field| field.name == name)
     }
 
     /// Returns a field of a mapping, unless it is null. Of several, the last one wins, as in
@@ -147,7 +151,8 @@ impl<'y> YamlNode<'y> {
         Self { yaml, ..self }
     }
 
-    /// Returns a number or boolean as written, without its anchor. Returns `None` for an alias.
+    /// Returns a number or boolean as written, without its anchor: `&code 007` gives `007`. Returns
+    /// `None` for an alias such as `*code`.
     fn source_text(self) -> Option<String> {
         let span = &self.yaml.span;
         let chars = self

@@ -308,6 +308,7 @@ impl KeyState {
         if self.reservations.is_empty() {
             return;
         }
+
         page.heading("open reservations");
         let columns = [
             Column::left("ID"),
@@ -370,6 +371,7 @@ impl LimitUsage {
         for bucket in &self.buckets {
             let parts_ago = bucket.age_ms.saturating_mul(CHART_ROWS as u64) / self.window_ms.max(1);
             let parts_ago = usize::try_from(parts_ago).unwrap_or(usize::MAX);
+            // A bucket that starts before the window belongs to the first row.
             let row = &mut rows[(CHART_ROWS - 1).saturating_sub(parts_ago)];
             *row = row.saturating_add(bucket.permits);
         }
@@ -380,17 +382,24 @@ impl LimitUsage {
         let used = number(self.used);
         let permits = number(self.permits);
         page.heading(&format!("{}: {used} of {permits} used", self.limit));
+
         let event = match self.kind {
             LimitKind::TokenBucket => Some("full again"),
             LimitKind::CalendarQuota => Some("resets"),
             _ => None,
         };
-        if let Some(event) = event.filter(|_| self.reset_after_ms > 0) {
+        if let Some(event) = event
+            && self.reset_after_ms > 0
+        {
             page.line(&format!("{event} in {}", duration(self.reset_after_ms)));
         }
-        if self.buckets.is_empty() {
-            return;
+
+        if !self.buckets.is_empty() {
+            self.render_chart(page);
         }
+    }
+
+    fn render_chart(&self, page: &mut Page) {
         let histogram = self.histogram();
         let max = histogram.into_iter().max().unwrap_or(0);
         let parts = CHART_ROWS as u64;
@@ -405,6 +414,7 @@ impl LimitUsage {
                     bar(permits, max, CHART_WIDTH),
                 ]
             });
+
         let columns = [
             Column::right("SINCE"),
             Column::right("PERMITS"),

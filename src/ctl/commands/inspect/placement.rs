@@ -31,6 +31,7 @@ struct ReplicaOutput {
 
 impl Placement {
     pub(super) fn new(owner: &KeyOwner, ring: &RingStatus) -> Self {
+        // On the wire, 0 stands for an unknown node.
         let known = |node| (node != 0).then_some(NodeId(node));
         let replica = |&node: &u128| ReplicaOutput {
             node: NodeId(node),
@@ -66,6 +67,7 @@ impl Placement {
             target if target == self.owner => "same as owner".to_owned(),
             Some(target) => format!("{} (the slot is about to move)", target.uuid()),
         };
+
         let mut fields = vec![
             ("slot", self.slot.to_string()),
             ("owner", owner),
@@ -114,7 +116,9 @@ mod tests {
         ];
         for (node, target, expected) in cases {
             let mut owner = KeyOwner::default();
-            (owner.epoch, owner.owner, owner.target) = (5, node_id(node), node_id(target));
+            owner.epoch = 5;
+            owner.owner = node_id(node);
+            owner.target = node_id(target);
             owner.owner_address = "a:1".into();
             let output = inspect(&owner, &RingStatus::default());
             let text = output.to_plain_text(None);
@@ -125,7 +129,8 @@ mod tests {
     #[test]
     fn shows_whether_replicas_are_in_sync() {
         let mut owner = KeyOwner::default();
-        (owner.owner, owner.target) = (node_id(1), node_id(1));
+        owner.owner = node_id(1);
+        owner.target = node_id(1);
         owner.replicas = [1, 2, 3].map(node_id).to_vec();
         owner.in_sync = vec![node_id(3)];
         for (served, expected) in [

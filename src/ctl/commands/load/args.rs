@@ -31,8 +31,8 @@ With --rate, requests follow a schedule. A request that is late because of a slo
 timed from its scheduled start, which avoids coordinated omission. Checks that are still overdue at
 the end are reported as not sent.
 
-With --leases, reading the clock would take as long as a check, so only one request in 17 is timed,
-unless --rate or --history is given.
+With --leases, the checks that a lease grants are reported as `leased`. Reading the clock would take
+as long as such a check, so only one request in 17 is timed, unless --rate or --history is given.
 
 --history writes one JSON line per check, with these fields:
   policy, key, cost, sent_ns, received_ns, allowed, source, error
@@ -94,10 +94,8 @@ pub(crate) struct LoadArgs {
 impl LoadArgs {
     /// Returns the number of threads, limited so that each has a connection and a worker.
     pub(super) fn threads(&self) -> usize {
-        let threads = self
-            .threads
-            .or_else(|| thread::available_parallelism().ok());
-        threads
+        self.threads
+            .or_else(|| thread::available_parallelism().ok())
             .map_or(1, NonZeroUsize::get)
             .min(self.connections.unwrap_or(usize::MAX))
             .min(self.concurrency)
@@ -111,7 +109,8 @@ impl LoadArgs {
 
     /// Returns how many requests a worker sends untimed after each timed one.
     pub(super) const fn untimed_requests(&self) -> usize {
-        // With a prime period, the timed requests do not fall in step with the scheduler's yields.
+        // One request in 17 is timed. That period is prime, so the timed requests do not fall in
+        // step with the scheduler's yields.
         if self.leases && self.rate.is_none() && self.history.is_none() {
             16
         } else {

@@ -38,6 +38,7 @@ pub(crate) fn run(
     output: Output,
 ) -> Result<Exit, CliError> {
     block_on(connector.with_client(args.deadline, async |client| probe(client, args).await))?;
+
     let history = args
         .history
         .as_deref()
@@ -45,6 +46,7 @@ pub(crate) fn run(
         .transpose()
         .map_err(CliError::usage)?;
     let report = LoadRun::new(args, connector, history.as_ref()).run();
+
     // An incomplete history takes precedence over other errors.
     if let Some(history) = history {
         history.finish().map_err(CliError::internal)?;
@@ -57,9 +59,9 @@ pub(crate) fn run(
 /// Makes a wrong policy, cost or address fail before the run.
 async fn probe(client: &Client, args: &LoadArgs) -> Result<(), CliError> {
     const KEY: &str = "key-0";
-    let peeked = client.peek(&args.policy, KEY).cost(args.cost).await;
-    peeked.map(drop)?;
-    // Unlike a peek, this fails during an outage even if the policy fails open.
+    let _decision = client.peek(&args.policy, KEY).cost(args.cost).await?;
+
+    // Errors are ignored: `usage` fails during an outage, but a policy that fails open still works.
     let limits = client.usage(&args.policy, KEY).await.unwrap_or_default();
     if limits.iter().any(|it| it.kind == LimitKind::Concurrency) {
         let message = format!("policy {} has a concurrency limit", args.policy);
@@ -109,14 +111,17 @@ impl<'a> LoadRun<'a> {
         let listen = |kind| runtime.block_on(async { signal(kind) });
         let interrupt = listen(SignalKind::interrupt()).map_err(CliError::internal)?;
         let terminate = listen(SignalKind::terminate()).map_err(CliError::internal)?;
+
         thread::scope(|scope| {
             let threads: Vec<_> = (0..self.counters.len())
                 .map(|index| scope.spawn(move || self.run_thread(index)))
                 .collect();
             self.start.wait();
+
             let start_ns = now_ns();
             runtime.block_on(self.show_progress_until_done(interrupt, terminate));
             self.stop();
+
             let mut total = LoadStats::new();
             let mut end_ns = start_ns;
             for thread in threads {
@@ -142,7 +147,9 @@ impl<'a> LoadRun<'a> {
         let mut deadline = pin!(sleep(self.args.duration));
         let mut ticks = interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        // The first tick is immediate.
         ticks.tick().await;
+
         let mut previous = OutcomeCounts::default();
         for second in 1.. {
             tokio::select! {
@@ -156,7 +163,7 @@ impl<'a> LoadRun<'a> {
             output::eprint_status(&counts.progress_line(second, previous));
             previous = counts;
         }
-        output::eprint_status("");
+        output::clear_status();
     }
 
     /// Returns the thread's measurements and the time at which its last request completed.
@@ -165,7 +172,7 @@ impl<'a> LoadRun<'a> {
         if connected.is_err() {
             self.stop();
         }
-        // Even after an error, because the other threads wait for this one.
+        // Reach the barrier even after an error, because the other threads wait for this one.
         self.start.wait();
         let (runtime, clients) = connected?;
         LocalSet::new().block_on(&runtime, async {
@@ -212,6 +219,7 @@ impl<'a> LoadRun<'a> {
             let worker = Worker::new(self.args, index, client.clone(), context, stopped);
             workers.spawn_local(worker.run());
         }
+
         // A history error stops the run here, and `HistoryWriter::finish` reports it.
         while let Some(result) = workers.join_next().await {
             if result.map_err(CliError::internal)?.is_err() {

@@ -222,6 +222,7 @@ struct LatencyPercentiles {
 
 impl LoadReport {
     pub(super) fn new(counts: OutcomeCounts, stats: LoadStats, elapsed: Duration) -> Self {
+        // Keeps one decimal.
         #[expect(clippy::cast_precision_loss, reason = "latencies are at most a minute")]
         let micros = |ns: u64| (ns / 100) as f64 / 10.0;
         let percentile = |p| micros(stats.latency_ns.value_at_percentile(p));
@@ -289,6 +290,7 @@ impl Render for LoadReport {
             ]);
         }
         page.fields(&fields);
+
         if !self.errors_by_kind.is_empty() {
             page.heading("errors");
         }

@@ -75,6 +75,7 @@ impl ThreadContext {
             let latency_ns = received_ns - start.intended_ns;
             self.stats.borrow_mut().record_latency(latency_ns);
         }
+
         let Some(recorder) = &self.recorder else {
             return Ok(());
         };
@@ -86,6 +87,7 @@ impl ThreadContext {
             outcome,
         });
         if recorder.borrow_mut().push(records) {
+            // The borrow must end before the wait, during which other workers record.
             let flush = recorder.borrow_mut().flush();
             flush.await?;
         }
@@ -115,7 +117,9 @@ impl Worker {
         context: Rc<ThreadContext>,
         stopped: watch::Receiver<u64>,
     ) -> Self {
-        let mut keys = KeyGenerator::new(args.dist, args.keys, args.seed ^ ((index as u64) << 32));
+        // Each worker draws its own sequence of keys.
+        let seed = args.seed ^ ((index as u64) << 32);
+        let mut keys = KeyGenerator::new(args.dist, args.keys, seed);
         let schedule = args.request_interval_ns().map(|interval_ns| Schedule {
             // Spread the workers over the interval.
             next_ns: now_ns() + keys.jitter(interval_ns),
@@ -138,6 +142,7 @@ impl Worker {
             self.batch.draw_keys(&mut self.keys);
             self.batch.send(&self.client, &self.context).await;
             self.context.record(start, &self.batch).await?;
+
             for _ in 0..self.untimed_requests {
                 if self.batch.has_error() || self.is_stopped() {
                     break;
@@ -150,6 +155,7 @@ impl Worker {
                 self.sleep(ERROR_BACKOFF).await;
             }
         }
+
         if let Some(schedule) = self.schedule {
             let requests = schedule.overdue_at(*self.stopped.borrow());
             let checks = requests * self.batch.keys.len() as u64;
@@ -164,6 +170,7 @@ impl Worker {
         if self.is_stopped() {
             return None;
         }
+
         let mut start = RequestStart::now();
         if let Some(due_ns) = self.schedule.as_mut().map(Schedule::advance) {
             if due_ns > start.sent_ns {
@@ -171,6 +178,7 @@ impl Worker {
                     .await;
                 start = RequestStart::now();
             } else {
+                // Behind schedule: the delay counts as latency.
                 start.intended_ns = due_ns;
             }
         }

@@ -84,14 +84,17 @@ pub(super) async fn wait(
         if goal.is_reached(&ring) {
             break Ok(DrainOutcome::Done);
         }
+
         output::eprint_status(&progress_line(&ring, initial_slots, goal));
-        if stall_detector.is_stalled((ring.owned(), ring.replicas.held), mono_now()) {
+        // A leaving node that owns no slots still makes progress by giving up its replicas.
+        let progress = (ring.owned(), ring.replicas.held);
+        if stall_detector.is_stalled(progress, mono_now()) {
             let slots = ring.owned();
             break Ok(DrainOutcome::Stalled { slots });
         }
         sleep(POLL_INTERVAL).await;
     };
-    output::eprint_status("");
+    output::clear_status();
     outcome
 }
 

@@ -178,6 +178,7 @@ async fn hand_off_slots(
         );
         return Ok(pending(ring.owned(), message, Exit::Success));
     }
+
     let outcome = drain::wait(async || admin.ring().await, ring.owned(), goal).await?;
     Ok(match outcome {
         DrainOutcome::Done => NodeOutput {
@@ -211,11 +212,13 @@ async fn remove(
     let replies = ClusterClient::scope(connector, ClusterClient::poll_with_full_timeout).await?;
     let removal = Removal::new(&ring, member, &replies);
     removal.check(force)?;
+
     // Printed separately, so that it also appears with --yes.
     if let Some(warning) = removal.replica_warning() {
         output::eprint_line(&warning);
     }
     confirm(&removal.question(), yes || force).await?;
+
     let node = member.node;
     admin.node_command(NodeCommand::Remove { node }).await?;
     let message = format!("was removed. {}", removal.consequence());

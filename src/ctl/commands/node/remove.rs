@@ -38,6 +38,7 @@ impl<'a> Removal<'a> {
             let message = format!("cannot remove {id} at {address}: {reason}");
             Err(CliError::message(Exit::Rejected, message).hint(hint))
         };
+
         if self.member.node == self.ring.node || is_running(self.member) {
             let hint = format!("to take it out without loss: ratelimitctl node leave --node {id}");
             return reject("it is still running", &hint);
@@ -59,9 +60,13 @@ impl<'a> Removal<'a> {
             "Removing {id} at {address}. {}",
             self.consequence()
         )];
-        let others = self.replies.iter().filter(|reply| reply.node != id);
-        let unreachable = others.filter(|reply| reply.result.is_err());
-        let unreachable = join(unreachable.map(|reply| &reply.address), ", ");
+
+        let addresses = self
+            .replies
+            .iter()
+            .filter(|reply| reply.node != id && reply.result.is_err())
+            .map(|reply| &reply.address);
+        let unreachable = join(addresses, ", ");
         if !unreachable.is_empty() {
             lines.push(format!(
                 "These nodes are unreachable and may still see it: {unreachable}."
@@ -122,8 +127,8 @@ impl<'a> Removal<'a> {
             if reply.node == self.id() {
                 return Some("it still responds".to_owned());
             }
-            is_running(find_member(&report.ring, self.id())?)
-                .then(|| format!("{} still sees it as alive", reply.node))
+            let member = find_member(&report.ring, self.id())?;
+            is_running(member).then(|| format!("{} still sees it as alive", reply.node))
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ratelimit_client::Client;
 use ratelimit_core::policy::KeyOverride;
 use serde::Serialize;
 
@@ -17,8 +18,8 @@ Examples:
   ratelimitctl block api user-666
   ratelimitctl block login 203.0.113.9 --for 1hour
 
-A block is an override with the limit `blocked`, so it replaces any other override of the key. That
-one does not return when the block ends; this command prints how to restore it.
+A block is an override with the limit `blocked`, so it replaces any other override of the key. The
+old override does not return when the block ends; this command prints how to restore it.
 
 Requires an admin certificate.";
 
@@ -44,28 +45,9 @@ pub(crate) struct BlockArgs {
 
 impl BlockArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let Target { policy, key } = &self.target;
         let expires_in_ms = self.expires_in.map(millis);
-        let replaced = connector
-            .with_admin_client(async |client| -> Result<_, CliError> {
-                let old = client.get_override(policy, key).await?;
-                let old = old.filter(|old| !old.is_block());
-                let old = old.map(|old| OverrideObject::new(policy, key, &old));
-                let mut block = KeyOverride::blocked();
-                block.expires_in_ms = expires_in_ms;
-                match (client.set_override(policy, key, block).await, old) {
-                    // A second attempt would find the block, and no longer know what it replaced.
-                    (Err(error), Some(old)) if error.may_have_counted() => {
-                        Err(CliError::from(error).hint(format!(
-                            "the block may have replaced an override; to restore that, run: {}",
-                            printable(&old.set_command())
-                        )))
-                    }
-                    (Err(error), _) => Err(error.into()),
-                    (Ok(()), old) => Ok(old),
-                }
-            })
-            .await?;
+        let block = async |client: &Client| self.block(client).await;
+        let replaced = connector.with_admin_client(block).await?;
         output.print(&BlockOutput {
             target: self.target,
             expires_in_ms,
@@ -73,6 +55,34 @@ impl BlockArgs {
             replaced,
         })?;
         Ok(Exit::Success)
+    }
+
+    /// Blocks the key, and returns its previous override, unless that was a block too.
+    async fn block(&self, client: &Client) -> Result<Option<OverrideObject>, CliError> {
+        let Target { policy, key } = &self.target;
+        let replaced = client
+            .get_override(policy, key)
+            .await?
+            .filter(|old| !old.is_block())
+            .map(|old| OverrideObject::new(policy, key, &old));
+
+        let mut block = KeyOverride::blocked();
+        block.expires_in_ms = self.expires_in.map(millis);
+        let Err(error) = client.set_override(policy, key, block).await else {
+            return Ok(replaced);
+        };
+
+        // A second attempt would find the block, and no longer know what it replaced.
+        if error.may_have_counted()
+            && let Some(old) = replaced
+        {
+            let hint = format!(
+                "the block may have replaced an override; to restore that, run: {}",
+                printable(&old.set_command())
+            );
+            return Err(CliError::from(error).hint(hint));
+        }
+        Err(error.into())
     }
 }
 
@@ -97,10 +107,10 @@ impl Render for BlockOutput {
             Some(ms) => format!("blocked {target} for {}", duration(ms)),
             None => format!("blocked {target} until it is unblocked"),
         });
-        if let (Some(old), Some(command)) = (&self.replaced, &self.restore_command) {
+        if let Some(old) = &self.replaced {
             page.line(&format!("this replaced its override: {}", old.describe()));
             page.line("that does not return when the block ends; to restore it, run:");
-            page.line(&format!("  {}", printable(command)));
+            page.line(&format!("  {}", printable(&old.set_command())));
         }
     }
 }
@@ -121,6 +131,7 @@ impl UnblockArgs {
             .as_ref()
             .is_some_and(KeyOverride::is_block);
         let lifted = has_block || state.blocked_ms > 0;
+
         if lifted {
             // Any write of the override lifts a block by `block_for`, even one that changes
             // nothing.
@@ -133,6 +144,7 @@ impl UnblockArgs {
                 .await?;
             state = inspect_key(connector, policy, key).await?;
         }
+
         output.print(&UnblockOutput {
             target: self.target,
             lifted,

@@ -138,6 +138,7 @@ impl ExportArgs {
             self.write(connector, io::stdout(), write_error).await?;
             return Ok(());
         }
+
         // Renaming over a device or a link would replace it instead of writing to it.
         if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
             let message = format!("{} is not a regular file", path.display());
@@ -147,8 +148,12 @@ impl ExportArgs {
             let context = format!("cannot write {}", path.display());
             CliError::usage(anyhow::Error::new(error).context(context))
         };
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = dir.unwrap_or_else(|| Path::new("."));
+
+        // Write beside the destination and rename, so that a failed export leaves the old file.
+        let dir = path
+            .parent()
+            .filter(|dir| !dir.as_os_str().is_empty())
+            .unwrap_or_else(|| Path::new("."));
         let file = NamedTempFile::new_in(dir).map_err(write_error)?;
         let exported = self.write(connector, file.as_file(), write_error).await?;
         file.as_file().sync_all().map_err(write_error)?;

@@ -21,7 +21,9 @@ use crate::lines::{self, Line, LineReader, MAX_LINE_BYTES};
 use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
-The whole file is checked against the active policies first, and nothing is set if a line is invalid.
+The whole file is checked against the active policies first, and nothing is set if a line is invalid
+or repeats a key. This needs about 160 MB of memory per million lines.
+
 Overrides of keys that are not in the file stay as they are. An expiry starts again at the import.
 
 Requests are retried during an outage. If the import fails all the same, it is safe to repeat it. Do
@@ -36,7 +38,8 @@ const MAX_LINES: u64 = 1 << 24;
 /// Further invalid lines are only counted.
 const MAX_REPORTED_LINES: usize = 20;
 
-/// A few keys can be unavailable on their own. This many failures mean that the cluster is.
+/// The import stops after this many failures. A few may be due to single keys, but so many mean
+/// that the cluster is unavailable.
 const MAX_FAILURES: usize = 100;
 
 #[derive(Debug, clap::Args)]
@@ -55,8 +58,10 @@ impl ImportArgs {
         let active = connector
             .with_admin(async |admin| admin.policy_file().await)
             .await?;
-        let policies = PolicyFile::parse("the active policies", &active.text);
-        let policies = policies.map_err(CliError::internal)?.value;
+        let policies = PolicyFile::parse("the active policies", &active.text)
+            .map_err(CliError::internal)?
+            .value;
+
         let file = ImportFile::read(reader, &policies).map_err(|error| {
             let context = format!("cannot read {}", self.file.display());
             CliError::usage(anyhow::Error::new(error).context(context))
@@ -70,6 +75,7 @@ impl ImportArgs {
             let hint = "correct the file or the policies, or pass --skip-invalid";
             return Err(CliError::message(Exit::Negative, message).hint(hint));
         }
+
         connector
             .with_admin_client(async |client| set_all(client, &file.valid).await)
             .await?;
@@ -123,11 +129,14 @@ impl ImportFile {
             if json.trim_ascii().is_empty() {
                 continue;
             }
+
             match validate(json, policies).map(|key| line_of_key.entry(key)) {
                 Ok(Entry::Vacant(entry)) => {
                     entry.insert(number);
-                    let json = json.into();
-                    file.valid.push(ValidLine { number, json });
+                    file.valid.push(ValidLine {
+                        number,
+                        json: json.into(),
+                    });
                 }
                 Ok(Entry::Occupied(first)) => {
                     let first = first.get();
@@ -173,6 +182,7 @@ async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
         .buffer_unordered(MAX_IN_FLIGHT);
     let total = plural(lines.len() as u64, "override");
     let progress = |done: u64| format!("imported {} of {total}", number(done));
+
     let mut done = 0_u64;
     let mut failures = Vec::new();
     while failures.len() < MAX_FAILURES
@@ -186,7 +196,8 @@ async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
             output::eprint_status(&progress(done));
         }
     }
-    output::eprint_status("");
+    output::clear_status();
+
     failures.sort_by_key(|&(line, _)| line);
     for (line, error) in &failures {
         output::eprint_line(&format!("line {line}: {error}"));

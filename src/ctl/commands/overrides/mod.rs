@@ -35,7 +35,7 @@ keeps its usage. Setting or deleting an override also lifts a block by the polic
 
 Requires an admin certificate.";
 
-/// With these, a request is retried for about half a minute, which outlasts a failover.
+/// With the delays below, a request is retried for about half a minute, which outlasts a failover.
 const MAX_RETRIES: usize = 20;
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -103,6 +103,7 @@ impl SetArgs {
     fn value(&self) -> Result<KeyOverride, CliError> {
         let mut value = match (&self.tier, self.limit.as_slice()) {
             (Some(tier), _) => KeyOverride::tier(tier),
+            // Only a lone `--limit` may be `unlimited` or `blocked`.
             (None, [limits]) => KeyOverride::limits(limits.clone()),
             (None, flags) => KeyOverride::limits(limits_from_flags(flags)?),
         };
@@ -123,7 +124,8 @@ impl OverrideArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         match self.command {
             OverrideCommand::Set(args) => {
-                let (Target { policy, key }, value) = (&args.target, args.value()?);
+                let Target { policy, key } = &args.target;
+                let value = args.value()?;
                 connector
                     .with_admin_client(async |client| {
                         client.set_override(policy, key, value.clone()).await
@@ -136,10 +138,10 @@ impl OverrideArgs {
                 let value = connector
                     .with_admin_client(async |client| client.get_override(policy, key).await)
                     .await?;
-                let value = value.ok_or_else(|| {
+                let Some(value) = value else {
                     let message = format!("{} has no stored override", target.describe());
-                    CliError::message(Exit::Negative, message)
-                })?;
+                    return Err(CliError::message(Exit::Negative, message));
+                };
                 output.print(&OverrideObject::new(policy, key, &value))?;
             }
             OverrideCommand::Delete(target) => {
@@ -173,6 +175,7 @@ async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Erro
         let wait_ms = error.refusal().and_then(WireError::retry_after_ms);
         error.is_unavailable() && wait_ms.unwrap_or(0) <= millis(MAX_OUTAGE)
     };
+
     let mut delay = FIRST_RETRY_DELAY;
     for _ in 0..MAX_RETRIES {
         match request().await {

@@ -86,14 +86,12 @@ impl OverrideObject {
     /// Describes everything but the policy and the key: `tier pro; expires in 2 h`.
     pub(crate) fn describe(&self) -> String {
         let mut parts = vec![self.describe_limits()];
-        parts.extend(
-            self.reset_day
-                .map(|day| format!("months start on day {day}")),
-        );
-        parts.extend(
-            self.expires_in_ms
-                .map(|ms| format!("expires in {}", duration(ms))),
-        );
+        if let Some(day) = self.reset_day {
+            parts.push(format!("months start on day {day}"));
+        }
+        if let Some(ms) = self.expires_in_ms {
+            parts.push(format!("expires in {}", duration(ms)));
+        }
         parts.join("; ")
     }
 
@@ -111,6 +109,8 @@ impl OverrideObject {
         for (flag, value) in flags {
             words.extend(value.map(|value| format!("--{flag}={}", shell_quote(&value))));
         }
+
+        // Without `--`, a key such as `-x` would be taken for an option.
         let target = [self.policy.as_str(), self.key.as_str()];
         if target.iter().any(|word| word.starts_with('-')) {
             words.push("--".to_owned());

@@ -45,6 +45,7 @@ pub(super) fn diff(old: &PolicySet, new: &PolicySet) -> Vec<PolicyChange> {
             details,
         });
     }
+
     let names: BTreeSet<&String> = old.policies.keys().chain(new.policies.keys()).collect();
     for name in names {
         let (change, details) = match (old.policies.get(name), new.policies.get(name)) {
@@ -112,6 +113,7 @@ fn diff_rules(domain: &str, old: &DomainRules, new: &DomainRules) -> Vec<String>
         let entries = escape_truncated(&descriptor_entries(entries), MAX_ENTRIES_CHARS);
         format!("{domain} ({entries})")
     }));
+
     if wildcard_order(old, new) != wildcard_order(new, old) {
         details.push(format!(
             "{domain} rules with wildcards reordered; the first match wins"
@@ -122,41 +124,49 @@ fn diff_rules(domain: &str, old: &DomainRules, new: &DomainRules) -> Vec<String>
     details
 }
 
-/// Lists, in order, the entries of the rules with a wildcard that `other` has too.
+/// Lists the entries of the wildcard rules of `domain`, in order. Rules that `other` lacks are left
+/// out, so that adding or removing one does not count as reordering.
 fn wildcard_order<'a>(domain: &'a DomainRules, other: &DomainRules) -> Vec<&'a Vec<EntryMatch>> {
     let common: BTreeSet<_> = other.rules().iter().map(|rule| &rule.entries).collect();
     let is_wildcard = |entry: &EntryMatch| matches!(entry.value, ValueMatch::Wildcard(_));
-    let rules = domain.rules().iter().map(|rule| &rule.entries);
-    rules
+    domain
+        .rules()
+        .iter()
+        .map(|rule| &rule.entries)
         .filter(|entries| entries.iter().any(is_wildcard) && common.contains(entries))
         .collect()
 }
 
 /// Describes each rule, by the entries that it matches.
 fn actions(domain: &DomainRules) -> BTreeMap<&[EntryMatch], String> {
-    let rules = domain.rules().iter();
-    rules
+    domain
+        .rules()
+        .iter()
         .map(|rule| (rule.entries.as_slice(), describe_rule(rule)))
         .collect()
 }
 
 fn describe_rule(rule: &DescriptorRule) -> String {
     let escape = |text: &str| escape_truncated(text, MAX_KEY_CHARS);
-    let mut parts = vec![match &rule.action {
+    let action = match &rule.action {
         RuleAction::Limit { policy, key } => match key {
             Some(key) => format!("policy {policy} by {}", escape(key.as_str())),
             None => format!("policy {policy}"),
         },
         RuleAction::Unlimited => "unlimited".to_owned(),
         RuleAction::Blocked => "blocked".to_owned(),
-    }];
-    parts.extend(rule.name.iter().map(|n| format!("named {}", escape(n))));
-    parts.extend(
-        rule.replaces
-            .iter()
-            .map(|n| format!("replaces {}", escape(n))),
-    );
-    parts.extend(rule.allow_refunds.then(|| "allows refunds".to_owned()));
+    };
+
+    let mut parts = vec![action];
+    if let Some(name) = &rule.name {
+        parts.push(format!("named {}", escape(name)));
+    }
+    for name in &rule.replaces {
+        parts.push(format!("replaces {}", escape(name)));
+    }
+    if rule.allow_refunds {
+        parts.push("allows refunds".to_owned());
+    }
     parts.join(", ")
 }
 
@@ -176,11 +186,17 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
         details.push(format!("timezone {}", policy.timezone));
     }
     for (name, value) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
-        details.extend(value.map(|value| format!("{name} {}", format_duration(value))));
+        if let Some(value) = value {
+            details.push(format!("{name} {}", format_duration(value)));
+        }
     }
-    details.extend(policy.max_keys.map(|max| format!("max_keys {max}")));
-    let tiers = policy.tiers.iter();
-    details.extend(tiers.map(|(name, limits)| format!("tier {name}: {limits}")));
+    if let Some(max) = policy.max_keys {
+        details.push(format!("max_keys {max}"));
+    }
+
+    for (name, limits) in &policy.tiers {
+        details.push(format!("tier {name}: {limits}"));
+    }
     let overrides = policy.overrides().count();
     if overrides > 0 {
         details.push(plural(overrides as u64, "override"));
@@ -199,15 +215,24 @@ const fn describe_shadow(policy: &Policy) -> &'static str {
 fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
     let mut details = Vec::from_iter(diff_value("limit", &old.limits, &new.limits));
     details.extend(consequences(&old.limits, &new.limits));
+    details.extend(diff_policy_settings(old, new));
+    details.extend(diff_tiers(old, new));
+    details.extend(diff_file_overrides(old, new));
+    details
+}
+
+fn diff_policy_settings(old: &Policy, new: &Policy) -> Vec<String> {
     let diff_duration = |label: &str, old: Option<Duration>, new: Option<Duration>| {
-        let [old, new] = [old, new].map(|it| it.map_or_else(|| "none".to_owned(), format_duration));
-        diff_value(label, &old, &new)
+        let describe =
+            |value: Option<Duration>| value.map_or_else(|| "none".to_owned(), format_duration);
+        diff_value(label, &describe(old), &describe(new))
     };
     let max_keys = |policy: &Policy| {
         policy
             .max_keys
             .map_or_else(|| "none".into(), |max| max.to_string())
     };
+
     let settings = [
         diff_value(
             "on_failure",
@@ -225,10 +250,11 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
         diff_duration("max_ttl", old.max_ttl, new.max_ttl),
         diff_value("max_keys", &max_keys(old), &max_keys(new)),
     ];
-    details.extend(settings.into_iter().flatten());
-    details.extend(diff_map(&old.tiers, &new.tiers, |name| {
-        format!("tier {name}")
-    }));
+    settings.into_iter().flatten().collect()
+}
+
+fn diff_tiers(old: &Policy, new: &Policy) -> Vec<String> {
+    let mut details = diff_map(&old.tiers, &new.tiers, |name| format!("tier {name}"));
     for (name, old_limits) in &old.tiers {
         match new.tiers.get(name) {
             Some(limits) => details.extend(
@@ -240,6 +266,11 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
             )),
         }
     }
+    details
+}
+
+fn diff_file_overrides(old: &Policy, new: &Policy) -> Vec<String> {
+    let mut details = Vec::new();
     details.extend(diff_map(&old.exact, &new.exact, |key| {
         format!("override \"{}\"", escape_truncated(key, MAX_KEY_CHARS))
     }));
@@ -265,6 +296,7 @@ fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
     let is_longer = longest_ms(old).is_some() && longest_ms(new) > longest_ms(old);
     let must_reserve =
         new.contains(LimitKind::Concurrency) && !old.contains(LimitKind::Concurrency);
+
     let notes = [
         is_longer.then_some(
             "warning: the longer window starts with only the shorter window's counts, and forgets \

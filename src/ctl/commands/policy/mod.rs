@@ -71,16 +71,19 @@ enum PolicyCommand {
         file: PathBuf,
     },
     /// Replace the policies of the whole cluster with those in a file
-    Apply {
-        /// Policy file (limits.toml)
-        file: PathBuf,
-        /// Do not prompt for confirmation
-        #[arg(long)]
-        yes: bool,
-        /// Apply a file from `policy show` even if the policies have changed since, to roll back
-        #[arg(long)]
-        force: bool,
-    },
+    Apply(ApplyArgs),
+}
+
+#[derive(Debug, clap::Args)]
+struct ApplyArgs {
+    /// Policy file (limits.toml)
+    file: PathBuf,
+    /// Do not prompt for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Apply a file from `policy show` even if the policies have changed since, to roll back
+    #[arg(long)]
+    force: bool,
 }
 
 impl PolicyArgs {
@@ -104,9 +107,9 @@ impl PolicyArgs {
                 output.print(&diff)?;
                 Ok(Exit::success_if(diff.changes.is_empty()))
             }
-            PolicyCommand::Apply { file, yes, force } => {
-                let file = LocalPolicies::read(&file)?;
-                let apply = async |admin: &Admin| apply(connector, admin, &file, yes, force).await;
+            PolicyCommand::Apply(args) => {
+                let file = LocalPolicies::read(&args.file)?;
+                let apply = async |admin: &Admin| apply(connector, admin, &file, &args).await;
                 output.print(&connector.with_admin(apply).await?)?;
                 Ok(Exit::Success)
             }
@@ -118,21 +121,22 @@ async fn apply(
     connector: &Connector,
     admin: &Admin,
     file: &LocalPolicies,
-    yes: bool,
-    force: bool,
+    args: &ApplyArgs,
 ) -> Result<DiffOutput, CliError> {
     let active = admin.policy_file().await?;
     let diff = file.diff(&active)?;
     if diff.changes.is_empty() {
         return Ok(diff);
     }
-    if !force {
+
+    if !args.force {
         file.check_not_stale(&active)?;
     }
-    if !yes {
+    if !args.yes {
         output::eprint_line(diff.to_plain_text(None).trim_end());
     }
-    confirm("Apply these changes to the whole cluster?", yes).await?;
+    confirm("Apply these changes to the whole cluster?", args.yes).await?;
+
     // Compare-and-swap: someone else may have applied a set during the prompt.
     let text = version_line::remove(&file.text);
     let applied = admin.replace_policies(&active, &text).await?;
@@ -146,6 +150,7 @@ async fn apply(
         check_not_superseded(&applied, &active)?;
     }
     file.record_version(&applied);
+
     if !outdated.is_empty() {
         let names = outdated.iter().map(|node| {
             let suffix = if node.reachable { "" } else { " (unreachable)" };
@@ -162,19 +167,20 @@ async fn apply(
              when it restarts or the file changes, so update the file too",
         );
     }
+
     Ok(DiffOutput {
         version: applied.version,
         policies: PolicyHash(applied.hash),
         applied: true,
         changes: diff.changes,
-        changes_already_shown: !yes,
+        changes_already_shown: !args.yes,
     })
 }
 
 /// Two sets that are applied concurrently on different nodes both succeed at first, and one then
 /// wins everywhere. Fails if ours has lost.
 fn check_not_superseded(applied: &ActivePolicies, active: &ActivePolicies) -> Result<(), CliError> {
-    if (active.version, active.hash) == (applied.version, applied.hash) {
+    if active.version == applied.version && active.hash == applied.hash {
         return Ok(());
     }
     let version = active.version;
@@ -185,7 +191,10 @@ fn check_not_superseded(applied: &ActivePolicies, active: &ActivePolicies) -> Re
 }
 
 async fn will_revert_to_own_file(admin: &Admin) -> bool {
-    let (Ok(status), Ok(ring)) = (admin.status().await, admin.ring().await) else {
+    let Ok(status) = admin.status().await else {
+        return false;
+    };
+    let Ok(ring) = admin.ring().await else {
         return false;
     };
     let members = ring.nodes.iter().filter(|node| !has_departed(node.state));
@@ -216,8 +225,9 @@ async fn wait_for_propagation(
 }
 
 fn outdated_nodes(replies: &[NodeReply], hash: PolicyHash) -> Vec<OutdatedNode> {
-    let nodes = ClusterSnapshot::new(replies).nodes.into_iter();
-    nodes
+    ClusterSnapshot::new(replies)
+        .nodes
+        .into_iter()
         .filter(|node| node.policies != hash)
         .map(|node| OutdatedNode {
             id: node.id,
@@ -250,17 +260,22 @@ impl LocalPolicies {
             let message = format!("{name} exceeds the cluster's limit of {MAX_FILE_BYTES} bytes");
             return Err(CliError::message(Exit::Usage, message));
         }
+
         let parsed = PolicyFile::parse(&name, &text).map_err(CliError::usage)?;
         for warning in &parsed.warnings {
             output::eprint_line(&warning.to_string());
         }
-        let set = parsed.value;
-        let path = path.to_owned();
-        Ok(Self { path, text, set })
+        Ok(Self {
+            path: path.to_owned(),
+            text,
+            set: parsed.value,
+        })
     }
 
-    /// Fails if the file was edited from other policies than the active ones. Only their content
-    /// matters: a change that has been reverted cannot be lost.
+    /// Fails if the file was edited from other policies than the active ones.
+    ///
+    /// Only the content is compared. If the file is from version 4, and version 6 has reverted
+    /// version 5, then applying the file undoes nothing.
     fn check_not_stale(&self, active: &ActivePolicies) -> Result<(), CliError> {
         let Some(tag) = version_line::find(&self.text) else {
             return Ok(());
@@ -287,14 +302,15 @@ impl LocalPolicies {
             return;
         }
         let name = self.path.display();
-        output::eprint_line(&match version_line::update_file(&self.path, applied) {
+        let note = match version_line::update_file(&self.path, applied) {
             Ok(()) => format!("note: updated the `policy-version` line of {name}"),
             Err(error) => format!(
                 "note: cannot update the `policy-version` line of {name}: {error}; set it to {} \
                  before you apply this file again",
                 applied.tag()
             ),
-        });
+        };
+        output::eprint_line(&note);
     }
 
     fn diff(&self, active: &ActivePolicies) -> Result<DiffOutput, CliError> {
@@ -405,7 +421,8 @@ mod tests {
     fn losing_to_a_concurrent_apply_is_an_error() {
         let set = |version, hash| {
             let mut set = ActivePolicies::default();
-            (set.version, set.hash) = (version, hash);
+            set.version = version;
+            set.hash = hash;
             set
         };
         assert!(check_not_superseded(&set(5, 7), &set(5, 7)).is_ok());
@@ -444,7 +461,8 @@ mod tests {
         let json = serde_json::to_value(&diff).unwrap();
         assert_eq!(json["changes"][1]["change"], "added");
 
-        (diff.changes_already_shown, diff.applied) = (false, false);
+        diff.changes_already_shown = false;
+        diff.applied = false;
         diff.changes[2].details = vec!["one".to_owned(); MAX_DETAILS + 3];
         let text = diff.to_plain_text(None);
         let truncated = "    one\n    … and 3 more; `policy diff -o json` lists all\n";

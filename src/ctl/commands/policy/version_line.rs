@@ -5,6 +5,9 @@ use std::path::Path;
 
 use ratelimit_client::ActivePolicies;
 
+/// Some editors put this in front of the first line.
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
 const PREFIX: &str = "# policy-version: ";
 
 /// Returns `text` with the version of `active` as its first line, in place of any earlier one.
@@ -14,14 +17,17 @@ pub(super) fn insert(active: &ActivePolicies, text: &str) -> String {
     format!("{PREFIX}{tag} ({purpose})\n{}", remove(text))
 }
 
+/// Returns `text` without its version line.
 pub(super) fn remove(text: &str) -> String {
-    let lines = text.trim_start_matches('\u{feff}').split_inclusive('\n');
+    let lines = text
+        .trim_start_matches(BYTE_ORDER_MARK)
+        .split_inclusive('\n');
     lines.filter(|line| !line.starts_with(PREFIX)).collect()
 }
 
 /// Returns the tag that `text` records, which may be malformed.
 pub(super) fn find(text: &str) -> Option<&str> {
-    let mut lines = text.trim_start_matches('\u{feff}').lines();
+    let mut lines = text.trim_start_matches(BYTE_ORDER_MARK).lines();
     let rest = lines.find_map(|line| line.strip_prefix(PREFIX))?;
     rest.split(' ').next()
 }
@@ -34,6 +40,7 @@ pub(super) fn update_file(path: &Path, active: &ActivePolicies) -> io::Result<()
     let Some(directory) = path.parent().filter(|_| is_writable) else {
         return Err(io::Error::other("it is not a writable file"));
     };
+
     // Read again, because the file may have been edited during the prompt.
     let text = insert(active, &std::fs::read_to_string(&path)?);
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
@@ -50,7 +57,8 @@ mod tests {
     #[test]
     fn a_file_records_exactly_one_version() {
         let mut active = ActivePolicies::default();
-        (active.version, active.hash) = (7, 0xab);
+        active.version = 7;
+        active.hash = 0xab;
         let edited = "\u{feff}# Ours\r\n# policy-version: 6-01\r\nmax_policies = 9\r\n";
         assert_eq!(find(edited), Some("6-01"));
         let text = insert(&active, edited);

@@ -129,10 +129,13 @@ impl LineParser {
         let text_formats = if let Some(pattern) = &options.pattern {
             vec![("--pattern", pattern.clone())]
         } else {
+            // A regular expression finds its key in any line, so a timestamp is all that it needs.
             let other =
                 matches!(options.by, KeySource::Regex(_)).then_some(("other", ANY_TIMESTAMP));
-            let formats = TEXT_FORMATS.iter().copied().chain(other);
-            formats
+            TEXT_FORMATS
+                .iter()
+                .copied()
+                .chain(other)
                 .map(|(name, pattern)| (name, compile(pattern)))
                 .collect()
         };
@@ -150,6 +153,7 @@ impl LineParser {
         let Some(object) = json_object(line) else {
             return self.parse_text(line);
         };
+
         // The wrapped line comes first, because the wrapper's fields describe the collector.
         let wrapped = json_field(&object, WRAPPER_FIELDS)
             .filter(|_| max_wrappers > 0)
@@ -189,7 +193,8 @@ impl LineParser {
         let unix_ms = time
             .and_then(|time| time_format.parse(str::from_utf8(&time).ok()?))
             .ok_or(LineError::NoTimestamp)?;
-        let key = match &options.by {
+
+        let found = match &options.by {
             KeySource::Ip => fields.client(),
             KeySource::User => fields.get("user", USER_FIELDS),
             KeySource::Path => fields
@@ -198,10 +203,11 @@ impl LineParser {
             KeySource::Field(name) => fields.get(name, &[name]),
             KeySource::Regex(regex) => first_match(regex, line),
         };
-        let key = key.ok_or_else(|| LineError::NoKey(options.by.to_string()))?;
+        let key = found.ok_or_else(|| LineError::NoKey(options.by.to_string()))?;
         if key.len() > MAX_KEY_BYTES {
             return Err(LineError::KeyTooLong { bytes: key.len() });
         }
+
         let key = options
             .ipv6_prefix
             .group(&escape_invalid_utf8(&key))
@@ -250,9 +256,11 @@ impl Fields<'_> {
     fn client(&self) -> Option<Vec<u8>> {
         let address = if let Some(value) = self.get("ip", IP_FIELDS) {
             // In `X-Forwarded-For`, only the last entry cannot have been forged by the client.
-            parse_address(str::from_utf8(&value).ok()?.rsplit(',').next()?.trim())
+            let last_entry = str::from_utf8(&value).ok()?.rsplit(',').next()?;
+            parse_address(last_entry.trim())
         } else if let Some(value) = self.get("ip_port", &[]) {
-            parse_address(str::from_utf8(&value).ok()?.rsplit_once(':')?.0)
+            let (ip, _port) = str::from_utf8(&value).ok()?.rsplit_once(':')?;
+            parse_address(ip)
         } else {
             return self.get("host", &[]);
         };
@@ -267,13 +275,15 @@ fn is_present(value: &[u8]) -> bool {
 
 /// Parses a line that is a JSON object, possibly behind a prefix without quotes.
 fn json_object(line: &[u8]) -> Option<Value> {
+    // The first quote opens the object's first name, so the brace is just before it.
     let first_quote = line.iter().position(|&byte| byte == b'"')?;
     let before_brace = line[..first_quote].trim_ascii_end().strip_suffix(b"{")?;
     serde_json::from_slice(&line[before_brace.len()..]).ok()
 }
 
-/// Returns the first of the named fields that has a string or a number. In a name, a dot is part of
-/// the field's name or selects a member.
+/// Returns the first of the named fields that has a string or a number.
+///
+/// The name `client.ip` matches both `{"client.ip": …}` and `{"client": {"ip": …}}`.
 fn json_field<'a>(object: &'a Value, names: &[&str]) -> Option<Cow<'a, [u8]>> {
     names.iter().find_map(|name| {
         let nested = || {
@@ -294,18 +304,24 @@ fn json_field<'a>(object: &'a Value, names: &[&str]) -> Option<Cow<'a, [u8]>> {
 fn path_of(text: &[u8]) -> Option<Vec<u8>> {
     let mut words = text.split(|&byte| byte == b' ');
     let target = words.find(|word| word.contains(&b'/') && !word.starts_with(b"HTTP/"))?;
-    let target = target.split(|byte| matches!(byte, b'?' | b'#')).next()?;
-    let url = target
+    let without_query = target.split(|byte| matches!(byte, b'?' | b'#')).next()?;
+    let without_scheme = without_query
         .strip_prefix(b"http://")
-        .or_else(|| target.strip_prefix(b"https://"));
-    let target = url.unwrap_or(target);
-    let start = target.iter().position(|&byte| byte == b'/')?;
-    Some(target[start..].to_vec())
+        .or_else(|| without_query.strip_prefix(b"https://"))
+        .unwrap_or(without_query);
+    let path_start = without_scheme.iter().position(|&byte| byte == b'/')?;
+    Some(without_scheme[path_start..].to_vec())
 }
 
+/// Returns the first capture group, or the whole match if `regex` has no groups.
 fn first_match(regex: &Regex, line: &[u8]) -> Option<Vec<u8>> {
     let captures = regex.captures(line)?;
-    let part = captures.get(usize::from(captures.len() > 1))?;
+    let has_groups = captures.len() > 1;
+    let part = if has_groups {
+        captures.get(1)?
+    } else {
+        captures.get(0)?
+    };
     (!part.is_empty()).then(|| part.as_bytes().to_vec())
 }
 

@@ -72,6 +72,7 @@ impl ReplayArgs {
                            request is read from the log, not its duration";
             return Err(CliError::message(Exit::Usage, message).hint("omit that limit"));
         }
+
         let traffic = Traffic::read(&self.log, &LineParser::new(self.log_options.clone()))?;
         traffic.report_skipped_lines();
         if traffic.requests().is_empty() {
@@ -80,6 +81,7 @@ impl ReplayArgs {
                 "check --by, or describe the format with --pattern, --time-field or --time-format";
             return Err(CliError::message(Exit::Usage, message).hint(hint));
         }
+
         let counts = replay(&limits, &self.timezone, &traffic)?;
         output.print(&ReplayOutput::new(&self, &limits, &traffic, &counts))?;
         Ok(Exit::Success)
@@ -112,6 +114,7 @@ fn replay(
     let first_ms = traffic.requests().first().map_or(0, |r| r.unix_ms);
     // Start one window after zero, so that no bucket is clamped to the start of the clock.
     let start = SlotTime::from_ms(limits.longest_window_ms());
+
     for request in traffic.requests() {
         let now = start.plus_ms(request.unix_ms - first_ms);
         let key = request.key_index as usize;
@@ -163,7 +166,15 @@ impl ReplayOutput {
         let keys = traffic.keys().iter().zip(counts);
         let mut denied_keys: Vec<_> = keys.filter(|(_, counts)| counts.denied > 0).collect();
         denied_keys.sort_by_key(|&(key, counts)| (Reverse((counts.denied, counts.requests)), key));
-        let top = denied_keys.into_iter().take(args.top);
+        let top = denied_keys
+            .into_iter()
+            .take(args.top)
+            .map(|(key, &counts)| DeniedKey {
+                key: key.to_string(),
+                counts,
+            })
+            .collect();
+
         let requests = traffic.requests();
         let ends = requests.first().zip(requests.last());
         Self {
@@ -175,12 +186,7 @@ impl ReplayOutput {
             allowed: counts.iter().map(|counts| counts.allowed).sum(),
             denied: counts.iter().map(|counts| counts.denied).sum(),
             skipped_lines: traffic.skipped_lines(),
-            top: top
-                .map(|(key, &counts)| DeniedKey {
-                    key: key.to_string(),
-                    counts,
-                })
-                .collect(),
+            top,
         }
     }
 }
@@ -188,8 +194,9 @@ impl ReplayOutput {
 impl Render for ReplayOutput {
     fn render(&self, page: &mut Page) {
         let share = |count| with_percent(&number(count), count, self.requests);
-        let formats = self.formats.iter();
-        let formats: Vec<_> = formats
+        let formats: Vec<_> = self
+            .formats
+            .iter()
             .map(|(name, &count)| format!("{name} ({})", number(count)))
             .collect();
         let mut fields = vec![
@@ -210,6 +217,7 @@ impl Render for ReplayOutput {
         if self.top.is_empty() {
             return;
         }
+
         page.heading("most denied keys");
         let columns = [
             Column::left("KEY"),

@@ -68,6 +68,7 @@ fn parse_date_time(text: &str, format: &(impl Parsable + ?Sized)) -> Option<u64>
 )]
 fn parse_unix_time(text: &str) -> Option<u64> {
     let number: f64 = text.parse().ok()?;
+    // Try seconds, milliseconds, microseconds and nanoseconds.
     [1e3, 1.0, 1e-3, 1e-6]
         .into_iter()
         .map(|ms_per_unit| (number * ms_per_unit).round() as u64)

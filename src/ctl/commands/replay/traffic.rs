@@ -128,15 +128,18 @@ impl Traffic {
         Ok(())
     }
 
+    /// Returns the index of `key`, which is added if it is new.
     fn intern(&mut self, key: &str) -> Result<u32, CliError> {
         if let Some(&index) = self.key_indices.get(key) {
             return Ok(index);
         }
-        let Ok(index @ ..MAX_KEYS) = u32::try_from(self.keys.len()) else {
+
+        let index = u32::try_from(self.keys.len()).unwrap_or(MAX_KEYS);
+        if index >= MAX_KEYS {
             let message = format!("the log has more than {MAX_KEYS} keys");
             let hint = "replay it in parts, or choose a different --by";
             return Err(CliError::message(Exit::Usage, message).hint(hint));
-        };
+        }
         let key = Arc::<str>::from(key);
         self.keys.push(Arc::clone(&key));
         self.key_indices.insert(key, index);

@@ -12,7 +12,9 @@ use crate::cluster::{
 };
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, PolicyHash, bar, bytes, escape, escape_truncated, number, percent};
+use crate::format::{
+    NodeId, PolicyHash, bar, bytes, escape, escape_truncated, number, percent, proxied_share,
+};
 use crate::output::{Column, Output, Page, RED, Render};
 use crate::target::OneNodeArgs;
 use crate::watch::WatchArgs;
@@ -188,10 +190,7 @@ impl NodeRow {
 
     fn proxied_share(&self) -> Option<String> {
         let proxied = self.proxied_per_second?;
-        Some(match self.checks_per_second?.saturating_add(proxied) {
-            0 => "-".to_owned(),
-            total => percent(proxied, total),
-        })
+        Some(proxied_share(self.checks_per_second?, proxied))
     }
 }
 
@@ -218,7 +217,6 @@ impl HandOffRow {
 
 impl RingOutput {
     fn new(cluster: &ClusterSnapshot<'_>) -> Self {
-        let hand_offs = cluster.hand_offs.iter().copied();
         Self {
             slot_count: cluster.slots.slot_count(),
             unowned: cluster.slots.unowned(),
@@ -226,14 +224,20 @@ impl RingOutput {
             replicas_wanted: cluster.redundancy.wanted,
             under_replicated: cluster.redundancy.under_replicated,
             nodes: cluster.nodes.iter().map(NodeRow::new).collect(),
-            hand_offs: hand_offs.map(HandOffRow::new).collect(),
+            hand_offs: cluster
+                .hand_offs
+                .iter()
+                .copied()
+                .map(HandOffRow::new)
+                .collect(),
             warnings: warnings(cluster),
         }
     }
 
     fn has_replicas(&self) -> bool {
         let expects_replicas = self.replicas_wanted > 1 && self.nodes.len() > 1;
-        expects_replicas || self.nodes.iter().any(|node| node.replica_slots > Some(0))
+        let holds_replicas = |node: &NodeRow| node.replica_slots.is_some_and(|slots| slots > 0);
+        expects_replicas || self.nodes.iter().any(holds_replicas)
     }
 
     fn columns(&self) -> Vec<Column<'static>> {
@@ -308,6 +312,7 @@ impl RingOutput {
         };
         let listed = self.hand_offs.iter().take(MAX_LISTED_HAND_OFFS);
         page.table(&columns, listed.map(row));
+
         let omitted = self.hand_offs.len().saturating_sub(MAX_LISTED_HAND_OFFS);
         if omitted > 0 {
             page.line(&format!("… and {omitted} more"));
@@ -319,13 +324,16 @@ impl Render for RingOutput {
     fn render(&self, page: &mut Page) {
         let columns = self.columns();
         let mut rows = self.rows(WIDE_BAR);
+        // In a narrow terminal, shorten the bars before any column is hidden.
         if page.visible_columns(&columns, &rows).len() < columns.len() {
             rows = self.rows(NARROW_BAR);
         }
         page.table(&columns, rows);
+
         if !self.hand_offs.is_empty() {
             self.render_hand_offs(page);
         }
+
         if !self.warnings.is_empty() {
             page.heading(if self.hand_offs.is_empty() {
                 "warnings"
@@ -420,6 +428,7 @@ impl Render for MovesOutput {
         ];
         let row = |m: &SlotMove| vec![id_or_none(m.from), m.to.to_string(), number(m.slots)];
         page.table(&columns, self.moves.iter().map(row));
+
         let to_move = number(self.to_move);
         let total = number(self.slot_count);
         page.line(&format!("{to_move} of {total} slots have to move"));

@@ -25,7 +25,7 @@ use self::traffic::Traffic;
 use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary, warnings};
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, bytes, escape, escape_truncated, number, percent, plural};
+use crate::format::{NodeId, bytes, escape, escape_truncated, number, plural, proxied_share};
 use crate::output::Output;
 
 const HELP: &str = "\
@@ -62,11 +62,13 @@ pub(crate) fn run(connector: &Connector, output: Output) -> Result<Exit, CliErro
         let hint = "in scripts, use `ratelimitctl ring --watch -o json`";
         return Err(CliError::message(Exit::Usage, "top requires a terminal").hint(hint));
     }
+
     // Poll before taking over the terminal, so that an unreachable cluster is an ordinary error.
     let first = block_on(ClusterClient::scope(connector, Dashboard::poll))?;
     let mut screen = Screen::new(first);
     let (updates_tx, updates) = mpsc::sync_channel(1);
     let quit = Notify::new();
+
     thread::scope(|scope| {
         let poller = scope.spawn(|| block_on(poll_until_quit(connector, updates_tx, &quit)));
         // `try_init` also installs a panic hook that restores the terminal.
@@ -87,7 +89,7 @@ async fn poll_until_quit(
     quit: &Notify,
 ) -> Result<Exit, CliError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(CliError::internal)?;
-    // SIGHUP must end the process, because crossterm spins forever on a closed terminal.
+    // SIGHUP gets no handler and so ends the process: crossterm spins forever on a closed terminal.
     ClusterClient::scope(connector, async |cluster| {
         let poll_forever = async {
             loop {
@@ -108,12 +110,14 @@ async fn poll_until_quit(
 }
 
 fn is_quit_key(key: KeyEvent) -> bool {
-    key.kind == KeyEventKind::Press
-        && match key.code {
-            KeyCode::Char('q' | 'Q') | KeyCode::Esc => true,
-            KeyCode::Char('c' | 'd') => key.modifiers.contains(KeyModifiers::CONTROL),
-            _ => false,
-        }
+    if key.kind != KeyEventKind::Press {
+        return false;
+    }
+    match key.code {
+        KeyCode::Char('q' | 'Q') | KeyCode::Esc => true,
+        KeyCode::Char('c' | 'd') => key.modifiers.contains(KeyModifiers::CONTROL),
+        _ => false,
+    }
 }
 
 #[derive(Debug)]
@@ -174,8 +178,9 @@ impl Dashboard {
     async fn poll(cluster: &mut ClusterClient<'_>) -> Update {
         let replies = cluster.poll_with_rates().await?;
         let request = async |admin: &Admin| Ok((admin.activity(1).await?, admin.hot_keys().await?));
-        let traffic = cluster.request_each(replies.clone(), request).await?;
-        let traffic: Vec<_> = traffic
+        let traffic: Vec<_> = cluster
+            .request_each(replies.clone(), request)
+            .await?
             .into_iter()
             .filter_map(|reply| reply.result.ok())
             .collect();
@@ -191,6 +196,7 @@ impl Dashboard {
         let keys = reports()
             .map(|r| r.ring.load.keys)
             .fold(0, u64::saturating_add);
+
         let hand_offs = cluster.hand_offs.iter().map(|hand_off| {
             format!(
                 "{} → {}  {}  {}  {}",
@@ -206,6 +212,7 @@ impl Dashboard {
         if !notes.is_empty() {
             notes.insert(0, String::new());
         }
+
         Self {
             title: format!(
                 "{}   {} checks/s   {} keys (including replicas)",
@@ -237,6 +244,7 @@ impl Dashboard {
             let row = row(&node.cells);
             if node.reachable { row } else { row.dim() }
         });
+
         let header = row(&COLUMNS.map(|column| column.header.to_owned())).dim();
         let widths = COLUMNS.iter().filter(|c| fits(c)).map(|c| c.width);
         let table = Table::new(rows, widths).header(header).column_spacing(1);
@@ -271,13 +279,11 @@ impl DashboardRow {
                 number(rates.checks),
                 number(rates.grants),
                 number(rates.denials),
-                match rates.checks.saturating_add(rates.proxied) {
-                    0 => "-".to_owned(),
-                    total => percent(rates.proxied, total),
-                },
+                proxied_share(rates.checks, rates.proxied),
                 number(rates.degraded),
             ]);
         }
+        // The load of an unreachable node is unknown.
         cells.resize(COLUMNS.len(), "?".to_owned());
         Self {
             cells,
@@ -312,12 +318,16 @@ impl Screen {
     ) -> io::Result<()> {
         loop {
             match updates.try_recv() {
-                Ok(Ok(dashboard)) => (self.dashboard, self.error) = (dashboard, None),
+                Ok(Ok(dashboard)) => {
+                    self.dashboard = dashboard;
+                    self.error = None;
+                }
                 Ok(Err(error)) => self.error = Some(error.to_string()),
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Disconnected) => return Ok(()),
             }
             terminal.draw(|frame| self.draw(frame))?;
+
             if event::poll(INPUT_TIMEOUT)?
                 && let Event::Key(key) = event::read()?
             {
@@ -349,6 +359,7 @@ impl Screen {
         if !traffic_area.is_empty() {
             self.dashboard.traffic.draw(frame, traffic_area);
         }
+
         // The table header does not scroll.
         let height = usize::from(body.height.saturating_sub(1));
         let visible = self.viewport.resize(rows, height);
@@ -363,8 +374,10 @@ impl Screen {
         frame.render_widget(Line::from(footer).dim(), footer_area);
     }
 
-    /// Returns the areas of the `rows` of nodes and notes, and of the traffic. The nodes give way
-    /// only beyond half of the lines.
+    /// Returns the areas of the `rows` of nodes and notes, and of the traffic.
+    ///
+    /// If both do not fit, the nodes may take half of the lines, and more only if the traffic does
+    /// not need them.
     fn split_body(&self, body: Rect, rows: usize) -> (Rect, Rect) {
         if body.height < MIN_HEIGHT_FOR_TRAFFIC {
             return (body, Rect::ZERO);
@@ -388,7 +401,8 @@ struct Viewport {
 impl Viewport {
     /// Updates the dimensions and returns the visible rows.
     fn resize(&mut self, rows: usize, height: usize) -> Range<usize> {
-        (self.rows, self.height) = (rows, height);
+        self.rows = rows;
+        self.height = height;
         self.scroll_to(self.offset);
         self.offset..rows.min(self.offset + height)
     }
@@ -436,14 +450,19 @@ mod tests {
             activity.policies.push(policy);
 
             let mut key = HotKey::default();
-            (key.policy, key.key, key.checks) = ("api".into(), format!("key-{n}"), 1000 * n);
+            key.policy = "api".into();
+            key.key = format!("key-{n}");
+            key.checks = 1000 * n;
             hot.requested.push(key.clone());
             if n == 0 {
-                (key.policy, key.key, key.checks) = ("login".into(), "\x1b[2Jeve".into(), 25);
+                key.policy = "login".into();
+                key.key = "\x1b[2Jeve".into();
+                key.checks = 25;
             }
             hot.denied.push(key);
         }
-        (sample.span_ms, hot.span_ms) = (5000, 75_000);
+        sample.span_ms = 5000;
+        hot.span_ms = 75_000;
         sample.latencies = vec![(200, 60), (2000, 39), (500_000, 1)];
         activity.samples.push(sample);
         (activity, hot)

@@ -31,27 +31,37 @@ pub(super) struct Traffic {
     hot: HotKeys,
 }
 
-/// Allowed, denied and unavailable checks per 1,000 seconds, so that rare ones do not round to 0.
+/// Checks per 1,000 seconds, so that rare ones do not round to 0.
 #[derive(Debug, Clone, Copy, Default)]
-struct Rates([u64; 3]);
+struct Rates {
+    allowed: u64,
+    denied: u64,
+    unavailable: u64,
+}
 
 impl Rates {
     fn add(&mut self, checks: CheckCounts, span_ms: u64) {
-        let counts = [checks.allowed, checks.denied, checks.unavailable];
-        for (rate, count) in self.0.iter_mut().zip(counts) {
-            *rate = rate.saturating_add(count.saturating_mul(1_000_000) / span_ms.max(1));
-        }
+        let rate = |count: u64| count.saturating_mul(1_000_000) / span_ms.max(1);
+        self.allowed = self.allowed.saturating_add(rate(checks.allowed));
+        self.denied = self.denied.saturating_add(rate(checks.denied));
+        self.unavailable = self.unavailable.saturating_add(rate(checks.unavailable));
+    }
+
+    const fn total(self) -> u64 {
+        self.allowed
+            .saturating_add(self.denied)
+            .saturating_add(self.unavailable)
     }
 
     fn row(self, name: &str, name_width: u16) -> Row<'static> {
-        let rates = self.0.map(|rate| match rate {
+        let per_second = [self.allowed, self.denied, self.unavailable].map(|rate| match rate {
             1..1000 => "<1".to_owned(),
             _ => number(rate.saturating_add(500) / 1000),
         });
         let name = Line::from(ellipsize(name, name_width));
-        let rates = rates.map(|rate| Line::from(rate).right_aligned());
+        let rates = per_second.map(|rate| Line::from(rate).right_aligned());
         let row = Row::new([name].into_iter().chain(rates));
-        if self.0[2] > 0 { row.red() } else { row }
+        if self.unavailable > 0 { row.red() } else { row }
     }
 }
 
@@ -74,11 +84,12 @@ impl Traffic {
                 *sum = sum.saturating_add(requests);
             }
         }
+
         traffic.policies.extend(policies);
-        let checks = |rates: &Rates| rates.0.into_iter().fold(0, u64::saturating_add);
+
         traffic
             .policies
-            .sort_by_key(|(_, rates)| Reverse(checks(rates)));
+            .sort_by_key(|(_, rates)| Reverse(rates.total()));
         traffic.policies.truncate(MAX_ROWS);
         traffic.hot = HotKeys::merge(nodes.iter().map(|(_, hot)| hot), MAX_ROWS);
         traffic
@@ -100,6 +111,8 @@ impl Traffic {
             .max(lines.saturating_sub(self.key_lines()))
             .min(line_count(self.policies.len()));
         let key_lines = lines - policy_lines;
+
+        // Both tables follow a blank line and have a header. The policies also have their total.
         let [_, latency, policies, _, keys] =
             Layout::vertical([1, 1, 2 + policy_lines, 1, 1 + key_lines]).areas(area);
         frame.render_widget(Line::from(self.latency_line()).bold(), latency);
@@ -111,8 +124,8 @@ impl Traffic {
             .spacing(2)
             .areas(keys);
         let span = format!("LAST {} s", hot.span_ms / 1000);
-        draw_keys(frame, left, ["MOST DENIED", &span], &hot.denied);
-        draw_keys(frame, right, ["MOST REQUESTED", &span], &hot.requested);
+        draw_keys(frame, left, "MOST DENIED", &span, &hot.denied);
+        draw_keys(frame, right, "MOST REQUESTED", &span, &hot.requested);
     }
 
     fn latency_line(&self) -> String {
@@ -138,21 +151,25 @@ impl Traffic {
     }
 
     fn draw_policies(&self, frame: &mut Frame<'_>, area: Rect) {
-        let name_width = area.width.saturating_sub(3 * 14).clamp(8, 64);
-        let headers = ["ALLOWED/S", "DENIED/S", "UNAVAILABLE/S"];
-        let headers = headers.map(|header| Line::from(header).right_aligned());
+        const RATE_WIDTH: u16 = 13;
+        let name_width = area.width.saturating_sub(3 * (RATE_WIDTH + 1)).clamp(8, 64);
+        let headers = ["ALLOWED/S", "DENIED/S", "UNAVAILABLE/S"]
+            .map(|header| Line::from(header).right_aligned());
         let header = Row::new([Line::from("POLICY")].into_iter().chain(headers));
-        let policies = self.policies.iter();
-        let policies = policies.map(|(name, rates)| rates.row(name, name_width));
+        let policies = self
+            .policies
+            .iter()
+            .map(|(name, rates)| rates.row(name, name_width));
         let total = self.total.row("(all)", name_width);
         let rows = [total].into_iter().chain(policies);
-        let table = Table::new(rows, [name_width, 13, 13, 13]).header(header.dim());
+        let table =
+            Table::new(rows, [name_width, RATE_WIDTH, RATE_WIDTH, RATE_WIDTH]).header(header.dim());
         frame.render_widget(table, area);
     }
 }
 
 /// Draws a list of keys. The header of the counts is the period that they cover.
-fn draw_keys(frame: &mut Frame<'_>, area: Rect, [title, span]: [&str; 2], keys: &[HotKey]) {
+fn draw_keys(frame: &mut Frame<'_>, area: Rect, title: &str, span: &str, keys: &[HotKey]) {
     const COUNT_WIDTH: u16 = 11;
     let names_width = area.width.saturating_sub(COUNT_WIDTH + 2);
     let policy_width = names_width / 3;
@@ -164,8 +181,9 @@ fn draw_keys(frame: &mut Frame<'_>, area: Rect, [title, span]: [&str; 2], keys: 
             Line::from(ellipsize(count, COUNT_WIDTH)).right_aligned(),
         ])
     };
-    let rows = keys.iter();
-    let rows = rows.map(|hot| row(&hot.key, &hot.policy, &number(hot.checks)));
+    let rows = keys
+        .iter()
+        .map(|hot| row(&hot.key, &hot.policy, &number(hot.checks)));
     let table = Table::new(rows, [key_width, policy_width, COUNT_WIDTH]);
     frame.render_widget(table.header(row(title, "POLICY", span).dim()), area);
 }
