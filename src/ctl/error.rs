@@ -10,7 +10,7 @@ use crate::output::{self, StdoutError};
 pub(crate) const EXIT_CODES_HELP: &str = "\
 Exit codes:
   0  success; for a check: allowed
-  1  negative result: denied, invalid or corrupt
+  1  negative result: denied, invalid, different, corrupt, or the cluster cannot lose a node
   2  usage error, or an unreadable file
   3  no node is reachable, or the key's counts are unavailable
   4  the node rejected the request

@@ -12,6 +12,8 @@ mod format;
 mod lines;
 mod output;
 mod prompt;
+#[cfg(test)]
+mod reference;
 mod stall;
 mod target;
 mod watch;

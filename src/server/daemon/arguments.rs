@@ -63,7 +63,9 @@ the console's address and commands to paste into another terminal. With --nodes 
 and show that its counts survive.
 
 If a node stops, the others keep running. SIGUSR1 restarts the nodes that have stopped. Ctrl-C or
-SIGTERM stops all nodes. RATELIMITD_* environment variables are ignored.
+SIGTERM stops all nodes. After SIGKILL the nodes stop too, but the directory remains.
+
+The nodes apply changes of the policy file, and ignore RATELIMITD_* environment variables.
 
 Examples:
   ratelimitd dev --policies my-limits.toml

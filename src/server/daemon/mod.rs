@@ -29,6 +29,11 @@ use crate::telemetry;
 /// How much of the config file is searched for the log format.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 
+/// Returns the definition of the command line, from which its reference page is generated.
+pub fn command_line() -> clap::Command {
+    Arguments::command()
+}
+
 /// Runs `ratelimitd` with the process's arguments.
 pub fn main() -> ExitCode {
     panic_hook::install();

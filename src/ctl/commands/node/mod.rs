@@ -72,7 +72,7 @@ enum NodeSubcommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Change a node's share of the slots
+    /// Change a node's share of the slots, until it restarts
     Weight {
         /// New weight, 1 to 16; a node of weight 2 owns twice as many slots as one of weight 1
         #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]

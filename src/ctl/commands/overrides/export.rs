@@ -15,6 +15,7 @@ use crate::output::{Column, Output, Page, Render, StdoutError};
 
 const EXPORT_HELP: &str = r#"Each line is an override object of the HTTP API, with the time that is left until it expires:
   {"policy":"api","key":"user-7","tier":"pro","expires_in_ms":86400000}
+  {"policy":"api","key":"user-666","limits":["blocked"]}
 
 An existing file is replaced only once the export is complete. An override that is set or deleted
 during the export may or may not be in it."#;
