@@ -168,14 +168,17 @@ mod tests {
 
     /// Builds a reply from `(key, checks, denied)` triples.
     fn sample(span_ms: u64, requested: &[(&str, u64, u64)]) -> NodeReply<HotKeys> {
-        let mut keys = HotKeys::default();
-        keys.span_ms = span_ms;
+        let mut keys = HotKeys {
+            span_ms,
+            ..HotKeys::default()
+        };
         for &(name, checks, denied) in requested {
-            let mut key = HotKey::default();
-            key.policy = "api".into();
-            key.key = name.into();
-            key.checks = checks;
-            key.denied = denied;
+            let key = HotKey {
+                policy: "api".into(),
+                key: name.into(),
+                checks,
+                denied,
+            };
             keys.requested.push(key);
         }
         NodeReply {

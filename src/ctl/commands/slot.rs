@@ -298,33 +298,36 @@ mod tests {
     use crate::cluster::fixtures::node_id;
 
     fn epoch(counter: u64, node: u16) -> SlotEpoch {
-        let mut epoch = SlotEpoch::default();
-        epoch.counter = counter;
-        epoch.node = node_id(node);
-        epoch
+        SlotEpoch {
+            counter,
+            node: node_id(node),
+        }
     }
 
     /// Node 2 owns the slot, node 1 is in sync, node 3 lags, and node 4 is not a replica.
     fn replies() -> Vec<NodeReply<SlotView>> {
         let current = epoch(12, 2);
-        let mut chosen = SlotConfiguration::default();
-        chosen.version = 7;
-        chosen.epoch = current;
-        chosen.owner = node_id(2);
-        chosen.replicas = [1, 2, 3].map(node_id).to_vec();
+        let chosen = SlotConfiguration {
+            version: 7,
+            epoch: current,
+            owner: node_id(2),
+            replicas: [1, 2, 3].map(node_id).to_vec(),
+        };
         let reply = |node: u16| {
-            let mut view = SlotView::default();
-            view.node = node_id(node);
-            view.slot = 5;
-            view.promised = current;
-            view.chosen = Some(chosen.clone());
-            view.holds = node != 4;
-            view.serves = node == 2;
-            view.complete = node != 3;
-            view.at = current;
-            view.n = if node == 3 { 30 } else { 1234 };
-            view.clock_ms = 60_000;
-            view.followed = (node == 1).then_some(current);
+            let mut view = SlotView {
+                node: node_id(node),
+                slot: 5,
+                promised: current,
+                chosen: Some(chosen.clone()),
+                holds: node != 4,
+                serves: node == 2,
+                complete: node != 3,
+                at: current,
+                n: if node == 3 { 30 } else { 1234 },
+                clock_ms: 60_000,
+                followed: (node == 1).then_some(current),
+                ..SlotView::default()
+            };
             view.in_sync.extend(view.serves.then_some(node_id(1)));
             NodeReply {
                 node: NodeId(view.node),

@@ -353,10 +353,12 @@ mod tests {
 
     #[test]
     fn health_problems_fit_in_a_small_terminal() {
-        let mut status = NodeStatus::default();
-        status.storage = StorageHealth::Failed("the disk hangs".to_owned());
-        status.quarantined_keys = 7;
-        status.policy_file_error = "x".repeat(1000);
+        let status = NodeStatus {
+            storage: StorageHealth::Failed("the disk hangs".to_owned()),
+            quarantined_keys: 7,
+            policy_file_error: "x".repeat(1000),
+            ..NodeStatus::default()
+        };
         let text = output(status, Some(&ring(1, &[1, 2], &[(4096, 0, 0)]))).to_plain_text(None);
         let screen = fit_to_screen(&text, Some(80), 24);
         for expected in ["the disk hangs", "7 keys", "policy file  invalid"] {
@@ -366,9 +368,11 @@ mod tests {
 
     #[test]
     fn an_untrusted_clock_and_lost_slots_are_shown() {
-        let mut status = NodeStatus::default();
-        status.clock = ClockHealth::Skewed;
-        status.lost_slots = 2;
+        let status = NodeStatus {
+            clock: ClockHealth::Skewed,
+            lost_slots: 2,
+            ..NodeStatus::default()
+        };
         let text = output(status, None).to_plain_text(None);
         for expected in ["calendar quotas are unavailable", "2 slots lost data"] {
             assert!(text.contains(expected), "{text}");
@@ -383,9 +387,11 @@ mod tests {
             (StorageHealth::Ok, true, slow),
             (StorageHealth::Failed("I/O error".into()), true, "I/O error"),
         ] {
-            let mut status = NodeStatus::default();
-            status.storage = storage;
-            status.disk_is_slow = disk_is_slow;
+            let status = NodeStatus {
+                storage,
+                disk_is_slow,
+                ..NodeStatus::default()
+            };
             let text = output(status, None).to_plain_text(None);
             let expected = format!("storage      {expected}");
             assert_eq!(text.lines().nth(1), Some(expected.as_str()));
@@ -425,11 +431,9 @@ mod tests {
     #[test]
     fn a_replicated_cluster_has_a_replica_section() {
         let mut ring = ring(1, &[1, 2], &[(4096, 0, 0)]);
-        let groups = [0b001, 0b111].map(|in_sync| {
-            let mut group = ReplicaGroup::default();
-            group.replicas = [1, 2, 3].map(node_id).to_vec();
-            group.in_sync = in_sync;
-            group
+        let groups = [0b001, 0b111].map(|in_sync| ReplicaGroup {
+            replicas: [1, 2, 3].map(node_id).to_vec(),
+            in_sync,
         });
         ring.replicas.sets = groups.to_vec();
         ring.replicas.runs = vec![(1000, 0), (3096, 1)];
@@ -437,14 +441,17 @@ mod tests {
         ring.replicas.possible = 3;
         ring.replicas.held = 7;
         ring.replicas.behind = 2;
-        let mut status = NodeStatus::default();
-        status.without_majority = 5;
-        status.acknowledgements_refused = vec![("stale epoch".to_owned(), 4)];
-        let mut link = ReplicaLink::default();
-        link.node = node_id(2);
-        link.linked = true;
-        link.unacked = 8;
-        link.unsynced = 9;
+        let mut status = NodeStatus {
+            without_majority: 5,
+            acknowledgements_refused: vec![("stale epoch".to_owned(), 4)],
+            ..NodeStatus::default()
+        };
+        let link = ReplicaLink {
+            node: node_id(2),
+            linked: true,
+            unacked: 8,
+            unsynced: 9,
+        };
         status.replica_links = vec![link, ReplicaLink::default()];
         let output = output(status, Some(&ring));
         assert_eq!(

@@ -171,9 +171,11 @@ mod tests {
     use crate::cluster::fixtures::{healthy, replicated, ring_mut};
 
     fn set(from: u8, to: u8, members: u32) -> ReplicasOutput {
-        let mut current = RingReplicas::default();
-        current.wanted = from;
-        current.members = members;
+        let current = RingReplicas {
+            wanted: from,
+            members,
+            ..RingReplicas::default()
+        };
         ReplicasOutput::new(&current, to)
     }
 

@@ -231,8 +231,10 @@ mod tests {
     fn status_warns_before_node_ids_run_out() {
         for (known_nodes, warns) in [(3072, false), (3073, true)] {
             let mut replies = replicated(3);
-            let mut removed = RingNode::default();
-            removed.state = NodeState::Removed;
+            let removed = RingNode {
+                state: NodeState::Removed,
+                ..RingNode::default()
+            };
             ring_mut(&mut replies[1]).nodes.resize(known_nodes, removed);
             let text = FaultTolerance::new(&replies).to_plain_text(None);
             assert_eq!(text.contains("new nodes can join"), warns, "{text}");

@@ -115,11 +115,13 @@ mod tests {
             (0, 0, "target   unknown\n"),
         ];
         for (node, target, expected) in cases {
-            let mut owner = KeyOwner::default();
-            owner.epoch = 5;
-            owner.owner = node_id(node);
-            owner.target = node_id(target);
-            owner.owner_address = "a:1".into();
+            let owner = KeyOwner {
+                epoch: 5,
+                owner: node_id(node),
+                target: node_id(target),
+                owner_address: "a:1".into(),
+                ..KeyOwner::default()
+            };
             let output = inspect(&owner, &RingStatus::default());
             let text = output.to_plain_text(None);
             assert!(text.contains(expected), "{text}");
@@ -128,11 +130,13 @@ mod tests {
 
     #[test]
     fn shows_whether_replicas_are_in_sync() {
-        let mut owner = KeyOwner::default();
-        owner.owner = node_id(1);
-        owner.target = node_id(1);
-        owner.replicas = [1, 2, 3].map(node_id).to_vec();
-        owner.in_sync = vec![node_id(3)];
+        let mut owner = KeyOwner {
+            owner: node_id(1),
+            target: node_id(1),
+            replicas: [1, 2, 3].map(node_id).to_vec(),
+            in_sync: vec![node_id(3)],
+            ..KeyOwner::default()
+        };
         for (served, expected) in [
             (
                 true,

@@ -81,7 +81,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::ResponseLost => "response_lost",
             WireError::CommandRefused { .. } => "command_refused",
             WireError::ReservationRequired => "reservation_required",
-            _ => "refused",
+            WireError::InvalidArgument { .. } => "refused",
         },
         _ => "other",
     }

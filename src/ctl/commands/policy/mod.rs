@@ -419,11 +419,10 @@ mod tests {
 
     #[test]
     fn losing_to_a_concurrent_apply_is_an_error() {
-        let set = |version, hash| {
-            let mut set = ActivePolicies::default();
-            set.version = version;
-            set.hash = hash;
-            set
+        let set = |version, hash| ActivePolicies {
+            version,
+            hash,
+            ..ActivePolicies::default()
         };
         assert!(check_not_superseded(&set(5, 7), &set(5, 7)).is_ok());
         for winner in [set(5, 8), set(6, 1)] {

@@ -56,9 +56,11 @@ mod tests {
 
     #[test]
     fn a_file_records_exactly_one_version() {
-        let mut active = ActivePolicies::default();
-        active.version = 7;
-        active.hash = 0xab;
+        let active = ActivePolicies {
+            version: 7,
+            hash: 0xab,
+            ..ActivePolicies::default()
+        };
         let edited = "\u{feff}# Ours\r\n# policy-version: 6-01\r\nmax_policies = 9\r\n";
         assert_eq!(find(edited), Some("6-01"));
         let text = insert(&active, edited);

@@ -442,17 +442,21 @@ mod tests {
         let mut hot = HotKeys::default();
         let mut sample = ActivitySample::default();
         for n in 0..30 {
-            let mut policy = PolicyActivity::default();
-            policy.policy = format!("policy-{n}");
+            let mut policy = PolicyActivity {
+                policy: format!("policy-{n}"),
+                ..PolicyActivity::default()
+            };
             policy.checks.allowed = 500 * n;
             policy.checks.unavailable = u64::from(n == 29);
             sample.checks += policy.checks;
             activity.policies.push(policy);
 
-            let mut key = HotKey::default();
-            key.policy = "api".into();
-            key.key = format!("key-{n}");
-            key.checks = 1000 * n;
+            let mut key = HotKey {
+                policy: "api".into(),
+                key: format!("key-{n}"),
+                checks: 1000 * n,
+                ..HotKey::default()
+            };
             hot.requested.push(key.clone());
             if n == 0 {
                 key.policy = "login".into();
