@@ -254,10 +254,7 @@ impl ClientBuilder {
         let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));
         router.start(session);
         context.tasks.spawn(watch_routes(Arc::clone(&router)));
-        Client {
-            driver: Arc::new(CallDriver::new(router, denials, self.leases)),
-            options: self.options,
-        }
+        Client::new(CallDriver::new(router, denials, self.leases), self.options)
     }
 }
 

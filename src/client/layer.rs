@@ -1,34 +1,5 @@
 //! Tower middleware that checks each HTTP request before it is served.
 
-#[cfg(test)]
-mod tests {
-    use ratelimit_core::types::Source;
-
-    use super::*;
-
-    #[test]
-    fn a_real_denial_takes_precedence_over_an_outage() {
-        let denied = |seconds| Decision::deny(1, Duration::from_secs(seconds));
-        let mut outage = denied(60);
-        outage.source = Source::Degraded;
-        let decisions = [denied(1), denied(9), outage, Decision::allow(1, 0)];
-        assert_eq!(strictest(&decisions), Some(denied(9)));
-        assert_eq!(strictest(&decisions[2..]), Some(outage));
-    }
-
-    #[test]
-    fn both_headers_of_a_denial_give_the_same_retry_time_rounded_up() {
-        for (retry_after_ms, expected) in [(0, "1"), (1000, "1"), (1001, "2"), (13_500, "14")] {
-            let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
-            decision.reset_after = Duration::from_secs(60);
-            let mut headers = HeaderMap::new();
-            add_decision_headers(&mut headers, ["api"], &[decision]);
-            assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));
-            assert_eq!(headers["retry-after"], expected);
-        }
-    }
-}
-
 use std::borrow::Cow;
 use std::fmt;
 use std::pin::Pin;
@@ -523,4 +494,33 @@ fn add_retry_after(headers: &mut HeaderMap, retry_after: Duration) {
 
 fn ceil_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_core::types::Source;
+
+    use super::*;
+
+    #[test]
+    fn a_real_denial_takes_precedence_over_an_outage() {
+        let denied = |seconds| Decision::deny(1, Duration::from_secs(seconds));
+        let mut outage = denied(60);
+        outage.source = Source::Degraded;
+        let decisions = [denied(1), denied(9), outage, Decision::allow(1, 0)];
+        assert_eq!(strictest(&decisions), Some(denied(9)));
+        assert_eq!(strictest(&decisions[2..]), Some(outage));
+    }
+
+    #[test]
+    fn both_headers_of_a_denial_give_the_same_retry_time_rounded_up() {
+        for (retry_after_ms, expected) in [(0, "1"), (1000, "1"), (1001, "2"), (13_500, "14")] {
+            let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
+            decision.reset_after = Duration::from_secs(60);
+            let mut headers = HeaderMap::new();
+            add_decision_headers(&mut headers, ["api"], &[decision]);
+            assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));
+            assert_eq!(headers["retry-after"], expected);
+        }
+    }
 }

@@ -1,0 +1,598 @@
+//! The [`Client`], whose methods validate a call and pass it to the driver.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ratelimit_core::api::{
+    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
+    KeyBackend, KeyCall, OverrideCursor, OverridePage, RateLimiter, Reservation, ReserveCall,
+    TokenKey, Usage, WaitCall,
+};
+use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::protocol::batch::CheckKind;
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
+use ratelimit_core::types::{Decision, Grant};
+
+use crate::builder::ClientBuilder;
+use crate::driver::CallDriver;
+use crate::options::{CallOptions, OnUnavailable, RetryPolicy};
+
+/// A client of a rate limiter node or cluster.
+///
+/// Clones are cheap and share a few long-lived connections, which are re-established in the
+/// background when lost. Concurrent calls are coalesced into shared frames, so thousands of
+/// concurrent callers are fine; while a node is busy, a call may be held back for up to 5 ms for
+/// that purpose. Every call ends within its timeout, with a decision or with an [`Error`] that says
+/// whether it may have been counted.
+///
+/// The client learns the slot map from a seed and follows its changes. It connects to a node when
+/// one of that node's keys is first used. While an owner is unreachable, requests go through
+/// another node ([`Source::Proxied`](ratelimit_core::types::Source::Proxied)). Denials are cached;
+/// see [`ClientBuilder::denial_cache`]. Hot keys can be granted locally; see
+/// [`ClientBuilder::leases`].
+///
+/// ```no_run
+/// use std::time::Duration;
+/// use distributed_rate_limiter::{Client, Credentials, OnUnavailable, Role};
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = Client::builder()
+///     .seeds(["limits-1.example:7400", "limits-2.example:7400"])
+///     .tls(Credentials::load("/etc/limits", Role::Client)?)
+///     .timeout(Duration::from_millis(100))
+///     .on_unavailable(OnUnavailable::Allow)
+///     .connect()
+///     .await?;
+/// let decision = client.check("api", "user-7").await?;
+/// if !decision.allowed {
+///     println!("retry in {:?}", decision.retry_after);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Client {
+    pub(crate) driver: Arc<CallDriver>,
+    options: CallOptions,
+}
+
+impl Client {
+    pub(crate) fn new(driver: CallDriver, options: CallOptions) -> Self {
+        Self {
+            driver: Arc::new(driver),
+            options,
+        }
+    }
+
+    /// Returns a builder with the default options.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
+    }
+
+    /// Returns a clone with a different [timeout](ClientBuilder::timeout).
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        let mut clone = self.clone();
+        clone.options.timeout = timeout;
+        clone
+    }
+
+    /// Returns a clone with a different [fallback](ClientBuilder::on_unavailable).
+    #[must_use]
+    pub fn with_on_unavailable(&self, on_unavailable: OnUnavailable) -> Self {
+        let mut clone = self.clone();
+        clone.options.on_unavailable = on_unavailable;
+        clone
+    }
+
+    /// Returns a clone with a different [retry policy](ClientBuilder::retry_policy).
+    #[must_use]
+    pub fn with_retry_policy(&self, retry_policy: RetryPolicy) -> Self {
+        let mut clone = self.clone();
+        clone.options.retry_policy = retry_policy;
+        clone
+    }
+
+    /// Returns whether the client has a connection to any node.
+    ///
+    /// An idle client can take 40 s to notice that its nodes are gone. For a health check, use
+    /// [`Client::peek`] and test that the decision is not [degraded](Decision::is_degraded).
+    pub fn is_connected(&self) -> bool {
+        self.driver.router().is_connected()
+    }
+
+    /// Checks whether `key` is within the limits of `policy`, and counts the cost if it is.
+    ///
+    /// After a failure the check may be resent, so it can be counted more than once, but the key
+    /// never exceeds its limit. See [`RetryPolicy`].
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Limit};
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let decision = client.check("api", "user-7").await?;
+    /// println!("allowed: {}, remaining: {}", decision.allowed, decision.remaining);
+    ///
+    /// // A higher cost, with a denial propagated as an error.
+    /// client.check("bytes", "user-7").cost(20_000).await?.into_result()?;
+    ///
+    /// // An inline policy.
+    /// let limit: Limit = "20/min".parse()?;
+    /// client.check("login", "user-7").limits(limit).await?.into_result()?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The call fails if the request is invalid, or if no node can decide it and
+    /// [`OnUnavailable::Error`] is set. A key with a concurrency limit needs [`Client::reserve`],
+    /// and fails with
+    /// [`ReservationRequired`](ratelimit_core::protocol::error::WireError::ReservationRequired).
+    pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
+        RateLimiter::check(self, policy, key)
+    }
+
+    /// Returns the decision that [`Client::check`] would make, without counting anything.
+    ///
+    /// # Errors
+    /// The same as for [`Client::check`].
+    pub fn peek<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
+        RateLimiter::peek(self, policy, key)
+    }
+
+    /// Repeats a [`Client::check`] until it is allowed, sleeping for each denial's `retry_after`.
+    ///
+    /// Waiting callers are not queued, so they are not served in order. The result is a denial only
+    /// if the key is blocked or [`WaitCall::max_wait`] is set. The timeout applies to each check
+    /// separately.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use distributed_rate_limiter::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let max_wait = Duration::from_secs(30);
+    /// client.wait("crawler", "example.com").max_wait(max_wait).await?.into_result()?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The call fails as soon as one check fails, except that it waits out
+    /// [`CountsUnavailable`](ratelimit_core::protocol::error::WireError::CountsUnavailable) like a
+    /// denial.
+    pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
+        RateLimiter::wait(self, policy, key)
+    }
+
+    /// Decides many independent checks, and returns their results in the same order.
+    ///
+    /// Each check is allowed or denied on its own; for an atomic check, see
+    /// [`Client::check_all`]. The owners are contacted concurrently, under one timeout. The
+    /// method is cancel safe in the same way as a [`CheckCall`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: distributed_rate_limiter::Client) {
+    /// for result in client.check_batch([("api", "user-7", 1), ("bytes", "user-8", 500)]).await {
+    ///     match result {
+    ///         Ok(decision) => println!("allowed: {}", decision.allowed),
+    ///         Err(error) => println!("failed: {error}"),
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    #[must_use = "the results say which checks were allowed"]
+    pub async fn check_batch<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> Vec<Result<Decision, Error>> {
+        let requests = checks.into_iter().map(|check| check.into().to_request());
+        let requests = requests.collect();
+        let results = self
+            .driver
+            .batch(requests, CheckKind::Check, self.options)
+            .await;
+        let with_fallback = |result: Result<_, _>| result.or_else(|error| self.degrade(error));
+        results.into_iter().map(with_fallback).collect()
+    }
+
+    /// Counts all of the checks if all are allowed, and none of them otherwise.
+    ///
+    /// Takes up to [`MAX_ATOMIC_CHECKS`](ratelimit_core::api::MAX_ATOMIC_CHECKS) checks, whose keys
+    /// may have different owners. An empty list is allowed. Checks of the same policy and key are
+    /// merged by adding their costs. One timeout covers the whole call.
+    ///
+    /// The checks are counted first, in one round trip, and rolled back if one is denied or fails.
+    /// Until then they count against other callers, who may be denied because of them. A key that
+    /// was denied recently is tried before the others, so that repeated denials count nothing at
+    /// all. Permits whose rollback cannot be confirmed are reported in
+    /// [`AtomicDecision::unrefunded`] or [`Error::RollbackIncomplete`]. Like any check, one that is
+    /// resent under the [`RetryPolicy`] may also leave its first attempt counted.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let checks = [("requests", "user-7", 1), ("requests", "team-3", 1), ("bytes", "user-7", 500)];
+    /// let decision = client.check_all(checks).await?;
+    /// if !decision.allowed {
+    ///     println!("retry in {:?}", decision.retry_after);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// An invalid check is always an error. An outage is one only if no other check was denied.
+    /// [`OnUnavailable`] applies to each check separately.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped after its first poll, the call completes in the background, so that
+    /// still all of the checks are counted or none.
+    pub async fn check_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> Result<AtomicDecision, Error> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        api::check_all(Arc::new(self.clone()), checks, self.options.timeout).await
+    }
+
+    /// Counts an estimate now, to be corrected when the actual cost is known. While it is open, the
+    /// reservation also holds one permit of each of the key's concurrency limits.
+    ///
+    /// Resending the request counts nothing more. If the call fails, the reservation is rolled back
+    /// where possible, and otherwise expires with its estimate counted.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn generate() -> u64 { 1_234 }
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// if let Some(reservation) = client.reserve("tokens", "user-7", 4_000).await?.reservation {
+    ///     let tokens_used = generate().await;
+    ///     reservation.settle(tokens_used).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The call fails if the request is invalid, or if no node can decide it and
+    /// [`OnUnavailable::Error`] is set. A key can have at most 16,384 open reservations; one more
+    /// fails with
+    /// [`TooManyReservations`](ratelimit_core::protocol::error::WireError::TooManyReservations),
+    /// regardless of [`OnUnavailable`].
+    pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {
+        let check = Check::new(policy, key).cost(estimate);
+        ReserveCall::one(Arc::new(self.clone()), self.options.timeout, check)
+    }
+
+    /// Reserves the costs of all `checks` or of none, as [`Client::check_all`] counts them.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn generate() -> u64 { 1_234 }
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let checks = [("requests", "user-7", 1), ("tokens", "team-3", 4_000)];
+    /// if let Some(reservation) = client.reserve_all(checks).await?.reservation {
+    ///     let tokens_used = generate().await;
+    ///     reservation.settle_all([1, tokens_used]).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Client::check_all`] and [`Client::reserve`].
+    pub fn reserve_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> ReserveCall<'a, AtomicDecision> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        ReserveCall::new(
+            Arc::new(self.clone()),
+            self.options.timeout,
+            checks,
+            |all| all,
+        )
+    }
+
+    /// Leaves a reservation open and returns its token, for `ratelimitctl`. Returns `None` if the
+    /// client has never been connected.
+    #[doc(hidden)]
+    pub fn reservation_token(&self, reservation: Reservation) -> Option<String> {
+        let key = TokenKey::new(&self.driver.router().key_secret()?);
+        Some(key.seal(&reservation.into_handle()))
+    }
+
+    /// Returns the reservation of a token from this cluster, for `ratelimitctl`.
+    #[doc(hidden)]
+    pub fn reservation_from_token(&self, token: &str) -> Option<Reservation> {
+        let handle = TokenKey::new(&self.driver.router().key_secret()?).open(token)?;
+        let backend = Arc::new(self.clone());
+        Some(Reservation::from_handle(
+            backend,
+            self.options.timeout,
+            handle,
+        ))
+    }
+
+    /// Returns the key's usage of each of the policy's limits, in the policy's order. Counts
+    /// nothing.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// for usage in client.usage("api", "user-7").await? {
+    ///     println!("{} of {} per {:?}", usage.used, usage.limit, usage.window);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The call fails if the request is invalid or the key's counts are unavailable. Neither
+    /// [`OnUnavailable`] nor the policy's `on_failure` applies.
+    pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, Vec<Usage>> {
+        KeyCall::usage(self, self.options.timeout, Check::new(policy, key))
+    }
+
+    /// Refunds the permits of a [`Decision::grant`]. Returns how many were refunded, which is 0 if
+    /// they no longer count towards any limit. For an inline policy, add its
+    /// [`limits`](KeyCall::limits).
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let decision = client.check("mails", "user-7").cost(3).await?;
+    /// // Sending the mails failed, so they should not count.
+    /// if let Some(grant) = decision.grant {
+    ///     client.refund("mails", "user-7", grant).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// A refund is not idempotent, so it is sent at most once. If [`Error::may_have_counted`] is
+    /// true, it may have been applied and must not be repeated.
+    pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
+        KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
+    }
+
+    /// Clears the counts of `key` under `policy`, and lifts a `block_for` block. The key keeps its
+    /// override. This requires a client certificate, even on nodes that accept checks without one.
+    ///
+    /// For an inline policy, pass its full name: `native/NAME` for this client's own. Those of
+    /// other frontends, such as `redis/throttle`, require an admin certificate.
+    ///
+    /// # Errors
+    /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused),
+    /// and changes nothing, if the key's whole slot is quarantined. The message says for how long,
+    /// as does the `retry_after` of a [`Client::peek`].
+    pub fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, ()> {
+        KeyCall::reset(self, self.options.timeout, Check::new(policy, key))
+    }
+
+    /// Gives `key` its own limits under a configured policy, replacing any earlier override and
+    /// lifting a `block_for` block. The key keeps its usage. This requires an admin certificate.
+    ///
+    /// When the call returns, the override is synced to disk and no node decides by the old limits.
+    /// Other clients may repeat a cached denial for up to a second more. Because of the sync, the
+    /// timeout is at least 5 s.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use distributed_rate_limiter::{Client, Error, KeyOverride};
+    /// # async fn example(admin: Client) -> Result<(), Error> {
+    /// admin.set_override("api", "user-7", KeyOverride::tier("pro")).await?;
+    ///
+    /// let block = KeyOverride::blocked().expires_in(Duration::from_secs(3600));
+    /// admin.set_override("api", "user-8", block).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument),
+    /// and changes nothing, if the override does not suit the policy, as with an unknown tier.
+    ///
+    /// The request is sent at most once, because a late copy could undo a newer change. If
+    /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.
+    pub async fn set_override(
+        &self,
+        policy: &str,
+        key: &str,
+        value: KeyOverride,
+    ) -> Result<(), Error> {
+        api::set_override(self, policy, key, Some(value), self.options.timeout).await
+    }
+
+    /// Returns the key's stored override, with the time that is left until it expires. This
+    /// requires an admin certificate.
+    ///
+    /// # Errors
+    /// The same as for [`Client::usage`].
+    pub async fn get_override(
+        &self,
+        policy: &str,
+        key: &str,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::get_override(self, policy, key, self.options.timeout).await
+    }
+
+    /// Deletes the key's stored override, if it has one. Otherwise like [`Client::set_override`].
+    ///
+    /// # Errors
+    /// The same as for [`Client::set_override`].
+    pub async fn delete_override(&self, policy: &str, key: &str) -> Result<(), Error> {
+        api::set_override(self, policy, key, None, self.options.timeout).await
+    }
+
+    /// Returns one page of the stored overrides of all policies; `None` asks for the first. This
+    /// requires an admin certificate. The timeout is at least 5 s.
+    ///
+    /// The pages are not a snapshot, but an override that exists throughout is listed exactly once.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn example(admin: Client) -> Result<(), Error> {
+    /// let mut cursor = None;
+    /// loop {
+    ///     let page = admin.list_overrides(cursor).await?;
+    ///     for entry in page.entries {
+    ///         println!("{} {}: {:?}", entry.policy, entry.key, entry.value);
+    ///     }
+    ///     cursor = page.next;
+    ///     if cursor.is_none() {
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the page's slot is unavailable. It is safe to retry with the same cursor.
+    pub async fn list_overrides(
+        &self,
+        cursor: Option<OverrideCursor>,
+    ) -> Result<OverridePage, Error> {
+        api::list_overrides(self, cursor, self.options.timeout).await
+    }
+
+    /// Replaces the key's usage and ends its quarantine, for example to restore a monthly quota
+    /// from billing records. This requires an admin certificate. The timeout is at least 5 s.
+    ///
+    /// `used` has one entry per limit, in the order of [`Client::usage`]. `None` leaves a limit as
+    /// it is, and in quarantine if it was. A concurrency limit must have `None`.
+    ///
+    /// # Errors
+    /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument),
+    /// and changes nothing, if `used` does not match the key's limits.
+    ///
+    /// The request is sent at most once, because a late copy would erase newer grants. If
+    /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.
+    pub async fn set_usage(
+        &self,
+        policy: &str,
+        key: &str,
+        used: &[Option<u64>],
+    ) -> Result<(), Error> {
+        api::set_usage(self, policy, key, used, self.options.timeout).await
+    }
+
+    /// Closes the client and all of its clones.
+    ///
+    /// New calls fail with [`Error::Closed`]. Pending ones, including the settlements of dropped
+    /// reservations, get up to five seconds to complete. When this returns, the nodes have been
+    /// notified and the process can exit. Dropping the last clone also closes the connections, but
+    /// waits for nothing.
+    ///
+    /// Unspent [leases](ClientBuilder::leases) are refunded first, which takes up to a second more.
+    ///
+    /// # Errors
+    /// This currently never fails. It returns a `Result` to match `Limiter::close`.
+    pub async fn close(self) -> Result<(), Error> {
+        self.driver.close().await;
+        Ok(())
+    }
+
+    /// Replaces an error with a degraded decision, if [`OnUnavailable`] says so.
+    fn degrade(&self, error: Error) -> Result<Decision, Error> {
+        self.options.on_unavailable.apply(error)
+    }
+
+    const fn options_with(&self, timeout: Duration) -> CallOptions {
+        CallOptions {
+            timeout,
+            ..self.options
+        }
+    }
+}
+
+impl RateLimiter for Client {
+    fn decide<'a>(
+        &'a self,
+        check: Check<'a>,
+        overrides: CheckOptions,
+    ) -> BoxFuture<'a, Result<Decision, Error>> {
+        let options = self.options_with(overrides.timeout.unwrap_or(self.options.timeout));
+        // Separate futures keep that of a check small.
+        if overrides.peek {
+            return Box::pin(async move {
+                let requests = vec![check.to_request()];
+                let mut results = self.driver.batch(requests, CheckKind::Peek, options).await;
+                results.remove(0).or_else(|error| self.degrade(error))
+            });
+        }
+        Box::pin(async move {
+            let result = self.driver.check(&check, options).await;
+            result.or_else(|error| self.degrade(error))
+        })
+    }
+
+    fn check_all<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
+        Box::pin(Self::check_all(self, checks))
+    }
+
+    fn usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+        Self::usage(self, policy, key).into_future()
+    }
+
+    fn refund<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+        grant: Grant,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
+        Self::refund(self, policy, key, grant).into_future()
+    }
+
+    fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+        Self::reset(self, policy, key).into_future()
+    }
+
+    fn check_batch<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
+        Box::pin(Self::check_batch(self, checks))
+    }
+}
+
+impl KeyBackend<Error> for Client {
+    fn decide_batch<'a>(
+        &'a self,
+        checks: &'a [CheckRequest<'a>],
+        kind: CheckKind,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Vec<Result<WireDecision, Error>>> {
+        let requests = checks.iter().cloned().map(Ok).collect();
+        Box::pin(async move {
+            let results = self
+                .driver
+                .batch(requests, kind, self.options_with(timeout))
+                .await;
+            let to_wire = |result: Result<Decision, Error>| Ok(WireDecision::from(&result?));
+            results.into_iter().map(to_wire).collect()
+        })
+    }
+
+    fn execute<'a>(
+        &'a self,
+        command: &'a RequestBody<'a>,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
+        Box::pin(self.driver.execute(command, self.options_with(timeout)))
+    }
+
+    fn denial_hints(&self) -> &DenialHints {
+        self.driver.denial_hints()
+    }
+
+    fn fallback(&self, error: Error) -> Result<WireDecision, Error> {
+        Ok(WireDecision::from(&self.degrade(error)?))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.driver.router().context().tasks.spawn(task);
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.driver.router().context().tasks.sleep(duration))
+    }
+}
