@@ -229,7 +229,8 @@ impl Admin {
         self.session.connection.close_and_flush().await;
     }
 
-    /// Counts acknowledgements too, so it tells a slow node from a dead one.
+    /// Returns the number of UDP datagrams received. A slow node still acknowledges packets, so
+    /// this keeps growing unless the node is dead.
     pub fn datagrams_received(&self) -> u64 {
         self.session.connection.quic.stats().udp_rx.datagrams
     }
@@ -241,15 +242,18 @@ impl Admin {
             let reason = error.to_string();
             WireError::Malformed { reason }
         })?;
-        let result = tokio::time::timeout(self.timeout, self.round_trip(&encoded)).await;
-        let result = result.map_err(|_| Error::Timeout {
-            after: self.timeout,
-            may_have_counted: true,
-        })?;
+
+        let Ok(result) = tokio::time::timeout(self.timeout, self.round_trip(&encoded)).await else {
+            return Err(Error::Timeout {
+                after: self.timeout,
+                may_have_counted: true,
+            });
+        };
         let bytes = result.map_err(|error| {
             tracing::debug!(%error, address = %self.address(), "admin request failed");
             Error::ConnectionLost
         })?;
+
         let mut frames = FrameBuffer::with_max(MAX_ADMIN_RESPONSE_BYTES);
         frames.push(&bytes);
         let body = frames.take().ok().flatten();

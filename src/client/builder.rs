@@ -121,8 +121,8 @@ impl ClientBuilder {
     /// [`DEFAULT_MAX_PENDING`].
     ///
     /// When all connections to a key's owner are full, a check fails with
-    /// [`Error::Overloaded`](ratelimit_core::api::Error::Overloaded). A request that returns permits, such as a
-    /// refund, is sent through another node instead.
+    /// [`Error::Overloaded`](ratelimit_core::api::Error::Overloaded). A request that returns
+    /// permits, such as a refund, is sent through another node instead.
     pub const fn max_pending(mut self, calls: usize) -> Self {
         self.max_pending = calls;
         self
@@ -139,8 +139,9 @@ impl ClientBuilder {
     ///
     /// For a second after a denial, or until its `retry_after` if that is sooner, checks and
     /// reservations of that key with the same cost are denied locally, with
-    /// [`Source::Cached`](ratelimit_core::types::Source::Cached) and the remaining retry time. Peeks, inline
-    /// policies, reservations with an id and the denials of a concurrency limit bypass the cache.
+    /// [`Source::Cached`](ratelimit_core::types::Source::Cached) and the remaining retry time.
+    /// Peeks, inline policies, reservations with an id and the denials of a concurrency limit
+    /// bypass the cache.
     ///
     /// A refund, settlement, reset or override through this client drops the key's entry at once.
     /// Those of other clients, and policy changes, take effect within a second.
@@ -152,14 +153,15 @@ impl ClientBuilder {
     /// Sets whether checks of hot keys are granted locally, from permits that the key's owner has
     /// counted in advance. The default is `false`.
     ///
-    /// Such decisions have [`Source::Leased`](ratelimit_core::types::Source::Leased), and no window exceeds its
-    /// limit. A lease lasts at most a second, after which its unspent permits are refunded. Until
-    /// then they count against other clients, and a block or a lowered limit does not affect them.
-    /// A reset, an override or a change of usage through this client ends the key's lease at once.
+    /// Such decisions have [`Source::Leased`](ratelimit_core::types::Source::Leased), and no window
+    /// exceeds its limit. A lease lasts at most a second, after which its unspent permits are
+    /// refunded. Until then they count against other clients, and a block or a lowered limit does
+    /// not affect them. A reset, an override or a change of usage through this client ends the
+    /// key's lease at once.
     ///
-    /// Leases apply to [`Client::check`] and [`Client::wait`] under configured policies whose limits
-    /// are all sliding windows of more than 64 permits, for up to 1,024 keys at a time. They need
-    /// `CLOCK_BOOTTIME`, so the option has no effect on systems other than Linux.
+    /// Leases apply to [`Client::check`] and [`Client::wait`] under configured policies whose
+    /// limits are all sliding windows of more than 64 permits, for up to 1,024 keys at a time. They
+    /// need `CLOCK_BOOTTIME`, so the option has no effect on systems other than Linux.
     ///
     /// After a `fork`, leases stay with the parent. The child needs a client of its own.
     pub const fn leases(mut self, enabled: bool) -> Self {

@@ -181,8 +181,10 @@ impl Client {
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> Vec<Result<Decision, Error>> {
-        let requests = checks.into_iter().map(|check| check.into().to_request());
-        let requests = requests.collect();
+        let requests = checks
+            .into_iter()
+            .map(|check| check.into().to_request())
+            .collect();
         let results = self
             .driver
             .batch(requests, CheckKind::Check, self.options)
@@ -504,17 +506,24 @@ impl RateLimiter for Client {
         overrides: CheckOptions,
     ) -> BoxFuture<'a, Result<Decision, Error>> {
         let options = self.options_with(overrides.timeout.unwrap_or(self.options.timeout));
+
         // Separate futures keep that of a check small.
         if overrides.peek {
             return Box::pin(async move {
                 let requests = vec![check.to_request()];
-                let mut results = self.driver.batch(requests, CheckKind::Peek, options).await;
-                results.remove(0).or_else(|error| self.degrade(error))
+                self.driver
+                    .batch(requests, CheckKind::Peek, options)
+                    .await
+                    .remove(0)
+                    .or_else(|error| self.degrade(error))
             });
         }
+
         Box::pin(async move {
-            let result = self.driver.check(&check, options).await;
-            result.or_else(|error| self.degrade(error))
+            self.driver
+                .check(&check, options)
+                .await
+                .or_else(|error| self.degrade(error))
         })
     }
 

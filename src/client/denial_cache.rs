@@ -96,7 +96,10 @@ impl DenialCache {
             entries.remove(&id);
             return None;
         }
-        (self.active.load(Ordering::SeqCst) && cost == denial.cost).then(|| Decision {
+        if !self.active.load(Ordering::SeqCst) || cost != denial.cost {
+            return None;
+        }
+        Some(Decision {
             window: denial.window,
             reset_after: denial.reset_at.saturating_sub(now),
             retry_after: denial.retry_at.saturating_sub(now),
@@ -119,14 +122,22 @@ impl DenialCache {
             && !decision.window.is_zero()
             && cost > 0
             && matches!(decision.source, Source::Owner | Source::Proxied);
-        let (Some(entries), true) = (&self.entries, is_cacheable) else {
+        if !is_cacheable {
+            return;
+        }
+
+        let Some(entries) = &self.entries else {
             return;
         };
+
+        // Suppose that a check is denied, and that this client refunds permits of the key before
+        // the response arrives. That denial is out of date, and must not be cached.
         let validity = self.validity.lock();
         let cutoff = validity.cutoff.max(validity.invalidated_at[bucket(id)]);
         if started_at <= cutoff || !self.active.load(Ordering::SeqCst) {
             return;
         }
+
         let denial = CachedDenial {
             cost,
             expires_at: started_at.saturating_add(decision.retry_after.min(validity.max_ttl)),
@@ -154,6 +165,8 @@ impl DenialCache {
         let mut validity = self.validity.lock();
         let previous = validity.policy_hash.replace(hash);
         if previous != Some(hash) {
+            // After a change, other nodes may deny by the old policies for a while. The first hash
+            // that the client learns is not a change.
             let propagation = previous.map_or(Duration::ZERO, |_| POLICY_PROPAGATION_TIME);
             validity.cutoff = validity.cutoff.max(now + propagation);
             if let Some(entries) = &self.entries {

@@ -89,15 +89,16 @@ impl CallDriver {
         check: &Check<'_>,
         options: CallOptions,
     ) -> Result<Decision, Error> {
-        let leases = self.leases.as_ref();
-        let leases = leases.filter(|_| check.inline_limits().is_none() && check.permits() > 0);
+        let leases = self.leases.as_ref().filter(|_| is_leasable(check));
         if let Some(leases) = leases {
-            // Before spending, so that a leased permit is returned as soon as it is found valid.
+            // Yield first: the lease could expire during a yield between spending a permit and
+            // returning it.
             coop_yield().await;
             if let Some(decision) = leases.spend(check) {
                 return Ok(decision);
             }
         }
+
         let route = self.router.topology().route(check.policy(), check.key());
         let id = cacheable_id(route, check.inline_limits().is_some());
         let cost = check.permits();
@@ -106,11 +107,13 @@ impl CallDriver {
             coop_yield().await;
             return Ok(denial);
         }
+
         if let (Some(leases), Some(id)) = (leases, id)
             && let Some(result) = self.check_by_lease(leases, check, id, now, options).await
         {
             return result;
         }
+
         let slot = route.map(|route| route.slot);
         let retry = RetryState::new(check_class(options), slot, now, options.timeout);
         let reply = self.send(retry, |params| {
@@ -147,6 +150,8 @@ impl CallDriver {
                     return Some(result.await.unwrap_or(Err(Error::Closed)));
                 }
             }
+
+            // The other caller's request has ended. It may have brought a lease or a denial.
             now = self.now();
             let denial = || self.lookup_denial(Some(id), check.permits(), now);
             if let Some(decision) = leases.spend(check).or_else(denial) {
@@ -185,9 +190,8 @@ impl CallDriver {
             };
             let class = check_class(options);
             let slot = route.map(|route| route.slot);
-            let timeout = options
-                .timeout
-                .saturating_sub(driver.now().saturating_sub(started_at));
+            let elapsed = driver.now().saturating_sub(started_at);
+            let timeout = options.timeout.saturating_sub(elapsed);
             let response = driver.command(class, slot, &request, timeout).await;
             let Ok(ResponseBody::Leased {
                 decision,
@@ -198,6 +202,7 @@ impl CallDriver {
                 _ = sender.send(Err(response.err().unwrap_or(Error::UnexpectedResponse)));
                 return;
             };
+
             let id = cacheable_id(route, false);
             let decision = driver.record_decision(id, cost, started_at, decision);
             let expires_at = holder.activate(decision, extra, valid_for_ms);
@@ -211,6 +216,8 @@ impl CallDriver {
                 at_ms: rest.at.as_ms(),
                 cost: rest.cost,
             };
+
+            // No caller waits for the refund, so a short timeout would only waste permits.
             let options = CallOptions {
                 timeout: options.timeout.max(CallOptions::default().timeout),
                 ..options
@@ -382,6 +389,8 @@ impl CallDriver {
         let peek = kind == CheckKind::Peek;
         let now = self.now();
         coop_yield().await;
+
+        // Invalid checks and cached denials have their results at once. The others are sent.
         let mut results = vec![None; checks.len()];
         // The cache id and the cost of each check that is sent.
         let mut sent = vec![(None, 0); checks.len()];
@@ -411,13 +420,14 @@ impl CallDriver {
 
         // Each node's share is retried separately, so that a slow node does not delay the others.
         let shares = self.group_by_node(entries);
-        let shares = join_all(shares.map(|share| self.run_batch_share(share, peek))).await;
-        for (index, result) in shares.into_iter().flatten() {
+        let decided = join_all(shares.map(|share| self.run_batch_share(share, peek))).await;
+        for (index, result) in decided.into_iter().flatten() {
             let (id, cost) = sent[index];
             results[index] = Some(result.map(|wire| self.record_decision(id, cost, now, wire)));
         }
-        let results = results.into_iter();
+
         results
+            .into_iter()
             .map(|result| result.expect("every check has a result"))
             .collect()
     }
@@ -488,14 +498,15 @@ impl CallDriver {
         let mut unsent = entries.as_slice();
         let mut in_flight = VecDeque::new();
         loop {
+            // Enqueue as many frames as may be outstanding.
             while in_flight.len() < MAX_BATCH_FRAMES_IN_FLIGHT
                 && let Some(first) = unsent.first()
             {
                 let mut checks = EncodedChecks::default();
-                let fitting = unsent
+                let count = unsent
                     .iter()
-                    .take_while(|entry| checks.push(&entry.request));
-                let count = fitting.count();
+                    .take_while(|entry| checks.push(&entry.request))
+                    .count();
                 assert!(count > 0, "a validated check fits an empty frame");
                 unsent = &unsent[count..];
                 // A frame sent after the deadline would be counted with nobody waiting for it.
@@ -504,6 +515,8 @@ impl CallDriver {
                     .then(|| self.enqueue(Payload::Request(&checks.to_request(peek)), params));
                 in_flight.push_back((count, enqueued));
             }
+
+            // Wait for the oldest frame, which keeps the outcomes in the order of the entries.
             let Some((count, enqueued)) = in_flight.pop_front() else {
                 break;
             };
@@ -573,7 +586,15 @@ const fn check_class(options: CallOptions) -> RequestClass {
 /// Returns the check's key in the denial cache. Checks with inline limits have none, because the
 /// limits can differ from one call to the next.
 fn cacheable_id(route: Option<KeyRoute>, is_inline: bool) -> Option<DenialId> {
-    Some(route.filter(|_| !is_inline)?.denial_id)
+    if is_inline {
+        return None;
+    }
+    route.map(|route| route.denial_id)
+}
+
+/// Returns whether a lease could grant the check.
+const fn is_leasable(check: &Check<'_>) -> bool {
+    check.inline_limits().is_none() && check.permits() > 0
 }
 
 const fn is_inline(check: &CheckRequest<'_>) -> bool {

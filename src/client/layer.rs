@@ -365,6 +365,8 @@ where
                 Err(error) => (Err(error), Vec::new()),
             };
             config.log_rejection(policy, &result);
+
+            // A degraded denial is an outage, and must not look like an exceeded limit.
             let decision = match result {
                 Ok(decision) if decision.allowed || !decision.is_degraded() => decision,
                 Err(Error::InvalidKey(_)) => return Ok(Rejection::InvalidKey.respond(&head)),
@@ -443,7 +445,13 @@ impl Rejection {
 /// Returns the decision that determines the response: a denial if there is one, preferably one that
 /// was not caused by an outage, and of those the one with the longest retry time.
 fn strictest(decisions: &[Decision]) -> Option<Decision> {
-    let rank = |d: &Decision| (!d.allowed, !d.is_degraded(), d.retry_after);
+    let rank = |decision: &Decision| {
+        (
+            !decision.allowed,
+            !decision.is_degraded(),
+            decision.retry_after,
+        )
+    };
     decisions.iter().copied().max_by_key(rank)
 }
 
@@ -457,15 +465,11 @@ fn add_decision_headers<'a>(
     if let Some(longest) = decisions.iter().filter_map(retry_after).max() {
         add_retry_after(headers, longest);
     }
+
     let quotas: Vec<_> = policies
         .into_iter()
         .zip(decisions)
-        .filter(|(_, d)| {
-            !matches!(
-                d.source,
-                Source::Degraded | Source::Unlimited | Source::Blocked
-            )
-        })
+        .filter(|(_, decision)| has_counts(decision))
         .map(|(name, decision)| Quota {
             name,
             permits: decision.limit,
@@ -485,6 +489,13 @@ fn add_decision_headers<'a>(
             headers.append(name, value);
         }
     });
+}
+
+const fn has_counts(decision: &Decision) -> bool {
+    !matches!(
+        decision.source,
+        Source::Degraded | Source::Unlimited | Source::Blocked
+    )
 }
 
 fn add_retry_after(headers: &mut HeaderMap, retry_after: Duration) {

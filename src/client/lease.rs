@@ -4,6 +4,9 @@
 //! bucket in which it was counted ends. The node says how long that is. The client measures it
 //! from before it sent the request, with a margin for drift, and then refunds what is left.
 //!
+//! Suppose that the bucket has 500 ms left, and that the response takes 20 ms. The lease expires
+//! 450 ms after the request was sent, so the client can spend it for 430 ms.
+//!
 //! This module decides what a check does next, and the driver sends the requests.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -91,7 +94,8 @@ impl LeaseTable {
     #[inline]
     pub(crate) fn spend(&self, check: &Check<'_>) -> Option<Decision> {
         let keys = self.keys.load();
-        let lease = keys[position(&keys, check).ok()?].lease.load();
+        let index = position(&keys, check).ok()?;
+        let lease = keys[index].lease.load();
         lease.as_ref()?.spend(check.permits(), lease_clock()?)
     }
 
@@ -108,12 +112,18 @@ impl LeaseTable {
         let Some(key) = self.find(check, is_hot, now) else {
             return LeaseStep::Bypass;
         };
+
         let mut demand = key.demand.lock();
-        let is_open = !demand.is_evicted && !self.closed.load(Ordering::SeqCst);
-        let Some(clock) = lease_clock().filter(|_| is_open) else {
+        if demand.is_evicted || self.closed.load(Ordering::SeqCst) {
+            return LeaseStep::Bypass;
+        }
+
+        let Some(clock) = lease_clock() else {
             return LeaseStep::Bypass;
         };
         demand.last_seen = now;
+
+        // The key may have a lease that is still being requested, has just arrived, or is over.
         let mut was_used = false;
         if let Some(lease) = key.lease.load_full() {
             if !lease.answered.is_set() {
@@ -130,9 +140,13 @@ impl LeaseTable {
             key.lease.store(None);
             was_used = demand.adapt(&lease, clock, now);
         }
-        if now < demand.resume_at || !(is_hot || was_used) {
+
+        // Local grants do not heat a key, so a lease that was used also proves demand.
+        let is_in_demand = is_hot || was_used;
+        if now < demand.resume_at || !is_in_demand {
             return LeaseStep::Bypass;
         }
+
         let lease = Arc::new(Lease {
             id,
             started_at: now,
@@ -142,9 +156,10 @@ impl LeaseTable {
         });
         key.lease.store(Some(Arc::clone(&lease)));
         let cost = check.permits();
+        let extra = demand.size.max(cost.saturating_mul(GROWTH));
         LeaseStep::Request(LeaseHolder {
             lease,
-            want: cost.saturating_add(demand.size.max(cost.saturating_mul(GROWTH))),
+            want: cost.saturating_add(extra),
             _registration: self.holders.subscribe(),
         })
     }
@@ -155,10 +170,12 @@ impl LeaseTable {
         if let Ok(index) = position(&keys, check) {
             return Some(Arc::clone(&keys[index]));
         }
+
         // Validation bounds the length of the names.
         if !is_hot || check.target().is_err() {
             return None;
         }
+
         let mut swept_at = self.swept_at.lock();
         if now >= *swept_at + IDLE_TIME {
             *swept_at = now;
@@ -166,6 +183,8 @@ impl LeaseTable {
             keys.retain(|key| !key.evict_if_idle(now));
             self.keys.store(Arc::new(keys));
         }
+
+        // Search again, because another thread may have added the key before the lock was taken.
         let keys = self.keys.load();
         let index = match position(&keys, check) {
             Ok(index) => return Some(Arc::clone(&keys[index])),
@@ -268,12 +287,18 @@ impl Demand {
         let terms = lease.terms.get();
         let spent = terms.map_or(0, |terms| terms.extra - unspent);
         if let Some(terms) = terms.filter(|terms| terms.extra > 0) {
-            self.size = if unspent == 0 || clock < terms.expires_at {
+            // Grow after a lease that did not last, and shrink after one that expired with permits
+            // left.
+            let ran_out = unspent == 0 || clock < terms.expires_at;
+            self.size = if ran_out {
                 self.size.max(spent.saturating_mul(GROWTH))
             } else {
                 (self.size / 2).max(spent.saturating_mul(2))
             };
         }
+
+        // After a lease that was of no use, pause: until the retry time if the key is over its
+        // limit, and otherwise for twice as long as the last time.
         if spent > 0 {
             self.backoff = Duration::ZERO;
         } else if let Some(terms) = terms.filter(|terms| !terms.decision.allowed) {
@@ -370,7 +395,8 @@ impl Lease {
     }
 }
 
-/// Its owner requests a lease and refunds the unspent permits. Dropping it wakes waiting checks.
+/// The duty to request a lease and to refund its unspent permits. Dropping the holder ends the
+/// lease, and wakes the checks that wait for it.
 #[derive(Debug)]
 pub(crate) struct LeaseHolder {
     lease: Arc<Lease>,
@@ -441,16 +467,21 @@ impl HeatSketch {
     fn record(&self, id: DenialId, now: Duration) -> bool {
         const COUNT: u64 = 0xff;
         const SECOND: u64 = 0xffff_ff00;
+
         let cell = &self.0[(id % HEAT_CELLS as u128) as usize];
         let tag = ((id >> 32) & 0xffff_ffff) as u64;
         let label = (tag << 32) | ((now.as_secs() << 8) & SECOND);
+
         let old = cell.load(Ordering::Relaxed);
         let count = old & COUNT;
         let new = if old & !COUNT == label {
+            // The cell already counts this key in this second.
             label | (count + 1).min(COUNT)
         } else if old & SECOND == label & SECOND && count > 1 {
+            // The cell counts another key in this second: vote against that key.
             old - 1
         } else {
+            // The cell is out of date or outvoted: take it over.
             label | 1
         };
         cell.store(new, Ordering::Relaxed);

@@ -11,7 +11,7 @@ use super::conn::MAX_RECONNECT_DELAY;
 /// [`Error::is_unavailable`] is true.
 ///
 /// When a node is reachable but the key's counts are not, for example because their owner is down,
-/// the policy's `on_failure` decides. By default it fails closed with an
+/// the policy's `on_failure` decides. By default it fails closed with a
 /// [counting failure](Error::is_counting_failure), which [`OnUnavailable::Allow`] does not
 /// override. **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
 ///
@@ -35,12 +35,9 @@ impl OnUnavailable {
             error.refusal(),
             Some(ratelimit_core::protocol::error::WireError::Overloaded { .. })
         );
+        let may_allow = error.is_unavailable() && !error.is_counting_failure() && !is_overload;
         match self {
-            Self::Allow
-                if error.is_unavailable() && !error.is_counting_failure() && !is_overload =>
-            {
-                Ok(Decision::new(true, 0, 0, Source::Degraded))
-            }
+            Self::Allow if may_allow => Ok(Decision::new(true, 0, 0, Source::Degraded)),
             Self::Deny if error.is_unavailable() => Ok(Decision {
                 // By then the client will have tried to reconnect.
                 retry_after: MAX_RECONNECT_DELAY,

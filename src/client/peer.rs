@@ -75,6 +75,8 @@ impl PeerBacklog {
             backlog: Arc::clone(self),
             checks,
         };
+
+        // If there is no room, dropping the permit undoes the addition.
         has_room(pending, self.max_checks, load).then_some(permit)
     }
 }
@@ -159,14 +161,17 @@ impl PeerClient {
         timeout: Duration,
         moved: impl Future<Output = ()>,
     ) -> Result<ResponseBody, ForwardError> {
-        let permit = self.backlog.try_acquire(request.checks(), load);
-        let _permit = permit.ok_or_else(|| self.queue_full())?;
+        let _permit = self
+            .backlog
+            .try_acquire(request.checks(), load)
+            .ok_or_else(|| self.queue_full())?;
         let now = self.clock.now();
         let envelope = Envelope {
             destination: Destination::Owner,
             queued_at: now,
             deadline: now.saturating_add(timeout),
         };
+
         let payload = Payload::Request(request);
         let mut pending = match self.connection.enqueue(payload, envelope, None) {
             Ok(pending) => pending,
@@ -175,6 +180,7 @@ impl PeerClient {
                 return Err(self.not_sent());
             }
         };
+
         let outcome = tokio::select! {
             biased;
             outcome = &mut pending => outcome,
@@ -190,6 +196,7 @@ impl PeerClient {
                 }
             }
         };
+
         match outcome {
             Ok(Reply::Body(body)) => Ok(body),
             Err(CallFailure::Refused(error)) => Ok(ResponseBody::Failed(error)),
@@ -253,14 +260,17 @@ impl Connector for PeerConnector {
             result = self.dialer.connect() => Some(result),
             () = should_restart => None,
         };
+
         let result = match first {
             Some(result) => result,
             None => self.dialer.connect().await,
         };
         let mut down_since = self.down_since.lock();
-        *down_since = result
-            .is_err()
-            .then(|| down_since.unwrap_or_else(|| self.clock.now()));
+        if result.is_ok() {
+            *down_since = None;
+        } else if down_since.is_none() {
+            *down_since = Some(self.clock.now());
+        }
         result
     }
 }

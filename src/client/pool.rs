@@ -85,8 +85,9 @@ impl NodePool {
     }
 
     pub(crate) fn has_connection(&self, health: Health) -> bool {
-        let mut connections = self.connections.iter();
-        connections.any(|connection| connection.health() == health)
+        self.connections
+            .iter()
+            .any(|connection| connection.health() == health)
     }
 
     pub(crate) fn is_started(&self) -> bool {

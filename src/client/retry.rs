@@ -129,6 +129,7 @@ impl RetryState {
             }
             CallFailure::Refused(_) | CallFailure::TimedOut { .. } | CallFailure::Fatal(_) => None,
         };
+
         match delay {
             Some(delay) if now + delay < self.params.deadline => {
                 self.params.queued_at = now;
@@ -152,6 +153,7 @@ impl RetryState {
         if self.class != RequestClass::Repeatable {
             return false;
         }
+
         if suspects_restart && !self.used_restart_resend {
             self.used_restart_resend = true;
         } else if self.connection_lost_resends < MAX_CONNECTION_LOST_RESENDS {
@@ -159,6 +161,9 @@ impl RetryState {
         } else {
             return false;
         }
+
+        // After a suspected restart, avoid silent connections to any node. Otherwise avoid only
+        // those to the node that was lost.
         self.params.stale_filter = Some(if self.used_restart_resend {
             StaleFilter {
                 node: None,

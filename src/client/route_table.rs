@@ -115,6 +115,7 @@ impl RouteTable {
         if epoch < *latest_epoch {
             return false;
         }
+
         *latest_epoch = epoch;
         let index = self.nodes.iter().position(|node| node.id == owner);
         let new_owner = index.and_then(|index| u16::try_from(index).ok());
@@ -123,8 +124,12 @@ impl RouteTable {
         if new_owner == old_owner {
             return false;
         }
-        let others = [second, third, old_owner].into_iter().flatten();
-        let mut others = others.filter(|index| Some(*index) != new_owner);
+
+        // For example, a redirect to B turns [A, B, C] into [B, C, A].
+        let mut others = [second, third, old_owner]
+            .into_iter()
+            .flatten()
+            .filter(|index| Some(*index) != new_owner);
         *replicas = [new_owner, others.next(), others.next()];
         true
     }
@@ -138,8 +143,10 @@ fn expand_runs(routes: &ReplicaRoutes) -> Result<Vec<SlotReplicas>, InvalidRoute
     }
     let mut expanded = Vec::with_capacity(slots);
     for &(length, set_index) in &routes.runs {
-        let set = routes.sets.get(usize::from(set_index));
-        let set = set.ok_or(InvalidRoutes::DanglingIndex)?;
+        let set = routes
+            .sets
+            .get(usize::from(set_index))
+            .ok_or(InvalidRoutes::DanglingIndex)?;
         let replicas = set.map(|index| (index != NO_INDEX).then_some(index));
         let mut indices = replicas.into_iter().flatten();
         if indices.any(|index| usize::from(index) >= routes.nodes.len()) {

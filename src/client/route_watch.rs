@@ -54,11 +54,13 @@ pub(crate) async fn watch_routes(router: Arc<ClientRouter>) {
     let mut failures = 0;
     // The nodes that were recently unresponsive, or reported being partitioned from their cluster.
     let mut unavailable = BTreeSet::new();
+
     // A connection that was made only for the next poll.
     let mut dedicated = None;
     loop {
         let pooled = router.established_connections();
         let next_pooled = || {
+            // Start one node further after each failure, and take the first that is available.
             let (tail, head) = pooled.split_at(failures % pooled.len().max(1));
             let is_unavailable = |other: &&NodeConnection| unavailable.contains(&other.address);
             head.iter().chain(tail).min_by_key(is_unavailable).cloned()
@@ -73,8 +75,10 @@ pub(crate) async fn watch_routes(router: Arc<ClientRouter>) {
         // calls.
         let mut unresponsive = router.context().unresponsive.subscribe();
         let is_unresponsive = async {
-            while unresponsive.changed().await.is_ok() && *unresponsive.borrow() != connection.node
-            {
+            while unresponsive.changed().await.is_ok() {
+                if *unresponsive.borrow() == connection.node {
+                    break;
+                }
             }
         };
         let error = tokio::select! {
@@ -104,6 +108,7 @@ async fn connect_to_another_node(
     if !router.established_connections().iter().all(is_unavailable) {
         return None;
     }
+
     let dialer = &router.context().dialer;
     let attempt = dialer.connect_excluding(unavailable, router.known_addresses());
     match attempt.await.map(|session| session.connection) {
@@ -134,6 +139,7 @@ async fn poll_routes(
         frames: FrameBuffer::default(),
         last_id: 0,
     };
+
     let clock = router.context().clock;
     let mut known_tag = 0;
     loop {
@@ -168,8 +174,10 @@ impl RouteStream {
         };
         let mut bytes = Vec::new();
         frame::encode(&request, &mut bytes).expect("the request fits a frame");
-        let written = self.send.write_all(&bytes).await;
-        written.map_err(StreamError::Write)?;
+        self.send
+            .write_all(&bytes)
+            .await
+            .map_err(StreamError::Write)?;
         loop {
             let decode = |body: &[u8]| frame::decode::<Response>(body).ok();
             let response = read_frame(&mut self.recv, &mut self.frames, decode).await?;

@@ -40,10 +40,26 @@ pub(crate) struct ClientRouter {
     closing: AtomicBool,
 }
 
+/// What a seed's handshake says about its cluster.
+#[derive(Clone, Copy)]
+struct ClusterIdentity {
+    id: u128,
+    key_secret: [u8; 16],
+}
+
+impl ClusterIdentity {
+    const fn of(session: &EstablishedSession) -> Self {
+        Self {
+            id: session.connection.cluster,
+            key_secret: session.welcome.key_secret,
+        }
+    }
+}
+
 #[derive(Default)]
 struct RouterState {
-    /// The id and key secret of the cluster, once a seed has responded.
-    cluster: Option<(u128, [u8; 16])>,
+    /// `None` until a seed has responded.
+    cluster: Option<ClusterIdentity>,
     routes: RouteTable,
     pools: BTreeMap<NodeId, Arc<NodePool>>,
     /// The node at the other end of each established seed connection, by connection index.
@@ -75,9 +91,7 @@ impl ClientRouter {
     /// Starts the seed connections. The first one takes over `session`, if there is one.
     pub(crate) fn start(self: &Arc<Self>, mut session: Option<EstablishedSession>) {
         // Known as soon as `connect` returns, although the connections' tasks have yet to run.
-        self.state.lock().cluster = session
-            .as_ref()
-            .map(|session| (session.connection.cluster, session.welcome.key_secret));
+        self.state.lock().cluster = session.as_ref().map(ClusterIdentity::of);
         for (index, connection) in self.seeds.connections().iter().enumerate() {
             let router = Arc::clone(self);
             let task = connection.run(SeedConnector { router, index }, session.take());
@@ -108,8 +122,8 @@ impl ClientRouter {
         result.map_err(|error| match error {
             EnqueueError::Down(error) => Error::Unreachable(error),
             EnqueueError::Closed if self.is_closed() => Error::Closed,
-            // Unless they are full, the connections changed during the search, and the next call
-            // will find one.
+            // Either all connections are full, or they changed during the search. In that case the
+            // next call will find one.
             EnqueueError::Full | EnqueueError::Stale | EnqueueError::Closed => Error::Overloaded,
         })
     }
@@ -155,7 +169,7 @@ impl ClientRouter {
     }
 
     pub(crate) fn key_secret(&self) -> Option<[u8; 16]> {
-        self.state.lock().cluster.map(|(_, key_secret)| key_secret)
+        self.state.lock().cluster.map(|cluster| cluster.key_secret)
     }
 
     /// Returns the addresses of all known nodes, which serve as additional seeds.
@@ -164,8 +178,12 @@ impl ClientRouter {
             return Vec::new();
         }
         let state = self.state.lock();
-        let nodes = state.routes.nodes().iter();
-        nodes.filter_map(|node| node.address.clone()).collect()
+        state
+            .routes
+            .nodes()
+            .iter()
+            .filter_map(|node| node.address.clone())
+            .collect()
     }
 
     /// Applies complete routes that were received from a node of `cluster`.
@@ -178,9 +196,13 @@ impl ClientRouter {
         if state.cluster_id() != Some(cluster) {
             return Err(InvalidRoutes::WrongCluster);
         }
+
         let old_owners: Vec<_> = state.routes.slot_owners().collect();
         if state.routes.replace(routes)? {
             self.publish(&mut state);
+
+            // Note which nodes have lost a slot. If one of them is also unresponsive, its
+            // connections stop waiting for it.
             let now = self.context.clock.now();
             let owners = old_owners.into_iter().zip(state.routes.slot_owners());
             let losers = owners.filter_map(|(old, new)| old.filter(|_| old != new));
@@ -188,6 +210,7 @@ impl ClientRouter {
             lost_slot_at.extend(losers.map(|node| (node, now)));
             lost_slot_at.retain(|&id, _| state.routes.nodes().iter().any(|node| node.id == id));
         }
+
         self.denials
             .set_policy_hash(routes.policies, self.context.clock.now());
         Ok(())
@@ -220,15 +243,17 @@ impl ClientRouter {
                 tracing::warn!("the seeds now belong to a different cluster");
             }
             // Requests on the remaining connections would be counted in the old cluster.
-            let seeds = self.seeds.connections().iter();
-            seeds
+            self.seeds
+                .connections()
+                .iter()
                 .filter_map(|connection| connection.current())
                 .filter(|connection| connection.cluster != cluster)
                 .for_each(|connection| connection.close());
-            state.cluster = Some((cluster, session.welcome.key_secret));
+            state.cluster = Some(ClusterIdentity::of(session));
             state.routes = RouteTable::default();
             self.denials.reset(self.context.clock.now());
         }
+
         state.seed_connections.insert(index, node);
         if state.update_seed_node() || cluster_changed {
             self.publish(&mut state);
@@ -245,31 +270,44 @@ impl ClientRouter {
 
     /// Brings the pools in line with the routes, and publishes a new snapshot.
     fn publish(&self, state: &mut RouterState) {
-        let (Some((cluster, key_secret)), false) = (&state.cluster, self.is_closed()) else {
+        if self.is_closed() {
+            return;
+        }
+
+        let Some(cluster) = state.cluster else {
             return;
         };
         let has_routes = !state.routes.nodes().is_empty();
-        let hasher = has_routes.then(|| (KeyHasher::new(key_secret), state.routes.ipv6_prefix()));
+        let hasher = has_routes.then(|| {
+            (
+                KeyHasher::new(&cluster.key_secret),
+                state.routes.ipv6_prefix(),
+            )
+        });
         if self.routing == Routing::Seeds {
             // Keys are hashed only for the denial cache.
             let topology = Topology::seeds_only(hasher, Arc::clone(&self.seeds));
             return self.topology.store(Arc::new(topology));
         }
+
+        // Give each owner a pool. It keeps the one it has, unless its address has changed.
         let mut obsolete = std::mem::take(&mut state.pools);
         let mut pools = vec![Arc::clone(&self.seeds)];
         let mut pool_indices: BTreeMap<NodeId, usize> = BTreeMap::new();
         pool_indices.extend(state.seed_node.map(|node| (node, SEED_POOL)));
         for node in state.routes.owners() {
-            let (Some(address), false) = (&node.address, pool_indices.contains_key(&node.id))
-            else {
+            if pool_indices.contains_key(&node.id) {
+                continue;
+            }
+            let Some(address) = &node.address else {
                 continue;
             };
-            let pool = match obsolete.get(&node.id) {
+            let reused = match obsolete.get(&node.id) {
                 Some(pool) if pool.address() == Some(address) => obsolete.remove(&node.id),
                 _ => None,
             };
-            let pool = pool
-                .unwrap_or_else(|| NodePool::for_node(&self.context, address.clone(), *cluster));
+            let pool = reused
+                .unwrap_or_else(|| NodePool::for_node(&self.context, address.clone(), cluster.id));
             pool_indices.insert(node.id, pools.len());
             pools.push(Arc::clone(&pool));
             state.pools.insert(node.id, pool);
@@ -281,11 +319,13 @@ impl ClientRouter {
             .map(|node| pool_indices.get(&node.id).copied())
             .collect();
         if self.routing == Routing::NonOwners && !node_pools.is_empty() {
+            // Send each node's keys to the next node.
             node_pools.rotate_left(1);
         }
+
         let topology = Topology::new(hasher, pools, node_pools, state.routes.slots());
         self.topology.store(Arc::new(topology));
-        // Retired last, so that a call which they hand back finds their replacements.
+        // Retire the old pools last, so that the calls that they hand back find the new topology.
         for pool in obsolete.values() {
             pool.retire();
         }
@@ -303,7 +343,7 @@ impl fmt::Debug for ClientRouter {
 
 impl RouterState {
     fn cluster_id(&self) -> Option<u128> {
-        self.cluster.as_ref().map(|(id, _)| *id)
+        self.cluster.map(|cluster| cluster.id)
     }
 
     /// Recomputes `seed_node` and returns whether it changed. While all seed connections are down
@@ -371,7 +411,10 @@ mod tests {
     fn router() -> Arc<ClientRouter> {
         let denials = Arc::new(DenialCache::new(0));
         let router = ClientRouter::new(pool_context(2, 1), Routing::Owners, denials);
-        router.state.lock().cluster = Some((1, [0; 16]));
+        router.state.lock().cluster = Some(ClusterIdentity {
+            id: 1,
+            key_secret: [0; 16],
+        });
         router
     }
 

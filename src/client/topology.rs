@@ -60,11 +60,12 @@ impl Topology {
         slots: &[SlotReplicas],
     ) -> Self {
         let is_uniform = slots.iter().all(|replicas| *replicas == slots[0]);
+        let slots = if is_uniform { &slots[..1] } else { slots };
         Self {
             hasher,
             pools,
             node_pools,
-            slots: if is_uniform { &slots[..1] } else { slots }.to_vec(),
+            slots: slots.to_vec(),
         }
     }
 
@@ -141,6 +142,7 @@ impl Topology {
             rotation,
             error: EnqueueError::Closed,
         };
+
         if let Some(pending) = search.try_owner(Health::Up) {
             return Ok(pending);
         }
@@ -149,11 +151,15 @@ impl Topology {
         if owner.is_some() && !params.is_refund && matches!(search.error, EnqueueError::Full) {
             return search.try_owner(Health::Connecting).ok_or(search.error);
         }
-        params
-            .prefer_owner
-            .then(|| search.try_owner(Health::Connecting))
-            .flatten()
-            .or_else(|| replicas.find_map(|pool| search.try_proxy(pool, Health::Up)))
+
+        if params.prefer_owner
+            && let Some(pending) = search.try_owner(Health::Connecting)
+        {
+            return Ok(pending);
+        }
+
+        replicas
+            .find_map(|pool| search.try_proxy(pool, Health::Up))
             .or_else(|| search.try_others(Health::Up))
             .or_else(|| search.try_owner(Health::Unresponsive))
             .or_else(|| search.try_others(Health::Unresponsive))
@@ -227,6 +233,8 @@ impl ConnectionSearch<'_> {
             queued_at: self.params.queued_at,
             deadline: self.params.deadline,
         };
+
+        // Each request starts at a different connection, and wraps around.
         let connections = pool.connections();
         let (tail, head) = connections.split_at(self.rotation % connections.len());
         for connection in head.iter().chain(tail) {

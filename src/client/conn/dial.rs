@@ -83,11 +83,13 @@ impl Seed {
     async fn resolve(self) -> Result<Vec<ResolvedAddress>, ConnectError> {
         let (host, port) = self.parse()?;
         let lookup = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port)));
-        let addresses = lookup.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let addresses = addresses.map_err(|source| ConnectError::Resolve {
-            seed: self.0.clone(),
-            source,
-        })?;
+        let addresses = lookup
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .map_err(|source| ConnectError::Resolve {
+                seed: self.0.clone(),
+                source,
+            })?;
         let resolved = addresses.map(|address| ResolvedAddress {
             address,
             host: host.into(),
@@ -245,6 +247,7 @@ impl Dialer {
         let mut best_error = ConnectError::NoSeeds;
         let mut steps = JoinSet::new();
         loop {
+            // Start one more step: dial the next address, or else resolve the next seed.
             if let Some(target) = addresses.get(tried).cloned() {
                 tried += 1;
                 let dialer = self.clone();
@@ -259,6 +262,8 @@ impl Dialer {
             } else if steps.is_empty() {
                 return Err(best_error);
             }
+
+            // If no step ends in time, they all keep running while the next one starts.
             let Ok(Some(step)) = timeout(ATTEMPT_DELAY, steps.join_next()).await else {
                 continue;
             };
@@ -315,8 +320,10 @@ impl Dialer {
             let quic = connecting.await.map_err(|error| classify(address, error))?;
             self.exchange_hello(quic, address).await
         };
-        let result = timeout(HANDSHAKE_TIMEOUT, handshake).await;
-        result.unwrap_or_else(|_| Err(classify(address, ConnectionError::TimedOut)))
+
+        timeout(HANDSHAKE_TIMEOUT, handshake)
+            .await
+            .unwrap_or_else(|_| Err(classify(address, ConnectionError::TimedOut)))
     }
 
     async fn exchange_hello(
@@ -324,20 +331,25 @@ impl Dialer {
         quic: Connection,
         address: SocketAddr,
     ) -> Result<EstablishedSession, ConnectError> {
-        let stream = quic.open_bi().await;
-        let (mut send, mut recv) = stream.map_err(|error| classify(address, error))?;
+        let (mut send, mut recv) = quic
+            .open_bi()
+            .await
+            .map_err(|error| classify(address, error))?;
+
         // If the node has already refused the connection, the read below reports why.
         if let Err(error) = send.write_all(&self.handshake.hello).await {
             tracing::debug!(%error, %address, "cannot send the handshake");
         }
+
         let mut frames = FrameBuffer::default();
-        let response = read_frame(&mut recv, &mut frames, self.handshake.decode_reply).await;
-        let response = response.map_err(|error| match (error, quic.close_reason()) {
-            // A reset stream may be the first sign of a close that gives a reason.
-            (StreamError::Read(ReadError::ConnectionLost(reason)), _)
-            | (StreamError::Read(_), Some(reason)) => classify(address, reason),
-            _ => ConnectError::InvalidResponse { address },
-        })?;
+        let response = read_frame(&mut recv, &mut frames, self.handshake.decode_reply)
+            .await
+            .map_err(|error| match (error, quic.close_reason()) {
+                // A reset stream may be the first sign of a close that gives a reason.
+                (StreamError::Read(ReadError::ConnectionLost(reason)), _)
+                | (StreamError::Read(_), Some(reason)) => classify(address, reason),
+                _ => ConnectError::InvalidResponse { address },
+            })?;
 
         let version_mismatch = |node| ConnectError::VersionMismatch {
             address,
@@ -348,6 +360,7 @@ impl Dialer {
             WireError::VersionMismatch { oldest, newest } => version_mismatch((oldest, newest)),
             source => ConnectError::Refused { address, source },
         })?;
+
         if !(VERSIONS.0..=VERSIONS.1).contains(&welcome.version) {
             return Err(version_mismatch((welcome.version, welcome.version)));
         }
@@ -376,6 +389,7 @@ fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
         ConnectionError::ApplicationClosed(close) => CloseCode::from_number(close.error_code),
         _ => None,
     };
+
     match (&error, tls_alert(&error), close_code) {
         (ConnectionError::TimedOut, ..) => ConnectError::Timeout {
             address,

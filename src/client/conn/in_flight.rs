@@ -136,6 +136,8 @@ impl InFlight {
         let Some(request) = self.requests.get_mut(&id) else {
             return;
         };
+
+        // These checks no longer count against the node's in-flight limit.
         let answered = decisions.len().min(request.checks);
         request.checks -= answered;
         self.checks -= answered;

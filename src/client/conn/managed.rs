@@ -197,6 +197,8 @@ impl ManagedConnection {
                     } else {
                         log.lost(now(), address, &cause);
                     }
+
+                    // Keep backing off from a node that accepts connections but serves nothing.
                     if self.multiplexer.has_responded() {
                         backoff.reset();
                         backoff_when_full.reset();
@@ -229,6 +231,7 @@ impl ManagedConnection {
         session: EstablishedSession,
     ) -> SessionEnd {
         let connection = session.connection.clone();
+
         // Publish the connection first: `on_connected` may prompt other tasks to look for it.
         *self.current.lock() = Some(connection.clone());
         connector.on_connected(&session);
@@ -248,6 +251,7 @@ impl ManagedConnection {
             multiplexer.set_disconnected();
             error
         });
+
         let end = tokio::select! {
             Some(result) = tasks.join_next() => {
                 result.map_or_else(SessionEnd::TaskFailed, SessionEnd::Stream)
@@ -309,6 +313,9 @@ impl ManagedConnection {
             if !self.multiplexer.awaits_response() || pinger.ping().await {
                 continue;
             }
+
+            // A ping went unanswered. Callers prefer other connections until the node recovers or
+            // is given up.
             self.multiplexer.set_unresponsive(true);
             let recovered = async {
                 while !pinger.is_dead() {

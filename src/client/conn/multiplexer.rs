@@ -191,6 +191,7 @@ impl Multiplexer {
                 state.queue.push_request(request.clone(), waiter, deadline);
             }
         }
+
         let is_earliest = deadline < state.next_scan;
         if is_earliest {
             state.next_scan = deadline;
@@ -202,6 +203,7 @@ impl Multiplexer {
         if is_earliest {
             self.earlier_deadline.notify_one();
         }
+
         Ok(PendingResponse {
             multiplexer: Arc::clone(self),
             waiter: Some(waiter),
@@ -264,6 +266,7 @@ impl Multiplexer {
                 sent.deliver(response.body, waiters, wakers);
             }
         }
+
         wakers.extend(state.take_ready_writer());
         drop(state);
         wake_all(wakers.drain(..));
@@ -383,12 +386,10 @@ impl Multiplexer {
     fn expire(&self, now: Duration) -> Option<Duration> {
         let mut next_scan = None;
         self.update(|state, wakers| {
-            let next = [
-                state.waiters.expire(now, wakers),
-                state.in_flight.expire(now),
-            ];
+            let next_deadline = state.waiters.expire(now, wakers);
+            let next_expiry = state.in_flight.expire(now);
             state.purge_queue();
-            next_scan = next.into_iter().flatten().min();
+            next_scan = next_deadline.into_iter().chain(next_expiry).min();
             state.next_scan = next_scan.unwrap_or(Duration::MAX);
         });
         next_scan
@@ -494,13 +495,9 @@ impl Future for PendingResponse {
         let Some(waiter) = self.waiter else {
             unreachable!("polled after completion");
         };
-        let polled = self
-            .multiplexer
-            .state
-            .lock()
-            .waiters
-            .poll(waiter, cx.waker());
-        let outcome = ready!(polled);
+        let mut state = self.multiplexer.state.lock();
+        let outcome = ready!(state.waiters.poll(waiter, cx.waker()));
+        drop(state);
         self.waiter = None;
         Poll::Ready(outcome)
     }

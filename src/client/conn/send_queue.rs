@@ -134,17 +134,20 @@ impl SendQueue {
                 request,
                 waiter,
                 deadline,
-            } => should_send(waiter).then(|| {
+            } => {
+                if !should_send(waiter) {
+                    return None;
+                }
                 write_frame(out, id, remaining_ms(deadline, now), |out| {
                     out.extend_from_slice(request.body());
                 });
-                SentRequest {
+                Some(SentRequest {
                     recipients: Recipients::Single(waiter),
                     checks: request.checks(),
                     sent_at: now,
                     deadline,
-                }
-            }),
+                })
+            }
             QueuedFrame::Coalesced(mut batch) => {
                 let waiters = batch.compact(should_send);
                 let checks = waiters.len();
@@ -226,6 +229,7 @@ impl CoalescedBatch {
         let mut kept_bytes = 0;
         for &(waiter, end) in &self.members {
             if keep(waiter) {
+                // Close the gap that the removed checks have left.
                 if kept_bytes != start {
                     self.bytes.copy_within(start..end, kept_bytes);
                 }
@@ -251,6 +255,8 @@ fn write_frame(
     out.extend_from_slice(&[0; PREFIX_BYTES]);
     postcard::to_io(&(id, deadline_ms), &mut *out).expect("integers encode");
     write_body(out);
+
+    // Fill in the prefix, now that the length is known.
     let length = u32::try_from(out.len() - start - PREFIX_BYTES).expect("frames are bounded");
     out[start..start + PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
 }

@@ -192,6 +192,7 @@ impl CertificateAuthority {
             },
             other => generate_error(other),
         })?;
+
         params.distinguished_name = subject(name, role.as_str());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match role {
@@ -201,6 +202,7 @@ impl CertificateAuthority {
             ],
             Role::Client | Role::Admin => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
+
         // Also adds the subject key identifier, which strict verifiers expect.
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -356,6 +358,7 @@ fn save_all(
     {
         return Err(CertError::Exists { path: path.clone() });
     }
+
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(|source| CertError::Write {
         path: dir.to_owned(),

@@ -34,8 +34,8 @@ pub enum CloseCode {
     Replaced = 10,
     /// The node has reached its connection limit. Reconnect elsewhere or later.
     Full = 11,
-    /// The node has an empty data directory and has not joined a cluster yet. Reconnect elsewhere or
-    /// later.
+    /// The node has an empty data directory and has not joined a cluster yet. Reconnect elsewhere
+    /// or later.
     Uninitialized = 12,
 }
 

@@ -75,12 +75,16 @@ impl ConnectionLog {
         } else {
             self.other_causes += 1;
         }
+
         if self.other_causes >= FAILURES_FOR_NEW_CAUSE {
             self.outage_interval = self.outage_interval.map(|_| MIN_INTERVAL);
         }
+
         let interval = self.outage_interval;
         self.throttle.set_interval(interval.unwrap_or(MIN_INTERVAL));
         let suppressed = self.throttle.check(now)?;
+
+        // A warning is due. The next one waits twice as long.
         self.logged_cause = cause;
         self.other_causes = 0;
         let doubled = interval.map(|interval| MAX_INTERVAL.min(interval * 2));

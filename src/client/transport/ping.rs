@@ -5,7 +5,7 @@
 //! Datagrams also do not queue behind a stream's lost or unread data.
 #![expect(
     clippy::disallowed_methods,
-    reason = "the node's clock is not part of a client-only build"
+    reason = "the node's clock belongs to the engine crate"
 )]
 
 use std::time::Duration;
@@ -39,9 +39,14 @@ pub struct Pinger<'a> {
     connection: &'a Connection,
     /// The payload of the current ping. Further echoes of earlier ones are ignored.
     sequence: u64,
-    /// When the current ping was first sent, and how often it has timed out.
-    unanswered: Option<(Instant, u32)>,
+    unanswered: Option<UnansweredPing>,
     timeout: AdaptiveTimeout,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct UnansweredPing {
+    first_sent_at: Instant,
+    timeouts: u32,
 }
 
 impl<'a> Pinger<'a> {
@@ -58,7 +63,10 @@ impl<'a> Pinger<'a> {
     ///
     /// This counts attempts, not elapsed time, so a pause of the calling thread uses up only one.
     pub async fn ping(&mut self) -> bool {
-        let (sent_at, timeouts) = *self.unanswered.get_or_insert_with(|| (Instant::now(), 0));
+        let ping = self.unanswered.get_or_insert_with(|| UnansweredPing {
+            first_sent_at: Instant::now(),
+            timeouts: 0,
+        });
         let wait = self.timeout.get(self.connection.rtt(), Instant::now()) / ATTEMPTS;
         let payload = Bytes::copy_from_slice(&self.sequence.to_le_bytes());
         for _ in 0..ATTEMPTS {
@@ -66,20 +74,21 @@ impl<'a> Pinger<'a> {
             self.connection.send_datagram(payload.clone()).ok();
             let echo = async { while next_datagram(self.connection).await != payload {} };
             if timeout(wait, echo).await.is_ok() {
-                self.timeout.record(sent_at.elapsed(), Instant::now());
+                self.timeout
+                    .record(ping.first_sent_at.elapsed(), Instant::now());
                 self.sequence += 1;
                 self.unanswered = None;
                 return true;
             }
         }
-        self.unanswered = Some((sent_at, timeouts + 1));
+        ping.timeouts += 1;
         false
     }
 
     /// Whether the other end has been silent for so long that the connection should be replaced.
     pub fn is_dead(&self) -> bool {
         self.unanswered
-            .is_some_and(|(_, timeouts)| timeouts >= TIMEOUTS_UNTIL_DEAD)
+            .is_some_and(|ping| ping.timeouts >= TIMEOUTS_UNTIL_DEAD)
     }
 }
 

@@ -11,8 +11,9 @@
 //! - A key that [was recently denied](DenialHints) is counted first, alone. If it is denied again,
 //!   the other keys are only peeked at, so a flood of denied requests touches no shared key and
 //!   writes nothing.
-//! - An atomic check that was denied on a key which another atomic check of the same call then
-//!   refunded is tried again.
+//! - An atomic check that was *displaced* is tried again. Suppose that one call decides A and B,
+//!   which share an address that has one permit left. A takes that permit, so B is denied. Then A
+//!   is denied on another key and refunds the permit, which B can now have.
 
 use std::collections::HashSet;
 use std::pin::pin;
@@ -32,8 +33,7 @@ use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 
-/// The maximum number of checks in a `check_all` or a
-/// `reserve_all`.
+/// The maximum number of checks in a `check_all` or a `reserve_all`.
 pub const MAX_ATOMIC_CHECKS: usize = 16;
 
 /// A rollback gets at least this long, even if the caller has stopped waiting.
@@ -64,9 +64,14 @@ pub async fn check_atomic_batch<E: BackendError>(
         call.run(atomics.iter_mut().flatten().collect()).await;
         atomics
     };
-    let atomics = FinishOnDrop::new(&backend, task).await.into_iter();
-    atomics
-        .map(|atomic| atomic.map_or_else(|rejected| rejected, |atomic| atomic.outcome()))
+
+    let decided = FinishOnDrop::new(&backend, task).await;
+    decided
+        .into_iter()
+        .map(|atomic| match atomic {
+            Ok(atomic) => atomic.outcome(),
+            Err(rejected) => rejected,
+        })
         .collect()
 }
 
@@ -81,10 +86,12 @@ pub async fn reserve_atomic<E: BackendError>(
     id: Option<&str>,
     timeout: Duration,
 ) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
-    let atomic = validate_size(checks.len())
-        .map_err(|error| AtomicOutcome::rejected(checks.len(), MAX_ATOMIC_CHECKS, error.into()))
-        .and_then(|()| AtomicCheck::new(checks));
-    let mut atomic = match atomic {
+    if let Err(error) = validate_size(checks.len()) {
+        let rejected = AtomicOutcome::rejected(checks.len(), MAX_ATOMIC_CHECKS, error.into());
+        return (rejected, None);
+    }
+
+    let mut atomic = match AtomicCheck::new(checks) {
         Ok(atomic) => atomic.into_reservation(ttl, id),
         Err(rejected) => return (rejected, None),
     };
@@ -93,6 +100,8 @@ pub async fn reserve_atomic<E: BackendError>(
         call.run(vec![&mut atomic]).await;
         (call, atomic)
     };
+
+    // If the caller has gone away, nobody would ever settle the reservation.
     let task = FinishOnDrop::new(&backend, task).on_abandoned(|(call, mut atomic)| {
         Box::pin(async move {
             if atomic.is_allowed() {
@@ -110,8 +119,10 @@ pub(super) fn validate_size(checks: usize) -> Result<(), WireError> {
     if checks <= MAX_ATOMIC_CHECKS {
         return Ok(());
     }
-    let [items, max] = [checks, MAX_ATOMIC_CHECKS].map(|n| u32::try_from(n).unwrap_or(u32::MAX));
-    Err(WireError::BatchTooLarge { items, max })
+    Err(WireError::BatchTooLarge {
+        items: u32::try_from(checks).unwrap_or(u32::MAX),
+        max: u32::try_from(MAX_ATOMIC_CHECKS).expect("a small constant"),
+    })
 }
 
 /// One call, which decides one or more atomic checks under one timeout.
@@ -141,6 +152,7 @@ impl<E: BackendError> AtomicCall<E> {
         self.remaining() / 2
     }
 
+    /// Decides `pending` in rounds. Each round after the first retries displaced atomic checks.
     async fn run(&self, mut pending: Vec<&mut AtomicCheck<E>>) {
         let mut waiting = Vec::new();
         for _ in 0..MAX_ROUNDS {
@@ -148,6 +160,7 @@ impl<E: BackendError> AtomicCall<E> {
                 break;
             }
             self.attempt(&mut pending).await;
+
             let attempted = pending.len();
             let refunded: HashSet<_> = pending
                 .iter()
@@ -157,8 +170,9 @@ impl<E: BackendError> AtomicCall<E> {
                 .collect();
             pending.retain(|atomic| atomic.was_displaced(&refunded));
             if pending.len() == attempted {
-                // They have displaced each other. An atomic check that runs alone cannot be
-                // displaced.
+                // No progress: each atomic check was denied because of permits that were then
+                // refunded. Running them together again would repeat that, so the next round runs
+                // only the first, and the others wait.
                 waiting.extend(pending.drain(1..));
             } else {
                 pending.append(&mut waiting);
@@ -200,11 +214,16 @@ impl<E: BackendError> AtomicCall<E> {
         self.roll_back(parts).await;
     }
 
+    /// Counts the part `first` alone. The other parts are counted if it is allowed, and otherwise
+    /// only peeked at, to complete the response.
     async fn attempt_in_two_steps(&self, atomic: &mut AtomicCheck<E>, first: usize) {
         self.count(vec![&mut atomic.parts[first]]).await;
         let is_allowed = atomic.is_allowed();
-        let parts = atomic.parts.iter_mut();
-        let rest = parts.filter(|part| part.result.is_none()).collect();
+        let rest = atomic
+            .parts
+            .iter_mut()
+            .filter(|part| part.result.is_none())
+            .collect();
         if is_allowed {
             self.count(rest).await;
         } else {
@@ -256,6 +275,7 @@ impl<E: BackendError> AtomicCall<E> {
             id: request.id,
             idempotency_key: request.idempotency_key,
         };
+
         let result = match self.backend.execute(&body, timeout).await {
             Ok(ResponseBody::Reserved {
                 decision,
@@ -264,6 +284,7 @@ impl<E: BackendError> AtomicCall<E> {
             Ok(_) => Err(E::UNEXPECTED_RESPONSE),
             Err(error) => Err(error),
         };
+
         part.counted = match &result {
             Ok((_, None)) => Counted::No,
             Ok((_, Some(id))) if *id == request.id => Counted::Reserved,
@@ -273,6 +294,7 @@ impl<E: BackendError> AtomicCall<E> {
         self.record(part, result.map(|(decision, _)| decision));
     }
 
+    /// Stores the result of a part, and updates its key's denial hint.
     fn record(&self, part: &mut Part<E>, result: Result<WireDecision, E>) {
         let result = result.or_else(|error| self.backend.fallback(error));
         // Also hint at keys that are used up and checks that are invalid: both will fail next time.
@@ -287,6 +309,7 @@ impl<E: BackendError> AtomicCall<E> {
             Err(error) if !error.to_error().is_unavailable() => Some(0),
             Ok(_) | Err(_) => None,
         };
+
         let hints = self.backend.denial_hints();
         match retry_after_ms {
             Some(ms) => hints.insert(&part.target, Duration::from_millis(ms)),
@@ -325,6 +348,7 @@ impl<E: BackendError> AtomicCall<E> {
                 }
             });
         }
+
         if !rollbacks.is_empty() {
             let timer = self.backend.sleep(self.time_after_denial());
             select(pin!(join_all(rollbacks)), timer).await;
@@ -366,6 +390,7 @@ impl<E: BackendError> AtomicCheck<E> {
             parts[part].cost = parts[part].cost.saturating_add(check.cost);
             part_of_check.push(part);
         }
+
         Ok(Self {
             parts,
             part_of_check,
@@ -393,13 +418,18 @@ impl<E: BackendError> AtomicCheck<E> {
         self
     }
 
-    /// Starts an attempt. Returns the part to count before the others, if any has a hint: the one
-    /// that is expected to be denied for longest.
+    /// Starts an attempt. Returns the part to count before the others, or `None` to count all of
+    /// them at once.
+    ///
+    /// Suppose that a user was recently denied with a retry time of 1 s, and an address with 50 s.
+    /// The address is more likely to be denied again, so it goes first.
     fn begin(&mut self, hints: &DenialHints) -> Option<usize> {
         let mut likeliest = None;
         for (index, part) in self.parts.iter_mut().enumerate() {
             let retry_at = hints.retry_at(&part.target);
-            (part.result, part.counted, part.is_hinted) = (None, Counted::No, retry_at.is_some());
+            part.result = None;
+            part.counted = Counted::No;
+            part.is_hinted = retry_at.is_some();
             likeliest = likeliest.max(retry_at.map(|retry_at| (retry_at, index)));
         }
         let (_, index) = likeliest?;
@@ -422,6 +452,7 @@ impl<E: BackendError> AtomicCheck<E> {
         self.parts.iter().any(is_displaced) && self.unrefunded() == 0
     }
 
+    /// Returns the permits that may still be counted although the atomic check was not allowed.
     fn unrefunded(&self) -> u64 {
         if self.is_allowed() {
             return 0;
@@ -431,12 +462,12 @@ impl<E: BackendError> AtomicCheck<E> {
     }
 
     fn outcome(&self) -> AtomicOutcome<E> {
-        let result = |&part: &usize| self.parts[part].result.clone();
-        let results = self.part_of_check.iter().map(result);
+        let results = self.part_of_check.iter().map(|&index| {
+            let part = &self.parts[index];
+            part.result.clone().expect("an attempt decides every part")
+        });
         AtomicOutcome {
-            results: results
-                .map(|result| result.expect("an attempt decides every part"))
-                .collect(),
+            results: results.collect(),
             unrefunded: self.unrefunded(),
         }
     }
@@ -506,6 +537,7 @@ impl<E> Part<E> {
         }
     }
 
+    /// Corrects the part's decision, which the owner made before the refund.
     fn mark_rolled_back(&mut self) {
         self.counted = Counted::RolledBack;
         if let Some(Ok(decision)) = &mut self.result {

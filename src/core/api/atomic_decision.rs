@@ -53,7 +53,10 @@ impl AtomicDecision {
             Ok(atomic) => Ok(Self {
                 allowed: atomic.allowed,
                 retry_after: Duration::from_millis(atomic.retry_after_ms),
-                decisions: (atomic.decisions.into_iter().zip(checks))
+                decisions: atomic
+                    .decisions
+                    .into_iter()
+                    .zip(checks)
                     .map(|(decision, check)| decision.decision(check.permits()))
                     .collect(),
                 unrefunded: atomic.unrefunded,

@@ -72,6 +72,7 @@ impl<'a> Check<'a> {
         if !is_policy_name(self.policy) {
             return Err(self.invalid_name_error().into());
         }
+
         let policy = match &self.limits {
             None => PolicyRef::Named(self.policy),
             Some(limits) => PolicyRef::Inline {
@@ -84,6 +85,7 @@ impl<'a> Check<'a> {
                     .collect(),
             },
         };
+
         Ok(PolicyKey {
             policy,
             key: self.key,

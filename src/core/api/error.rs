@@ -11,9 +11,11 @@ use crate::types::KeyError;
 
 /// The reason why a call failed. A denial is not an error; see
 /// [`Decision`](crate::types::Decision).
-///
-/// Use [`Error::is_unavailable`] to tell an outage from an invalid request, and
-/// [`Error::may_have_counted`] to find out whether the call may have taken effect anyway.
+/// | question | method |
+/// |---|---|
+/// | Was the limiter at fault, rather than the request? | [`Error::is_unavailable`] |
+/// | If so, did it respond that it cannot count this key? | [`Error::is_counting_failure`] |
+/// | May the call have taken effect anyway? | [`Error::may_have_counted`] |
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -21,9 +23,8 @@ pub enum Error {
     #[error(transparent)]
     InvalidKey(#[from] KeyError),
     /// The call was rejected locally and nothing was counted. Shed load, or retry shortly.
-    ///
-    /// Usually `max_pending` calls are already waiting. It is
-    /// also returned, rarely, if the connections changed while the call was choosing one.
+    /// Usually the client's `max_pending` calls are already waiting. Rarely, the connections
+    /// changed while the call was choosing one.
     #[error("too many pending calls; try again later")]
     Overloaded,
     /// No response arrived in time.
@@ -48,9 +49,8 @@ pub enum Error {
     /// The request may have been counted.
     #[error("unexpected response; check that the client and node versions are compatible")]
     UnexpectedResponse,
-    /// One check of a `check_all` or
-    /// `reserve_all` failed, and some permits could not be
-    /// rolled back with certainty.
+    /// One check of a `check_all` or `reserve_all` failed, and some permits could not be rolled
+    /// back with certainty.
     #[error("an atomic check failed, and up to {permits} permits could not be rolled back")]
     RollbackIncomplete {
         /// The total number of permits that may remain counted.

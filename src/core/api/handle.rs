@@ -66,11 +66,18 @@ impl ReservationHandle {
         let requests = self.requests(|part, target, reservation| RequestBody::Settle {
             target,
             reservation,
-            actual: (self.part_of_check.iter().zip(costs))
-                .filter(|(index, _)| **index == part)
-                .fold(0, |sum, (_, cost)| cost.saturating_add(sum)),
+            actual: self.cost_of_part(part, costs),
         });
         execute_all(backend, &requests, timeout).await.closed()
+    }
+
+    /// Adds up the costs of the checks that were merged into `part`.
+    fn cost_of_part(&self, part: usize, costs: &[u64]) -> u64 {
+        self.part_of_check
+            .iter()
+            .zip(costs)
+            .filter(|(index, _)| **index == part)
+            .fold(0, |sum, (_, cost)| cost.saturating_add(sum))
     }
 
     /// Refunds the estimates.
@@ -129,7 +136,8 @@ struct PartResponses<E> {
 }
 
 impl<E: BackendError> PartResponses<E> {
-    /// Parts that were already closed are expected in a retry, unless there are no others.
+    /// The result of a settlement or cancellation. A retry may find some parts closed already,
+    /// which is no error. If all of them are, the reservation is unknown.
     fn closed(self) -> Result<(), E> {
         match self.error {
             Some(error) => Err(error),
@@ -161,6 +169,7 @@ async fn execute_all<E: BackendError>(
         any_unknown: false,
         error: None,
     };
+
     for response in join_all(calls).await {
         let error = match response {
             Ok(ResponseBody::Done) => {

@@ -15,8 +15,7 @@ use crate::types::Grant;
 type Operation<'a, T> =
     Box<dyn FnOnce(Check<'a>) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
 
-/// A `usage`, `refund` or
-/// `reset` request that runs when awaited.
+/// A `usage`, `refund` or `reset` request that runs when awaited.
 #[must_use = "the request does nothing unless awaited"]
 pub struct KeyCall<'a, T> {
     check: Check<'a>,

@@ -1,8 +1,7 @@
 //! The public API that the network `Client` and the embedded `Limiter` share:
 //! the [`RateLimiter`] trait, call builders, reservations, atomic checks and errors. The server's
 //! frontends use the same implementation of atomic checks, in `atomic_check`.
-//!
-//! Everything public here is re-exported from the crate root.
+//! Applications import these types from `ratelimit-client` or `distributed-rate-limiter`.
 
 mod atomic_check;
 mod atomic_decision;
@@ -72,7 +71,7 @@ pub struct Stopwatch {
 impl Stopwatch {
     #[expect(
         clippy::disallowed_methods,
-        reason = "the node's clock is not part of a client-only build"
+        reason = "the node's clock belongs to the engine crate"
     )]
     pub fn start() -> Self {
         Self {

@@ -61,22 +61,25 @@ impl<E: BackendError> AtomicOutcome<E> {
             .iter()
             .enumerate()
             .filter_map(|(index, result)| Some((index, result.as_ref().err()?)));
-        let failure = errors
+        let invalid = errors
             .clone()
-            .find(|(_, error)| !error.to_error().is_unavailable())
-            .or_else(|| errors.clone().next().filter(|_| allowed));
-        if let Some((index, error)) = failure {
+            .find(|(_, error)| !error.to_error().is_unavailable());
+        let outage = || if allowed { errors.clone().next() } else { None };
+        if let Some((index, error)) = invalid.or_else(outage) {
             return Err(AtomicError {
                 index,
                 error: error.clone(),
                 unrefunded,
             });
         }
+
         let retry_times = decided().map(|decision| decision.retry_after_ms);
         Ok(WireAtomicDecision {
             allowed,
             retry_after_ms: retry_times.max().unwrap_or(0),
-            decisions: (self.results.into_iter())
+            decisions: self
+                .results
+                .into_iter()
                 .map(|result| result.unwrap_or_else(|_| undecided()))
                 .collect(),
             unrefunded,

@@ -39,10 +39,12 @@ impl FromStr for OverrideCursor {
     type Err = ParseCursorError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let cursor = u128::from_str_radix(text, 16).ok().map(Self);
+        let cursor = Self(u128::from_str_radix(text, 16).map_err(|_| ParseCursorError)?);
         // A truncated cursor would silently list the wrong page.
-        let cursor = cursor.filter(|cursor| cursor.to_string() == text);
-        cursor.ok_or(ParseCursorError)
+        if cursor.to_string() != text {
+            return Err(ParseCursorError);
+        }
+        Ok(cursor)
     }
 }
 

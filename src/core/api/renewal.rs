@@ -38,11 +38,14 @@ impl Renewal {
         timeout: Duration,
     ) -> Self {
         let validity = Validity::new(ttl.min(MAX_RESERVATION_TTL), since_request);
-        // Not left to the task, so that the holder of a late response never starts its work.
+
+        // A response that took longer than the time to live has expired already. Report that now
+        // rather than from the task, so that the holder never starts its work.
         if validity.remaining().is_zero() {
             let (_, failure) = watch::channel(Some(validity.timeout_error()));
             return Self { failure };
         }
+
         let (sender, failure) = watch::channel(None);
         // Weak, so that a sleeping task does not keep a dropped limiter's files open.
         let weak = Arc::downgrade(backend);
@@ -106,6 +109,7 @@ async fn renew_until_failure(
 ) -> Error {
     let mut outage = None;
     loop {
+        // During an outage, retry four times as often as a reservation is normally renewed.
         let delay = match outage {
             None => validity.until_renewal(),
             Some(_) => validity.ttl / 12,

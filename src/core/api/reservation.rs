@@ -102,22 +102,28 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
             let (outcome, handle) =
                 reserve_atomic(backend, &requests, self.ttl, self.id, self.timeout).await;
             let decision = AtomicDecision::from_outcome(outcome, &self.checks)?;
+
             let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
-            Ok(Reserved {
-                decision: (self.to_decision)(decision),
-                reservation: handle.map(|handle| Reservation {
+            let reservation = handle.map(|handle| {
+                let renewal = Renewal::start(
+                    &self.backend,
+                    handle.clone(),
+                    self.ttl,
+                    since_request,
+                    self.timeout,
+                );
+                Reservation {
                     backend: Arc::clone(&self.backend),
                     timeout: self.timeout,
-                    renewal: Some(Renewal::start(
-                        &self.backend,
-                        handle.clone(),
-                        self.ttl,
-                        since_request,
-                        self.timeout,
-                    )),
+                    renewal: Some(renewal),
                     handle,
+                    // With an id, a retry may hold the same reservation, so it must stay open.
                     on_drop: self.id.is_none().then(estimates),
-                }),
+                }
+            });
+            Ok(Reserved {
+                decision: (self.to_decision)(decision),
+                reservation,
             })
         })
     }
@@ -252,6 +258,7 @@ impl Reservation {
     }
 
     async fn complete(mut self, completion: Completion) -> Result<(), SettleError> {
+        // Stored first, so that `drop` repeats an attempt that fails or is interrupted.
         let completion = self.on_drop.insert(completion);
         let result = completion
             .send(&*self.backend, &self.handle, self.timeout)

@@ -100,7 +100,8 @@ impl Ipv6Prefix {
     }
 }
 
-/// A quick test that most other keys fail. IPv4 addresses have only one spelling, so they do too.
+/// A quick test for keys that start like an IPv6 address which grouping could change. An IPv4
+/// address fails the test, because it has only one spelling.
 #[inline]
 const fn may_be_grouped(key: &str) -> bool {
     matches!(
@@ -285,6 +286,10 @@ impl fmt::Display for AddressRange {
 /// Ranges sort by their first address, and then from wide to narrow. So the last entry up to
 /// `value` is either the answer, or else every match also contains that entry, and the search can
 /// continue with the smallest network that contains both.
+///
+/// Suppose that the ranges are `10.0.0.0/8` and `10.1.0.0/16`, and the value is `10.2.0.1`. The
+/// last entry is the `/16`, which does not match. The search continues with `10.0.0.0/14`, and
+/// finds the `/8`.
 pub fn longest_range<'a, T>(by_range: &'a BTreeMap<AddressRange, T>, value: &str) -> Option<&'a T> {
     if by_range.is_empty() {
         return None;

@@ -96,8 +96,9 @@ impl FromStr for TimeZone {
     type Err = UnknownTimeZone;
 
     fn from_str(name: &str) -> Result<Self, UnknownTimeZone> {
-        let zone = jiff::tz::TimeZone::get(name).ok();
-        let zone = zone.filter(|zone| !zone.is_unknown());
+        let zone = jiff::tz::TimeZone::get(name)
+            .ok()
+            .filter(|zone| !zone.is_unknown());
         zone.map(Self).ok_or_else(|| UnknownTimeZone {
             name: name.to_owned(),
         })

@@ -165,8 +165,11 @@ impl TryFrom<RawLimit> for Limit {
     fn try_from(raw: RawLimit) -> Result<Self, LimitError> {
         match raw {
             RawLimit::SlidingWindow { permits, window_ms } => {
-                let limit = Self::from_millis(permits, window_ms);
-                limit.map_or_else(|| Self::new(permits, Duration::from_millis(window_ms)), Ok)
+                match Self::from_millis(permits, window_ms) {
+                    Some(limit) => Ok(limit),
+                    // This fails too, and says why.
+                    None => Self::new(permits, Duration::from_millis(window_ms)),
+                }
             }
             RawLimit::TokenBucket {
                 permits,
@@ -488,9 +491,10 @@ impl FromStr for Limit {
         let Some((rate_text, burst)) = split_at_word(text, "burst") else {
             return parse_without_burst(text)?.ok_or_else(syntax_error);
         };
-        let rate = parse_without_burst(rate_text)?;
-        let rate = rate.filter(|_| !burst.is_empty());
-        let rate = rate.ok_or_else(syntax_error)?;
+        let rate = parse_without_burst(rate_text)?.ok_or_else(syntax_error)?;
+        if burst.is_empty() {
+            return Err(syntax_error());
+        }
         if rate.algorithm != Algorithm::SlidingWindow {
             let text = rate_text.to_owned();
             return Err(LimitError::Burst { text });
@@ -501,25 +505,34 @@ impl FromStr for Limit {
 
 /// Returns `Ok(None)` if `text` does not have the form of a limit.
 fn parse_without_burst(text: &str) -> Result<Option<Limit>, LimitError> {
+    // `8 concurrent`
     if let Some((permits, rest)) = split_at_word(text, "concurrent") {
         if permits.is_empty() || !rest.is_empty() {
             return Ok(None);
         }
         return Limit::concurrent(parse_permits(permits)?).map(Some);
     }
+
+    // The other forms are `PERMITS/WINDOW` or `PERMITS per WINDOW`.
     let parts = split_at_word(text, "/").or_else(|| split_at_word(text, "per"));
     let Some((permits, window)) = parts else {
         return Ok(None);
     };
     let permits = parse_permits(permits)?;
+
+    // `calendar-day`, which cannot have a count as in `2 calendar-day`.
     if let Some((count, name)) = split_at_word(window, "calendar") {
         let name = name.trim_start_matches(['-', ' ']);
-        let mut periods = CalendarPeriod::ALL.into_iter();
-        let period = periods.find(|it| count.is_empty() && it.as_str().eq_ignore_ascii_case(name));
-        let text = window.to_owned();
-        return Limit::calendar(permits, period.ok_or(LimitError::CalendarPeriod { text })?)
-            .map(Some);
+        let period = CalendarPeriod::ALL
+            .into_iter()
+            .find(|period| count.is_empty() && period.as_str().eq_ignore_ascii_case(name))
+            .ok_or_else(|| LimitError::CalendarPeriod {
+                text: window.to_owned(),
+            })?;
+        return Limit::calendar(permits, period).map(Some);
     }
+
+    // A unit with an optional count: `min` or `30s`.
     let digits = window.bytes().take_while(u8::is_ascii_digit).count();
     let (count, unit) = window.split_at(digits);
     let window_error = || LimitError::Window {
@@ -530,6 +543,7 @@ fn parse_without_burst(text: &str) -> Result<Option<Limit>, LimitError> {
     } else {
         count.parse().map_err(|_| window_error())?
     };
+
     let window_ms = count.checked_mul(unit_ms(unit.trim())?);
     let limit = window_ms.and_then(|window_ms| Limit::from_millis(permits, window_ms));
     limit.map(Some).ok_or_else(window_error)
@@ -543,8 +557,11 @@ fn split_at_word<'a>(text: &'a str, word: &str) -> Option<(&'a str, &'a str)> {
 }
 
 fn parse_permits(text: &str) -> Result<u64, LimitError> {
-    let permits = text.replace('_', "").parse().ok();
-    let permits = permits.filter(|&permits| permits > 0);
+    let permits = text
+        .replace('_', "")
+        .parse()
+        .ok()
+        .filter(|&permits| permits > 0);
     permits.ok_or_else(|| LimitError::Permits {
         text: text.to_owned(),
     })

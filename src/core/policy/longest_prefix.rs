@@ -9,13 +9,19 @@ use std::ops::Bound;
 /// Everything that sorts between a prefix of `key` and `key` itself starts with that prefix. So if
 /// the last entry up to `key` differs from it at some position, every matching prefix ends before
 /// that position, and the search can continue with `key` truncated there.
+///
+/// Suppose that the prefixes are `a` and `abc`, and the key is `abd`. The last entry is `abc`,
+/// which differs in the third character. The search continues with `ab`, and finds `a`.
 pub fn longest_prefix<'a, T>(by_prefix: &'a BTreeMap<String, T>, key: &str) -> Option<&'a T> {
     let mut rest = key;
     loop {
         let up_to_rest = (Bound::Unbounded, Bound::Included(rest));
         let (last, value) = by_prefix.range::<str, _>(up_to_rest).next_back()?;
-        let mut pairs = rest.char_indices().zip(last.chars());
-        let Some(((mismatch, _), _)) = pairs.find(|((_, own), other)| own != other) else {
+        let mismatch = rest
+            .char_indices()
+            .zip(last.chars())
+            .find_map(|((index, own), other)| (own != other).then_some(index));
+        let Some(mismatch) = mismatch else {
             return Some(value);
         };
         rest = rest.split_at(mismatch).0;

@@ -1,7 +1,7 @@
 //! Limits and policies.
 //!
 //! A [`Limit`] is a sliding window, a token bucket, a calendar quota or a concurrency limit. A
-//! [`Policy`] combines up to four of them with tiers, per-key overrides and failure behaviour, and
+//! [`Policy`] combines up to four of them with tiers, file overrides and failure behaviour, and
 //! a [`PolicySet`] is the validated content of `limits.toml`.
 
 pub mod address;
@@ -107,12 +107,12 @@ pub struct Policy {
     pub durability: Durability,
     /// Count and report as usual, but allow requests that are over the limit.
     pub shadow: bool,
-    /// Overrides for individual keys, which must be [grouped](Ipv6Prefix::group) already.
+    /// File overrides for individual keys, which must be [grouped](Ipv6Prefix::group) already.
     pub exact: BTreeMap<String, Limits>,
-    /// Overrides for keys that are IP addresses. An IPv6 range must not be narrower than
+    /// File overrides for keys that are IP addresses. An IPv6 range must not be narrower than
     /// [`PolicySet::ipv6_prefix`].
     pub ranges: BTreeMap<AddressRange, Limits>,
-    /// Overrides by key prefix.
+    /// File overrides by key prefix.
     pub prefixes: BTreeMap<String, Limits>,
     /// Named sets of limits, which a [`KeyOverride`] can refer to.
     pub tiers: BTreeMap<String, Limits>,
@@ -153,13 +153,13 @@ impl Policy {
         self.shadow || self.on_failure == OnFailure::Allow
     }
 
-    /// The limits of all overrides.
+    /// The limits of all file overrides.
     pub fn overrides(&self) -> impl Iterator<Item = &Limits> {
         let by_pattern = self.ranges.values().chain(self.prefixes.values());
         self.exact.values().chain(by_pattern)
     }
 
-    /// The policy's own limits, and those of its overrides and tiers.
+    /// The policy's own limits, and those of its file overrides and tiers.
     pub fn all_limits(&self) -> impl Iterator<Item = &Limits> {
         let others = self.overrides().chain(self.tiers.values());
         std::iter::once(&self.limits).chain(others)
@@ -175,6 +175,7 @@ impl Policy {
                 .get(name)
                 .ok_or_else(|| self.unknown_tier_message(name))?,
         };
+
         let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
         match value.reset_day {
             Some(day) if !(1..=31).contains(&day) => {
@@ -188,6 +189,7 @@ impl Policy {
             }
             _ => {}
         }
+
         if value.expires_in_ms == Some(0) {
             return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());
         }
@@ -205,8 +207,8 @@ impl Policy {
         format!("the policy has no tier named `{name}`; {hint}")
     }
 
-    /// Returns the limits for a [grouped](Ipv6Prefix::group) `key`: its exact override, else that
-    /// of its longest range, else that of its longest prefix, else the policy's own.
+    /// Returns the limits for a [grouped](Ipv6Prefix::group) `key`: its exact file override, else
+    /// that of its longest range, else that of its longest prefix, else the policy's own.
     pub fn limits_for(&self, key: &str) -> &Limits {
         self.exact
             .get(key)
@@ -239,16 +241,19 @@ impl PolicySet {
         self.policies.is_empty() && !has_domains && !self.allow_inline_limits
     }
 
-    /// Returns the name of a policy with an override that can never match, because it is for a
-    /// part of a group of addresses or is not spelled as the group is.
+    /// Returns the name of a policy with a file override that can never match.
+    ///
+    /// With a prefix of 64, the key `2001:db8::1` is looked up as `2001:db8::/64`. So an entry for
+    /// that one address is never found, and neither is one that is spelled `2001:DB8::/64`.
     pub fn find_unreachable_override(&self) -> Option<&str> {
         let prefix = self.ipv6_prefix;
         let (name, _) = self.policies.iter().find(|(_, policy)| {
-            policy.exact.keys().any(|key| prefix.group(key) != **key)
-                || policy
-                    .ranges
-                    .keys()
-                    .any(|&range| prefix.widen(range) != range)
+            let has_ungrouped_key = policy.exact.keys().any(|key| prefix.group(key) != **key);
+            let has_narrow_range = policy
+                .ranges
+                .keys()
+                .any(|&range| prefix.widen(range) != range);
+            has_ungrouped_key || has_narrow_range
         })?;
         Some(name)
     }

@@ -325,6 +325,8 @@ impl HotKeys {
         let mut requested = sum_by_key(reports.iter().flat_map(|report| &report.requested));
         requested.truncate(limit);
 
+        // Rank each key within its policy. Keep all first ranks, then all second ranks and so on,
+        // and finally restore the order by denials.
         let denied = sum_by_key(reports.iter().flat_map(|report| &report.denied));
         let mut ranks = BTreeMap::new();
         let mut turns: Vec<(usize, usize)> = Vec::new();
@@ -333,9 +335,11 @@ impl HotKeys {
             *rank += 1;
             turns.push((*rank, index));
         }
+
         turns.sort_unstable();
         turns.truncate(limit);
         turns.sort_unstable_by_key(|&(_, index)| index);
+
         let spans = reports.iter().map(|report| report.span_ms);
         Self {
             span_ms: spans.max().unwrap_or(0),
@@ -516,7 +520,7 @@ pub struct PolicySummary {
     pub durability: String,
     /// Whether the policy only reports denials instead of enforcing them.
     pub shadow: bool,
-    /// The number of overrides in `limits.toml`.
+    /// The number of file overrides in `limits.toml`.
     pub overrides: u32,
     /// The names of its tiers.
     pub tiers: Vec<String>,

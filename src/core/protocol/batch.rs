@@ -101,6 +101,7 @@ pub fn read_request<'a>(
             .map(BatchedBody::Command)
             .map_err(|error| malformed(Some(id), &error.to_string()))?,
     };
+
     Ok(BatchedRequest {
         id,
         deadline_ms,
@@ -125,6 +126,7 @@ fn read_checks<'a>(
             },
         });
     }
+
     for _ in 0..count {
         let Ok((check, remaining)) = postcard::take_from_bytes(rest) else {
             checks.truncate(start);
@@ -133,6 +135,7 @@ fn read_checks<'a>(
         checks.push(check);
         rest = remaining;
     }
+
     if !rest.is_empty() {
         checks.truncate(start);
         return Err(malformed(Some(id), "the frame has trailing bytes"));

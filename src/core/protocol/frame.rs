@@ -63,6 +63,7 @@ pub fn encode_within(
             FrameError::Undecodable(error)
         });
     }
+
     let length = u32::try_from(out.len() - body_start).expect("frame limits are below 4 GiB");
     out[frame_start..body_start].copy_from_slice(&length.to_le_bytes());
     Ok(())
@@ -170,10 +171,12 @@ impl FrameBuffer {
     /// # Errors
     /// [`FrameError::TooLarge`]. Every later call fails too, since the frame cannot be skipped.
     pub fn take(&mut self) -> Result<Option<&[u8]>, FrameError> {
-        let Some(body_len) = self.frames().next().transpose()?.map(<[u8]>::len) else {
+        let Some(body) = self.frames().next().transpose()? else {
+            // Frees the excess capacity if the buffer is empty.
             self.consume(0);
             return Ok(None);
         };
+        let body_len = body.len();
         let body_start = self.consumed + LENGTH_BYTES;
         self.consumed = body_start + body_len;
         Ok(Some(&self.bytes[body_start..self.consumed]))

@@ -7,7 +7,7 @@
 //! | `drl-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
 //!
 //! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes enum variants
-//! by position, so new variants must be appended. [`http`] has the JSON bodies of the HTTP API.
+//! by position, so new variants must be appended.
 #![warn(clippy::wildcard_enum_match_arm)]
 
 pub mod admin;

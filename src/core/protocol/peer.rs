@@ -114,8 +114,7 @@ pub struct PeerConfirm {
 }
 
 /// Why the listener rejects a dialer. The messages are addressed to the dialer's operator, and
-/// "this
-/// node" in them is the listener.
+/// "this node" in them is the listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PeerRejection {
     #[error("this node speaks protocol versions {oldest} to {newest}; upgrade the older one")]

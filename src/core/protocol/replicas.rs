@@ -98,14 +98,15 @@ impl RingReplicas {
     pub fn under_replicated_slots(&self) -> u64 {
         let lacks_replicas =
             |group: &ReplicaGroup| group.in_sync.count_ones() < self.possible.into();
-        let runs = self.runs.iter();
-        runs.filter(|(_, group)| {
-            self.sets
-                .get(usize::from(*group))
-                .is_some_and(lacks_replicas)
-        })
-        .map(|&(slots, _)| u64::from(slots))
-        .sum()
+        self.runs
+            .iter()
+            .filter(|(_, group)| {
+                self.sets
+                    .get(usize::from(*group))
+                    .is_some_and(lacks_replicas)
+            })
+            .map(|&(slots, _)| u64::from(slots))
+            .sum()
     }
 }
 

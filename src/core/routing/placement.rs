@@ -35,6 +35,9 @@ pub const fn effective_replicas(nodes: usize, wanted: usize) -> usize {
 /// Returns each slot's target replicas, owner first, or `None` if no node can take slots.
 pub fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>> {
     let replicas = effective_replicas(members.len(), wanted);
+
+    // An unavailable node keeps its replicas. Without replication the only replica is the owner, so
+    // such a node gets nothing.
     let eligible: Vec<&PlacementNode> = members
         .iter()
         .filter(|member| replicas > 1 || !member.unavailable)
@@ -42,6 +45,7 @@ pub fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>
     if eligible.is_empty() {
         return None;
     }
+
     let weights: Vec<_> = eligible
         .iter()
         .map(|member| (member.node, member.weight))

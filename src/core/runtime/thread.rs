@@ -46,6 +46,7 @@ impl Thread {
                 join_handle: None,
             });
         }
+
         let (started, handle) = sync_channel(1);
         let run = move || match new_runtime() {
             Ok(runtime) => {
@@ -55,6 +56,7 @@ impl Thread {
             }
             Err(error) => drop(started.send(Err(error))),
         };
+
         let join_handle = std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(run)?;

@@ -75,6 +75,8 @@ impl<'a> ByteReader<'a> {
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
             let bits = u64::from(byte & 0x7f);
+
+            // Reject a value that does not fit 64 bits.
             if (bits << shift) >> shift != bits {
                 return Err(MalformedBytes);
             }

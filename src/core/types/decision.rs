@@ -20,8 +20,8 @@ pub struct Decision {
     /// request is denied, and otherwise the one with the fewest permits remaining. A tie goes to
     /// the longest window. A grant reports a concurrency limit only if the key has no other limit.
     pub limit: u64,
-    /// The [window](crate::policy::Limit::window) of that limit. Zero for a concurrency limit, or if it is
-    /// unknown, as when the client could not reach a node.
+    /// The [window](crate::policy::Limit::window) of that limit. Zero for a concurrency limit, or
+    /// if it is unknown, as when the client could not reach a node.
     pub window: Duration,
     /// The permits remaining under that limit after this decision.
     pub remaining: u64,

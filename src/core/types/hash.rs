@@ -27,8 +27,8 @@ impl KeyHash {
     }
 }
 
-/// The part of a policy's hash that every [`StateId`] of the policy contains, so that a policy's keys
-/// can be counted.
+/// The part of a policy's hash that every [`StateId`] of the policy contains, so that a policy's
+/// keys can be counted.
 pub const fn policy_tag(policy_hash: u64) -> u32 {
     (policy_hash >> 32) as u32
 }

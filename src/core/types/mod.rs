@@ -1,4 +1,4 @@
-//! Basic types shared across the crate: ids, slots, times and decisions. This module depends on no
+//! Basic types shared by all crates: ids, slots, times and decisions. This module depends on no
 //! other.
 
 mod address;

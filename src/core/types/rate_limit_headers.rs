@@ -69,6 +69,7 @@ pub fn render_quotas<N: Display + PartialEq>(
             }
         }
     }
+
     if style.has_x_ratelimit()
         && let Some(tightest) = quotas.iter().min_by_key(|quota| quota.slack())
     {
@@ -89,6 +90,7 @@ fn ietf_values<N: Display + PartialEq>(
     let mut usages = String::with_capacity(VALUE_CAPACITY);
     let separator = |list: &str| if list.is_empty() { "" } else { ", " };
     for (index, quota) in quotas.iter().enumerate() {
+        // Of the quotas that share a name, list only the tightest. A tie goes to the first.
         let is_superseded = quotas.iter().enumerate().any(|(other_index, other)| {
             other.name == quota.name && (other.slack(), other_index) < (quota.slack(), index)
         });

@@ -240,8 +240,8 @@ impl SlotSet {
         let words = self.0.iter().zip((0..SLOT_COUNT).step_by(64));
         words.flat_map(|(&word, first)| {
             // Clear the lowest set bit until none is left.
-            let remaining = successors(Some(word), |bits| Some(bits & bits.wrapping_sub(1)));
-            let remaining = remaining.take_while(|&bits| bits != 0);
+            let remaining = successors(Some(word), |bits| Some(bits & bits.wrapping_sub(1)))
+                .take_while(|&bits| bits != 0);
             #[expect(clippy::cast_possible_truncation, reason = "a bit index is below 64")]
             remaining.map(move |bits| Slot(first | bits.trailing_zeros() as u16))
         })

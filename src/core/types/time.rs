@@ -77,10 +77,8 @@ impl MonoTime {
     /// Adds `duration`, saturating.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
-        )
+        let ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(ns))
     }
 
     /// The time from `earlier` to this one; zero if `earlier` is later.

@@ -32,6 +32,7 @@ pub(crate) fn client_tls(
         Some(identity) => builder.with_client_cert_resolver(identity),
         None => builder.with_no_client_auth(),
     };
+
     config.alpn_protocols = vec![alpn.to_vec()];
     // An eavesdropper can replay 0-RTT data. Session resumption is off too, so that every
     // connection verifies the certificates.

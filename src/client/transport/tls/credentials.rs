@@ -140,6 +140,7 @@ impl Credentials {
                 file: path_of(CA_CERT),
             });
         }
+
         // Nodes identify each other by these names.
         let name = self.name();
         let found = reloaded.name();
@@ -150,6 +151,7 @@ impl Credentials {
                 found: found.unwrap_or_default(),
             });
         }
+
         let Some(reloaded) = reloaded.identity else {
             return Ok(false);
         };
@@ -186,8 +188,10 @@ impl Credentials {
             return false;
         };
         let key = identity.current();
-        let cert = key.end_entity_cert().and_then(ParsedCertificate::try_from);
-        let (Ok(cert), Ok(name)) = (cert, ServerName::try_from(host)) else {
+        let Ok(cert) = key.end_entity_cert().and_then(ParsedCertificate::try_from) else {
+            return false;
+        };
+        let Ok(name) = ServerName::try_from(host) else {
             return false;
         };
         rustls::client::verify_server_name(&cert, &name).is_ok()
@@ -364,6 +368,7 @@ fn verify_chain(
         // Everything else about it must have been valid at the time it expired.
         result = verify_at(not_after);
     }
+
     let file = file.to_owned();
     if let Err(error) = result {
         return Err(match error {
@@ -375,6 +380,7 @@ fn verify_chain(
             error => CertError::unusable(file, "certificate", error),
         });
     }
+
     if role_of(leaf) != Some(role) {
         return Err(CertError::WrongRole { file, needed: role });
     }

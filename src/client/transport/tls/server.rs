@@ -34,16 +34,19 @@ pub(crate) fn server_tls(
     credentials: &Credentials,
     client_auth: ClientAuth,
 ) -> Result<ServerConfig, CertError> {
-    let (Some(identity), Some(Role::Node)) = (credentials.identity(), credentials.role()) else {
+    let is_node = credentials.role() == Some(Role::Node);
+    let Some(identity) = credentials.identity().filter(|_| is_node) else {
         return Err(CertError::WrongRole {
             file: "the given certificate".to_owned(),
             needed: Role::Node,
         });
     };
+
     let mut verifier = WebPkiClientVerifier::builder_with_provider(credentials.roots(), provider());
     if client_auth == ClientAuth::Optional {
         verifier = verifier.allow_unauthenticated();
     }
+
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(CertError::tls)?
@@ -54,6 +57,7 @@ pub(crate) fn server_tls(
         ALPN_PEER.to_vec(),
         ALPN_ADMIN.to_vec(),
     ];
+
     // An eavesdropper can replay 0-RTT data: a check would count twice, and a refund would
     // over-admit. Session resumption is off too, so that every connection verifies its certificate.
     config.max_early_data_size = 0;

@@ -152,6 +152,7 @@ fn load_certified_key(files: &WebTlsFiles) -> Result<Arc<CertifiedKey>, WebTlsEr
             "this certificate has expired or is not valid yet; clients will refuse it"
         );
     }
+
     let path = &files.key;
     let unusable = |error: &dyn ToString| WebTlsError::Unusable {
         what: WHAT,
@@ -167,6 +168,7 @@ fn load_certified_key(files: &WebTlsFiles) -> Result<Arc<CertifiedKey>, WebTlsEr
         },
         damaged => unusable(&damaged),
     })?;
+
     let signing_key = provider().key_provider.load_private_key(key);
     let key = CertifiedKey::new(chain, signing_key.map_err(|error| unusable(&error))?);
     match key.keys_match() {

@@ -50,6 +50,7 @@ impl KeyTemplate {
         if text.is_empty() {
             return Err(TemplateError::Empty);
         }
+
         let mut segments = Vec::new();
         let mut literal = String::new();
         let mut rest = text;
@@ -77,6 +78,7 @@ impl KeyTemplate {
                 rest = after;
             }
         }
+
         literal.push_str(rest);
         if !literal.is_empty() {
             segments.push(Segment::Text(literal));
@@ -123,6 +125,7 @@ impl KeyTemplate {
 }
 
 impl Segment {
+    /// Parses the text between braces: `user`, or `user#2` for the second entry with that key.
     fn placeholder(name: &str) -> Self {
         let numbered = name.rsplit_once('#').and_then(|(key, number)| {
             let nth = number.parse::<usize>().ok()?.checked_sub(1)?;

@@ -115,8 +115,8 @@ impl DomainRules {
         self.rules.get(node.rule?)
     }
 
-    /// Returns a wildcard of an earlier rule that matches whatever one of `rule`'s wildcards does,
-    /// and so hides it.
+    /// Returns a wildcard of an earlier rule that hides one of `rule`'s wildcards. For example,
+    /// `/api/*` hides a later `/api/v1/*`, because the first wildcard that matches wins.
     pub fn hiding_wildcard(&self, rule: &DescriptorRule) -> Option<&str> {
         let mut node = &self.tree;
         for entry in &rule.entries {

@@ -47,10 +47,12 @@ impl PlacementRing {
             let numbers = 0..VIRTUAL_NODES * weight.min(MAX_WEIGHT);
             points.extend(numbers.map(|number| VirtualNode { node, number }));
         }
+
         let mut order: Vec<_> = points
             .iter()
             .map(|point| (point.position(), point.node))
             .collect();
+
         // This sort and `hashring`'s are stable and start from the same order, so hash collisions
         // resolve identically on all nodes.
         order.sort_by_key(|&(position, _)| position);

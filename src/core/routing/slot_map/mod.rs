@@ -132,8 +132,8 @@ impl SlotMap {
 
     /// Replaces all node addresses.
     pub fn set_nodes(&self, nodes: &[(NodeId, String)]) -> bool {
-        let addresses = nodes.iter();
-        let addresses: BTreeMap<NodeId, Arc<str>> = addresses
+        let addresses: BTreeMap<NodeId, Arc<str>> = nodes
+            .iter()
             .map(|(node, address)| (*node, address.as_str().into()))
             .collect();
         let mut state = self.state.write();
@@ -189,9 +189,10 @@ impl SlotMap {
         if !is_newer {
             return false;
         }
-        if current
-            .is_none_or(|current| (current.node, current.replicas) != (owner.node, owner.replicas))
-        {
+        // The snapshot has no epochs, so a new epoch alone leaves it valid.
+        let routes_changed = current
+            .is_none_or(|current| current.node != owner.node || current.replicas != owner.replicas);
+        if routes_changed {
             state.snapshot = None;
         }
         state.owners[slot] = Some(owner);

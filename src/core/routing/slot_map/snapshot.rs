@@ -56,6 +56,7 @@ impl SlotMapSnapshot {
             node_bytes += bytes;
             nodes.push((node, Arc::clone(address)));
         }
+
         let mut snapshot = Self {
             tag: 0,
             policy_hash,
@@ -65,6 +66,7 @@ impl SlotMapSnapshot {
         };
         snapshot.encode_runs(assignments, MAX_ADVERTISED_REPLICAS);
         if node_bytes + snapshot.run_bytes() > MAX_ENCODED_BYTES {
+            // Too large for a frame: list only the owners.
             snapshot.encode_runs(assignments, 1);
         }
         snapshot.tag = snapshot.hash().max(1);
@@ -93,7 +95,7 @@ impl SlotMapSnapshot {
         }
     }
 
-    /// Omits nodes without an address. The set is empty if that includes the owner.
+    /// Omits nodes without an address. If the owner has no address, the whole set is empty.
     fn replica_indices(&self, assignment: Assignment, max_replicas: usize) -> ReplicaIndices {
         let index_of = |node: NodeId| {
             let index = self
@@ -102,6 +104,7 @@ impl SlotMapSnapshot {
                 .ok()?;
             u16::try_from(index).ok()
         };
+
         let mut set = ReplicaIndices::default();
         if let Some((owner, replicas)) = assignment
             && let Some(owner_index) = index_of(owner)
