@@ -85,7 +85,8 @@ func (b *batcher) sendQueued() {
 		return
 	}
 	next := &batch{endpoint: b.transport.preferred.Load()}
-	checks, size := 0, len(`{"requests":[]}`)
+	checks := 0
+	size := len(`{"requests":[]}`)
 	var deadline time.Time
 	for i, c := range b.queue {
 		checks, size = checks+max(c.checks, 1), size+len(c.body)+1
@@ -137,7 +138,8 @@ func (b *batcher) exchange(ctx context.Context, endpoint int64, calls []*call) (
 		decoded.Results = make([]answer, 1)
 		target = &decoded.Results[0]
 	} else {
-		r.path, r.body = "/v1/batch", []byte(`{"requests":[`)
+		r.path = "/v1/batch"
+		r.body = []byte(`{"requests":[`)
 		for _, c := range calls {
 			r.body = append(append(r.body, c.body...), ',')
 		}

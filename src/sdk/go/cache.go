@@ -32,11 +32,13 @@ func (c *denialCache) get(body []byte, now time.Time) (result AtomicDecision, ge
 	if !ok || !now.Before(entry.expires) {
 		return AtomicDecision{}, c.generation, false
 	}
+
 	age := max(now.Sub(entry.received), 0)
 	result = AtomicDecision{RetryAfter: entry.result.RetryAfter - age, Decisions: slices.Clone(entry.result.Decisions)}
 	for i := range result.Decisions {
 		d := &result.Decisions[i]
-		d.RetryAfter, d.ResetAfter = max(d.RetryAfter-age, 0), max(d.ResetAfter-age, 0)
+		d.RetryAfter = max(d.RetryAfter-age, 0)
+		d.ResetAfter = max(d.ResetAfter-age, 0)
 		if d.Source != SourceUnlimited {
 			d.Source = SourceCached
 		}
@@ -65,7 +67,11 @@ func (c *denialCache) put(body []byte, result AtomicDecision, sent time.Time, ge
 		}
 		delete(c.entries, key)
 	}
-	c.entries[string(body)] = denial{result, time.Now(), sent.Add(min(result.RetryAfter, maxDenialAge))}
+	c.entries[string(body)] = denial{
+		result:   result,
+		received: time.Now(),
+		expires:  sent.Add(min(result.RetryAfter, maxDenialAge)),
+	}
 }
 
 // clear forgets everything, since only the nodes know which keys share their counts.

@@ -202,7 +202,8 @@ func (c *Client) SetUsage(ctx context.Context, policy, key string, used ...uint6
 // changeKey sends an admin's change, which may make cached denials obsolete.
 func (c *Client) changeKey(ctx context.Context, r request) error {
 	defer c.denials.clear()
-	r.atMostOnce, r.noContent = true, true
+	r.atMostOnce = true
+	r.noContent = true
 	_, err := c.transport.call(ctx, r)
 	return err
 }

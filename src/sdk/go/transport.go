@@ -88,6 +88,7 @@ func (t *transport) retry(ctx context.Context, canResend bool, attempt func(cont
 	if canResend && len(t.endpoints) > 1 {
 		attemptTimeout /= 2
 	}
+
 	mayHaveCounted := false
 	refused := map[string]bool{}
 	for attempts := 1; ; attempts++ {
@@ -97,12 +98,16 @@ func (t *transport) retry(ctx context.Context, canResend bool, attempt func(cont
 		if failure == nil {
 			return nil
 		}
+
 		mayHaveCounted = mayHaveCounted || failure.MayHaveCounted
 		isFinal := failure.kind != ErrUnavailable || (mayHaveCounted && !canResend)
 		if failure.refusedBy != "" {
+			// Nothing was sent, so go on until every endpoint has refused.
 			refused[failure.refusedBy] = true
 			isFinal = len(refused) == len(t.endpoints)
 		}
+
+		// Pause after each round of the endpoints.
 		if !isFinal && attempts%len(t.endpoints) == 0 {
 			sleep(ctx, min(retryPause, time.Until(deadline)))
 		}
@@ -162,15 +167,23 @@ func (t *transport) send(ctx context.Context, endpoint int64, r request) (*respo
 		return nil, networkError(ctx, t.endpoints[endpoint], err)
 	}
 	isSuccess := resp.status/100 == 2 && r.noContent == (resp.status == http.StatusNoContent)
-	var p problem
-	if isSuccess || (json.Unmarshal(resp.body, &p) == nil && p.Code == "denied" && !r.noContent) {
+	if isSuccess {
 		return resp, nil
 	}
+
+	var p problem
+	isDenial := json.Unmarshal(resp.body, &p) == nil && p.Code == "denied"
+	if isDenial && !r.noContent {
+		return resp, nil
+	}
+
 	failure := p.toError()
 	if p.Code == "" || p.Status != resp.status {
 		failure = resp.garbage()
 		if resp.status >= http.StatusBadGateway && resp.status <= http.StatusGatewayTimeout {
-			failure.Code, failure.kind = "unreachable", ErrUnavailable // from a load balancer
+			// A load balancer has responded in place of the node.
+			failure.Code = "unreachable"
+			failure.kind = ErrUnavailable
 		}
 	}
 	if failure.kind == ErrUnavailable || failure.kind == ErrProtocol {
@@ -187,6 +200,7 @@ func (t *transport) roundTrip(ctx context.Context, endpoint string, r request) (
 	if r.query != "" {
 		target += "&" + r.query
 	}
+
 	req, err := http.NewRequestWithContext(ctx, r.method, target, bytes.NewReader(r.body))
 	if err != nil {
 		return nil, err
@@ -198,6 +212,7 @@ func (t *transport) roundTrip(ctx context.Context, endpoint string, r request) (
 		req.Header.Set("Authorization", "Bearer "+t.token)
 	}
 	maps.Copy(req.Header, r.header)
+
 	resp, err := t.http.RoundTrip(req)
 	if err != nil {
 		return nil, err
@@ -219,11 +234,15 @@ func networkError(ctx context.Context, endpoint string, err error) *Error {
 	case isOp && op.Op == "dial":
 		e.refusedBy = endpoint
 	case isUntrusted, isOp && op.Op == "remote error": // the latter is a TLS alert
-		e.Code, e.kind, e.refusedBy = "tls-failed", ErrUnauthorized, endpoint
+		e.Code = "tls-failed"
+		e.kind = ErrUnauthorized
+		e.refusedBy = endpoint
 	case ctx.Err() != nil:
 		return contextError(ctx.Err(), true)
 	case isNotTLS, strings.Contains(err.Error(), "malformed"): // net/http has no type for these
-		e.Code, e.kind, e.MayHaveCounted = "protocol-error", ErrProtocol, !isNotTLS
+		e.Code = "protocol-error"
+		e.kind = ErrProtocol
+		e.MayHaveCounted = !isNotTLS
 		e.Detail += "; check the endpoint's scheme and port"
 	default:
 		e.MayHaveCounted = true

@@ -63,6 +63,7 @@ export class Batcher {
           reject(error);
         },
       };
+
       signal?.addEventListener("abort", abort);
       this.#queue.add(call);
       if (this.#latest) {
@@ -94,7 +95,8 @@ export class Batcher {
       // A batch has the deadline of its oldest call, which must not cut a later call short.
       if (batch.size > 0 && (isFull || call.deadline > deadline + MAX_QUEUE_MS)) break;
       this.#queue.delete(call);
-      call.batch = batch.add(call);
+      batch.add(call);
+      call.batch = batch;
     }
     return batch;
   }
@@ -102,16 +104,20 @@ export class Batcher {
   async #send(batch: Set<Call>): Promise<void> {
     this.#latest = batch;
     let sent = [...batch];
+
+    // The request is aborted once all of its calls are, so each of them must have a signal.
     const controller = sent.every((call) => call.signal) ? new AbortController() : undefined;
     for (const call of sent) call.controller = controller;
     const operation = {
       request() {
+        // Settled calls have left the batch, so a retry sends only the others.
         sent = [...batch];
         return encodeCalls(sent);
       },
       decode: (response: HttpResponse) => settleCalls(sent, response),
       signal: controller?.signal,
     };
+
     try {
       await this.#endpoints.run(operation, (sent[0] as Call).deadline);
     } catch (error) {
@@ -143,8 +149,12 @@ function settleCalls(calls: Call[], response: HttpResponse): void {
       continue;
     }
     const error = decodeProblem(result);
-    if (!(error instanceof UnavailableError)) call.reject(error);
-    else if (call.batch.has(call) && !outage?.mayHaveCounted) outage = error;
+    if (!(error instanceof UnavailableError)) {
+      call.reject(error);
+    } else if (call.batch.has(call) && !outage?.mayHaveCounted) {
+      // The call stays in the batch for a retry. Of several errors, keep one that may have counted.
+      outage = error;
+    }
   }
   if (outage) throw outage;
 }

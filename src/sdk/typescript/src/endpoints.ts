@@ -60,6 +60,7 @@ export class Endpoints {
     let refusals = 0;
     let mayHaveCounted = false;
     let failure: { url: URL; error: RateLimiterError } | undefined;
+
     for (let attempt = 1; ; attempt++) {
       signal?.throwIfAborted();
       if (this.#isClosed) {
@@ -67,6 +68,7 @@ export class Endpoints {
       }
       const remainingMs = deadline - performance.now();
       if (remainingMs <= 0) break;
+
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
       const timeoutMs = attempt < count && !atMostOnce ? remainingMs / 2 : remainingMs;
       const url = this.#urls[index] as URL;
@@ -80,18 +82,26 @@ export class Endpoints {
         const tlsFailed = error instanceof UnauthorizedError && error.code === "tls-failed";
         if (error instanceof UnavailableError) operation.onOutage?.(error);
         else if (!tlsFailed) throw error;
+
         index = this.#moveOn(index);
         failure = { url, error };
         mayHaveCounted ||= error.mayHaveCounted && request.method !== "GET";
         refusals = tlsFailed || error.code === "unreachable" ? refusals + 1 : 0;
       }
-      if (refusals === count || (atMostOnce && mayHaveCounted)) break;
+
+      const allRefused = refusals === count;
+      const mustNotResend = atMostOnce && mayHaveCounted;
+      if (allRefused || mustNotResend) break;
+
+      // Pause after each round of the endpoints.
       if (attempt % count === 0) {
         const pauseMs = BACKOFF_MS * (0.5 + Math.random());
         if (performance.now() + pauseMs >= deadline) break;
         await sleep(pauseMs, signal);
       }
     }
+
+    // Report the last failure, and whether any of the attempts may have counted.
     if (failure?.error instanceof UnauthorizedError) {
       const { message, code, cause } = failure.error;
       throw new UnauthorizedError(message, { code, cause, mayHaveCounted });

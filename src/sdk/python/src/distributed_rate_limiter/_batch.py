@@ -39,11 +39,17 @@ class Batcher(Generic[W]):
     def start(self, leader: Attempt) -> dict[Attempt, W]:
         """Marks `leader` as in flight, and dequeues the attempts that can travel with it."""
         now = monotonic()
-        self._latest, self._busy_until = leader, now + MAX_QUEUE_TIME
+        self._latest = leader
+        self._busy_until = now + MAX_QUEUE_TIME
         self.queue.pop(leader, None)
-        # The batch has the leader's deadline, which must suit the followers.
-        earliest, latest = leader.deadline - MAX_QUEUE_TIME, 2 * leader.deadline - now
-        checks, size = leader.request.batch_size, len(leader.request.body)
+
+        # The batch has the leader's deadline. A follower may have to wait slightly beyond its own
+        # deadline, or give up as much as half of its time.
+        earliest = leader.deadline - MAX_QUEUE_TIME
+        latest = leader.deadline + (leader.deadline - now)
+
+        checks = leader.request.batch_size
+        size = len(leader.request.body)
         followers = []
         for attempt in self.queue:
             if attempt.endpoint is leader.endpoint and earliest <= attempt.deadline <= latest:
@@ -58,7 +64,8 @@ class Batcher(Generic[W]):
         """Returns whether the queued attempts were waiting for `leader`."""
         if self._latest is not leader:
             return False
-        self._latest, self._busy_until = None, 0
+        self._latest = None
+        self._busy_until = 0
         return True
 
 

@@ -1,7 +1,8 @@
 """The logic that both clients share, without I/O.
 
 An operation is a generator. It yields an `Attempt` and is resumed with the response or the
-failure, or it yields a number of seconds to sleep.
+failure, or it yields a number of seconds to sleep. The clients do the sending and the sleeping, one
+with blocking calls and the other with asyncio. So read `yield` and `yield from` as `await`.
 """
 
 import json
@@ -136,7 +137,8 @@ class Core:
                 request, lambda r: (_parse_result(r, len(estimates)), r.json.get("reservation"))
             )
         except UnavailableError as error:
-            result, token = self._degrade(estimates, error), None
+            result = self._degrade(estimates, error)
+            token = None
         if not result.allowed:
             raise RateLimitExceededError(result)
         costs = [check.cost for check in estimates]
@@ -217,6 +219,7 @@ class Core:
         refused: set[int] = set()
         failures = 0
         may_have_counted = False
+
         while True:
             endpoint = self._endpoints[index]
             outcome = yield Attempt(endpoint, request, min(deadline, now + max_wait))
@@ -226,24 +229,31 @@ class Core:
             except RateLimiterError as error:
                 may_have_counted |= error.may_have_counted and request.method != "GET"
                 error.may_have_counted = may_have_counted
+
                 # After a TLS failure, another node's certificate may be in order.
                 try_another = isinstance(error, UnavailableError) or error.code == "tls-failed"
                 if not (try_another or isinstance(error, ProtocolError)):
                     raise
                 if isinstance(outcome, AttemptFailed) and not (outcome.sent or outcome.timed_out):
                     refused.add(index)
+
+                # Later calls start at the next endpoint too, unless another call has moved on.
                 following = (index + 1) % count
                 if self._preferred == index:
                     self._preferred = following
                 index = following
                 failures += 1
+
                 # The first round has no pause after it: its connections may just have been stale.
                 pause = RETRY_PAUSE if failures > count and failures % count == 0 else 0
+                all_refused = len(refused) == count
+                must_not_resend = may_have_counted and not request.resendable
+                out_of_time = deadline - monotonic() <= pause + self._timeout / 20
                 if (
                     isinstance(error, ProtocolError)
-                    or len(refused) == count
-                    or (may_have_counted and not request.resendable)
-                    or deadline - monotonic() <= pause + self._timeout / 20
+                    or all_refused
+                    or must_not_resend
+                    or out_of_time
                 ):
                     raise
             if pause:
@@ -252,7 +262,8 @@ class Core:
 
     def _change(self, method: str, target: str, fields: object = None) -> Operation[None]:
         """Changes a key. Resending the request could undo somebody else's later change."""
-        body, headers = (b"", "") if fields is None else (_encode_body(fields), JSON)
+        body = b"" if fields is None else _encode_body(fields)
+        headers = "" if fields is None else JSON
         request = Request(method, target, body, headers, resendable=False)
         try:
             yield from self.call(request, _expect_no_content)
@@ -431,6 +442,7 @@ def _interpret(endpoint: Endpoint, outcome: Outcome, parse: Callable[[Response],
         code = "deadline-exceeded" if outcome.timed_out else "unavailable"
         message = f"no node answered; the last one tried was {endpoint.url}: {outcome}"
         raise UnavailableError(message, code, outcome.sent)
+
     status = outcome.status
     try:
         if 200 <= status < 300 or (status == 429 and outcome.json["code"] == "denied"):
@@ -448,7 +460,8 @@ def _as_dict(value: object) -> dict[str, Any]:
 
 
 def _parse_problem(status: int, problem: Any) -> RateLimiterError:
-    code, message = problem["code"], problem["detail"]
+    code = problem["code"]
+    message = problem["detail"]
     for error in problem.get("errors", ()):
         message += f"\nline {error['line']}: {error['message']}"
     kind: type[RateLimiterError] = InvalidRequestError

@@ -105,10 +105,14 @@ class ResponseParser:
         try:
             if self._received > MAX_RESPONSE_SIZE:
                 raise ValueError("it is too large")
-            response = self._response = self._response or self._parse_head()
+            if self._response is None:
+                self._response = self._parse_head()
+            response = self._response
             if response and self._parse_body(response, at_eof=not data):
                 with suppress(ValueError, RecursionError):
                     response.json = json.loads(response.body.decode())
+
+                # Surplus bytes would be mistaken for the start of the next response.
                 response.keep_alive &= not self._buffer
                 return response
         except ValueError as error:
@@ -119,10 +123,13 @@ class ResponseParser:
 
     def _parse_head(self) -> Response | None:
         head, complete, rest = self._buffer.partition(b"\r\n\r\n")
+
+        # Reject another protocol by its first bytes, even if fewer than seven have arrived.
         if not b"HTTP/1.".startswith(head[:7]) or len(head) > MAX_HEAD_SIZE:
             raise ValueError(f"expected HTTP, got {head[:40]!r}")
         if not complete:
             return None
+
         self._buffer = rest
         status_line, *lines = head.decode("latin-1").split("\r\n")
         headers = {}
@@ -138,15 +145,19 @@ class ResponseParser:
         if "transfer-encoding" in response.headers:
             return self._parse_chunks(response)
         if "content-length" not in response.headers:
-            response.body, response.keep_alive = self._buffer, False
+            # The body ends when the connection closes.
+            response.body = self._buffer
+            response.keep_alive = False
             return at_eof
         length = int(response.headers["content-length"])
         if len(self._buffer) < length:
             return False
-        response.body, self._buffer = self._buffer[:length], self._buffer[length:]
+        response.body = self._buffer[:length]
+        self._buffer = self._buffer[length:]
         return True
 
     def _parse_chunks(self, response: Response) -> bool:
+        """Consumes chunks of the form `SIZE CRLF DATA CRLF`. Returns whether the last has come."""
         while True:
             line, complete, rest = self._buffer.partition(b"\r\n")
             if not complete:

@@ -325,7 +325,8 @@ class _Transport:
             return [failure] * len(attempts)
 
     def _exchange(self, attempt: Attempt) -> Response:
-        endpoint, deadline = attempt.endpoint, attempt.deadline
+        endpoint = attempt.endpoint
+        deadline = attempt.deadline
         try:
             # A request that cannot be resent must not risk a stale connection.
             connection = self._take_idle(endpoint) if attempt.request.resendable else None
