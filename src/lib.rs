@@ -2,56 +2,53 @@
 //! durable, replicated counts.
 //!
 //! Use [`Client`] to check limits in a cluster, or [`Limiter`] to embed the limiter in one process.
-//! Both implement [`RateLimiter`]. The manual is in [`docs`]. For the client alone, without
-//! RocksDB, set `default-features = false, features = ["client"]`.
+//! Both implement [`RateLimiter`]. The manual is in [`docs`]. An application that needs only the
+//! client can depend on `ratelimit-client`, which builds without RocksDB.
 //!
 //! # Architecture
 //!
 //! Keys are hashed into 4,096 slots. Each slot has one owner, chosen by Paxos, which decides all of
-//! its checks. A module may import only those below it:
+//! its checks.
 //!
-//! | module | responsibility |
+//! This crate re-exports the public API of a workspace. Each member is a directory of `src/`, and
+//! depends only on those below it in the table:
+//!
+//! | crate | responsibility |
 //! |---|---|
-//! | [`node`] | builds a node from its configuration, starts it and shuts it down |
-//! | [`server`] | QUIC, HTTP, gRPC and Redis frontends |
-//! | [`cluster`] | forwarding, consensus, replication, slot transfer and gossip |
-//! | [`client`] | sends each request to the owner of its key |
-//! | [`engine`] | one node's limiter: checks, quarantine and recovery |
-//! | [`storage`] | write-ahead log (WAL), group commit and checkpoints on RocksDB |
-//! | [`table`] | lock-striped hash table of key states |
-//! | [`config`], [`api`] | configuration files; atomic checks, reservations and errors |
-//! | [`transport`], [`protocol`] | QUIC endpoints and TLS; wire messages |
-//! | [`algorithm`] | the four types of limit, and the slot clock |
-//! | [`policy`], [`routing`] | limits, rules and address ranges; key hash, ring and slot map |
-//! | [`telemetry`], [`runtime`], [`types`] | logging; threads and the simulator's hooks; shared value types |
+//! | `sim` | the deterministic simulator |
+//! | `ctl` | `ratelimitctl`, the admin CLI |
+//! | `server` | the QUIC, HTTP, gRPC and Redis frontends, and the node that composes everything |
+//! | `cluster` | forwarding, consensus, replication, slot transfer and gossip |
+//! | `engine` | one node's limiter: algorithms, table, write-ahead log (WAL) and configuration |
+//! | `client` | QUIC and TLS, and the client that sends each request to the owner of its key |
+//! | `core` | types, policies, routing, wire messages, and the API's traits and errors |
 //!
 //! ## A check, from the socket to the WAL and back
 //!
 //! 1. `src/server/quic` reads a stream and batches all checks that have arrived. Like every
-//!    frontend, it reaches the node's `Backend` (implemented in `src/node/backend.rs`) through the
-//!    [`Dispatcher`](server::Dispatcher).
-//! 2. [`RequestRouter::decide`](cluster::proxy::RequestRouter::decide) tries the local engine. It
-//!    defers checks that must wait for another node, a hand-off or a disk read, and
-//!    `src/cluster/proxy/retry.rs` retries those until their deadline.
-//! 3. [`Engine::check_batch`](engine::Engine::check_batch) finds each policy, groups IPv6
-//!    addresses and hashes each key.
-//! 4. `src/table/decide.rs` locks the key's stripe and applies [`algorithm::window`]. A grant marks
-//!    the key dirty and gets the sequence number of the commit that will contain it.
-//! 5. [`Engine::wait_durable`](engine::Engine::wait_durable) waits for that commit. In
-//!    [`storage::committer`], the first waiter appends all dirty keys to the WAL as one record.
-//!    [`cluster::replication`] ships the same record to the replicas and waits for a quorum.
+//!    frontend, it passes them through the `Dispatcher` to `src/server/node/backend.rs`.
+//! 2. `RequestRouter::decide` tries the local engine. It defers checks that must wait for another
+//!    node, a hand-off or a disk read, and `src/cluster/proxy/retry.rs` retries those until their
+//!    deadline.
+//! 3. `Engine::check_batch` finds each policy, groups IPv6 addresses and hashes each key.
+//! 4. `src/engine/table/decide.rs` locks the key's stripe and applies its limits. A grant marks the
+//!    key dirty and gets the sequence number of the commit that will contain it.
+//! 5. `Engine::wait_durable` waits for that commit. In `src/engine/storage/committer.rs`, the first
+//!    waiter appends all dirty keys to the WAL as one record. `src/cluster/replication` ships the
+//!    same record to the replicas and waits for a quorum.
 //! 6. The frontend writes the response. If the commit failed or missed its slot's quorum,
-//!    [`PendingDecision::release`](engine::PendingDecision::release) first replaces the grant with
-//!    an error, or with a degraded decision if its policy fails open.
+//!    `PendingDecision::release` first replaces the grant with an error, or with a degraded
+//!    decision if its policy fails open.
 //!
 //! An atomic check sends all of its keys down this path as one batch, and refunds the grants if any
-//! key is denied. HTTP, Envoy, `Client` and `Limiter` all use `src/api/atomic_check.rs` for that.
+//! key is denied. HTTP, Envoy, [`Client`] and [`Limiter`] all use `src/core/api/atomic_check.rs`.
 //!
 //! ## How a slot gets its owner
 //!
-//! 1. [`cluster::gossip`] tracks the members, and [`routing`] computes who *should* hold each slot.
-//! 2. [`cluster::consensus`] runs Paxos to choose the new configuration. [`cluster::controller`]
-//!    executes its effects, and [`cluster::transfer`] copies the counts.
+//! 1. `src/cluster/gossip` tracks the members, and `src/core/routing` computes who *should* hold
+//!    each slot.
+//! 2. `src/cluster/consensus` runs Paxos to choose the new configuration. `src/cluster/controller`
+//!    executes its effects, and `src/cluster/transfer` copies the counts.
 //! 3. **A slot is served only once its configuration is chosen.** This is enforced by
 //!    `SlotProposal::conclude_if_chosen` in `src/cluster/consensus/proposal.rs`.
 
@@ -68,9 +65,7 @@ pub use ratelimit_client::{
     OverridePage, ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy,
     Role, SettleError, Source, Usage, WaitCall, WireError, transport,
 };
-pub use ratelimit_core::policy::{
-    Policy, PolicySet, {self},
-};
+pub use ratelimit_core::policy::{self, Policy, PolicySet};
 pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};
 pub use ratelimit_server::{node, testing};
 

@@ -31,7 +31,7 @@ const PREFIX_BYTES: usize = size_of::<u32>();
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use distributed_rate_limiter::{Client, Credentials, Role};
+/// use ratelimit_client::{Client, Credentials, Role};
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let admin = Client::builder()
@@ -129,6 +129,7 @@ impl Admin {
         self.init_step(InitStep::Request).await
     }
 
+    #[doc(hidden)]
     pub async fn init_step(&self, step: InitStep<'_>) -> Result<InitOutcome, Error> {
         match self.call(&AdminRequest::Init(step)).await? {
             AdminResponse::Init(outcome) => Ok(outcome),
@@ -165,7 +166,7 @@ impl Admin {
     /// [`Admin::ring`] to follow its progress.
     ///
     /// ```no_run
-    /// use distributed_rate_limiter::client::{Admin, NodeCommand};
+    /// use ratelimit_client::{Admin, NodeCommand};
     /// # async fn example(admin: Admin) -> Result<(), Box<dyn std::error::Error>> {
     /// admin.node_command(NodeCommand::Drain).await?;
     /// while admin.ring().await?.owned() > 0 {
@@ -231,6 +232,7 @@ impl Admin {
 
     /// Returns the number of UDP datagrams received. A slow node still acknowledges packets, so
     /// this keeps growing unless the node is dead.
+    #[doc(hidden)]
     pub fn datagrams_received(&self) -> u64 {
         self.session.connection.quic.stats().udp_rx.datagrams
     }

@@ -195,7 +195,7 @@ impl ClientBuilder {
     /// Failed attempts are logged.
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Credentials, OnUnavailable};
+    /// # use ratelimit_client::{Client, Credentials, OnUnavailable};
     /// # fn example(tls: Credentials) -> Result<(), Box<dyn std::error::Error>> {
     /// let client = Client::builder()
     ///     .seeds(["limits.example:7400"])

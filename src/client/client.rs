@@ -33,7 +33,7 @@ use crate::options::{CallOptions, OnUnavailable, RetryPolicy};
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use distributed_rate_limiter::{Client, Credentials, OnUnavailable, Role};
+/// use ratelimit_client::{Client, Credentials, OnUnavailable, Role};
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = Client::builder()
@@ -106,7 +106,7 @@ impl Client {
     /// never exceeds its limit. See [`RetryPolicy`].
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Limit};
+    /// # use ratelimit_client::{Client, Limit};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let decision = client.check("api", "user-7").await?;
     /// println!("allowed: {}, remaining: {}", decision.allowed, decision.remaining);
@@ -145,7 +145,7 @@ impl Client {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # use distributed_rate_limiter::Client;
+    /// # use ratelimit_client::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let max_wait = Duration::from_secs(30);
     /// client.wait("crawler", "example.com").max_wait(max_wait).await?.into_result()?;
@@ -167,7 +167,7 @@ impl Client {
     /// method is cancel safe in the same way as a [`CheckCall`].
     ///
     /// ```no_run
-    /// # async fn example(client: distributed_rate_limiter::Client) {
+    /// # async fn example(client: ratelimit_client::Client) {
     /// for result in client.check_batch([("api", "user-7", 1), ("bytes", "user-8", 500)]).await {
     ///     match result {
     ///         Ok(decision) => println!("allowed: {}", decision.allowed),
@@ -207,7 +207,7 @@ impl Client {
     /// resent under the [`RetryPolicy`] may also leave its first attempt counted.
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Error};
+    /// # use ratelimit_client::{Client, Error};
     /// # async fn example(client: Client) -> Result<(), Error> {
     /// let checks = [("requests", "user-7", 1), ("requests", "team-3", 1), ("bytes", "user-7", 500)];
     /// let decision = client.check_all(checks).await?;
@@ -239,7 +239,7 @@ impl Client {
     /// where possible, and otherwise expires with its estimate counted.
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Error};
+    /// # use ratelimit_client::{Client, Error};
     /// # async fn generate() -> u64 { 1_234 }
     /// # async fn example(client: Client) -> Result<(), Error> {
     /// if let Some(reservation) = client.reserve("tokens", "user-7", 4_000).await?.reservation {
@@ -263,7 +263,7 @@ impl Client {
     /// Reserves the costs of all `checks` or of none, as [`Client::check_all`] counts them.
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Error};
+    /// # use ratelimit_client::{Client, Error};
     /// # async fn generate() -> u64 { 1_234 }
     /// # async fn example(client: Client) -> Result<(), Error> {
     /// let checks = [("requests", "user-7", 1), ("tokens", "team-3", 4_000)];
@@ -313,7 +313,7 @@ impl Client {
     /// nothing.
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Error};
+    /// # use ratelimit_client::{Client, Error};
     /// # async fn example(client: Client) -> Result<(), Error> {
     /// for usage in client.usage("api", "user-7").await? {
     ///     println!("{} of {} per {:?}", usage.used, usage.limit, usage.window);
@@ -333,7 +333,7 @@ impl Client {
     /// [`limits`](KeyCall::limits).
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Error};
+    /// # use ratelimit_client::{Client, Error};
     /// # async fn example(client: Client) -> Result<(), Error> {
     /// let decision = client.check("mails", "user-7").cost(3).await?;
     /// // Sending the mails failed, so they should not count.
@@ -373,7 +373,7 @@ impl Client {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # use distributed_rate_limiter::{Client, Error, KeyOverride};
+    /// # use ratelimit_client::{Client, Error, KeyOverride};
     /// # async fn example(admin: Client) -> Result<(), Error> {
     /// admin.set_override("api", "user-7", KeyOverride::tier("pro")).await?;
     ///
@@ -424,7 +424,7 @@ impl Client {
     /// The pages are not a snapshot, but an override that exists throughout is listed exactly once.
     ///
     /// ```no_run
-    /// # use distributed_rate_limiter::{Client, Error};
+    /// # use ratelimit_client::{Client, Error};
     /// # async fn example(admin: Client) -> Result<(), Error> {
     /// let mut cursor = None;
     /// loop {

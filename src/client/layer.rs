@@ -112,7 +112,7 @@ impl<B> DenialResponse<B> for DefaultDenial {
 /// [`Client::reserve`](crate::Client::reserve) in the handler instead.
 ///
 /// ```no_run
-/// use distributed_rate_limiter::client::{Client, HeaderKey, RateLimitLayer};
+/// use ratelimit_client::{Client, HeaderKey, RateLimitLayer};
 /// use http::{HeaderName, Method};
 ///
 /// # fn example(client: Client) {
@@ -130,7 +130,7 @@ impl<B> DenialResponse<B> for DefaultDenial {
 /// use std::net::SocketAddr;
 ///
 /// use axum::extract::ConnectInfo;
-/// use distributed_rate_limiter::client::{Client, RateLimitLayer};
+/// use ratelimit_client::{Client, RateLimitLayer};
 /// use http::request::Parts;
 ///
 /// fn client_address(request: &Parts) -> Option<String> {

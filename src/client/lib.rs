@@ -1,7 +1,32 @@
-//! The Rust client, which sends each request to the node that owns its key.
+//! The Rust client of `distributed-rate-limiter`. It sends each request over QUIC to the node that
+//! owns its key.
 //!
-//! Start with [`Client`]. This module also has the [`Admin`] client with its response types, and
-//! the tower middleware (feature `tower`).
+//! An application needs only this crate, which builds without RocksDB.
+//!
+//! ```no_run
+//! use ratelimit_client::{Client, Credentials, Role};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::builder()
+//!     .seeds(["localhost:7400"])
+//!     .tls(Credentials::load("certs", Role::Client)?)
+//!     .connect()
+//!     .await?;
+//!
+//! let decision = client.check("api", "user-7").await?;
+//! if !decision.allowed {
+//!     println!("retry in {:?}", decision.retry_after);
+//! }
+//! # Ok(()) }
+//! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | check, reserve and refund permits | [`Client`] |
+//! | limit the requests of an axum, tonic or hyper service | [`RateLimitLayer`] |
+//! | replace the limiter in tests | [`RateLimiter`] |
+//! | inspect and control a node | [`Admin`] |
+//! | issue certificates | [`CertificateAuthority`] |
 
 // The modules, from the caller down to the socket:
 //
@@ -10,7 +35,7 @@
 //   `route_table`, and it publishes a `topology`, which picks the connection for a request.
 // - `conn` is one self-reconnecting connection that batches the requests of many callers. `peer`
 //   reuses it to forward requests between nodes.
-// - `overview` polls all nodes through `admin` connections, for `ratelimitctl` and the console.
+// - `transport` has the QUIC endpoints and TLS, which the nodes use too.
 
 mod admin;
 mod builder;
@@ -21,6 +46,7 @@ mod driver;
 mod layer;
 mod lease;
 mod options;
+#[doc(hidden)] // For the cluster crate.
 pub mod peer;
 mod pool;
 mod retry;
@@ -39,7 +65,9 @@ pub use builder::{
     MAX_CONNECTIONS, MAX_DENIAL_CACHE_SIZE,
 };
 pub use client::Client;
-pub use conn::{EncodedChecks, EncodedRequest, Handshake, Seed, deadline_slack};
+pub use conn::Seed;
+#[doc(hidden)] // For the cluster crate.
+pub use conn::{EncodedChecks, EncodedRequest, Handshake, deadline_slack};
 pub use layer::{
     DefaultDenial, DenialResponse, GlobalKey, HeaderKey, KeyExtractor, RateLimit, RateLimitFuture,
     RateLimitLayer,
@@ -51,8 +79,12 @@ pub use ratelimit_core::api::{
     OverridePage, ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError,
     Usage, WaitCall,
 };
+pub use ratelimit_core::policy::address::{
+    AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,
+};
 pub use ratelimit_core::policy::{
-    KeyOverride, Limit, LimitError, LimitKind, Limits, OverrideEntry, OverrideLimits,
+    CalendarPeriod, KeyOverride, Limit, LimitError, LimitKind, Limits, OverrideEntry,
+    OverrideLimits,
 };
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HotKey, HotKeys,
@@ -67,4 +99,5 @@ pub use ratelimit_core::types::{
     Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Role, Source,
 };
 
+pub use crate::transport::certs::{CertificateAuthority, IfExists, IssuedCert};
 pub use crate::transport::tls::Credentials;

@@ -8,6 +8,7 @@ mod backoff;
 pub mod certs;
 mod close;
 mod connection_log;
+#[doc(hidden)]
 pub mod endpoint;
 mod error;
 mod files;
@@ -15,10 +16,15 @@ mod ping;
 mod subject;
 pub mod tls;
 
+#[doc(hidden)]
 pub use backoff::Backoff;
+#[doc(hidden)]
 pub use close::CloseCode;
 pub(crate) use connection_log::ConnectionLog;
-pub use error::{ALERT_CERT_EXPIRED, TransportError, tls_alert};
+pub use error::TransportError;
+#[doc(hidden)]
+pub use error::{ALERT_CERT_EXPIRED, tls_alert};
+#[doc(hidden)]
 pub use ping::{PING_INTERVAL, Pinger, with_ping_replies};
 pub use ratelimit_core::api::CertError;
 pub use ratelimit_core::types::Role;

@@ -142,10 +142,12 @@ pub enum CertError {
 }
 
 impl CertError {
+    #[doc(hidden)]
     pub fn tls(error: impl Error + Send + Sync + 'static) -> Self {
         Self::Tls(Box::new(error))
     }
 
+    #[doc(hidden)]
     pub fn unusable(file: impl Display, what: &'static str, reason: impl Display) -> Self {
         Self::Unusable {
             file: file.to_string(),

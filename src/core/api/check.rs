@@ -67,6 +67,7 @@ impl<'a> Check<'a> {
     }
 
     /// Validates the policy name and the key, and returns them in wire form.
+    #[doc(hidden)]
     pub fn target(&self) -> Result<PolicyKey<'a>, Error> {
         validate_key(self.key)?;
         if !is_policy_name(self.policy) {
@@ -94,6 +95,7 @@ impl<'a> Check<'a> {
 
     /// Like [`Self::target`], but also accepts the full name of any frontend's inline policy, such
     /// as `redis/throttle`. Without limits, the result is only good for a reset.
+    #[doc(hidden)]
     pub fn operator_target(&self) -> Result<PolicyKey<'a>, Error> {
         let Some((namespace, name)) = Namespace::split(self.policy) else {
             return self.target();
@@ -111,6 +113,7 @@ impl<'a> Check<'a> {
     }
 
     /// Validates the check and returns it in wire form.
+    #[doc(hidden)]
     pub fn to_request(&self) -> Result<CheckRequest<'a>, Error> {
         Ok(CheckRequest {
             target: self.target()?,

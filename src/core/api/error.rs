@@ -11,6 +11,7 @@ use crate::types::KeyError;
 
 /// The reason why a call failed. A denial is not an error; see
 /// [`Decision`](crate::types::Decision).
+///
 /// | question | method |
 /// |---|---|
 /// | Was the limiter at fault, rather than the request? | [`Error::is_unavailable`] |
@@ -23,6 +24,7 @@ pub enum Error {
     #[error(transparent)]
     InvalidKey(#[from] KeyError),
     /// The call was rejected locally and nothing was counted. Shed load, or retry shortly.
+    ///
     /// Usually the client's `max_pending` calls are already waiting. Rarely, the connections
     /// changed while the call was choosing one.
     #[error("too many pending calls; try again later")]

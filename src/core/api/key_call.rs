@@ -23,6 +23,7 @@ pub struct KeyCall<'a, T> {
 }
 
 impl<'a> KeyCall<'a, Vec<Usage>> {
+    #[doc(hidden)]
     pub fn usage(backend: &'a dyn KeyBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
         Self {
             check,
@@ -37,6 +38,7 @@ impl<'a> KeyCall<'a, Vec<Usage>> {
 }
 
 impl<'a> KeyCall<'a, u64> {
+    #[doc(hidden)]
     pub fn refund(
         backend: &'a dyn KeyBackend<Error>,
         timeout: Duration,
@@ -63,6 +65,7 @@ impl<'a> KeyCall<'a, u64> {
 }
 
 impl<'a> KeyCall<'a, ()> {
+    #[doc(hidden)]
     pub fn reset(backend: &'a dyn KeyBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
         Self {
             check,

@@ -1,6 +1,7 @@
 //! The public API that the network `Client` and the embedded `Limiter` share:
 //! the [`RateLimiter`] trait, call builders, reservations, atomic checks and errors. The server's
 //! frontends use the same implementation of atomic checks, in `atomic_check`.
+//!
 //! Applications import these types from `ratelimit-client` or `distributed-rate-limiter`.
 
 mod atomic_check;
@@ -30,7 +31,7 @@ use std::time::Duration;
 
 pub use atomic_check::MAX_ATOMIC_CHECKS;
 pub use atomic_decision::{AtomicDecision, check_all};
-pub use backend::KeyBackend;
+pub use backend::{BackendError, KeyBackend};
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
 pub use check::Check;
 pub use error::{ConnectError, Error};

@@ -27,7 +27,7 @@ pub struct OverridePage {
 /// A position in the list of overrides. It is valid on every node of its cluster, does not expire,
 /// and converts to and from a URL-safe string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct OverrideCursor(pub u128);
+pub struct OverrideCursor(#[doc(hidden)] pub u128);
 
 impl fmt::Display for OverrideCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -26,9 +26,8 @@ const MAX_JITTER: Duration = Duration::from_secs(1);
 ///
 /// ```
 /// use std::time::Duration;
-/// use distributed_rate_limiter::{
-///     AtomicDecision, BoxFuture, Check, CheckOptions, Decision, Error, Grant, RateLimiter, Usage,
-/// };
+/// # use ratelimit_core::api::*;
+/// # use ratelimit_core::types::{Decision, Grant};
 ///
 /// async fn may_upload(limiter: &impl RateLimiter, user: &str) -> Result<bool, Error> {
 ///     Ok(limiter.check("uploads", user).cost(5).await?.allowed)

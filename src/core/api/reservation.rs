@@ -41,6 +41,7 @@ pub struct ReserveCall<'a, D = Decision> {
 }
 
 impl<'a> ReserveCall<'a> {
+    #[doc(hidden)]
     pub fn one(backend: SharedBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
         Self::new(backend, timeout, vec![check], |all| all.decisions[0])
     }
@@ -53,6 +54,7 @@ impl<'a> ReserveCall<'a> {
 }
 
 impl<'a, D> ReserveCall<'a, D> {
+    #[doc(hidden)]
     pub const fn new(
         backend: SharedBackend<Error>,
         timeout: Duration,
@@ -274,6 +276,7 @@ impl Reservation {
 
     /// Takes over a reservation that was made elsewhere. It is not renewed automatically, and stays
     /// open when dropped.
+    #[doc(hidden)]
     pub const fn from_handle(
         backend: SharedBackend<Error>,
         timeout: Duration,
@@ -289,6 +292,7 @@ impl Reservation {
     }
 
     /// Leaves the reservation open, for whoever gets the handle.
+    #[doc(hidden)]
     pub fn into_handle(mut self) -> ReservationHandle {
         self.on_drop = None;
         self.handle.clone()

@@ -30,8 +30,7 @@ const CLIENT_NETWORKS: [Ipv6Net; 3] = [
 /// request.
 ///
 /// ```
-/// use distributed_rate_limiter::policy::address::Ipv6Prefix;
-///
+/// # use ratelimit_core::policy::address::Ipv6Prefix;
 /// let prefix = Ipv6Prefix::default();
 /// assert_eq!(prefix.group("2001:DB8::1"), "2001:db8::/64");
 /// assert_eq!(prefix.group("::ffff:192.0.2.1"), "192.0.2.1");
@@ -243,6 +242,7 @@ impl AddressRange {
 }
 
 /// Whether `text` resembles an IPv6 address or the start of one.
+#[doc(hidden)]
 pub fn looks_like_ipv6(text: &str) -> bool {
     let is_allowed = |b: u8| b.is_ascii_hexdigit() || b == b':' || b == b'.';
     text.matches(':').count() >= 2 && text.bytes().all(is_allowed)
@@ -290,6 +290,7 @@ impl fmt::Display for AddressRange {
 /// Suppose that the ranges are `10.0.0.0/8` and `10.1.0.0/16`, and the value is `10.2.0.1`. The
 /// last entry is the `/16`, which does not match. The search continues with `10.0.0.0/14`, and
 /// finds the `/8`.
+#[doc(hidden)]
 pub fn longest_range<'a, T>(by_range: &'a BTreeMap<AddressRange, T>, value: &str) -> Option<&'a T> {
     if by_range.is_empty() {
         return None;

@@ -66,7 +66,7 @@ impl CalendarPeriod {
 ///
 /// The database is compiled into the server, so that all nodes of a release agree on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TimeZone(pub jiff::tz::TimeZone);
+pub struct TimeZone(#[doc(hidden)] pub jiff::tz::TimeZone);
 
 /// The name is not in the time zone database.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

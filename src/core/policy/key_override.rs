@@ -10,7 +10,7 @@ use super::limit::Limits;
 ///
 /// ```
 /// use std::time::Duration;
-/// use distributed_rate_limiter::KeyOverride;
+/// # use ratelimit_core::policy::KeyOverride;
 ///
 /// let plan = KeyOverride::tier("pro").reset_day(15);
 /// let trial = KeyOverride::limits("1000/min".parse()?).expires_in(Duration::from_secs(86_400));
@@ -96,6 +96,7 @@ pub struct OverrideEntry {
 
 impl OverrideEntry {
     /// Whether its key and names are short enough for a row. A longer one would not be decoded.
+    #[doc(hidden)]
     pub fn is_storable(&self) -> bool {
         let tier = match &self.value.limits {
             OverrideLimits::Tier(name) => name.as_str(),

@@ -45,7 +45,7 @@ pub const MAX_RESERVATION_TTL: Duration = Duration::from_secs(24 * 3600);
 ///
 /// ```
 /// use std::time::Duration;
-/// use distributed_rate_limiter::policy::{CalendarPeriod, Limit};
+/// # use ratelimit_core::policy::{CalendarPeriod, Limit};
 ///
 /// assert_eq!(Limit::per_minute(100), "100/min".parse()?);
 /// assert_eq!(Limit::per_minute(100), "100 per minute".parse()?);
@@ -101,6 +101,7 @@ impl LimitKind {
 
 /// A [`LimitKind`] with its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[doc(hidden)]
 pub enum Algorithm {
     SlidingWindow,
     TokenBucket(RefillRate),
@@ -110,6 +111,7 @@ pub enum Algorithm {
 
 /// A token bucket regains `permits` in every `period_ms`, evenly spread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct RefillRate {
     pub permits: NonZeroU64,
     pub period_ms: NonZeroU64,
@@ -117,6 +119,7 @@ pub struct RefillRate {
 
 /// The wire form of a [`Limit`]. Its numbers have not been validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[doc(hidden)]
 pub enum RawLimit {
     SlidingWindow {
         permits: u64,
@@ -267,6 +270,7 @@ pub enum LimitError {
 }
 
 /// Time units and their lengths in milliseconds. The first name of each unit is used for display.
+#[doc(hidden)]
 pub const UNITS: &[(&str, u64)] = &[
     ("day", 86_400_000),
     ("hour", 3_600_000),
@@ -420,6 +424,7 @@ impl Limit {
         }
     }
 
+    #[doc(hidden)]
     pub const fn algorithm(self) -> Algorithm {
         self.algorithm
     }
@@ -616,8 +621,7 @@ fn write_rate(f: &mut fmt::Formatter<'_>, permits: u64, window_ms: u64) -> fmt::
 /// As text, limits are separated by `,`, `;` or `|`, as in the Python library `limits`:
 ///
 /// ```
-/// use distributed_rate_limiter::Limits;
-///
+/// # use ratelimit_core::policy::Limits;
 /// let limits: Limits = "10/s; 1000 per hour".parse()?;
 /// assert_eq!(limits.to_string(), "10/s, 1000/hour");
 /// assert_eq!("blocked".parse(), Ok(Limits::BLOCKED));

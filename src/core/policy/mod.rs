@@ -9,6 +9,7 @@ mod calendar;
 pub mod descriptors;
 mod key_override;
 mod limit;
+#[doc(hidden)]
 pub mod longest_prefix;
 
 use std::collections::BTreeMap;
@@ -68,6 +69,7 @@ impl Durability {
     }
 
     /// The level to wait for, if a response waits for a commit at all.
+    #[doc(hidden)]
     pub const fn level(self) -> DurabilityLevel {
         match self {
             Self::None | Self::Process => DurabilityLevel::Appended,

@@ -41,6 +41,7 @@ pub struct Decision {
 }
 
 impl Decision {
+    #[doc(hidden)]
     pub const fn new(allowed: bool, limit: u64, remaining: u64, source: Source) -> Self {
         Self {
             allowed,
@@ -182,7 +183,9 @@ impl fmt::Display for Source {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Grant {
     /// The slot time of the grant, which identifies its bucket.
+    #[doc(hidden)]
     pub at: SlotTime,
+    #[doc(hidden)]
     pub cost: u64,
 }
 

@@ -70,6 +70,7 @@ impl BearerToken {
         }
     }
 
+    #[doc(hidden)]
     pub const fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }

@@ -198,6 +198,7 @@ impl Credentials {
     }
 
     /// The expiry dates of the certificate and of the CA.
+    #[doc(hidden)]
     pub fn expiries(&self) -> Vec<CertExpiry> {
         let expiry = |kind, name: &str, not_after| CertExpiry {
             kind,
@@ -217,6 +218,7 @@ impl Credentials {
 
     /// The secret for a node's QUIC stateless resets. It is derived from the private key that was
     /// first loaded, so it is the same after a restart.
+    #[doc(hidden)]
     pub fn reset_secret(&self) -> Option<ring::hmac::Tag> {
         self.identity.as_ref().map(|identity| identity.reset_secret)
     }

@@ -8,10 +8,14 @@ mod expiry;
 mod server;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
 pub mod web;
 
 pub(crate) use client::client_tls;
 pub use credentials::Credentials;
-pub use expiry::CertExpiry;
+#[doc(hidden)]
+pub use expiry::{CertExpiry, CertKind};
+pub use server::ClientAuth;
 pub(crate) use server::server_tls;
-pub use server::{Alpn, ClientAuth, RemoteIdentity, certificate_name};
+#[doc(hidden)]
+pub use server::{Alpn, RemoteIdentity, certificate_name};

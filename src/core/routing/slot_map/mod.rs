@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
-pub(crate) use snapshot::SlotMapSnapshot;
+pub use snapshot::SlotMapSnapshot;
 
 use crate::types::{Epoch, NodeId, Replicas, Slot, SlotArray, SlotRecord};
 
