@@ -13,8 +13,13 @@
 
 pub mod api;
 pub mod policy;
+#[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 pub mod protocol;
+#[expect(missing_docs, reason = "internal")]
 pub mod routing;
+#[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 pub mod runtime;
+#[expect(missing_docs, reason = "internal")]
 pub mod telemetry;
+#[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 pub mod types;

@@ -41,6 +41,9 @@ pub struct EncodedRequest {
 
 impl EncodedRequest {
     /// Encodes any request other than checks and peeks, for which there is [`EncodedChecks`].
+    ///
+    /// # Errors
+    /// Fails if the request does not fit a frame.
     pub fn command(body: &RequestBody<'_>) -> Result<Self, Error> {
         let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
         // The node would close the stream, and with it the requests of other callers.
@@ -59,6 +62,7 @@ impl EncodedRequest {
         Self { body, checks }
     }
 
+    /// Returns the encoded bytes.
     pub fn body(&self) -> &[u8] {
         &self.body
     }

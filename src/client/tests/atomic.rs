@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use ratelimit_core::api::{Error, MAX_ATOMIC_CHECKS};
-use ratelimit_core::policy::{Limit, Policy};
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
 

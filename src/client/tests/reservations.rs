@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::FutureExt;
 use ratelimit_core::api::{Error, Reservation};
-use ratelimit_core::policy::{Limit, Policy};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::Source;
 
 use super::fake_node::{FakeNode, NodeStream, expect_request, granted, proposed_id, reserved};
 use crate::Client;

@@ -13,6 +13,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
+    /// Creates a backoff whose ceiling grows to `max_delay`.
     pub const fn up_to(max_delay: Duration) -> Self {
         Self {
             ceiling: INITIAL_DELAY,

@@ -56,6 +56,7 @@ impl CloseCode {
         Self::Uninitialized,
     ];
 
+    /// The code on the wire.
     pub const fn number(self) -> VarInt {
         VarInt::from_u32(self as u32)
     }

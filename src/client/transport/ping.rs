@@ -50,6 +50,7 @@ struct UnansweredPing {
 }
 
 impl<'a> Pinger<'a> {
+    /// Creates a pinger, which sends nothing until [`Pinger::ping`] is called.
     pub fn new(connection: &'a Connection) -> Self {
         Self {
             connection,

@@ -87,6 +87,7 @@ impl From<Vec<Decision>> for AtomicDecision {
 }
 
 /// See `Client::check_all`.
+#[doc(hidden)]
 pub async fn check_all(
     backend: SharedBackend<Error>,
     checks: Vec<Check<'_>>,

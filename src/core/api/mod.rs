@@ -6,21 +6,26 @@
 
 mod atomic_check;
 mod atomic_decision;
+#[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 mod backend;
 mod cert_error;
 mod check;
 mod error;
+#[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 mod handle;
 mod hints;
 mod key_call;
+#[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 mod outcome;
 mod overrides;
 mod rate_limiter;
 mod renewal;
 mod reservation;
+#[expect(missing_docs, reason = "internal")]
 mod target;
 #[cfg(test)]
 mod tests;
+#[expect(missing_docs, reason = "internal")]
 mod token;
 mod usage;
 
@@ -70,6 +75,7 @@ pub struct Stopwatch {
 }
 
 impl Stopwatch {
+    /// Starts at zero.
     #[expect(
         clippy::disallowed_methods,
         reason = "the node's clock belongs to the engine crate"
@@ -80,6 +86,7 @@ impl Stopwatch {
         }
     }
 
+    /// Returns the time since the start.
     pub fn now(&self) -> Duration {
         self.started.elapsed()
     }

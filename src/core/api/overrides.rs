@@ -55,6 +55,7 @@ impl FromStr for OverrideCursor {
 pub struct ParseCursorError;
 
 /// Replaces a key's override, or with `None` deletes it.
+#[doc(hidden)]
 pub async fn set_override(
     backend: &dyn KeyBackend<Error>,
     policy: &str,
@@ -67,6 +68,7 @@ pub async fn set_override(
     change(backend, &request, timeout).await
 }
 
+#[doc(hidden)]
 pub async fn get_override(
     backend: &dyn KeyBackend<Error>,
     policy: &str,
@@ -78,6 +80,7 @@ pub async fn get_override(
     Ok(page.entries.pop().map(|entry| entry.value))
 }
 
+#[doc(hidden)]
 pub async fn list_overrides(
     backend: &dyn KeyBackend<Error>,
     cursor: Option<OverrideCursor>,
@@ -88,6 +91,7 @@ pub async fn list_overrides(
     read(backend, &request, timeout.max(MIN_DISK_TIMEOUT)).await
 }
 
+#[doc(hidden)]
 pub async fn set_usage(
     backend: &dyn KeyBackend<Error>,
     policy: &str,

@@ -39,6 +39,7 @@ impl Usage {
 }
 
 /// Reads the usage of each limit of `target`.
+#[doc(hidden)]
 pub async fn read_usage<E: BackendError>(
     backend: &dyn KeyBackend<E>,
     target: PolicyKey<'_>,

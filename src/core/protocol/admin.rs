@@ -22,6 +22,7 @@ use crate::types::MAX_KNOWN_NODES;
 /// Unless noted otherwise, a request returns the [`AdminResponse`] variant of the same name. Any of
 /// them can fail with [`AdminResponse::Failed`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "internal")]
 pub enum AdminRequest<'a> {
     /// Reads one key's counts. Returns `KeyInspection`.
     Inspect(#[serde(borrow)] PolicyKey<'a>),
@@ -51,6 +52,7 @@ pub enum AdminRequest<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "internal")]
 pub enum AdminResponse {
     KeyInspection(KeyInspection),
     /// Sorted by name.

@@ -134,6 +134,7 @@ impl FrameBuffer {
     }
 
     /// Changes the limit, keeping the buffered bytes.
+    #[must_use]
     pub fn with_limit(self, max_body_bytes: usize) -> Self {
         Self {
             max_body_bytes,

@@ -10,15 +10,18 @@
 //! by position, so new variants must be appended.
 #![warn(clippy::wildcard_enum_match_arm)]
 
+#[warn(missing_docs, reason = "part of the public API")]
 pub mod admin;
 pub mod batch;
 pub mod bounded;
 pub mod client;
+#[warn(missing_docs, reason = "part of the public API")]
 pub mod error;
 pub mod frame;
 pub mod hello;
 pub mod object;
 pub mod peer;
+#[warn(missing_docs, reason = "part of the public API")]
 pub mod replicas;
 pub mod replication;
 pub mod routes;

@@ -18,8 +18,13 @@ pub fn isolate_test(name: &str) -> bool {
     if std::env::var_os(ALONE).is_some() {
         return true;
     }
-    let mut test = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = test.env(ALONE, "1").arg(name).output().unwrap();
+    let mut test =
+        std::process::Command::new(std::env::current_exe().expect("the test has a path"));
+    let output = test
+        .env(ALONE, "1")
+        .arg(name)
+        .output()
+        .expect("the test starts");
     let has_passed = String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed");
     assert!(has_passed, "{output:?}");
     false

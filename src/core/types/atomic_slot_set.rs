@@ -20,6 +20,7 @@ impl AtomicSlotSet {
         self.0[slot.index() / 64].load(Ordering::Acquire) & bit(slot) != 0
     }
 
+    #[expect(clippy::len_without_is_empty, reason = "no caller needs it")]
     pub fn len(&self) -> u64 {
         self.0
             .iter()

@@ -4,16 +4,20 @@
 mod address;
 mod atomic_slot_set;
 mod byte_reader;
+#[warn(missing_docs, reason = "part of the public API")]
 mod decision;
 mod durability;
 mod hash;
+#[warn(missing_docs, reason = "part of the public API")]
 mod header_style;
+#[warn(missing_docs, reason = "part of the public API")]
 mod http;
 mod key;
 mod node;
 mod overload;
 mod random;
 mod rate_limit_headers;
+#[warn(missing_docs, reason = "part of the public API")]
 mod role;
 mod slot;
 mod slot_array;

@@ -42,6 +42,7 @@ impl SlotTime {
     }
 
     /// Adds a signed offset, saturating at both ends.
+    #[must_use]
     pub const fn shifted(self, ms: i64) -> Self {
         Self(self.0.saturating_add_signed(ms))
     }

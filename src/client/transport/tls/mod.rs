@@ -4,7 +4,9 @@
 
 mod client;
 mod credentials;
+#[expect(missing_docs, reason = "internal")]
 mod expiry;
+#[expect(missing_docs, reason = "internal")]
 mod server;
 #[cfg(test)]
 mod tests;
