@@ -60,8 +60,9 @@ async fn check_until_full(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs root"]
 async fn a_full_disk_stops_grants_and_loses_no_count() {
-    let Some(disk) = Disk::mount(48) else { return };
+    let disk = Disk::mount(48);
     let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
     sandbox.write_settings(&format!("{NO_WATERMARK}[log]\nformat = \"json\"\n"));
     let mut node = sandbox.start();
@@ -130,8 +131,9 @@ async fn a_full_disk_stops_grants_and_loses_no_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs root"]
 async fn a_read_only_directory_is_rejected() {
-    let Some(disk) = Disk::mount(64) else { return };
+    let disk = Disk::mount(64);
     let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
     let mut node = sandbox.start();
     let api_client = client(&sandbox, &node).await;

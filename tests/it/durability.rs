@@ -126,16 +126,19 @@ fn ten_hours_ahead() -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs root"]
 async fn a_monotonic_clock_that_jumps_ahead_between_starts_frees_no_permit() {
     // Before Linux 6.1, a new time namespace applied only to child processes.
     let tried = ten_hours_ahead()
         .args(["test", "/proc/self/ns/time", "-ef"])
         .arg("/proc/self/ns/time_for_children")
-        .output();
-    if !tried.as_ref().is_ok_and(|item| item.status.success()) {
-        println!("SKIPPED: time namespaces are unavailable: {tried:?}");
-        return;
-    }
+        .output()
+        .unwrap();
+    assert!(
+        tried.status.success(),
+        "time namespaces are unavailable: {tried:?}"
+    );
+
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
     exhaust(&client(&sandbox, &node).await, "process", "user-7").await;

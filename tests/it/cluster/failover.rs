@@ -155,13 +155,12 @@ async fn a_node_that_starts_partitioned_does_not_attract_clients_to_its_old_slot
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn the_keys_of_a_node_whose_disk_is_full_are_served_by_others_with_all_counts() {
     let mut random = random("the_keys_of_a_node_whose_disk_is_full");
     let mut cluster = Cluster::start_on_disks(4, 3, 64, &policies()).await;
     cluster.wait_in_sync().await;
-    if cluster.disk(1).is_none() {
-        return;
-    }
+
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
     wait_for_decisions(&load, 1_000).await;

@@ -39,11 +39,9 @@ async fn send_new_keys(client: &Client, policy: &str, batch: usize, cause: KeyRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_flood_of_keys_is_refused_before_it_fills_the_disks() {
     let cluster = Cluster::launch(3, 3, 64, POLICIES, HTTP).await;
-    if cluster.disk(0).is_none() {
-        return;
-    }
     cluster.wait_in_sync().await;
     let client = cluster.client().timeout(HANG_TIMEOUT);
     let client = client.connect().await.unwrap();

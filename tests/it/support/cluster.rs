@@ -74,8 +74,8 @@ impl Cluster {
         Self::launch(nodes, replicas, 0, policies, "").await
     }
 
-    /// Like [`Cluster::start_replicated`], with a separate disk for each node if [`Disk::mount`] is
-    /// permitted. The free-space watermark is off, so that new keys can fill a disk.
+    /// Like [`Cluster::start_replicated`], with a separate disk for each node, which needs root.
+    /// The free-space watermark is off, so that new keys can fill a disk.
     pub(crate) async fn start_on_disks(
         nodes: usize,
         replicas: u8,
@@ -184,7 +184,7 @@ impl Cluster {
             listen,
             relay: Relay::bind(ip, listen),
             node: None,
-            disk: disk.flatten(),
+            disk,
         });
         self.members.len() - 1
     }

@@ -10,29 +10,16 @@ use tempfile::TempDir;
 pub(crate) struct Disk(TempDir);
 
 impl Disk {
-    /// Mounts a disk. Without root privileges this prints a notice and returns `None`.
-    pub(crate) fn mount(mib: u32) -> Option<Self> {
+    /// Mounts a disk. Mark the calling test with `#[ignore = "needs root"]`.
+    pub(crate) fn mount(mib: u32) -> Self {
         let dir = TempDir::new().unwrap();
-        let mut mount = Command::new("mount");
-        mount
-            .args(["-t", "tmpfs", "-o"])
-            .arg(format!("size={mib}m"))
-            .arg("tmpfs")
-            .arg(dir.path());
-        match mount.output() {
-            Ok(output) if output.status.success() => Some(Self(dir)),
-            Ok(output) => {
-                println!(
-                    "SKIPPED: mounting needs root: {}",
-                    String::from_utf8_lossy(&output.stderr)
-                );
-                None
-            }
-            Err(error) => {
-                println!("SKIPPED: cannot run `mount`: {error}");
-                None
-            }
-        }
+        let output = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"])
+            .arg(dir.path())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "mounting needs root: {output:?}");
+        Self(dir)
     }
 
     /// The mount point.

@@ -20,18 +20,14 @@ fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
-    /// Returns `None`, and prints a notice, if mounting is not permitted.
-    fn mount(size: &str) -> Option<Self> {
+    fn mount(size: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
             .arg(dir.path())
             .status();
-        if !mounted.is_ok_and(|status| status.success()) {
-            eprintln!("SKIPPED: this test needs permission to mount a tmpfs");
-            return None;
-        }
-        Some(Self(dir))
+        assert!(mounted.unwrap().success(), "mounting needs root");
+        Self(dir)
     }
 
     fn path(&self) -> &Path {
@@ -57,10 +53,9 @@ impl Drop for Tmpfs {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_is_a_typed_error_and_loses_no_synced_commit() {
-    let Some(disk) = Tmpfs::mount("40m") else {
-        return;
-    };
+    let disk = Tmpfs::mount("40m");
     let path = disk.path().join("data");
     let ballast = disk.path().join("ballast");
     let store = open(&path, true).unwrap();
@@ -101,10 +96,9 @@ fn a_full_disk_is_a_typed_error_and_loses_no_synced_commit() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_read_only_directory_is_reported_as_not_writable() {
-    let Some(disk) = Tmpfs::mount("40m") else {
-        return;
-    };
+    let disk = Tmpfs::mount("40m");
     open(disk.path(), true).unwrap().close().unwrap();
     disk.remount("ro");
     let error = open(disk.path(), false).unwrap_err();
@@ -129,11 +123,10 @@ fn a_failed_wal_sync_at_start_up_makes_the_next_start_assume_a_power_loss() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_start_needs_no_space_to_flush_the_wal_and_detects_its_later_truncation() {
     const MEGABYTE: usize = 1 << 20;
-    let Some(disk) = Tmpfs::mount("400m") else {
-        return;
-    };
+    let disk = Tmpfs::mount("400m");
     // The WAL may take an eighth of the disk, so the disk is large, but only 56 MB of it are free.
     fs::write(disk.path().join("filler"), vec![0; 344 * MEGABYTE]).unwrap();
     let path = disk.path().join("data");
