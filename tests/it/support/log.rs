@@ -1,9 +1,8 @@
 //! Captures a process's stderr.
 
-use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::mem::{Discriminant, discriminant};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -112,21 +111,41 @@ impl Log {
     /// Asserts that each JSON field has the same type in all logs of the test run. Log stores such
     /// as Elasticsearch reject lines in which a field changes its type.
     pub(crate) fn check_types(&self) {
-        static SEEN: Mutex<BTreeMap<String, (Discriminant<Value>, String)>> =
-            Mutex::new(BTreeMap::new());
-        let mut scanned = SEEN.lock();
+        // The tests of a run are separate processes, so they share what they have seen as files.
+        let run =
+            std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+        let seen = Path::new(env!("CARGO_TARGET_TMPDIR"))
+            .join("log-fields")
+            .join(run);
+        fs::create_dir_all(&seen).unwrap();
+
         for line in &self.0.lines.lock().all {
             let Ok(Value::Object(fields)) = serde_json::from_str(line) else {
                 continue;
             };
             for (name, value) in fields {
-                let kind = discriminant(&value);
-                let (first, example) = scanned
-                    .entry(name.clone())
-                    .or_insert_with(|| (kind, line.clone()));
-                assert!(*first == kind, "`{name}` has two types:\n{example}\n{line}");
+                // A link is created atomically and is never replaced, so the first type stays.
+                let link = seen.join(&name);
+                symlink(type_name(&value), &link).ok();
+                let first_type = fs::read_link(link).unwrap();
+                assert_eq!(
+                    first_type,
+                    Path::new(type_name(&value)),
+                    "`{name}` has another type elsewhere:\n{line}"
+                );
             }
         }
+    }
+}
+
+fn type_name(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
     }
 }
 

@@ -16,8 +16,7 @@ mod relay;
 mod sandbox;
 mod views;
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 pub(crate) use checker::{Granted, fullest_window, violations};
@@ -31,6 +30,7 @@ pub(crate) use load::{Failure, History, Load, Workload};
 pub(crate) use log::{Log, field};
 pub(crate) use machine::Machine;
 pub(crate) use node::{Node, wrap_command};
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use ratelimit_engine::clock::mono_now;
@@ -49,15 +49,21 @@ pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns a free address below the ephemeral port range, so that a restarted node finds its port
 /// still free.
 pub(crate) fn free_address(ip: IpAddr) -> SocketAddr {
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
-    // Concurrent test runs start at different ports.
-    let first = 10_000 + u16::try_from(std::process::id() % 100).unwrap() * 200;
-    loop {
-        let port = first + TAKEN.fetch_add(1, Ordering::Relaxed);
-        if UdpSocket::bind((ip, port)).is_ok() {
+    // Other tests run in other processes, and must not take the port while its node is down.
+    // So each process claims its ports, by binding them on an unused address until it exits.
+    const CLAIM_IP: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
+    static CLAIMS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+
+    for _ in 0..1_000 {
+        let port = rand::random_range(10_000..30_000);
+        if let Ok(claim) = UdpSocket::bind((CLAIM_IP, port))
+            && UdpSocket::bind((ip, port)).is_ok()
+        {
+            CLAIMS.lock().push(claim);
             return SocketAddr::new(ip, port);
         }
     }
+    unreachable!("{ip} has no free port");
 }
 
 /// Retries `connect`, whose own timeout is too short for a busy machine.
@@ -97,6 +103,6 @@ pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 pub(crate) fn seeded(test: &str) -> StdRng {
     let given = std::env::var("RATELIMIT_TEST_SEED").ok();
     let seed = given.map_or_else(rand::random, |seed| seed.parse().unwrap());
-    println!("seed {seed}: RATELIMIT_TEST_SEED={seed} cargo test --test it {test}");
+    println!("seed {seed}: RATELIMIT_TEST_SEED={seed} tools/test {test}");
     StdRng::seed_from_u64(seed)
 }
