@@ -70,25 +70,30 @@ async fn concurrent_tasks_get_exactly_the_limit_over_one_or_many_connections() {
 }
 
 #[test]
-fn concurrent_threads_get_exactly_the_limit_from_an_embedded_limiter() {
+fn concurrent_threads_get_exactly_the_limit_from_a_limiter_in_memory() {
+    assert_threads_get_exactly_the_limit(LimiterOptions::in_memory(policies()));
+}
+
+#[test]
+fn concurrent_threads_get_exactly_the_limit_from_a_limiter_on_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let in_memory = LimiterOptions::in_memory(policies());
-    let on_disk = LimiterOptions::at(dir.path(), policies());
-    for (what, options) in [("in memory", in_memory), ("on disk", on_disk)] {
-        let limiter = Limiter::open(options).unwrap();
-        let granted: usize = std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..8)
-                .map(|_| scope.spawn(|| thread_grants(&limiter)))
-                .collect();
-            threads
-                .into_iter()
-                .map(|thread| thread.join().unwrap())
-                .sum()
-        });
-        assert_eq!(granted, LIMIT, "{what}");
-        let runtime = Builder::new_current_thread().build().unwrap();
-        runtime.block_on(limiter.close()).unwrap();
-    }
+    assert_threads_get_exactly_the_limit(LimiterOptions::at(dir.path(), policies()));
+}
+
+fn assert_threads_get_exactly_the_limit(options: LimiterOptions) {
+    let limiter = Limiter::open(options).unwrap();
+    let granted: usize = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..8)
+            .map(|_| scope.spawn(|| thread_grants(&limiter)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .sum()
+    });
+    assert_eq!(granted, LIMIT);
+    let runtime = Builder::new_current_thread().build().unwrap();
+    runtime.block_on(limiter.close()).unwrap();
 }
 
 /// Runs single checks and batches that repeat the key, and returns the grants.

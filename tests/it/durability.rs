@@ -83,38 +83,49 @@ impl Shutdown {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn grants_survive_any_sequence_of_kills_and_stops() {
-    let shutdowns: [&[Shutdown]; 4] = [
-        &[Shutdown::Kill],
-        &[Shutdown::Stop],
-        &[Shutdown::Kill, Shutdown::Kill],
-        &[Shutdown::Stop, Shutdown::Kill, Shutdown::Stop],
-    ];
-    for shutdowns in shutdowns {
-        let sandbox = Sandbox::new(POLICIES);
-        let mut node = sandbox.start();
-        let before = client(&sandbox, &node).await;
-        for policy in ["process", "fsync"] {
-            exhaust(&before, policy, "user-7").await;
-        }
-        for &shutdown in shutdowns {
-            shutdown.apply(&mut node);
-            node = sandbox.start_at(node.address());
-        }
-        let after = client(&sandbox, &node).await;
-        for policy in ["process", "fsync"] {
-            let decision = check_user(&after, policy).await;
-            assert!(
-                !decision.allowed,
-                "{policy} lost its counts after {shutdowns:?}: {decision:?}"
-            );
-            assert!(
-                !decision.is_degraded(),
-                "{policy} must be decided from its counts: {decision:?}"
-            );
-        }
-        assert!(after.check("process", "user-8").await.unwrap().allowed);
+async fn grants_survive_a_kill() {
+    assert_grants_survive(&[Shutdown::Kill]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn grants_survive_a_stop() {
+    assert_grants_survive(&[Shutdown::Stop]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn grants_survive_two_kills() {
+    assert_grants_survive(&[Shutdown::Kill, Shutdown::Kill]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn grants_survive_a_kill_between_two_stops() {
+    assert_grants_survive(&[Shutdown::Stop, Shutdown::Kill, Shutdown::Stop]).await;
+}
+
+async fn assert_grants_survive(shutdowns: &[Shutdown]) {
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let before = client(&sandbox, &node).await;
+    for policy in ["process", "fsync"] {
+        exhaust(&before, policy, "user-7").await;
     }
+    for &shutdown in shutdowns {
+        shutdown.apply(&mut node);
+        node = sandbox.start_at(node.address());
+    }
+    let after = client(&sandbox, &node).await;
+    for policy in ["process", "fsync"] {
+        let decision = check_user(&after, policy).await;
+        assert!(
+            !decision.allowed,
+            "{policy} lost its counts after {shutdowns:?}: {decision:?}"
+        );
+        assert!(
+            !decision.is_degraded(),
+            "{policy} must be decided from its counts: {decision:?}"
+        );
+    }
+    assert!(after.check("process", "user-8").await.unwrap().allowed);
 }
 
 /// Returns an `unshare` command that sets the monotonic clock ten hours ahead.
@@ -199,41 +210,48 @@ async fn after_a_kill_a_key_stays_denied_for_the_rest_of_its_window() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_reservation_outlives_a_kill_and_can_be_settled_once() {
+async fn a_reservation_outlives_a_kill_and_is_settled_once_with_process_durability() {
+    assert_reservation_outlives_a_kill("process").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_reservation_outlives_a_kill_and_is_settled_once_with_fsync_durability() {
+    assert_reservation_outlives_a_kill("fsync").await;
+}
+
+async fn assert_reservation_outlives_a_kill(durability: &str) {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
     let api_client = client(&sandbox, &node).await;
-    for durability in ["process", "fsync"] {
-        let reserved = api_client.reserve(durability, "user-7", 4).await.unwrap();
-        let kept = api_client.reserve(durability, "user-7", 1).await.unwrap();
-        assert!(reserved.decision.allowed && kept.decision.allowed);
-        kill_and_restart(&sandbox, &mut node, &api_client).await;
-        let full = check_user(&api_client, durability).await;
-        assert!(!full.allowed, "{durability}: the estimates count: {full:?}");
-        reserved.reservation.unwrap().settle(1).await.unwrap();
-        kill_and_restart(&sandbox, &mut node, &api_client).await;
-        let remaining = api_client.peek(durability, "user-7").await.unwrap();
-        assert_eq!(
-            remaining.remaining, 3,
-            "{durability}: settled for 1, and 1 is still reserved"
-        );
-        let admin = sandbox.admin(&node).await;
-        let open = admin
-            .inspect(durability, "user-7")
+    let reserved = api_client.reserve(durability, "user-7", 4).await.unwrap();
+    let kept = api_client.reserve(durability, "user-7", 1).await.unwrap();
+    assert!(reserved.decision.allowed && kept.decision.allowed);
+    kill_and_restart(&sandbox, &mut node, &api_client).await;
+    let full = check_user(&api_client, durability).await;
+    assert!(!full.allowed, "{durability}: the estimates count: {full:?}");
+    reserved.reservation.unwrap().settle(1).await.unwrap();
+    kill_and_restart(&sandbox, &mut node, &api_client).await;
+    let remaining = api_client.peek(durability, "user-7").await.unwrap();
+    assert_eq!(
+        remaining.remaining, 3,
+        "{durability}: settled for 1, and 1 is still reserved"
+    );
+    let admin = sandbox.admin(&node).await;
+    let open = admin
+        .inspect(durability, "user-7")
+        .await
+        .unwrap()
+        .reservations;
+    assert!(open.len() == 1 && open[0].1 == 1, "{durability}: {open:?}");
+    kept.reservation.unwrap().cancel().await.unwrap();
+    assert_eq!(
+        api_client
+            .peek(durability, "user-7")
             .await
             .unwrap()
-            .reservations;
-        assert!(open.len() == 1 && open[0].1 == 1, "{durability}: {open:?}");
-        kept.reservation.unwrap().cancel().await.unwrap();
-        assert_eq!(
-            api_client
-                .peek(durability, "user-7")
-                .await
-                .unwrap()
-                .remaining,
-            4
-        );
-    }
+            .remaining,
+        4
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -252,25 +270,32 @@ async fn a_failed_settle_can_be_retried_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_reset_and_a_refund_outlive_a_kill() {
+async fn a_reset_and_a_refund_outlive_a_kill_with_process_durability() {
+    assert_reset_and_refund_outlive_a_kill("process").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_reset_and_a_refund_outlive_a_kill_with_fsync_durability() {
+    assert_reset_and_refund_outlive_a_kill("fsync").await;
+}
+
+async fn assert_reset_and_refund_outlive_a_kill(policy: &str) {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
     let api_client = client(&sandbox, &node).await;
-    for policy in ["process", "fsync"] {
-        exhaust(&api_client, policy, "reset").await;
-        let granted = api_client.check(policy, "refund").cost(3).await.unwrap();
-        api_client.reset(policy, "reset").await.unwrap();
-        assert_eq!(
-            api_client
-                .refund(policy, "refund", granted.grant.unwrap())
-                .await
-                .unwrap(),
-            3
-        );
-        kill_and_restart(&sandbox, &mut node, &api_client).await;
-        exhaust(&api_client, policy, "reset").await;
-        exhaust(&api_client, policy, "refund").await;
-    }
+    exhaust(&api_client, policy, "reset").await;
+    let granted = api_client.check(policy, "refund").cost(3).await.unwrap();
+    api_client.reset(policy, "reset").await.unwrap();
+    assert_eq!(
+        api_client
+            .refund(policy, "refund", granted.grant.unwrap())
+            .await
+            .unwrap(),
+        3
+    );
+    kill_and_restart(&sandbox, &mut node, &api_client).await;
+    exhaust(&api_client, policy, "reset").await;
+    exhaust(&api_client, policy, "refund").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -20,63 +20,161 @@ mod search;
 mod world;
 
 use search::{Invariant, search};
-use world::{Mutation, World};
+use world::{Budget, Mutation, World};
 
-/// Bounds as `[failovers, grants, power losses, damages]`: from the environment, or else just
-/// enough to detect every mutation.
-fn bounds() -> Vec<[u8; 4]> {
-    let Ok(given) = std::env::var("RATELIMIT_MODEL_BOUNDS") else {
-        return vec![
-            [1, 1, 3, 0],
-            [1, 2, 1, 0],
-            [2, 1, 0, 0],
-            [1, 1, 0, 2],
-            [1, 1, 1, 1],
-        ];
-    };
-    let given: Vec<u8> = given
+// These budgets are just large enough to detect every mutation.
+const THREE_POWER_LOSSES: Budget = Budget {
+    failovers: 1,
+    grants: 1,
+    power_losses: 3,
+    damages: 0,
+};
+const TWO_GRANTS: Budget = Budget {
+    failovers: 1,
+    grants: 2,
+    power_losses: 1,
+    damages: 0,
+};
+const TWO_FAILOVERS: Budget = Budget {
+    failovers: 2,
+    grants: 1,
+    power_losses: 0,
+    damages: 0,
+};
+const TWO_DAMAGED_DISKS: Budget = Budget {
+    failovers: 1,
+    grants: 1,
+    power_losses: 0,
+    damages: 2,
+};
+const ONE_OF_EACH_EVENT: Budget = Budget {
+    failovers: 1,
+    grants: 1,
+    power_losses: 1,
+    damages: 1,
+};
+
+fn assert_invariants_hold(budget: Budget) {
+    search(World::new(budget, None), &Invariant::ALL).unwrap();
+}
+
+/// A mutation must break the specific invariant that its safeguard protects, which proves that
+/// this invariant is checked.
+fn assert_breaks(mutation: Mutation, invariant: Invariant, budget: Budget) {
+    let found = search(World::new(budget, Some(mutation)), &[invariant]);
+    assert!(found.is_err(), "{mutation:?} was not detected");
+}
+
+#[test]
+fn the_invariants_hold_with_three_power_losses() {
+    assert_invariants_hold(THREE_POWER_LOSSES);
+}
+
+#[test]
+fn the_invariants_hold_with_two_grants() {
+    assert_invariants_hold(TWO_GRANTS);
+}
+
+#[test]
+fn the_invariants_hold_with_two_failovers() {
+    assert_invariants_hold(TWO_FAILOVERS);
+}
+
+#[test]
+fn the_invariants_hold_with_two_damaged_disks() {
+    assert_invariants_hold(TWO_DAMAGED_DISKS);
+}
+
+#[test]
+fn the_invariants_hold_with_one_of_each_event() {
+    assert_invariants_hold(ONE_OF_EACH_EVENT);
+}
+
+#[test]
+#[ignore = "takes minutes and 1.6 GB"]
+fn the_invariants_hold_with_large_bounds() {
+    let text = std::env::var("RATELIMIT_MODEL_BOUNDS").unwrap_or_else(|_| "2,1,1,1".to_owned());
+    let bounds: Vec<u8> = text
         .split(',')
         .map(|bound| bound.parse().unwrap())
         .collect();
-    vec![given.try_into().unwrap()]
+    let [failovers, grants, power_losses, damages] = bounds.try_into().unwrap();
+    assert_invariants_hold(Budget {
+        failovers,
+        grants,
+        power_losses,
+        damages,
+    });
 }
 
 #[test]
-fn the_invariants_hold_in_every_reachable_state() {
-    for bounds in bounds() {
-        let worlds = search(World::new(bounds, None), &Invariant::ALL).unwrap();
-        println!("{bounds:?}: {worlds} states");
-    }
+fn a_torn_install_loses_a_grant() {
+    assert_breaks(
+        Mutation::InstallTorn,
+        Invariant::WrittenGrantsSurvive,
+        THREE_POWER_LOSSES,
+    );
 }
 
-/// Each mutation must break the specific invariant that its safeguard protects, which proves that
-/// this invariant is checked.
 #[test]
-fn every_mutation_is_detected() {
-    use Invariant::{OneConfigPerVersion, SyncedGrantsSurvive, WrittenGrantsSurvive};
-    for (mutation, bounds, invariant) in [
-        (Mutation::InstallTorn, [1, 1, 3, 0], WrittenGrantsSurvive),
-        (
-            Mutation::TruncatedFollows,
-            [1, 2, 1, 0],
-            WrittenGrantsSurvive,
-        ),
-        (Mutation::AcceptedIgnored, [2, 0, 0, 0], OneConfigPerVersion),
-        (
-            Mutation::HighestIndexWins,
-            [2, 1, 0, 0],
-            WrittenGrantsSurvive,
-        ),
-        (
-            Mutation::TruncatedTrusted,
-            [1, 1, 1, 0],
-            WrittenGrantsSurvive,
-        ),
-        (Mutation::DamagedTrusted, [1, 1, 0, 2], SyncedGrantsSurvive),
-        (Mutation::FetchUnchecked, [1, 1, 1, 0], SyncedGrantsSurvive),
-    ] {
-        let found = search(World::new(bounds, Some(mutation)), &[invariant]);
-        println!("{mutation:?}: {found:?}");
-        assert!(found.is_err(), "{mutation:?} was not detected");
-    }
+fn a_truncated_replica_that_follows_loses_a_grant() {
+    assert_breaks(
+        Mutation::TruncatedFollows,
+        Invariant::WrittenGrantsSurvive,
+        TWO_GRANTS,
+    );
+}
+
+#[test]
+fn ignoring_accepted_proposals_chooses_twice() {
+    assert_breaks(
+        Mutation::AcceptedIgnored,
+        Invariant::OneConfigPerVersion,
+        Budget {
+            grants: 0,
+            ..TWO_FAILOVERS
+        },
+    );
+}
+
+#[test]
+fn comparing_positions_without_epochs_loses_a_grant() {
+    assert_breaks(
+        Mutation::HighestIndexWins,
+        Invariant::WrittenGrantsSurvive,
+        TWO_FAILOVERS,
+    );
+}
+
+#[test]
+fn trusting_truncated_data_loses_a_grant() {
+    assert_breaks(
+        Mutation::TruncatedTrusted,
+        Invariant::WrittenGrantsSurvive,
+        Budget {
+            damages: 0,
+            ..ONE_OF_EACH_EVENT
+        },
+    );
+}
+
+#[test]
+fn trusting_damaged_data_loses_a_grant() {
+    assert_breaks(
+        Mutation::DamagedTrusted,
+        Invariant::SyncedGrantsSurvive,
+        TWO_DAMAGED_DISKS,
+    );
+}
+
+#[test]
+fn an_unchecked_fetch_loses_a_grant() {
+    assert_breaks(
+        Mutation::FetchUnchecked,
+        Invariant::SyncedGrantsSurvive,
+        Budget {
+            damages: 0,
+            ..ONE_OF_EACH_EVENT
+        },
+    );
 }

@@ -61,11 +61,11 @@ fn is_any_missing(
     })
 }
 
-/// Returns the number of states, or the shortest trace that breaks an invariant.
+/// Visits every reachable state. Fails with the shortest trace that breaks an invariant.
 pub(super) fn search(
     start: World,
     invariants: &[Invariant],
-) -> Result<usize, (Invariant, Vec<Event>)> {
+) -> Result<(), (Invariant, Vec<Event>)> {
     // Maps each state to its predecessor, and the initial state to itself. Storing full states
     // instead of fingerprints would take ten times the memory.
     let mut parents = HashMap::from([(start.fingerprint(), start.fingerprint())]);
@@ -89,7 +89,7 @@ pub(super) fn search(
             frontier.push_back(next);
         }
     }
-    Ok(parents.len())
+    Ok(())
 }
 
 /// Reconstructs the events of a path of fingerprints, given in reverse order.

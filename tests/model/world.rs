@@ -220,18 +220,11 @@ pub(super) struct World {
 }
 
 impl World {
-    /// The initial state, in which the first replica serves. `bounds` is `[failovers, grants, power
-    /// losses, damages]`.
-    pub(super) fn new(bounds: [u8; 4], mutation: Option<Mutation>) -> Self {
-        let [failovers, grants, power_losses, damages] = bounds;
-        assert!(usize::from(failovers) < EPOCHS, "too many failovers");
+    /// The initial state, in which the first replica serves.
+    pub(super) fn new(budget: Budget, mutation: Option<Mutation>) -> Self {
+        assert!(usize::from(budget.failovers) < EPOCHS, "too many failovers");
         let mut world = Self {
-            budget: Budget {
-                failovers,
-                grants,
-                power_losses,
-                damages,
-            },
+            budget,
             mutation,
             ..Self::default()
         };

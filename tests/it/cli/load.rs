@@ -78,37 +78,44 @@ fn the_report_matches_the_history_and_no_key_exceeds_its_limit() {
 }
 
 #[test]
-fn a_signal_ends_a_load_cleanly() {
+fn sigint_ends_a_load_cleanly() {
+    assert_signal_ends_a_load("INT");
+}
+
+#[test]
+fn sigterm_ends_a_load_cleanly() {
+    assert_signal_ends_a_load("TERM");
+}
+
+fn assert_signal_ends_a_load(signal: &str) {
     let server = InProcessNode::start(&[("few", &["5/hour"])]);
     let dir = TempDir::new().unwrap();
-    for signal in ["INT", "TERM"] {
-        let path = dir.path().join(signal);
-        let file = path.to_str().unwrap();
-        let child = server
-            .command(&[
-                "load",
-                "--policy",
-                "few",
-                "--duration",
-                "1h",
-                "-o",
-                "json",
-                "--history",
-                file,
-            ])
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        while fs::metadata(&path).map_or(0, |file| file.len()) == 0 {
-            std::thread::yield_now();
-        }
-        send_signal(signal, &child);
-        let output = child.wait_with_output().unwrap();
-        assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-        let report = json_of(&output);
-        assert_eq!(report["checks"], history(&path).len(), "{report}");
+    let path = dir.path().join(signal);
+    let file = path.to_str().unwrap();
+    let child = server
+        .command(&[
+            "load",
+            "--policy",
+            "few",
+            "--duration",
+            "1h",
+            "-o",
+            "json",
+            "--history",
+            file,
+        ])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    while fs::metadata(&path).map_or(0, |file| file.len()) == 0 {
+        std::thread::yield_now();
     }
+    send_signal(signal, &child);
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    let report = json_of(&output);
+    assert_eq!(report["checks"], history(&path).len(), "{report}");
 }
 
 #[test]
@@ -148,28 +155,35 @@ fn an_outage_shows_in_the_latency_and_the_unsent_count() {
 }
 
 #[test]
+fn a_load_closes_its_connections() {
+    assert_load_closes_its_connections(20_000);
+}
+
+#[test]
 fn a_load_closes_its_connections_even_if_it_fails_to_start() {
-    for max_connections in [20_000, 200] {
-        let server = InProcessNode::start_with(&[("few", &["5/hour"])], |options| {
-            options.max_connections = max_connections;
-        });
-        let shape = "--threads 1 --connections 300 --concurrency 300 --duration 100ms";
-        let words = ["load", "--policy", "few"].into_iter();
-        let words: Vec<_> = words.chain(shape.split(' ')).collect();
-        let output = server.ctl(&words);
-        let could_begin = max_connections > 300;
-        assert_eq!(output.status.success(), could_begin, "{output:?}");
-        let ended_ns = now_ns();
-        eventually(
-            "only the connection of `cluster status --node` is open",
-            || server.json(&["cluster", "status", "--node"])["connections"] == 1,
-        );
-        // An abandoned connection would time out after 30 s.
-        assert!(
-            now_ns() - ended_ns < 20_000_000_000,
-            "the connections were not closed"
-        );
-    }
+    assert_load_closes_its_connections(200);
+}
+
+fn assert_load_closes_its_connections(max_connections: usize) {
+    let server = InProcessNode::start_with(&[("few", &["5/hour"])], |options| {
+        options.max_connections = max_connections;
+    });
+    let shape = "--threads 1 --connections 300 --concurrency 300 --duration 100ms";
+    let words = ["load", "--policy", "few"].into_iter();
+    let words: Vec<_> = words.chain(shape.split(' ')).collect();
+    let output = server.ctl(&words);
+    let could_begin = max_connections > 300;
+    assert_eq!(output.status.success(), could_begin, "{output:?}");
+    let ended_ns = now_ns();
+    eventually(
+        "only the connection of `cluster status --node` is open",
+        || server.json(&["cluster", "status", "--node"])["connections"] == 1,
+    );
+    // An abandoned connection would time out after 30 s.
+    assert!(
+        now_ns() - ended_ns < 20_000_000_000,
+        "the connections were not closed"
+    );
 }
 
 #[test]

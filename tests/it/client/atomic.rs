@@ -27,26 +27,33 @@ async fn hundreds_of_concurrent_calls_can_share_keys() {
 
 #[tokio::test]
 async fn a_user_over_the_limit_does_not_drain_the_shared_address() {
-    for (user_limit, callers, requests) in [(100, 1, 1000), (7, 64, 16)] {
-        let policy = |limit: &str| Policy::new(limit.parse::<Limit>().unwrap());
-        let user = policy(&format!("{user_limit}/hour"));
-        let server = Server::start([("user", user), ("address", policy("1000/hour"))]).unwrap();
-        let client = server.client().timeout(Duration::from_secs(60));
-        let client = client.connect().await.unwrap();
-        let is_allowed = async |user| {
-            let checks = [("user", user), ("address", "192.0.2.1")];
-            client.check_all(checks).await.unwrap().allowed
-        };
-        let flood = (0..callers).map(|_| async {
-            let mut granted = 0;
-            for _ in 0..requests {
-                granted += u64::from(is_allowed("flooder").await);
-            }
-            granted
-        });
-        assert_eq!(join_all(flood).await.iter().sum::<u64>(), user_limit);
-        assert!(is_allowed("neighbour").await);
-        let usage = client.usage("address", "192.0.2.1").await.unwrap();
-        assert_eq!(usage[0].used, user_limit + 1);
-    }
+    assert_address_is_not_drained(100, 1, 1000).await;
+}
+
+#[tokio::test]
+async fn concurrent_calls_of_a_user_over_the_limit_do_not_drain_the_shared_address() {
+    assert_address_is_not_drained(7, 64, 16).await;
+}
+
+async fn assert_address_is_not_drained(user_limit: u64, callers: u32, requests: u32) {
+    let policy = |limit: &str| Policy::new(limit.parse::<Limit>().unwrap());
+    let user = policy(&format!("{user_limit}/hour"));
+    let server = Server::start([("user", user), ("address", policy("1000/hour"))]).unwrap();
+    let client = server.client().timeout(Duration::from_secs(60));
+    let client = client.connect().await.unwrap();
+    let is_allowed = async |user| {
+        let checks = [("user", user), ("address", "192.0.2.1")];
+        client.check_all(checks).await.unwrap().allowed
+    };
+    let flood = (0..callers).map(|_| async {
+        let mut granted = 0;
+        for _ in 0..requests {
+            granted += u64::from(is_allowed("flooder").await);
+        }
+        granted
+    });
+    assert_eq!(join_all(flood).await.iter().sum::<u64>(), user_limit);
+    assert!(is_allowed("neighbour").await);
+    let usage = client.usage("address", "192.0.2.1").await.unwrap();
+    assert_eq!(usage[0].used, user_limit + 1);
 }

@@ -1,5 +1,5 @@
 //! Injects faults one after another and records the timeline of each. It waits for reported states,
-//! not fixed times, except to pace a long run.
+//! not fixed times, except to pace the run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use distributed_rate_limiter::client::{Admin, Client, Error, NodeStatus, RingStatus};
 use rand::Rng;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use tokio::time::sleep;
 
 use super::faults::Fault;
@@ -20,31 +21,12 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// In a long run, the interval between faults and the duration of each.
+/// The interval between faults and the duration of each.
 const FAULT_INTERVAL: Duration = Duration::from_secs(20);
 const FAULT_DURATION: Duration = Duration::from_secs(15);
 
 /// Decisions to wait for during each fault and between faults.
 const DECISIONS: u64 = 400;
-
-/// The length of a run.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Length {
-    /// One fault of each kind.
-    Round,
-    /// Faults until this much time has passed.
-    For(Duration),
-}
-
-impl Length {
-    /// Reads `RATELIMIT_CHAOS_SECONDS`.
-    pub(super) fn from_env() -> Self {
-        match std::env::var("RATELIMIT_CHAOS_SECONDS") {
-            Ok(seconds) => Self::For(Duration::from_secs(seconds.parse().unwrap())),
-            Err(_) => Self::Round,
-        }
-    }
-}
 
 /// The timeline of one fault, from injection to full recovery.
 #[derive(Debug, Clone)]
@@ -80,55 +62,45 @@ impl Chaos {
         }
     }
 
-    /// Injects faults until the run is over.
-    pub(super) async fn run(&mut self, random: &mut StdRng, length: Length) {
+    /// Injects all of `faults` in random order, and repeats that until `duration` has passed.
+    pub(super) async fn run(&mut self, random: &mut StdRng, faults: &[Fault], duration: Duration) {
         let began_ns = now_ns();
+        let mut faults = faults.to_vec();
         self.wait_for_decisions(DECISIONS).await;
         loop {
-            for fault in Fault::round(random) {
-                let index = random.random_range(0..NODES);
-                if let Length::For(length) = length
-                    && since(began_ns) >= length
-                {
-                    return;
-                }
-                if fault == Fault::DiskFull && self.cluster.disk(index).is_none() {
-                    continue;
-                }
-                let next = matches!(length, Length::For(_)).then_some(now_ns());
-                self.episode(fault, index, next).await;
+            faults.shuffle(random);
+            for &fault in &faults {
+                let fault_began_ns = now_ns();
+                self.episode(fault, random.random_range(0..NODES)).await;
                 self.wait_for_decisions(DECISIONS).await;
-                if let Some(next) = next {
-                    sleep(FAULT_INTERVAL.saturating_sub(since(next))).await;
-                }
+                sleep(FAULT_INTERVAL.saturating_sub(since(fault_began_ns))).await;
             }
-            if matches!(length, Length::Round) {
+            if since(began_ns) >= duration {
                 return;
             }
         }
     }
 
-    async fn episode(&mut self, fault: Fault, index: usize, paced: Option<u64>) {
+    async fn episode(&mut self, fault: Fault, index: usize) {
         let all: Vec<usize> = (0..NODES).collect();
         let others: Vec<usize> = all.iter().copied().filter(|item| *item != index).collect();
-        let node_id = self.reports(&all).await.map(|views| views[index].0.node);
-        let node_id = node_id.unwrap();
+        let node_id = self.reports(&all).await.unwrap()[index].0.node;
         println!("{}: node {index} {fault}", self.episodes.len() + 1);
         let began_ns = now_ns();
         fault.begin(&mut self.cluster, index);
         if fault == Fault::DiskFull {
             write_until_storage_fails(&self.cluster, index, &self.clients[0], "short").await;
         }
+
         let mut served_ns = None;
         if fault.lasts() {
             let what = "served by the others";
             self.until(what, &others, is_served).await;
             served_ns = Some(now_ns());
             self.wait_for_decisions(DECISIONS).await;
-            if let Some(from) = paced {
-                sleep(FAULT_DURATION.saturating_sub(since(from))).await;
-            }
+            sleep(FAULT_DURATION.saturating_sub(since(began_ns))).await;
         }
+
         let reverted_ns = now_ns();
         fault.end(&mut self.cluster, index, node_id);
         let back_ns = now_ns();
@@ -139,6 +111,7 @@ impl Chaos {
         let served_ns = served_ns.unwrap_or_else(now_ns);
         self.until("healthy", &all, is_healthy).await;
         self.wait_for_healthy_status().await;
+
         let recovered_ns = now_ns();
         self.episodes.push(Episode {
             fault,

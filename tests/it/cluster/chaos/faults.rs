@@ -2,10 +2,6 @@
 
 use std::fmt;
 
-use rand::Rng;
-use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
-
 use crate::support::{Cluster, HANG_TIMEOUT, eventually, now_ns};
 
 /// A fault of one node.
@@ -28,24 +24,15 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// Returns one fault of each kind in random order, or those whose name contains
-    /// `RATELIMIT_CHAOS_ONLY`.
-    pub(super) fn round(random: &mut StdRng) -> Vec<Self> {
-        let killed = [Self::Killed, Self::Lost];
-        let partitioned = [Self::Partitioned, Self::Isolated];
-        let others = [Self::Stopped, Self::Wiped, Self::DiskFull];
-        let mut round = others.to_vec();
-        if let Ok(only) = std::env::var("RATELIMIT_CHAOS_ONLY") {
-            round.extend(killed.into_iter().chain(partitioned));
-            round.retain(|item| item.to_string().contains(&only));
-            assert!(!round.is_empty(), "no fault name contains `{only}`");
-        } else {
-            round.push(killed[random.random_range(0..2)]);
-            round.push(partitioned[random.random_range(0..2)]);
-        }
-        round.shuffle(random);
-        round
-    }
+    pub(super) const ALL: [Self; 7] = [
+        Self::Killed,
+        Self::Lost,
+        Self::Stopped,
+        Self::Partitioned,
+        Self::Isolated,
+        Self::Wiped,
+        Self::DiskFull,
+    ];
 
     /// Whether the fault is reverted only after failover.
     pub(super) const fn lasts(self) -> bool {

@@ -1,8 +1,8 @@
 //! Injects a series of faults into five loaded nodes with three replicas, and verifies from the
 //! clients' history that no limit was exceeded, no grant was lost, and errors stayed within budget.
 //!
-//! By default each kind of fault occurs once and is reverted after failover. With
-//! `RATELIMIT_CHAOS_SECONDS`, the test runs that long, with one fault every 20 s.
+//! A fault begins every 20 s. Each test injects its faults once, and then repeats them until
+//! `RATELIMIT_CHAOS_SECONDS` have passed.
 
 mod budget;
 mod driver;
@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use budget::Budget;
 use distributed_rate_limiter::client::Client;
-use driver::{Chaos, Length};
+use driver::Chaos;
+use faults::Fault;
 use rand::Rng;
 
 use super::random;
@@ -58,20 +59,73 @@ fn workload() -> Workload {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn chaos_loses_no_count_and_stays_within_the_error_budget() {
-    let mut random = random("chaos_loses_no_count");
-    let length = Length::from_env();
-    let cluster = Cluster::start_on_disks(NODES, 3, DISK_MIB, &policies()).await;
+async fn survives_a_kill() {
+    assert_survives(&[Fault::Killed]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_a_kill_until_failover() {
+    assert_survives(&[Fault::Lost]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_a_pause() {
+    assert_survives(&[Fault::Stopped]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_a_partition_from_peers() {
+    assert_survives(&[Fault::Partitioned]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_a_partition_from_everyone() {
+    assert_survives(&[Fault::Isolated]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_a_wiped_disk() {
+    assert_survives(&[Fault::Wiped]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn survives_a_full_disk() {
+    assert_survives(&[Fault::DiskFull]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn survives_all_faults_in_turn() {
+    assert_survives(&Fault::ALL).await;
+}
+
+fn minimum_duration() -> Duration {
+    match std::env::var("RATELIMIT_CHAOS_SECONDS") {
+        Ok(seconds) => Duration::from_secs(seconds.parse().unwrap()),
+        Err(_) => Duration::ZERO,
+    }
+}
+
+async fn assert_survives(faults: &[Fault]) {
+    let mut random = random("chaos::survives");
+    let cluster = if faults.contains(&Fault::DiskFull) {
+        Cluster::start_on_disks(NODES, 3, DISK_MIB, &policies()).await
+    } else {
+        Cluster::start_replicated(NODES, 3, &policies()).await
+    };
     cluster.wait_in_sync().await;
     let mut clients: Vec<Client> = Vec::new();
     for _ in 0..CLIENTS {
         let client = cluster.client().denial_cache(0);
         clients.push(client.connect().await.unwrap());
     }
+
     let load = Load::start_with(&clients, &workload(), random.random());
     let mut chaos = Chaos::new(cluster, clients, load);
-    chaos.run(&mut random, length).await;
+    chaos.run(&mut random, faults, minimum_duration()).await;
     let (history, episodes) = chaos.end().await;
+
     let budget = Budget::of(&history, &episodes);
     println!("{budget}");
     let verified = verify_limits(&history);
