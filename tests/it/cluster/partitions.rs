@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use distributed_rate_limiter::client::Routing;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
     assert_grants_counted, eventually_async, load, policies, random, verify_limits,
     wait_for_decisions,
 };
-use crate::support::Cluster;
 use crate::support::http::get;
+use crate::support::{Cluster, HANG_TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_between_two_nodes_never_exceeds_a_limit() {
@@ -62,15 +62,27 @@ async fn an_isolated_node_serves_its_own_slots_and_never_exceeds_a_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_paused_for_twenty_seconds_resumes_with_its_counts() {
+async fn an_owner_paused_until_it_is_declared_down_resumes_with_its_counts() {
     let mut random = random("an_owner_paused");
     let mut cluster = Cluster::start(3, &policies()).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
     wait_for_decisions(&load, 1_500).await;
     cluster.node_mut(1).signal("STOP");
-    // The length of the pause is the scenario under test.
-    sleep(Duration::from_secs(20)).await;
+    // Outlast the idle timeout of peer connections and the client's timeout, which are both 5 s.
+    sleep(Duration::from_secs(6)).await;
+    let observer = cluster.admin(0).await;
+    let declared_down = async {
+        loop {
+            let view = observer.ring().await.unwrap();
+            if view.nodes.iter().any(|node| node.state.as_str() == "down") {
+                break;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(HANG_TIMEOUT, declared_down).await.unwrap();
+
     cluster.node_mut(1).signal("CONT");
     cluster.wait_balanced().await;
     wait_for_decisions(&load, 1_500).await;
