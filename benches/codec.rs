@@ -1,4 +1,4 @@
-//! Encoding and decoding of rows: `cargo bench --features internals --bench codec`.
+//! Encoding and decoding of rows: `cargo bench --bench codec`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::policy::Limits;
@@ -18,6 +18,7 @@ fn codec(criterion: &mut Criterion) {
                 .check(&limits, 1, now)
                 .expect("the cost is within the limit");
         }
+
         let row = encode(&state, &limits);
         group.bench_function(format!("encode, {buckets} buckets"), |bench| {
             bench.iter(|| encode(&state, &limits));

@@ -1,5 +1,5 @@
 //! Collecting changes into a commit record, without writing it:
-//! `cargo bench --features internals --bench commit`.
+//! `cargo bench --bench commit`.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use rand::rngs::StdRng;
@@ -10,16 +10,21 @@ use ratelimit_engine::bench::CommitBench;
 fn commit(criterion: &mut Criterion) {
     let mut random = StdRng::seed_from_u64(1);
     let keys: Vec<u128> = (0..100_000).map(|_| random.random()).collect();
+
     let mut group = criterion.benchmark_group("checks and their commit");
     for checks in [1, 16, 256] {
         let mut commits = CommitBench::new("1000000/min".parse().expect("a limit"));
         let mut now = SlotTime::ZERO;
-        let mut next = keys.iter().cycle();
+        let mut next_keys = keys.iter().cycle();
+
         group.throughput(Throughput::Elements(checks));
         group.bench_function(checks.to_string(), |bench| {
             bench.iter(|| {
                 now = now.plus_ms(1);
-                for key in next.by_ref().take(usize::try_from(checks).unwrap_or(1)) {
+                for key in next_keys
+                    .by_ref()
+                    .take(usize::try_from(checks).unwrap_or(1))
+                {
                     commits.check(*key, now);
                 }
                 commits.commit(now)

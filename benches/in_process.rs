@@ -28,8 +28,8 @@ fn limiter(runtime: &Runtime, keys: &[String], limit: &str) -> Limiter {
     let mut set = PolicySet::default();
     let limit: Limit = limit.parse().expect("a limit");
     set.policies.insert("api".to_owned(), Policy::new(limit));
-    let limiter = Limiter::open(LimiterOptions::in_memory(set));
-    let limiter = limiter.expect("an in-memory limiter opens");
+    let limiter =
+        Limiter::open(LimiterOptions::in_memory(set)).expect("an in-memory limiter opens");
     for key in keys {
         drop(runtime.block_on(limiter.check("api", key).into_future()));
     }
@@ -40,9 +40,11 @@ fn in_process(criterion: &mut Criterion) {
     let keys = keys();
     let mut random = StdRng::seed_from_u64(1);
     let mut pick = || &keys[random.random_range(0..KEYS)];
+
     // Like keys that were just read from a socket: in the CPU cache. Freeing them is not measured.
     let cached = || (0..BATCH).map(|_| pick().clone()).collect::<Vec<_>>();
     measure(criterion, "1M keys, one thread", &keys, cached);
+
     // Like keys that the application has stored for a while: not in the CPU cache.
     let uncached = || (0..BATCH).map(|_| pick()).collect::<Vec<_>>();
     measure(criterion, "1M keys, one thread, uncached", &keys, uncached);

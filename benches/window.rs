@@ -11,8 +11,9 @@ fn window(criterion: &mut Criterion) {
         ("one limit", &["100000/min"][..]),
         ("two limits", &["100000/min", "1000000/hour"]),
     ] {
-        let limits = texts.iter().map(|text| text.parse().expect("a limit"));
-        let limits = Limits::new(limits.collect()).expect("one or two limits");
+        let parsed = texts.iter().map(|text| text.parse().expect("a limit"));
+        let limits = Limits::new(parsed.collect()).expect("one or two limits");
+
         // Each check advances time by a fifth of a bucket, so every bucket of the window is in use.
         let mut state = KeyState::new();
         let mut now = SlotTime::ZERO;
@@ -22,6 +23,8 @@ fn window(criterion: &mut Criterion) {
                 state.check(&limits, 1, now)
             });
         });
+
+        // Fill the window, so that a further 20,000 permits do not fit.
         state
             .check(&limits, 90_000, now)
             .expect("the cost is within the limit");

@@ -89,7 +89,10 @@ struct Requests<'a> {
 impl Requests<'_> {
     fn write(&mut self, count: usize, output: &mut Vec<u8>) {
         if !self.options.is_http {
-            return (0..count).for_each(|_| self.write_check(output));
+            for _ in 0..count {
+                self.write_check(output);
+            }
+            return;
         }
         for first in (0..count).step_by(MAX_HTTP_BATCH) {
             let mut body = br#"{"requests":["#.to_vec();
@@ -110,6 +113,7 @@ impl Requests<'_> {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
+
         let mut key = self.random % self.options.keys;
         let start = output.len() + self.key_offset;
         output.extend_from_slice(self.options.request.as_bytes());
@@ -170,10 +174,12 @@ fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'
             content_length = length.parse().ok();
         }
     }
+
     let mut body = Vec::new();
     if let Some(length) = content_length {
         body.extend(input.split_off(..length)?);
     } else {
+        // The body is chunked.
         loop {
             let length = str::from_utf8(take_line(&mut input)?).ok()?;
             let length = usize::from_str_radix(length, 16).ok()?;
@@ -184,6 +190,7 @@ fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'
             }
         }
     }
+
     body.retain(|byte: &u8| !byte.is_ascii_whitespace());
     for response in str::from_utf8(&body).ok()?.split(r#""status":"#).skip(1) {
         outcomes.push(if !response.contains(r#""error":"""#) {
@@ -259,17 +266,23 @@ impl Connection {
             0 => return Err(io::Error::other("the server closed a connection")),
             length => self.input.extend_from_slice(&buffer[..length]),
         }
+
         let now = Instant::now();
         let mut outcomes = Vec::with_capacity(options.depth);
         let mut input = &self.input[..];
-        while let Some(rest) = if options.is_http {
-            parse_http(input, &mut outcomes)
-        } else {
-            parse_resp(input, options, &mut outcomes)
-        } {
+        loop {
+            let parsed = if options.is_http {
+                parse_http(input, &mut outcomes)
+            } else {
+                parse_resp(input, options, &mut outcomes)
+            };
+            let Some(rest) = parsed else {
+                break;
+            };
             input = rest;
         }
         self.input.drain(..self.input.len() - input.len());
+
         for outcome in outcomes {
             let sent = self
                 .in_flight
@@ -303,10 +316,12 @@ fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> i
         revents: 0,
     };
     let mut fds: Vec<_> = connections.iter().map(poll_fd).collect();
+
     let mut stats = Stats::default();
     let mut buffer = vec![0; 1 << 16];
     let count = connections.len();
     let rate = options.rate * count as f64 / options.connections as f64;
+
     let start = Instant::now();
     let mut scheduled = 0;
     loop {
@@ -316,10 +331,13 @@ fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> i
         if !is_running && (is_idle() || elapsed > options.duration + DRAIN_TIME) {
             break;
         }
+
         // The schedule advances once per millisecond, like the timers of `ratelimitctl load`.
         let due = (elapsed.min(options.duration).as_millis() as f64 * rate / 1000.0) as usize;
         for (index, connection) in connections.iter_mut().enumerate() {
             let new_checks = if rate > 0.0 {
+                // Deal the checks out in turn. The index staggers the rounding, so that the
+                // shares of all connections add up to `due - scheduled`.
                 (due + index) / count - (scheduled + index) / count
             } else if is_running {
                 options.depth - connection.in_flight.len()
@@ -329,6 +347,7 @@ fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> i
             connection.send(new_checks, &mut requests)?;
         }
         scheduled = due;
+
         // SAFETY: the pointer and the length describe `fds`.
         unsafe { poll(fds.as_mut_ptr(), fds.len() as c_ulong, 1) };
         for (connection, fd) in connections.iter_mut().zip(&mut fds) {
@@ -337,6 +356,7 @@ fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> i
             }
         }
     }
+
     for sent in connections.iter().flat_map(|c| &c.in_flight) {
         stats.record(Outcome::Failed, sent.elapsed());
     }
@@ -374,6 +394,7 @@ fn main() -> io::Result<()> {
     for index in 0..options.connections {
         groups[index % options.threads].push(Connection::open(options.port)?);
     }
+
     let start = Instant::now();
     let stats = thread::scope(|scope| {
         let spawn = |(group, seed)| scope.spawn(move || generate(group, options, seed));

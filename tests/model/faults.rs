@@ -13,12 +13,16 @@ impl World {
         let mut next = *self;
         next.budget.power_losses = self.budget.power_losses.checked_sub(1)?;
         next.kill_processes(nodes.clone());
+
         for replica in &mut next.replicas[nodes] {
             let before = replica.state;
-            replica.state.at.n = replica.synced;
-            replica.state.grants &= !grants(before.at.epoch, replica.synced..before.at.n);
+            replica.state.at.index = replica.synced;
+            replica.state.grants &= !grants(before.at.epoch, replica.synced..before.at.index);
             replica.completeness = replica.completeness.max(Completeness::Truncated);
             next.lost |= before.grants & !replica.state.grants;
+
+            // With this mutation, a proposer that was promised the data from before the power loss
+            // fetches what is left of it, and does not notice the difference.
             let round = &mut next.epochs[usize::from(replica.promised)].round;
             if let Round::Preparing(preparing) = round
                 && self.mutated(Mutation::FetchUnchecked)
@@ -52,6 +56,7 @@ impl World {
         for replica in &mut self.replicas[nodes.clone()] {
             replica.is_owner = false;
         }
+
         let mut installable = [NEVER; EPOCHS];
         for (epoch, earliest) in (0..).zip(&mut installable) {
             let Epoch {
@@ -74,7 +79,7 @@ impl World {
         let at = self.install(node, epoch)?.replicas[node].state.at;
         let mut next = self.lose_power(node..node + 1)?;
         next.replicas[node].state.at = at;
-        next.replicas[node].synced = at.n;
+        next.replicas[node].synced = at.index;
         Some(next)
     }
 }

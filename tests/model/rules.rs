@@ -15,8 +15,12 @@ impl World {
     pub(super) fn next(&self) -> Vec<(Event, Self)> {
         let mut all = Vec::new();
         let mut add = |name, node, epoch, next: Option<Self>| {
-            all.extend(next.map(|next| ((name, node, epoch), next.normalize())));
+            if let Some(next) = next {
+                let event = (name, node, epoch);
+                all.push((event, next.normalize()));
+            }
         };
+
         add("all lose power", 0, 0, self.lose_power(0..REPLICAS));
         for node in 0..REPLICAS {
             add("loses power", node, 0, self.lose_power(node..node + 1));
@@ -41,24 +45,26 @@ impl World {
     /// Syncs one commit in the background, as with `process` durability.
     fn sync(&self, node: usize) -> Option<Self> {
         let Replica { state, synced, .. } = self.replicas[node];
-        if synced == state.at.n {
+        if synced == state.at.index {
             return None;
         }
+
         let mut next = *self;
-        next.replicas[node].write(state.at.n, synced + 1);
+        next.replicas[node].write(state.at.index, synced + 1);
         Some(next)
     }
 
     /// Learns the newest chosen configuration.
     fn learn(&self, node: usize) -> Option<Self> {
-        let versions = (0..).zip(self.chosen);
-        let newest = versions
+        let newest = (0..)
+            .zip(self.chosen)
             .filter(|(_, epoch)| *epoch != 0)
             .map(|(version, _)| version)
             .max()?;
         if self.replicas[node].version == newest {
             return None;
         }
+
         let mut next = *self;
         let replica = &mut next.replicas[node];
         replica.version = newest;
@@ -70,7 +76,8 @@ impl World {
     /// proposer (T1).
     fn promise(&self, node: usize, epoch: u8) -> Option<Self> {
         let replica = &self.replicas[node];
-        if replica.promised > epoch || replica.promised == epoch && replica.has_replied {
+        let has_replied = replica.promised == epoch && replica.has_replied;
+        if replica.promised > epoch || has_replied {
             return None;
         }
         let (mut preparing, is_first) = match self.epoch(epoch).round {
@@ -79,6 +86,7 @@ impl World {
             Round::Proposing { .. } | Round::Finished => return None,
         };
         self.count(&mut preparing, replica);
+
         let mut next = *self;
         next.epoch_mut(epoch).round = Round::Preparing(preparing);
         let replica = &mut next.replicas[node];
@@ -88,6 +96,7 @@ impl World {
         Some(next)
     }
 
+    /// Adds a replica's promise to what the proposer knows.
     fn count(&self, preparing: &mut Preparing, replica: &Replica) {
         if replica.version > preparing.version {
             // A newer chosen configuration becomes the base (T3).
@@ -106,9 +115,10 @@ impl World {
         }
     }
 
+    /// Counts a promise, and keeps its data if that is the newest so far.
     fn add(&self, promises: &mut Promises, state: SlotState) {
         let is_better = if self.mutated(Mutation::HighestIndexWins) {
-            state.at.n > promises.best.at.n
+            state.at.index > promises.best.at.index
         } else {
             state.at > promises.best.at
         };
@@ -126,11 +136,13 @@ impl World {
         if !self.replicas[node].owns(epoch) || preparing.replies < QUORUM {
             return None;
         }
+
         let mut next = *self;
         let mut configuration = preparing.highest_accepted.configuration;
+        // A proposal that some replica has accepted must be finished first (T4).
         if preparing.highest_accepted.ballot == 0 || self.mutated(Mutation::AcceptedIgnored) {
             let grants = self.select_data(&preparing, epoch)?;
-            let at = Position { epoch, n: 0 };
+            let at = Position { epoch, index: 0 };
             next.replicas[node].install(SlotState { at, grants });
             next.epoch_mut(epoch).installed = grants;
             configuration = epoch;
@@ -151,6 +163,7 @@ impl World {
         if preparing.complete.count >= QUORUM {
             return Some(preparing.complete.best.grants);
         }
+
         let all_replied = usize::from(preparing.replies) == REPLICAS;
         if !all_replied && !self.mutated(Mutation::TruncatedTrusted) {
             return None;
@@ -176,11 +189,13 @@ impl World {
         if !self.may_accept(node, epoch) {
             return None;
         }
+
         let mut next = *self;
         let replica = &mut next.replicas[node];
         replica.promise(epoch);
         replica.version = version;
         replica.accepted = proposal;
+
         let votes = votes + 1;
         next.epoch_mut(epoch).round = Round::Proposing {
             version,
@@ -206,6 +221,7 @@ impl World {
         enabled && (replica.version, replica.accepted) != (version, proposal)
     }
 
+    /// Records that a quorum has accepted `proposal` for `version`.
     fn choose(&mut self, version: u8, proposal: Proposal) {
         let Proposal {
             ballot,
@@ -230,8 +246,10 @@ impl World {
         if !enabled || self.epoch(epoch).tenure != Tenure::NotStarted {
             return None;
         }
-        let mut higher = self.epochs[usize::from(epoch)..].iter();
-        let is_late = higher.any(|higher| higher.tenure != Tenure::NotStarted);
+        let is_late = self.epochs[usize::from(epoch)..]
+            .iter()
+            .any(|higher| higher.tenure != Tenure::NotStarted);
+
         let mut next = *self;
         next.epoch_mut(epoch).tenure = if is_late {
             Tenure::StartedLate
@@ -251,6 +269,7 @@ impl World {
         if !enabled || commits == GRANTS || epoch == self.budget.failovers {
             return None;
         }
+
         let mut next = *self;
         next.budget.grants = self.budget.grants.checked_sub(1)?;
         next.epoch_mut(epoch).commits += 1;
@@ -262,14 +281,15 @@ impl World {
         let replica = &self.replicas[node];
         let SlotState { at, .. } = replica.state;
         let commits = self.epoch(epoch).commits;
-        if replica.promised > epoch || at.epoch != epoch || at.n >= commits {
+        if replica.promised > epoch || at.epoch != epoch || at.index >= commits {
             return None;
         }
         let written = match replica.completeness {
-            Completeness::Complete => at.n + 1,
+            Completeness::Complete => at.index + 1,
             Completeness::Truncated if self.mutated(Mutation::TruncatedFollows) => commits,
             Completeness::Truncated | Completeness::Damaged => return None,
         };
+
         let mut next = *self;
         let replica = &mut next.replicas[node];
         replica.state.grants |= grants(epoch, written - 1..written);
@@ -281,15 +301,16 @@ impl World {
     pub(super) fn install(&self, node: usize, epoch: u8) -> Option<Self> {
         let sender = self.epoch(epoch);
         let replica = &self.replicas[node];
-        let n = replica.installable[usize::from(epoch)];
-        let is_sent = sender.tenure != Tenure::NotStarted && n != NEVER && !replica.owns(epoch);
-        let at = Position { epoch, n };
+        let index = replica.installable[usize::from(epoch)];
+        let is_sent = sender.tenure != Tenure::NotStarted && index != NEVER && !replica.owns(epoch);
+        let at = Position { epoch, index };
         let is_repair = at == replica.state.at && replica.completeness != Completeness::Complete;
         let is_ahead = at > replica.state.at || is_repair;
         if !is_sent || !is_ahead || replica.promised > epoch {
             return None;
         }
-        let grants = sender.installed | grants(epoch, 0..n);
+        let grants = sender.installed | grants(epoch, 0..index);
+
         let mut next = *self;
         next.replicas[node].install(SlotState { at, grants });
         Some(next)

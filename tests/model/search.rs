@@ -38,7 +38,7 @@ impl Invariant {
             Self::OneConfigPerVersion => world.chose_twice,
             Self::OneContentPerPosition => world.replicas.iter().any(|replica| {
                 let at = replica.state.at;
-                let contents = world.epoch(at.epoch).installed | grants(at.epoch, 0..at.n);
+                let contents = world.epoch(at.epoch).installed | grants(at.epoch, 0..at.index);
                 replica.completeness != Completeness::Damaged && replica.state.grants != contents
             }),
         }
@@ -55,9 +55,13 @@ fn is_any_missing(
         let index = usize::from(epoch);
         let mut commits = world.replicas.map(|replica| commits_of(&replica)[index]);
         commits.sort_unstable();
+        // Two of three replicas have at least the median number of commits.
         let on_quorum = grants(epoch, 0..commits[1]) & !excused;
-        let mut later = world.epochs[index + 1..].iter();
-        later.any(|epoch| epoch.tenure == Tenure::Started && on_quorum & !epoch.installed != 0)
+
+        world.epochs[index + 1..]
+            .iter()
+            .filter(|later| later.tenure == Tenure::Started)
+            .any(|later| on_quorum & !later.installed != 0)
     })
 }
 
@@ -78,6 +82,7 @@ pub(super) fn search(
                 continue;
             };
             entry.insert(from);
+
             if let Some(broken) = invariants
                 .iter()
                 .find(|invariant| invariant.is_broken(&next))
@@ -97,9 +102,11 @@ fn retrace(start: World, path: &[u64]) -> Vec<Event> {
     let mut world = start;
     let mut events = Vec::new();
     for fingerprint in path.iter().rev().skip(1) {
-        let mut next = world.next().into_iter();
-        let step = next.find(|(_, state)| state.fingerprint() == *fingerprint);
-        let (event, after) = step.unwrap();
+        let (event, after) = world
+            .next()
+            .into_iter()
+            .find(|(_, state)| state.fingerprint() == *fingerprint)
+            .unwrap();
         events.push(event);
         world = after;
     }

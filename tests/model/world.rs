@@ -26,7 +26,8 @@ pub(super) fn grants(epoch: u8, numbers: Range<u8>) -> Grants {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(super) struct Position {
     pub(super) epoch: u8,
-    pub(super) n: u8,
+    /// The number of commits in the epoch.
+    pub(super) index: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -100,7 +101,7 @@ impl Replica {
 
     /// Sets the number of written and synced commits in the current epoch.
     pub(super) fn write(&mut self, written: u8, synced: u8) {
-        self.state.at.n = written;
+        self.state.at.index = written;
         self.synced = synced;
         let epoch = usize::from(self.state.at.epoch);
         self.ever_written[epoch] = self.ever_written[epoch].max(written);
@@ -113,7 +114,7 @@ impl Replica {
         self.state = state;
         self.completeness = Completeness::Complete;
         self.installable = [0; EPOCHS];
-        self.write(state.at.n, state.at.n);
+        self.write(state.at.index, state.at.index);
     }
 }
 

@@ -23,9 +23,8 @@ pub(crate) struct Violation {
 
 /// Returns the windows that hold more than `limit`. Each starts when some check was sent.
 pub(crate) fn violations(history: &[Granted], window_ns: u64, limit: u64) -> Vec<Violation> {
-    let windows = windows(history, window_ns);
-    let above = windows.filter(|&(_, permits)| permits > limit);
-    let mut above: Vec<_> = above
+    let mut above: Vec<_> = windows(history, window_ns)
+        .filter(|&(_, permits)| permits > limit)
         .map(|(from_ns, permits)| Violation { from_ns, permits })
         .collect();
     above.reverse();
@@ -53,6 +52,9 @@ fn windows(history: &[Granted], window_ns: u64) -> impl Iterator<Item = (u64, u6
     let mut received: Vec<u64> = history.iter().map(|granted| granted.received_ns).collect();
     received.sort_unstable();
     received.dedup();
+
+    // Going back in time, `sums` holds the grants that were sent at or after `from_ns`, in the
+    // order in which they were received. Those in the window are therefore a prefix.
     let mut sums = PrefixSums(vec![0; received.len() + 1]);
     by_sent.into_iter().rev().map(move |(from_ns, sent_then)| {
         for granted in sent_then {
@@ -60,10 +62,8 @@ fn windows(history: &[Granted], window_ns: u64) -> impl Iterator<Item = (u64, u6
             sums.add(rank, granted.cost);
         }
         let end = from_ns.saturating_add(window_ns);
-        (
-            from_ns,
-            sums.before(received.partition_point(|&at| at < end)),
-        )
+        let end_rank = received.partition_point(|&at| at < end);
+        (from_ns, sums.before(end_rank))
     })
 }
 
@@ -75,15 +75,18 @@ impl PrefixSums {
         let mut node = index + 1;
         while node < self.0.len() {
             self.0[node] += value;
+            // Add the lowest set bit.
             node += node & node.wrapping_neg();
         }
     }
 
+    /// The sum of the values below `index`.
     fn before(&self, index: usize) -> u64 {
         let mut node = index;
         let mut sum = 0;
         while node > 0 {
             sum += self.0[node];
+            // Clear the lowest set bit.
             node &= node - 1;
         }
         sum

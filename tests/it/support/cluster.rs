@@ -55,6 +55,7 @@ pub(crate) struct Cluster {
 /// A node's addresses and storage, which outlive its process.
 #[derive(Debug)]
 struct Member {
+    /// The last byte of its loopback address.
     number: u8,
     listen: SocketAddr,
     relay: Relay,
@@ -126,22 +127,8 @@ impl Cluster {
     fn empty(replicas: u8, disk_mib: u32, policies: &str, settings: &str) -> Self {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
-        let level = std::env::var("RATELIMIT_TEST_LOG_LEVEL");
-        let level = level.map_or_else(|_| String::new(), |level| format!("level = \"{level}\"\n"));
-        let unless_set = |table, default| {
-            if settings.contains(table) {
-                ""
-            } else {
-                default
-            }
-        };
-        let http = unless_set("[http]", HTTP);
-        let storage = unless_set("[storage]", STORAGE);
-        std::fs::write(
-            dir.path().join("node.toml"),
-            format!("{SETTINGS}{level}{settings}{http}{storage}"),
-        )
-        .unwrap();
+        std::fs::write(dir.path().join("node.toml"), node_toml(settings)).unwrap();
+
         let authority = CertificateAuthority::create("test").unwrap();
         let clients = dir.path().join("certs");
         authority.save(&clients, IfExists::Refuse).unwrap();
@@ -170,6 +157,7 @@ impl Cluster {
         let number = u8::try_from(self.members.len() + 11).unwrap();
         let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, number));
         let listen = free_address(ip);
+
         let certs = self.certs(number);
         self.authority.save(&certs, IfExists::Refuse).unwrap();
         let name = format!("node-{number}");
@@ -178,6 +166,7 @@ impl Cluster {
             .issue(Role::Node, &name, &[ip.to_string()])
             .unwrap();
         issued.save(&certs, IfExists::Refuse).unwrap();
+
         let disk = (self.disk_mib > 0).then(|| Disk::mount(self.disk_mib));
         self.members.push(Member {
             number,
@@ -197,6 +186,7 @@ impl Cluster {
         command
             .arg("--config")
             .arg(self.dir.path().join("node.toml"));
+
         let followed = self.followed_policies(index);
         if followed.exists() {
             command.arg("--follow-policies");
@@ -204,6 +194,7 @@ impl Cluster {
         } else {
             command.arg("--policies").arg(self.policies());
         }
+
         command.arg("--data-dir").arg(self.data(index));
         command.arg("--certs").arg(self.certs(member.number));
         command.arg("--listen").arg(member.listen.to_string());
@@ -212,6 +203,7 @@ impl Cluster {
         command
             .arg("--advertise")
             .arg(self.address(index).to_string());
+
         let mut seeds = self.join_list.clone();
         if seeds.is_empty() {
             seeds.extend((0..self.members.len()).filter(|&other| other != index));
@@ -226,6 +218,7 @@ impl Cluster {
         } else {
             command.arg("--join").arg(seeds.join(","));
         }
+
         command.env_remove("RUST_LOG").stdin(Stdio::null());
         command
     }
@@ -333,8 +326,9 @@ impl Cluster {
 
     /// The indices of the nodes that have been started and not killed.
     pub(crate) fn running(&self) -> Vec<usize> {
-        let members = (0..self.members.len()).filter(|&index| self.members[index].node.is_some());
-        members.collect()
+        (0..self.members.len())
+            .filter(|&index| self.members[index].node.is_some())
+            .collect()
     }
 
     /// The policy file of all nodes.
@@ -357,10 +351,8 @@ impl Cluster {
 
     /// Drops all packets between two nodes.
     pub(crate) fn partition(&self, one: usize, other: usize) {
-        for (at, far) in [(one, other), (other, one)] {
-            let far = self.ip(far);
-            self.members[at].relay.cut(&[Cut::From(far), Cut::To(far)]);
-        }
+        self.members[one].relay.cut(&Cut::both_ways(self.ip(other)));
+        self.members[other].relay.cut(&Cut::both_ways(self.ip(one)));
     }
 
     /// Partitions a node from all other nodes, but not from clients.
@@ -368,12 +360,10 @@ impl Cluster {
         let others = (0..self.members.len()).filter(|&other| other != index);
         let mut cuts = Vec::new();
         for other in others {
-            let far = self.ip(index);
             self.members[other]
                 .relay
-                .cut(&[Cut::From(far), Cut::To(far)]);
-            let near = self.ip(other);
-            cuts.extend([Cut::From(near), Cut::To(near)]);
+                .cut(&Cut::both_ways(self.ip(index)));
+            cuts.extend(Cut::both_ways(self.ip(other)));
         }
         self.members[index].relay.cut(&cuts);
     }
@@ -381,8 +371,7 @@ impl Cluster {
     /// Partitions a node from clients, but not from other nodes.
     pub(crate) fn isolate_from_clients(&self, index: usize) {
         let client = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let cuts = [Cut::From(client), Cut::To(client)];
-        self.members[index].relay.cut(&cuts);
+        self.members[index].relay.cut(&Cut::both_ways(client));
     }
 
     /// Partitions a node from all other nodes and from clients.
@@ -438,6 +427,23 @@ impl Cluster {
     pub(crate) fn credentials(&self, role: Role) -> Credentials {
         Credentials::load(self.dir.path().join("certs"), role).unwrap()
     }
+}
+
+/// Completes a test's `settings` with the defaults of all tests.
+fn node_toml(settings: &str) -> String {
+    // `SETTINGS` ends in the `[log]` table, to which the level belongs.
+    let level = match std::env::var("RATELIMIT_TEST_LOG_LEVEL") {
+        Ok(level) => format!("level = \"{level}\"\n"),
+        Err(_) => String::new(),
+    };
+    let mut text = format!("{SETTINGS}{level}{settings}");
+    if !settings.contains("[http]") {
+        text.push_str(HTTP);
+    }
+    if !settings.contains("[storage]") {
+        text.push_str(STORAGE);
+    }
+    text
 }
 
 /// Runs the binary that was built with the tests, or the one in `RATELIMIT_TEST_BINARIES` if that

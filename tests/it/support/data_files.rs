@@ -8,17 +8,23 @@ const STATE_FAMILY: &[u8] = b"namestate";
 
 /// The largest SST file that holds rows. It does not open the database, so the node may be running.
 pub(crate) fn rows_file(data: &Path) -> PathBuf {
-    let entries = std::fs::read_dir(data.join("db")).unwrap();
-    let paths = entries.map(|entry| entry.unwrap().path());
-    let tables = paths.filter(|path| path.extension().is_some_and(|it| it == "sst"));
-    let with_size = tables.filter_map(|path| {
-        let bytes = std::fs::read(&path).ok()?;
-        let mut windows = bytes.windows(STATE_FAMILY.len());
-        windows
-            .any(|it| it == STATE_FAMILY)
-            .then_some((bytes.len(), path))
-    });
-    with_size.max().unwrap().1
+    std::fs::read_dir(data.join("db"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
+        .filter_map(|path| Some((size_if_it_holds_rows(&path)?, path)))
+        .max()
+        .map(|(_size, path)| path)
+        .unwrap()
+}
+
+fn size_if_it_holds_rows(sst_file: &Path) -> Option<usize> {
+    // A compaction may have deleted the file since it was listed.
+    let bytes = std::fs::read(sst_file).ok()?;
+    let holds_rows = bytes
+        .windows(STATE_FAMILY.len())
+        .any(|window| window == STATE_FAMILY);
+    holds_rows.then_some(bytes.len())
 }
 
 /// Overwrites the format version of a stopped node's data directory, with a valid checksum.

@@ -25,6 +25,7 @@ impl DevCluster {
         command.env("TMPDIR", temporary.path());
         // A node that inherited this would refuse to start.
         command.env("RATELIMITD_WORKERS", "many");
+
         let (supervisor, stdout) = Node::spawn_with_stdout(command, listen.parse().unwrap());
         assert!(stdout.wait_for("Ctrl-C").is_some(), "there is no banner");
         Self {
@@ -42,11 +43,13 @@ impl DevCluster {
 
     /// The nodes' addresses for `protocol`, which is `QUIC` or `HTTP`.
     pub(crate) fn addresses(&self, protocol: &str) -> Vec<SocketAddr> {
-        let banner = self.stdout.snapshot();
-        let banner = banner.split_once("Ctrl-C").unwrap().0;
-        let fields = banner.split([',', '\n']).map(str::trim);
-        let addresses = fields.filter_map(|field| field.strip_prefix(protocol));
-        addresses.map(|text| text.trim().parse().unwrap()).collect()
+        let printed = self.stdout.snapshot();
+        let (banner, _) = printed.split_once("Ctrl-C").unwrap();
+        banner
+            .split([',', '\n'])
+            .filter_map(|field| field.trim().strip_prefix(protocol))
+            .map(|address| address.trim().parse().unwrap())
+            .collect()
     }
 
     /// Runs `command` in a shell, after the banner's `export` lines.

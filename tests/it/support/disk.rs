@@ -37,9 +37,11 @@ impl Disk {
 
     /// Allocates all free space except `spare` bytes.
     pub(crate) fn fill(&self, spare: u64) {
-        let mut options = std::fs::File::options();
-        let filler = options.create(true).append(true).open(self.filler());
-        let filler = filler.unwrap();
+        let filler = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.filler())
+            .unwrap();
         loop {
             let stat = rustix::fs::statvfs(self.path()).unwrap();
             let taken = filler.metadata().unwrap().len();
@@ -47,8 +49,8 @@ impl Disk {
             if bytes == 0 {
                 return;
             }
-            let all = rustix::fs::FallocateFlags::empty();
-            match rustix::fs::fallocate(&filler, all, taken, bytes) {
+            let flags = rustix::fs::FallocateFlags::empty();
+            match rustix::fs::fallocate(&filler, flags, taken, bytes) {
                 // A node has written something meanwhile.
                 Err(rustix::io::Errno::NOSPC) => {}
                 result => return result.unwrap(),

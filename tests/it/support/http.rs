@@ -3,7 +3,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
@@ -22,7 +21,7 @@ impl Reply {
     fn parse(response: &str) -> std::io::Result<Self> {
         let broken = || std::io::Error::other(format!("invalid HTTP response: {response:?}"));
         let (head, body) = response.split_once("\r\n\r\n").ok_or_else(broken)?;
-        let status = head.split(' ').nth(1).and_then(|item| item.parse().ok());
+        let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
         Ok(Self {
             status: status.ok_or_else(broken)?,
             head: head.to_lowercase(),
@@ -36,17 +35,18 @@ impl Reply {
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let mut lines = self.head.lines().filter_map(|line| line.split_once(':'));
-        lines
-            .find(|(item, _)| *item == name)
-            .map(|(_, item)| item.trim())
+        self.head
+            .lines()
+            .filter_map(|line| line.split_once(':'))
+            .find(|(header, _)| *header == name)
+            .map(|(_, value)| value.trim())
     }
 
     /// Parses a header as an integer.
     pub(crate) fn number(&self, name: &str) -> u64 {
-        let value = self.header(name);
-        let number = value.and_then(|item| item.parse().ok());
-        number.unwrap_or_else(|| unreachable!("{name} is not a number in {self:?}"))
+        self.header(name)
+            .and_then(|value| value.parse().ok())
+            .unwrap_or_else(|| unreachable!("{name} is not a number in {self:?}"))
     }
 }
 
@@ -75,9 +75,10 @@ pub(crate) fn try_send(
 ) -> std::io::Result<Reply> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(HANG_TIMEOUT))?;
-    stream.set_write_timeout(Some(HANG_TIMEOUT.max(Duration::from_secs(1))))?;
+    stream.set_write_timeout(Some(HANG_TIMEOUT))?;
     let headers = [&["Connection: close"], headers].concat();
     stream.write_all(encode(start, &headers, body).as_bytes())?;
+
     let mut response = Vec::new();
     stream.read_to_end(&mut response)?;
     Reply::parse(&String::from_utf8_lossy(&response))
@@ -130,8 +131,13 @@ impl Connection {
 
     async fn read_reply(&mut self) -> std::io::Result<Reply> {
         let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") && self.0.read_line(&mut head).await? > 0 {}
+        while !head.ends_with("\r\n\r\n") {
+            if self.0.read_line(&mut head).await? == 0 {
+                break;
+            }
+        }
         let mut reply = Reply::parse(&head)?;
+
         let length = reply.header("content-length");
         let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
         self.0.read_exact(&mut body).await?;

@@ -91,18 +91,19 @@ impl Load {
     /// Like [`Load::start`], with the tasks spread over several clients.
     pub(crate) fn start_with(clients: &[Client], workload: &Workload, seed: u64) -> Self {
         let shared = Arc::new(Shared::default());
-        let tasks = (0..workload.tasks).zip(clients.iter().cycle());
-        let tasks = tasks.map(|(task, client)| {
-            let worker = Worker {
-                client: client.clone(),
-                workload: workload.clone(),
-                random: StdRng::seed_from_u64(seed ^ task),
-                shared: Arc::clone(&shared),
-                history: History::default(),
-            };
-            tokio::spawn(worker.run())
-        });
-        let tasks = tasks.collect();
+        let tasks = (0..workload.tasks)
+            .zip(clients.iter().cycle())
+            .map(|(task, client)| {
+                let worker = Worker {
+                    client: client.clone(),
+                    workload: workload.clone(),
+                    random: StdRng::seed_from_u64(seed ^ task),
+                    shared: Arc::clone(&shared),
+                    history: History::default(),
+                };
+                tokio::spawn(worker.run())
+            })
+            .collect();
         Self { shared, tasks }
     }
 
@@ -155,22 +156,22 @@ impl Worker {
             let checks = batch
                 .iter()
                 .map(|((policy, key), cost)| Check::new(policy, key.as_str()).cost(*cost));
+
             let sent_ns = now_ns();
             let decisions = self.client.check_batch(checks).await;
             let received_ns = now_ns();
+
             let took_ns = received_ns - sent_ns;
             self.history.slowest_ns = self.history.slowest_ns.max(took_ns);
             for ((policy_key, cost), result) in batch.into_iter().zip(decisions) {
-                self.record(
-                    policy_key,
-                    Granted {
-                        sent_ns,
-                        received_ns,
-                        cost,
-                    },
-                    &result,
-                );
+                let call = Granted {
+                    sent_ns,
+                    received_ns,
+                    cost,
+                };
+                self.record(policy_key, call, &result);
             }
+
             let pause = self.workload.pause.mul_f64(self.random.random());
             tokio::time::sleep(pause).await;
         }
@@ -179,20 +180,22 @@ impl Worker {
 
     /// Picks one to four checks, occasionally with a cost above 1.
     fn choose(&mut self) -> Vec<(PolicyKey, u64)> {
-        let checks = self.random.random_range(1..=4);
-        let one = |_| {
-            let policy = self.random.random_range(0..self.workload.policies.len());
-            let hot = self.workload.hot > 0 && self.random.random_bool(0.5);
-            let keys = if hot {
-                self.workload.hot
-            } else {
-                self.workload.keys
-            };
-            let key = self.random.random_range(0..keys);
-            let cost = if self.random.random_bool(0.1) { 3 } else { 1 };
-            ((self.workload.policies[policy], format!("key-{key}")), cost)
+        let count = self.random.random_range(1..=4);
+        (0..count).map(|_| self.choose_check()).collect()
+    }
+
+    /// Picks a key and a cost.
+    fn choose_check(&mut self) -> (PolicyKey, u64) {
+        let policy = self.random.random_range(0..self.workload.policies.len());
+        let hot = self.workload.hot > 0 && self.random.random_bool(0.5);
+        let keys = if hot {
+            self.workload.hot
+        } else {
+            self.workload.keys
         };
-        (0..checks).map(one).collect()
+        let key = self.random.random_range(0..keys);
+        let cost = if self.random.random_bool(0.1) { 3 } else { 1 };
+        ((self.workload.policies[policy], format!("key-{key}")), cost)
     }
 
     fn record(&mut self, policy_key: PolicyKey, call: Granted, result: &Result<Decision, Error>) {

@@ -33,7 +33,7 @@ impl Log {
     pub(crate) fn capture(stderr: impl Read + Send + 'static) -> Self {
         let log = Self::default();
         let writer = log.clone();
-        let mut copy = copy();
+        let mut copy = create_copy();
         std::thread::spawn(move || {
             for line in BufReader::new(stderr).split(b'\n').map_while(Result::ok) {
                 let line = String::from_utf8_lossy(&line).into_owned();
@@ -150,7 +150,7 @@ fn type_name(value: &Value) -> &'static str {
 }
 
 /// Creates a file for a copy of the log, if `RATELIMIT_TEST_LOGS` names a directory.
-fn copy() -> Option<File> {
+fn create_copy() -> Option<File> {
     static LOGS: AtomicU32 = AtomicU32::new(0);
     let dir = std::env::var_os("RATELIMIT_TEST_LOGS")?;
     let number = LOGS.fetch_add(1, Ordering::Relaxed);

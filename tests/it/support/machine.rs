@@ -5,9 +5,7 @@
 //! system.
 
 use std::collections::BTreeMap;
-use std::fs::{
-    File, Metadata, {self},
-};
+use std::fs::{self, File, Metadata};
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -27,7 +25,12 @@ pub(crate) struct Machine {
 }
 
 /// Identifies a file across renames: its inode and, since inodes are reused, its birth time.
-type FileId = (u64, u64, u32);
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FileId {
+    inode: u64,
+    birth_seconds: u64,
+    birth_nanos: u64,
+}
 
 impl Machine {
     /// Returns a freshly booted machine.
@@ -38,10 +41,11 @@ impl Machine {
         compiler.args(["-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o"]);
         compiler.arg(dir.path().join("power.so")).arg(source);
         assert!(compiler.status().unwrap().success(), "{compiler:?}");
-        let mut power = Self { dir, boots: 0 };
-        fs::write(power.sync_log(), "").unwrap();
-        power.boot();
-        power
+
+        let mut machine = Self { dir, boots: 0 };
+        fs::write(machine.sync_log(), "").unwrap();
+        machine.boot();
+        machine
     }
 
     /// Starts the node of `sandbox` on this machine and waits until it serves.
@@ -64,9 +68,14 @@ impl Machine {
     pub(crate) fn mark_durable(&self, data: &Path) {
         let mut sync_log = File::options().append(true).open(self.sync_log()).unwrap();
         for path in files(data) {
-            let found = fs::metadata(path).unwrap();
-            let (inode, second, nanosecond) = file_id(&found);
-            writeln!(sync_log, "{inode} {second} {nanosecond} {}", found.len()).unwrap();
+            let metadata = fs::metadata(path).unwrap();
+            let FileId {
+                inode,
+                birth_seconds,
+                birth_nanos,
+            } = file_id(&metadata);
+            let size = metadata.len();
+            writeln!(sync_log, "{inode} {birth_seconds} {birth_nanos} {size}").unwrap();
         }
     }
 
@@ -83,7 +92,7 @@ impl Machine {
     /// Unblocks writes and syncs.
     pub(crate) fn resume(&self) {
         let hangs = [self.writes_hang(), self.syncs_hang()];
-        for hang in hangs.iter().filter(|item| item.exists()) {
+        for hang in hangs.iter().filter(|marker| marker.exists()) {
             fs::remove_file(hang).unwrap();
         }
     }
@@ -91,26 +100,35 @@ impl Machine {
     /// Kills `node`, discards the unsynced data in `data`, and reboots.
     pub(crate) fn fail(&mut self, node: &mut Node, data: &Path) {
         node.kill();
-        let sync_log = fs::read_to_string(self.sync_log()).unwrap();
-        let mut durable: BTreeMap<FileId, u64> = BTreeMap::new();
-        for line in sync_log.lines() {
-            let numbers: Vec<u64> = line.split(' ').map(|word| word.parse().unwrap()).collect();
-            let &[inode, second, nanosecond, bytes] = numbers.as_slice() else {
-                unreachable!("a torn line: {line}");
-            };
-            let file_id = (inode, second, u32::try_from(nanosecond).unwrap());
-            let most = durable.entry(file_id).or_default();
-            *most = bytes.max(*most);
-        }
+        let synced_sizes = self.synced_sizes();
         for path in files(data) {
-            let found = fs::metadata(&path).unwrap();
-            let left = durable.get(&file_id(&found)).copied().unwrap_or(0);
-            if found.len() > left {
+            let metadata = fs::metadata(&path).unwrap();
+            let synced_size = synced_sizes.get(&file_id(&metadata)).copied().unwrap_or(0);
+            if metadata.len() > synced_size {
                 let file = File::options().write(true).open(path).unwrap();
-                file.set_len(left).unwrap();
+                file.set_len(synced_size).unwrap();
             }
         }
         self.boot();
+    }
+
+    /// The largest size at which each file was synced. `machine.c` logs one line per sync.
+    fn synced_sizes(&self) -> BTreeMap<FileId, u64> {
+        let mut sizes = BTreeMap::new();
+        for line in fs::read_to_string(self.sync_log()).unwrap().lines() {
+            let numbers: Vec<u64> = line.split(' ').map(|word| word.parse().unwrap()).collect();
+            let &[inode, birth_seconds, birth_nanos, size] = numbers.as_slice() else {
+                unreachable!("a torn line: {line}");
+            };
+            let file = FileId {
+                inode,
+                birth_seconds,
+                birth_nanos,
+            };
+            let largest = sizes.entry(file).or_default();
+            *largest = size.max(*largest);
+        }
+        sizes
     }
 
     fn boot(&mut self) {
@@ -137,22 +155,25 @@ impl Machine {
 
 fn file_id(file: &Metadata) -> FileId {
     // If the file system has no birth times, the preloaded library also sees zero.
-    let born = file.created().unwrap_or(UNIX_EPOCH);
-    let born = born.duration_since(UNIX_EPOCH).unwrap();
-    (file.ino(), born.as_secs(), born.subsec_nanos())
+    let created = file.created().unwrap_or(UNIX_EPOCH);
+    let birth = created.duration_since(UNIX_EPOCH).unwrap();
+    FileId {
+        inode: file.ino(),
+        birth_seconds: birth.as_secs(),
+        birth_nanos: birth.subsec_nanos().into(),
+    }
 }
 
 /// Lists the files below `dir`, recursively.
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let below = |path: PathBuf| {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
         if path.is_dir() {
-            files(&path)
+            found.extend(files(&path));
         } else {
-            vec![path]
+            found.push(path);
         }
-    };
-    entries.flat_map(below).collect()
+    }
+    found
 }

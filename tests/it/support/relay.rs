@@ -45,6 +45,13 @@ pub(crate) enum Cut {
     All,
 }
 
+impl Cut {
+    /// All packets between the node and `peer`.
+    pub(crate) const fn both_ways(peer: IpAddr) -> [Self; 2] {
+        [Self::From(peer), Self::To(peer)]
+    }
+}
+
 impl Relay {
     /// Starts a relay on a free port of `ip` for the node at `upstream`.
     pub(crate) fn bind(ip: IpAddr, upstream: SocketAddr) -> Self {
@@ -96,6 +103,7 @@ impl Shared {
         }
     }
 
+    /// Returns the socket that carries `sender`'s packets to the node, and opens it if necessary.
     fn link(self: &Arc<Self>, sender: SocketAddr) -> Arc<UdpSocket> {
         let mut links = self.links.lock();
         let link = links.entry(sender).or_insert_with(|| {
@@ -103,6 +111,7 @@ impl Shared {
             link.connect(self.upstream).unwrap();
             link.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
             let link = Arc::new(link);
+
             let outward = Arc::clone(self);
             let socket = Arc::clone(&link);
             std::thread::spawn(move || outward.forward_outbound(&socket, sender));

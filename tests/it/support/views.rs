@@ -15,33 +15,25 @@ const SLOTS: usize = 4096;
 impl Cluster {
     /// Waits until all running nodes agree on the owners, and these match the ring.
     pub(crate) async fn wait_balanced(&self) {
-        let deadline = now_ns() + u64::try_from(CONVERGENCE_TIMEOUT.as_nanos()).unwrap();
-        loop {
-            let views = self.views().await;
-            if is_balanced(&views) {
-                return;
-            }
-            assert!(
-                now_ns() < deadline,
-                "the cluster did not become balanced:\n{}",
-                describe(&views)
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        self.wait_until("balanced", is_balanced).await;
     }
 
     /// Waits until every slot has the desired number of in-sync replicas.
     pub(crate) async fn wait_in_sync(&self) {
+        self.wait_until("in sync", are_in_sync).await;
+    }
+
+    async fn wait_until(&self, what: &str, holds: fn(&[RingStatus]) -> bool) {
         let deadline = now_ns() + u64::try_from(CONVERGENCE_TIMEOUT.as_nanos()).unwrap();
         loop {
             let views = self.views().await;
-            if are_in_sync(&views) {
+            if holds(&views) {
                 return;
             }
             assert!(
                 now_ns() < deadline,
-                "some slots were never in sync:\n{}",
-                describe(&views)
+                "the cluster was never {what}:\n{}",
+                views.iter().map(describe).collect::<String>()
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -76,23 +68,32 @@ impl Cluster {
     }
 }
 
-/// Describes what has not converged, in one line per view.
-fn describe(views: &[RingStatus]) -> String {
-    let lines = views.iter().map(|view| {
-        let states = view.nodes.iter().map(|item| (item.address.as_str(), item.state.as_str()));
-        let states: Vec<_> = states.collect();
-        let misplaced = view.runs.iter().filter(|(_, owner, target)| owner != target);
-        let misplaced: u32 = misplaced.map(|(slots, ..)| u32::from(*slots)).sum();
-        let replicas = &view.replicas;
-        let sets = replicas.sets.iter().filter(|item| item.in_sync.count_ones() < replicas.wanted.into());
-        let lagging: Vec<_> = sets.map(|item| (item.replicas.len(), item.in_sync)).collect();
-        format!(
-            "{:032x}: {states:?}, {misplaced} misplaced slots, {:?}, sets not in sync {lagging:?}, {} \
-             of {} held slots behind",
-            view.node, view.hand_offs, replicas.behind, replicas.held
-        )
-    });
-    lines.collect::<Vec<_>>().join("\n")
+/// Describes what has not converged in a view, in one line.
+fn describe(view: &RingStatus) -> String {
+    let states: Vec<_> = view
+        .nodes
+        .iter()
+        .map(|node| (node.address.as_str(), node.state.as_str()))
+        .collect();
+    let misplaced: u32 = view
+        .runs
+        .iter()
+        .filter(|(_, owner, target)| owner != target)
+        .map(|(slots, ..)| u32::from(*slots))
+        .sum();
+    let replicas = &view.replicas;
+    let lagging: Vec<_> = replicas
+        .sets
+        .iter()
+        .filter(|set| set.in_sync.count_ones() < replicas.wanted.into())
+        .map(|set| (set.replicas.len(), set.in_sync))
+        .collect();
+
+    format!(
+        "{:032x}: {states:?}, {misplaced} misplaced slots, {:?}, sets not in sync {lagging:?}, \
+         {} of {} held slots behind\n",
+        view.node, view.hand_offs, replicas.behind, replicas.held
+    )
 }
 
 /// Whether every slot is served by one of these nodes and has a quorum.
@@ -118,28 +119,31 @@ pub(crate) fn is_served(views: &[(RingStatus, NodeStatus)]) -> bool {
 
 /// Whether all views agree on each slot's owner, and it is the one that the ring proposes.
 pub(crate) fn is_balanced(views: &[RingStatus]) -> bool {
-    let owners = |view: &RingStatus| -> Option<Vec<u128>> {
-        let mut owners = Vec::new();
-        for &(slots, owner, target) in &view.runs {
-            let owner_id = view.nodes.get(usize::from(owner))?.node;
-            if owner != target {
-                return None;
-            }
-            owners.extend(std::iter::repeat_n(owner_id, usize::from(slots)));
-        }
-        Some(owners)
+    let Some(owners) = views.first().and_then(settled_owners) else {
+        return false;
     };
-    let first = views.first().and_then(owners);
-    let alive = |view: &RingStatus| {
-        view.nodes
+    views.iter().all(|view| {
+        let alive = view
+            .nodes
             .iter()
             .filter(|node| node.state.as_str() == "alive")
-            .count()
-    };
-    first.is_some()
-        && views.iter().all(|view| {
-            owners(view) == first && view.hand_offs.is_empty() && alive(view) == views.len()
-        })
+            .count();
+        let agrees = settled_owners(view).as_ref() == Some(&owners);
+        agrees && view.hand_offs.is_empty() && alive == views.len()
+    })
+}
+
+/// The owner of each slot, or `None` if some slot has no owner or has yet to move.
+fn settled_owners(view: &RingStatus) -> Option<Vec<u128>> {
+    let mut owners = Vec::new();
+    for &(slots, owner, target) in &view.runs {
+        let owner_id = view.nodes.get(usize::from(owner))?.node;
+        if owner != target {
+            return None;
+        }
+        owners.extend(std::iter::repeat_n(owner_id, usize::from(slots)));
+    }
+    Some(owners)
 }
 
 /// Whether every slot has the desired number of in-sync replicas.
