@@ -1,6 +1,7 @@
 """Compares this rate limiter with Redis, ThrottleCrab and Gubernator, in alternating rounds.
 
-Writes README.md, results.json and chart.svg. See src/docs/reference/benchmarks.md for the method.
+Writes README.md and chart.svg, and the raw data to target/bench/results.json.
+See src/docs/reference/benchmarks.md for the method.
 """
 
 import argparse
@@ -17,7 +18,9 @@ from pathlib import Path
 import chart
 import install
 import tables
-from harness import ROOT, BenchError, describe_machine, release_binaries, run
+from harness import (
+    RAW_RESULTS, ROOT, BenchError, describe_machine, release_binaries, run, write_raw_results,
+)  # fmt: skip
 from workloads import WORKLOADS
 
 ALTERNATIVES = {
@@ -44,7 +47,7 @@ def parse_arguments():
     add("--seconds", type=float, metavar="S", help="length of each measurement; default: 2")
     add("--only", nargs="+", choices=[w.name for w in WORKLOADS], metavar="WORKLOAD",
         help="some of: %(choices)s")
-    add("--render", action="store_true", help="only rewrite the tables and chart from results.json")
+    add("--render", action="store_true", help="only rewrite the tables and chart of the last run")
     arguments = parser.parse_args()
     is_partial = arguments.quick or arguments.only
     arguments.out = arguments.out or ROOT / ("target/bench" if is_partial else "benches/results")
@@ -128,9 +131,9 @@ def render(results, directory):
 
 def main():
     arguments = parse_arguments()
-    results_file = arguments.out / "results.json"
     if arguments.render:
-        return render(json.loads(results_file.read_text()), arguments.out)
+        return render(json.loads((RAW_RESULTS / "results.json").read_text()), arguments.out)
+
     # Unwind on SIGTERM, which stops the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     programs, missing = find_programs(arguments)
@@ -139,7 +142,7 @@ def main():
     start = time.monotonic()
     for rounds in range(1, (arguments.rounds or DEFAULT_ROUNDS) + 1):
         run_round(arguments, programs, results)
-        results_file.write_text(json.dumps(results, indent=1) + "\n")
+        write_raw_results("results.json", results)
         render(results, arguments.out)
         elapsed = time.monotonic() - start
         if not arguments.rounds and elapsed / rounds * (rounds + 1) > TIME_BUDGET_SECONDS:

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+RAW_RESULTS = ROOT / "target/bench"
 HOST = "127.0.0.1"
 
 
@@ -42,6 +43,11 @@ def release_binaries(directory=None):
     return ROOT / "target/release"
 
 
+def write_raw_results(name, results):
+    RAW_RESULTS.mkdir(parents=True, exist_ok=True)
+    (RAW_RESULTS / name).write_text(json.dumps(results, indent=1) + "\n")
+
+
 def free_ports(count):
     """Returns distinct ports that are free for both TCP and UDP."""
     ports = []
@@ -61,6 +67,7 @@ def cpu_seconds(pids):
     ticks = 0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        # These are utime, stime, cutime and cstime; see proc_pid_stat(5).
         ticks += sum(map(int, fields[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
 
@@ -144,7 +151,9 @@ class Server:
         server_before, before = cpu_seconds(self.pids), os.times()
         report = generate()
         server, after = cpu_seconds(self.pids) - server_before, os.times()
-        client = sum(after[2:4]) - sum(before[2:4])
+        # The load generator is a child of this process.
+        client = after.children_user - before.children_user
+        client += after.children_system - before.children_system
         if not report["checks"]:
             raise BenchError("no check was decided")
         return report | {
@@ -203,6 +212,12 @@ class Cluster(Server):
         """Runs `ratelimitctl` against the cluster, and returns its JSON output."""
         connection = ("--endpoint", ",".join(self.addresses), "--certs", "certs", "-o", "json")
         return json.loads(self.run_ctl(*arguments, *connection, timeout=timeout))
+
+    def is_balanced(self):
+        """Whether every node owns its share of the slots."""
+        ring = self.ctl("ring")
+        on_target = sum(node["slots"] == node["target_slots"] > 0 for node in ring["nodes"])
+        return on_target == len(self.addresses) and not ring["hand_offs"]
 
     def load(self, *arguments):
         """Returns the report of `ratelimitctl load`, with the fields that `measure` adds."""

@@ -1,11 +1,11 @@
 """Measures how the cost of a check grows with nodes and keys, and the ceiling that commits set.
 
-Writes scaling.md and scaling.json. Takes about four minutes, and needs 4 GiB of memory and an
-otherwise idle machine: network traffic is read from the loopback interface's counter.
+Writes scaling.md, and the raw data to target/bench/scaling.json. Takes about four minutes, and needs
+4 GiB of memory and an otherwise idle machine: network traffic is read from the loopback interface's
+counter.
 """
 
 import argparse
-import json
 import socket
 import statistics
 import sys
@@ -29,7 +29,7 @@ COMMIT_LOADS = [
 ]
 # A key count gets one long run instead of several short ones, so that it includes checkpoints.
 KEY_RUN_FACTOR = 5
-# How many threads can encode one commit: RANGE_COUNT in src/table/commit.rs.
+# How many threads can encode one commit: RANGE_COUNT in src/engine/table/commit.rs.
 MAX_ENCODERS = 8
 
 
@@ -90,16 +90,10 @@ def load(cluster, seconds, *arguments):
     return report | {"network_bytes": (loopback_bytes() - before) / report["checks"]}
 
 
-def is_balanced(cluster):
-    ring = cluster.ctl("ring")
-    on_target = sum(node["slots"] == node["target_slots"] > 0 for node in ring["nodes"])
-    return on_target == len(cluster.addresses) and not ring["hand_offs"]
-
-
 def measure_cluster(binaries, nodes, replicas, args):
     runs = {"owners": []} if nodes == 1 else {"owners": [], "others": []}
     with Cluster(binaries, nodes, replicas, LIMIT, options=("--workers", 1)) as cluster:
-        cluster.wait_until(lambda: is_balanced(cluster))
+        cluster.wait_until(cluster.is_balanced)
         # Creates most keys, and the connections between the nodes.
         load(cluster, args.seconds, *LOAD, "--keys", KEYS, "--route", list(runs)[-1])
         for _ in range(args.rounds):
@@ -282,7 +276,7 @@ def main():
         print(f"keys: {keys:,}", file=sys.stderr)
         results["keys"].append(measure_keys(binaries, keys, args))
     args.out.mkdir(parents=True, exist_ok=True)
-    (args.out / "scaling.json").write_text(json.dumps(results, indent=1) + "\n")
+    harness.write_raw_results("scaling.json", results)
     (args.out / "scaling.md").write_text(render(results))
     print(render(results))
 

@@ -5,9 +5,13 @@ from statistics import median
 from harness import format_summary
 from workloads import WORKLOADS
 
+UNITS = {"throughput": "checks/s", "latency": "µs", "accuracy": "% of the limit", "failover": "ms"}
+
 
 def main_value(kind, report):
-    """Returns checks per second, the median latency in µs, or the percentage of the limit admitted."""
+    """Returns the figure by which a report is judged, in the unit that `UNITS` gives."""
+    if kind == "failover":
+        return report["longest_wait_ms"]
     if kind == "throughput":
         return report["checks_per_second"]
     if kind == "latency":
@@ -16,8 +20,7 @@ def main_value(kind, report):
 
 
 def headline(kind, report):
-    unit = {"throughput": "checks/s", "latency": "µs", "accuracy": "% of the limit"}[kind]
-    return f"{main_value(kind, report):,.0f} {unit}"
+    return f"{main_value(kind, report):,.0f} {UNITS[kind]}"
 
 
 def successes(reports):
@@ -37,6 +40,11 @@ def cells(kind, reports):
     def total(field):
         return sum(report[field] for report in reports)
 
+    if kind == "failover":
+        return {
+            "longest wait, ms": summary(lambda r: r["longest_wait_ms"]),
+            "failed checks": f"{total('errors'):,}",
+        }
     if kind == "accuracy":
         worst = max(main_value(kind, report) for report in reports)
         return {
@@ -95,7 +103,7 @@ def render(results):
     blocks = [
         "# Benchmark results",
         f"Written by `tools/bench` on {results['date']}. See the "
-        "[method](../../src/docs/reference/benchmarks.md) and the [raw data](results.json).",
+        "[method](../../src/docs/reference/benchmarks.md).",
         f"- Machine: {results['machine']}, shared by the servers and the load generator.\n"
         f"- Versions: {describe_versions(results)}.\n"
         f"- Rounds: {results['rounds']}, of {results['seconds']:g} s per measurement. "

@@ -1,9 +1,11 @@
 """What is measured, and on which systems."""
 
+import signal
 from collections.abc import Callable
 from dataclasses import dataclass
 
 import accuracy
+import failover
 from systems import (
     Gubernator, Increx, Leases, Limit, Load, LuaCounter, LuaLog, OneReplica, Quic, RedisPort,
     ThreeReplicas, ThrottleCrab,
@@ -37,6 +39,19 @@ class AccuracyWorkload:
     def measure(self, system, programs, _seconds):
         with system(programs, self.limit) as server:
             return self.scenario(server)
+
+
+@dataclass(frozen=True)
+class FailoverWorkload:
+    name: str
+    title: str
+    fault: signal.Signals
+    kind = "failover"
+    systems = [ThreeReplicas]
+
+    def measure(self, system, programs, _seconds):
+        with system(programs, Limit(1_000_000, 60)) as cluster:
+            return failover.measure(cluster, self.fault)
 
 
 SINGLE_NODES = [Quic, RedisPort, Increx, ThrottleCrab, Gubernator]
@@ -76,4 +91,6 @@ WORKLOADS = [
     AccuracyWorkload(
         "crash", "kill -9 and restart, limit 1,000 per hour", accuracy.CRASH_LIMIT, accuracy.crash
     ),
+    FailoverWorkload("failover-kill", "kill -9 of one of three nodes", signal.SIGKILL),
+    FailoverWorkload("failover-pause", "SIGSTOP of one of three nodes", signal.SIGSTOP),
 ]  # fmt: skip
