@@ -45,7 +45,9 @@ def record(check, grants):
 
 def window_edges(server):
     """Sends one check, and then checks without pause from 0.9 to 2.1 windows later."""
-    window, check, grants = EDGE_LIMIT.seconds, server.connect(), []
+    window = EDGE_LIMIT.seconds
+    check = server.connect()
+    grants = []
     # Fixed windows begin either with the first check or with the wall clock. Make the two coincide.
     time.sleep(window - time.time() % window)
     start = time.monotonic()
@@ -58,7 +60,10 @@ def window_edges(server):
 
 def crash(server):
     """Kills and restarts the server when half of the limit is used, while checks keep coming."""
-    grants, denials, check, restart = [], 0, None, None
+    grants = []
+    denials = 0
+    check = None
+    restart = None
     deadline = time.monotonic() + 30
 
     def kill_and_restart():

@@ -16,7 +16,12 @@ SUBTITLES = {
     "latency": "median latency; lower is better",
     "accuracy": "most admitted in any window; the dashed line is the limit",
 }
-MARGIN, PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, HEADING_HEIGHT = 20, 430, 175, 175, 22, 44
+MARGIN = 20
+PANEL_WIDTH = 430
+LABEL_WIDTH = 175
+BAR_WIDTH = 175
+ROW_HEIGHT = 22
+HEADING_HEIGHT = 44
 
 # The image has its own background, so it stays legible if a page's theme is not the system's.
 STYLE = """
@@ -51,7 +56,8 @@ def format_value(kind, value):
 
 
 def panel(workload, by_system, left, top):
-    kind, axis = workload.kind, left + LABEL_WIDTH
+    kind = workload.kind
+    axis = left + LABEL_WIDTH
     values = {name: [main_value(kind, r) for r in successes(rs)] for name, rs in by_system.items()}
     largest = max((value for row in values.values() for value in row), default=0)
     scale = BAR_WIDTH / max(largest, 100 if kind == "accuracy" else 1)
@@ -75,8 +81,10 @@ def panel(workload, by_system, left, top):
 
 
 def render(results):
-    workloads, measured = {w.name: w for w in WORKLOADS}, results["workloads"]
-    elements, y = [], MARGIN
+    workloads = {w.name: w for w in WORKLOADS}
+    measured = results["workloads"]
+    elements = []
+    y = MARGIN
     for row in PANELS:
         names = [name for name in row if name in measured]
         for column, name in enumerate(names):
@@ -95,7 +103,8 @@ def render(results):
     for note in notes:
         y += 17
         elements.append(text(MARGIN, y - 5, note, "muted"))
-    width, height = 2 * (MARGIN + PANEL_WIDTH), y + MARGIN - 5
+    width = 2 * (MARGIN + PANEL_WIDTH)
+    height = y + MARGIN - 5
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '

@@ -118,7 +118,8 @@ def run_round(arguments, programs, results):
                 report = workload.measure(system, programs, arguments.seconds)
                 outcome = tables.headline(workload.kind, report)
             except (BenchError, OSError) as error:
-                report, outcome = {"failure": str(error)}, f"FAILED: {error}"
+                report = {"failure": str(error)}
+                outcome = f"FAILED: {error}"
             reports[system.name].append(report)
             print(f"round {number}  {workload.name:17} {system.name:27} {outcome}", file=sys.stderr)
     results["rounds"] = number

@@ -148,9 +148,11 @@ class Server:
 
     def measure(self, generate):
         """Calls `generate`, which returns a load report, and adds CPU time per check and memory."""
-        server_before, before = cpu_seconds(self.pids), os.times()
+        server_before = cpu_seconds(self.pids)
+        before = os.times()
         report = generate()
-        server, after = cpu_seconds(self.pids) - server_before, os.times()
+        server = cpu_seconds(self.pids) - server_before
+        after = os.times()
         # The load generator is a child of this process.
         client = after.children_user - before.children_user
         client += after.children_system - before.children_system
@@ -173,8 +175,11 @@ class Cluster(Server):
     """
 
     def __init__(self, binaries, nodes=1, replicas=1, limit="100/min", options=(), settings=""):
-        self.binaries, self.replicas, self.limit = Path(binaries), replicas, limit
-        self.options, self.settings = options, settings
+        self.binaries = Path(binaries)
+        self.replicas = replicas
+        self.limit = limit
+        self.options = options
+        self.settings = settings
         ports = free_ports(2 * nodes)
         self.addresses = [f"{HOST}:{port}" for port in ports[:nodes]]
         self.resp_ports = ports[nodes:]

@@ -46,7 +46,8 @@ def gubernator(_directory):
 
 
 def load_generator(directory):
-    source, program = Path(__file__).with_name("loadgen.rs"), directory / "loadgen"
+    source = Path(__file__).with_name("loadgen.rs")
+    program = directory / "loadgen"
     if not program.exists() or program.stat().st_mtime < source.stat().st_mtime:
         directory.mkdir(parents=True, exist_ok=True)
         run("rustc", "-O", "--edition", "2024", "-o", program, source, cwd=ROOT)

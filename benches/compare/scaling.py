@@ -37,7 +37,8 @@ class Node(Cluster):
     """A single node that holds `keys` keys in memory."""
 
     def __init__(self, binaries, keys):
-        self.keys, self.http = keys, f"{HOST}:{harness.free_ports(1)[0]}"
+        self.keys = keys
+        self.http = f"{HOST}:{harness.free_ports(1)[0]}"
         options = ("--workers", 1, "--http", self.http)
         settings = f'[table]\nmax_keys = {max(2 * keys, KEYS)}\nmax_memory = "4GiB"\n'
         super().__init__(binaries, limit=LIMIT, options=options, settings=settings)
@@ -138,14 +139,16 @@ def median(row, field):
 
 def derive_ceiling(commits):
     """Commits grow with the load, so their fixed cost vanishes and the marginal cost remains."""
-    small, large = commits[0], commits[-1]
+    small = commits[0]
+    large = commits[-1]
     sizes = [median(row, "commit_size") for row in (small, large)]
 
     def marginal(field):
         durations = [median(row, field) * size for row, size in zip((small, large), sizes)]
         return (durations[1] - durations[0]) / (sizes[1] - sizes[0])
 
-    append, total = marginal("append_ns"), median(large, "server_cpu_ns")
+    append = marginal("append_ns")
+    total = median(large, "server_cpu_ns")
     encode = marginal("commit_ns") - append
 
     def estimate(cores):

@@ -69,10 +69,12 @@ class TcpSystem(Server):
     protocol = "resp"
     transport = "RESP, plain TCP"
     # A reply is a grant if the element at this index has this value.
-    grant_index, grant_value = 0, 1
+    grant_index = 0
+    grant_value = 1
 
     def __init__(self, programs, limit):
-        self.programs, self.limit = programs, limit
+        self.programs = programs
+        self.limit = limit
         self.port, self.second_port = free_ports(2)
 
     def ping(self):
@@ -107,11 +109,14 @@ class Quic(Cluster):
     definition = "at most the limit in every window"
     durability = "yes: write-ahead log"
     transport = "QUIC, mutual TLS"
-    nodes, replicas, load_options = 1, 1, ()
+    nodes = 1
+    replicas = 1
+    load_options = ()
 
     def __init__(self, programs, limit):
         super().__init__(programs["ratelimitd"].parent, self.nodes, self.replicas, str(limit))
-        self.programs, self.port = programs, self.resp_ports[0]
+        self.programs = programs
+        self.port = self.resp_ports[0]
 
     def generate(self, load, seconds):
         return self.load(
@@ -136,7 +141,8 @@ class OneReplica(Quic):
 class ThreeReplicas(Quic):
     name = "ratelimitd, 3 replicas"
     durability = "yes: write-ahead log on two of three nodes"
-    nodes, replicas = 3, 3
+    nodes = 3
+    replicas = 3
 
 
 class RedisPort(Quic, TcpSystem):

@@ -73,7 +73,8 @@ def ratio(workload, by_system):
     if workload.name == "replicas":
         baseline, subject = by_system
     else:
-        baseline, subject = "Redis, INCREX", next(iter(by_system))
+        baseline = "Redis, INCREX"
+        subject = next(iter(by_system))
     ratios = [
         main_value(workload.kind, ours) / main_value(workload.kind, theirs)
         for ours, theirs in zip(by_system[subject], by_system.get(baseline, []))
@@ -87,7 +88,8 @@ def ratio(workload, by_system):
 
 
 def section(workload, by_system):
-    rows, failures = [], []
+    rows = []
+    failures = []
     for name, reports in by_system.items():
         if passed := successes(reports):
             rows.append({"system": name} | cells(workload.kind, passed))
