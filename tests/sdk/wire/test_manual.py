@@ -19,7 +19,7 @@ def rust(*paths):
 
 def manual_type(rust_type):
     """Translates a Rust type into the manual's notation."""
-    replicas = re.search(r"MAX_ADVERTISED_REPLICAS: usize = (\d+)", rust("types/slot.rs"))[1]
+    replicas = re.search(r"MAX_ADVERTISED_REPLICAS: usize = (\d+)", rust("core/types/slot.rs"))[1]
     for pattern, replacement in {
         r"\(": "pair(",
         r"Box<(.*)>": r"\1",
@@ -47,12 +47,12 @@ def rust_types(source):
 
 
 SOURCE = rust(
-    *(f"protocol/{name}.rs" for name in ("client", "error", "hello", "routes")),
-    "policy/key_override.rs",
-    "transport/close.rs",
+    *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "routes")),
+    "core/policy/key_override.rs",
+    "client/transport/close.rs",
 )
 # Only some types of these files are sent.
-LIMIT_TYPES = rust_types(rust("policy/limit.rs", "policy/calendar.rs"))
+LIMIT_TYPES = rust_types(rust("core/policy/limit.rs", "core/policy/calendar.rs"))
 RUST_TYPES = rust_types(SOURCE) | {
     name: LIMIT_TYPES[name] for name in ("RawLimit", "LimitKind", "CalendarPeriod")
 }
@@ -85,7 +85,8 @@ def test_an_example_is_a_golden_vector_and_decodes_to_its_stated_value(example):
     assert frame(body) == example.frame
     assert decode_all(example.kind, body).replace(" ", "") == example.value
     if example.value != WITHOUT_RUST_VECTOR:
-        assert f'"{example.frame.hex()}"' in rust("protocol/tests/golden.rs", "protocol/routes.rs")
+        golden = rust("core/protocol/tests/golden.rs", "core/protocol/routes.rs")
+        assert f'"{example.frame.hex()}"' in golden
 
 
 @pytest.mark.parametrize(
@@ -101,7 +102,7 @@ def test_the_hash_vectors_are_right_and_include_one_from_the_source():
     for row in rows:
         digest = siphash13(bytes(range(16)), row["key"].encode())
         assert (row["hash, as an integer"], row["slot"]) == (f"{digest:032x}", str(digest >> 116))
-    assert f"KeyHash({rows[0]['hash, as an integer']})" in rust("routing/key_hash.rs")
+    assert f"KeyHash({rows[0]['hash, as an integer']})" in rust("core/routing/key_hash.rs")
 
 
 def test_the_client_groups_addresses_as_in_the_table():
