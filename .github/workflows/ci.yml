@@ -1,0 +1,51 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  all:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    # The scripts install Debian packages, and some tests mount disks and create namespaces.
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run
+
+  slow:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [mutations, model, chaos, seeds, fuzz, otlp, client]
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run --slow ${{ matrix.stage }}
+      - name: Keep the inputs that failed
+        if: failure() && matrix.stage == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-failures
+          path: target/fuzz/*-*
