@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
 const SANS_IO: [&str; 9] = [
@@ -67,6 +68,36 @@ fn find_uses(path: &str, forbidden: &[impl AsRef<str>]) -> Vec<String> {
     uses
 }
 
+/// Lists what the tests of `package` are built from, in lines such as `bytes v1.0.0 default,std`.
+fn dependencies(package: &str) -> String {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--locked", "--package", package])
+        .args(["--prefix", "none", "--format", "{p} {f}"])
+        .current_dir(root())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A feature that a dev-dependency enables is also compiled into the binaries that the tests run.
+#[test]
+fn the_binaries_under_test_have_no_test_hooks() {
+    for line in dependencies("distributed-rate-limiter").lines() {
+        let has_hooks = line
+            .split([' ', ','])
+            .any(|feature| ["test-util", "simulator"].contains(&feature));
+        assert!(!has_hooks, "{line}");
+    }
+}
+
+#[test]
+fn the_client_and_its_tests_need_no_rocksdb() {
+    for line in dependencies("ratelimit-client").lines() {
+        assert!(!line.starts_with("librocksdb-sys "), "{line}");
+    }
+}
+
 #[test]
 fn sans_io_modules_use_no_io_clock_or_randomness() {
     let violations = SANS_IO
@@ -78,7 +109,10 @@ fn sans_io_modules_use_no_io_clock_or_randomness() {
 #[test]
 fn links_in_the_readme_and_the_manual_resolve() {
     let mut broken = Vec::new();
-    for page in [files("README.md", "md"), files("src/docs", "md")].concat() {
+    for page in ["README.md", ".github", "src/docs"]
+        .map(|path| files(path, "md"))
+        .concat()
+    {
         let text = fs::read_to_string(root().join(&page)).unwrap();
         let inline = text
             .split("](")
