@@ -37,6 +37,9 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+#[cfg(feature = "test-util")]
+pub use self::{http::fast_path::fuzz::fuzz_fast_path, resp::fuzz::fuzz_resp};
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -366,6 +366,49 @@ impl CachedDate {
     }
 }
 
+#[cfg(feature = "test-util")]
+pub(crate) mod fuzz {
+    use super::{MAX_HEADERS, MaybeUninit, QueryParams, SimpleRequest, SingleCheck, Status};
+
+    /// If the fast path accepts the request at the start of `stream`, asserts that this does not
+    /// depend on how the bytes arrive, and that hyper would have read the same request.
+    pub fn fuzz_fast_path(stream: &[u8]) {
+        let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+        let Some(Status::Complete(request)) = SimpleRequest::parse(stream, &mut headers) else {
+            return;
+        };
+        let head = &stream[..request.length];
+
+        // The bytes of an overlooked body would be taken for the next request.
+        for header in request.headers {
+            assert!(!header.name.eq_ignore_ascii_case("transfer-encoding"));
+            assert!(!header.name.eq_ignore_ascii_case("content-length") || header.value == b"0");
+        }
+
+        let target = head.split(|&byte| byte == b' ').nth(1).unwrap_or_default();
+        let uri = http::Uri::try_from(target).expect("hyper accepts the target");
+        assert_eq!(
+            uri.path().strip_prefix(SingleCheck::PATH),
+            Some(request.policy)
+        );
+        assert_eq!(uri.query().unwrap_or_default(), request.query);
+
+        // The parameters may be invalid, but must not cause a panic.
+        if let Ok(params) = QueryParams::parse(Some(request.query), SingleCheck::PARAMS) {
+            drop(params.inline_limits());
+        }
+
+        for length in 0..head.len() {
+            let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+            let truncated = SimpleRequest::parse(&head[..length], &mut headers);
+            assert_eq!(truncated, Some(Status::Partial));
+        }
+        let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+        let alone = SimpleRequest::parse(head, &mut headers);
+        assert_eq!(alone, Some(Status::Complete(request)));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

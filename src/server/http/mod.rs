@@ -10,7 +10,7 @@ mod bodies;
 mod cluster;
 mod connection;
 mod console;
-mod fast_path;
+pub(crate) mod fast_path;
 mod health;
 mod key_source;
 mod metrics;

@@ -9,6 +9,8 @@
 //! slowly.
 
 mod codec;
+#[cfg(feature = "test-util")]
+pub(crate) mod fuzz;
 mod pipeline;
 mod session;
 #[cfg(test)]

@@ -378,5 +378,7 @@ fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, Mal
     })
 }
 
+#[cfg(feature = "test-util")]
+pub mod fuzz;
 #[cfg(test)]
 mod tests;

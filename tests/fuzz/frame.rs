@@ -1,0 +1,65 @@
+//! The fuzz target for the frames of a QUIC stream, and the messages in them.
+
+use ratelimit_core::protocol::admin::AdminRequest;
+use ratelimit_core::protocol::client::{Request, Response};
+use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, decode, encode};
+use ratelimit_core::protocol::hello::Hello;
+use ratelimit_core::protocol::peer::PeerHello;
+use ratelimit_core::protocol::replication::ReplicaFrame;
+use ratelimit_core::protocol::snapshot::SnapshotRequest;
+use serde::Serialize;
+
+/// If `$body` is a valid `$message`, then encoding and decoding that gives an equal message. The
+/// bytes may differ, because a varint has several encodings.
+///
+/// This is a macro because some messages borrow from their bytes.
+macro_rules! assert_round_trip {
+    ($message:ty, $body:expr) => {
+        if let Ok(message) = decode::<$message>($body) {
+            let encoded = encode_body(&message);
+            assert_eq!(decode::<$message>(&encoded), Ok(message));
+        }
+    };
+}
+
+pub(crate) fn fuzz_frames(stream: &[u8]) {
+    let frames = read_frames(stream, usize::MAX);
+    for chunk_bytes in [1, 7] {
+        assert_eq!(read_frames(stream, chunk_bytes), frames);
+    }
+
+    for body in frames.iter().flatten() {
+        assert_round_trip!(Hello, body);
+        assert_round_trip!(Request<'_>, body);
+        assert_round_trip!(Response, body);
+        assert_round_trip!(AdminRequest<'_>, body);
+        assert_round_trip!(PeerHello, body);
+        assert_round_trip!(ReplicaFrame, body);
+        assert_round_trip!(SnapshotRequest, body);
+    }
+}
+
+/// The bodies of a stream that arrives in chunks, up to and including the first error.
+fn read_frames(stream: &[u8], chunk_bytes: usize) -> Vec<Result<Vec<u8>, FrameError>> {
+    let mut buffer = FrameBuffer::default();
+    let mut frames = Vec::new();
+    for chunk in stream.chunks(chunk_bytes) {
+        buffer.push(chunk);
+        while let Some(frame) = buffer.take().transpose() {
+            let is_fatal = frame.is_err();
+            frames.push(frame.map(<[u8]>::to_vec));
+            if is_fatal {
+                return frames;
+            }
+        }
+    }
+    frames
+}
+
+fn encode_body(message: &impl Serialize) -> Vec<u8> {
+    let mut frame = Vec::new();
+    encode(message, &mut frame).expect("a decoded message can be encoded");
+    read_frames(&frame, usize::MAX)
+        .remove(0)
+        .expect("an encoded frame can be read")
+}
