@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use distributed_rate_limiter::client::{GlobalKey, HeaderKey, KeyExtractor, RateLimitLayer};
 use distributed_rate_limiter::testing::Server;
-use distributed_rate_limiter::{Client, Decision, Limits, OnUnavailable, Policy};
+use distributed_rate_limiter::{Client, Limits, OnUnavailable, Policy};
 use http::request::Parts;
-use http::{HeaderName, Request, Response, StatusCode};
+use http::{HeaderName, Request, Response};
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::Level;
