@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::{NodeState, RingNode};
-use ratelimit_core::types::{MonoTime, NodeId, Slot};
+use ratelimit_core::types::{MonoTime, NodeId, Replicas, Slot};
 use ratelimit_engine::clock;
 
 use crate::consensus::Consensus;
@@ -17,6 +17,10 @@ use crate::gossip::roster::{MemberStatus, Roster, RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, Swim, SwimEffect, SwimEvent};
 use crate::peer::PeerNetwork;
 use crate::peer::frame::{PeerFrame, roster_frames};
+
+/// How long this node's view may be out of date after it has started or connected to a peer. Peers
+/// find it within about a second, and then send what they know at once.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// Membership state. Persisting the roster is left to the caller.
 pub(super) struct Members {
@@ -228,8 +232,19 @@ impl Members {
         self.was_admitted
     }
 
-    pub(super) const fn last_contact(&self) -> MonoTime {
-        self.last_contact
+    /// Whether this node and its connected peers include a quorum of `replicas`.
+    pub(super) fn reaches_quorum_of(&self, replicas: &Replicas) -> bool {
+        let reachable = replicas
+            .as_slice()
+            .iter()
+            .filter(|&&node| node == self.local.node || self.is_connected(node))
+            .count();
+        reachable >= replicas.quorum()
+    }
+
+    /// Whether the peers have had time to tell this node what they know.
+    pub(super) fn is_view_settled(&self, now: MonoTime) -> bool {
+        now.since(self.last_contact) >= SETTLE_TIME
     }
 
     pub(super) fn reset_last_contact(&mut self) {

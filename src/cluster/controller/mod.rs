@@ -5,31 +5,46 @@
 //! never overtake each other. Checks do not pass through it: they only read the slot map and the
 //! table.
 //!
-//! - [`thread`] starts and stops it, with the state that [`startup`] loads.
-//! - [`event_loop`] dispatches peer events, commands and timers.
-//! - [`driver`] steps consensus and executes its effects, helped by [`adoption`], [`unsynced`] and
-//!   [`downtime`].
-//! - [`members`] tracks the cluster's nodes, and [`placement`] decides where slots should be.
-//! - [`generation`] lets peers recognize a stale copy of this node, and [`replacement`] retires the
-//!   member that had this node's address.
-//! - [`disk_health`] says when a node with a bad disk must make way for other replicas.
-//! - [`handle`] is the interface for other threads, and [`status`] builds the admin views.
+//! | module | responsibility |
+//! |---|---|
+//! | [`thread`], [`startup`] | start and stop the controller, and load its state |
+//! | [`event_loop`], [`timers`] | wait for the next input, and hand it to one of the parts below |
+//! | [`coordinator`] | keeps the next three consistent with each other and with the network |
+//! | [`members`] | who belongs to the cluster, responds, and is connected |
+//! | [`placement`] | where slots should be |
+//! | [`driver`] | executes the effects of consensus, with [`adoption`], [`unsynced`], [`downtime`] |
+//! | [`operator`] | an operator's commands |
+//! | [`drain`] | leaving the cluster, and shutting down |
+//! | [`policy_exchange`], [`clock_exchange`] | the policies and clocks of peers |
+//! | [`generation`] | lets peers recognize a stale copy of this node |
+//! | [`replacement`] | retires the member that had this node's address |
+//! | [`disk_health`], [`loss_alert`] | reactions to a bad disk and to lost data |
+//! | [`handle`] | the interface for other threads |
+//! | [`status`], [`quorums`] | admin views, and questions about all slots |
 
 mod adoption;
+mod clock_exchange;
+mod coordinator;
 mod disk_health;
 mod downtime;
+mod drain;
 mod driver;
 mod event_loop;
 mod generation;
 mod handle;
+mod loss_alert;
 mod members;
+mod operator;
 mod placement;
+mod policy_exchange;
+mod quorums;
 mod replacement;
 mod startup;
 mod status;
 #[cfg(test)]
 mod tests;
 mod thread;
+mod timers;
 mod unsynced;
 
 pub use handle::ClusterHandle;

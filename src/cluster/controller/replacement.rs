@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, NodeId, Slot};
 
+use super::coordinator::Coordinator;
 use super::members::Members;
 use crate::consensus::Consensus;
 
@@ -30,8 +31,20 @@ impl Replacement {
         self.obstacle.as_deref()
     }
 
+    /// Retires the predecessor, if there is one and its slots have moved.
+    pub(super) async fn advance(&mut self, coordinator: &mut Coordinator, now: MonoTime) {
+        let members = coordinator.members();
+        if !members.is_view_settled(now) || members.connected().is_empty() {
+            return;
+        }
+        if let Some(old) = self.update(members, coordinator.consensus(), now) {
+            tracing::info!(predecessor = %old, "replaced the node that had this address");
+            coordinator.retire_member(old).await;
+        }
+    }
+
     /// Returns a predecessor that holds no slot any more.
-    pub(super) fn update(
+    fn update(
         &mut self,
         members: &Members,
         consensus: &Consensus,
@@ -41,27 +54,29 @@ impl Replacement {
             *self = Self::default();
             return None;
         };
-        let is_reachable =
-            |node: NodeId| node == members.local_node() || members.is_connected(node);
+
         let mut held = 0;
         let mut without_quorum = 0;
         for slot in Slot::all() {
             // A new node must first learn all configurations from its peers.
             let replicas = consensus.chosen(slot)?.replicas;
             if replicas.contains(old) {
-                let nodes = replicas.as_slice().iter();
-                let reachable = nodes.filter(|&&node| is_reachable(node)).count();
                 held += 1;
-                without_quorum += usize::from(reachable < replicas.quorum());
+                if !members.reaches_quorum_of(&replicas) {
+                    without_quorum += 1;
+                }
             }
         }
         if held == 0 {
             *self = Self::default();
             return Some(old);
         }
+
+        // The stall timer restarts whenever the number of slots changes.
         let unchanged = self.progress.filter(|&(before, _)| before == held);
         let since = unchanged.map_or(now, |(_, since)| since);
         self.progress = Some((held, since));
+
         let cause = if without_quorum > 0 {
             Some(format!(
                 "{without_quorum} of its slots have no reachable quorum without it"

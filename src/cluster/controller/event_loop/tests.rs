@@ -6,7 +6,7 @@ use std::time::Duration;
 use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::types::{
-    MonoTime, NodeId, Position, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
+    NodeId, Position, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
 };
 use ratelimit_engine::slots::SlotSource;
 use ratelimit_engine::storage::store::{StoreError, StoreOp};
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::LocalSet;
 
-use super::{Controller, Input, Lifecycle};
+use super::{Controller, Input};
 use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
 };
@@ -50,7 +50,7 @@ fn new_controller(authority: &CertificateAuthority, dir: &Path, role: NodeRole) 
 
 fn connect_other(controller: &mut Controller) {
     controller
-        .members
+        .coordinator
         .add_connected_peer(roster_entry(OTHER, MemberStatus::Active));
 }
 
@@ -96,14 +96,14 @@ async fn begin_move(controller: &mut Controller) {
         },
         clock: SlotTime::ZERO,
     }];
-    controller.driver.replace_consensus(consensus);
+    controller.coordinator.replace_consensus(consensus);
     for event in [
         ConsensusEvent::Fetched { task, slots },
         ConsensusEvent::Tick,
     ] {
-        controller.step_consensus(event).await;
+        controller.coordinator.step_consensus(event).await;
     }
-    assert_eq!(controller.consensus().progress().len(), 1);
+    assert_eq!(controller.coordinator.consensus().progress().len(), 1);
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn a_drain_fails_at_once_if_storage_has_failed() {
         operation: StoreOp::Sync,
         source: "injected".into(),
     });
-    controller.advance_drain().await;
+    controller.drain.advance(&mut controller.coordinator).await;
     assert_eq!(
         result.try_recv(),
         Ok(false),
@@ -136,17 +136,24 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
         connect_other(&mut controller);
         Box::pin(begin_move(&mut controller)).await;
         let (reply, mut result) = oneshot::channel();
-        controller.lifecycle = Lifecycle::Leaving;
+        controller.drain.leave_when_drained();
         controller.on_command(ControllerCommand::Drain(reply)).await;
-        controller.advance_drain().await;
+        controller.drain.advance(&mut controller.coordinator).await;
         assert_eq!(result.try_recv(), Err(TryRecvError::Empty));
-        assert_eq!(controller.members.status(), MemberStatus::Draining);
+        assert_eq!(
+            controller.coordinator.members().status(),
+            MemberStatus::Draining
+        );
         controller
+            .coordinator
             .step_consensus(ConsensusEvent::Disconnected { peer: OTHER })
             .await;
-        controller.advance_drain().await;
+        controller.drain.advance(&mut controller.coordinator).await;
         assert_eq!(result.try_recv(), Ok(true));
-        assert_eq!(controller.members.status(), MemberStatus::Left);
+        assert_eq!(
+            controller.coordinator.members().status(),
+            MemberStatus::Left
+        );
     };
     LocalSet::new().run_until(Box::pin(test)).await;
 }
@@ -166,7 +173,7 @@ async fn an_overdue_timer_and_pending_events_take_turns() {
     assert!(matches!(controller.next_input().await, Input::Timer));
     controller.on_timer().await;
 
-    controller.next_housekeeping = MonoTime::default();
+    controller.timers.expire_housekeeping();
     assert!(matches!(
         controller.next_input().await,
         Input::Replication(_)

@@ -1,0 +1,476 @@
+//! Keeps the roster, the slots' targets, consensus and the peer network consistent with each other.
+//!
+//! A change flows one way: a new roster is stored, then the network and the forwarder get its
+//! addresses, then the targets are recomputed, and then consensus gets those. Every change of the
+//! roster goes through [`Coordinator`], so that no caller can skip a step.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::types::{MonoTime, NodeId, Slot};
+use ratelimit_engine::{Engine, clock};
+use tokio::sync::oneshot;
+
+use super::driver::ConsensusDriver;
+use super::handle::{ClusterHandle, ClusterView};
+use super::members::Members;
+use super::placement::{Placement, holds_slots};
+use super::startup::{CLUSTER_SETTINGS_KEY, REMOVED_KEY, ROSTER_KEY};
+use super::{disk_health, quorums, startup, status};
+use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
+use crate::gossip::cluster_settings::ClusterSettings;
+use crate::gossip::identity::{Address, MemberId};
+use crate::gossip::roster::{MemberStatus, RosterEntry, RosterError};
+use crate::gossip::swim::SwimEvent;
+use crate::peer::PeerNetwork;
+use crate::peer::frame::PeerFrame;
+use crate::replication::Replicator;
+use crate::replication::streams::ReplicationStreams;
+use crate::transfer::FinishedTransfer;
+
+/// This node's membership in the cluster, and everything that follows from the roster.
+pub(super) struct Coordinator {
+    engine: Arc<Engine>,
+    handle: Arc<ClusterHandle>,
+    network: PeerNetwork,
+    streams: Arc<ReplicationStreams>,
+    driver: ConsensusDriver,
+    members: Members,
+    placement: Placement,
+    /// Set once the cluster has rejected this node, which is final for this incarnation.
+    removal_reason: Option<String>,
+    /// Whether the published [`ClusterView`] is out of date.
+    view_changed: bool,
+}
+
+impl Coordinator {
+    pub(super) const fn new(
+        engine: Arc<Engine>,
+        handle: Arc<ClusterHandle>,
+        network: PeerNetwork,
+        streams: Arc<ReplicationStreams>,
+        driver: ConsensusDriver,
+        members: Members,
+        placement: Placement,
+    ) -> Self {
+        Self {
+            engine,
+            handle,
+            network,
+            streams,
+            driver,
+            members,
+            placement,
+            removal_reason: None,
+            view_changed: true,
+        }
+    }
+
+    /// Starts to contact peers and to run consensus, and then signals `started`.
+    pub(super) async fn start(&mut self, seeds: Vec<Address>, started: oneshot::Sender<()>) {
+        let fellow_replicas = quorums::fellow_replicas(self.consensus(), &self.members);
+        self.network.require_checks_by(fellow_replicas);
+        self.refresh_welcome();
+        self.network.set_seeds(seeds);
+
+        self.publish_local_entry().await;
+        self.step_consensus(ConsensusEvent::Start).await;
+        self.publish_view(None);
+
+        // The caller may have timed out.
+        started.send(()).ok();
+        // Starting can take long, and no peer was contacted during that time.
+        self.members.reset_last_contact();
+    }
+
+    // Queries.
+
+    pub(super) const fn members(&self) -> &Members {
+        &self.members
+    }
+
+    pub(super) const fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
+    pub(super) const fn network(&self) -> &PeerNetwork {
+        &self.network
+    }
+
+    pub(super) const fn driver(&self) -> &ConsensusDriver {
+        &self.driver
+    }
+
+    pub(super) const fn consensus(&self) -> &Consensus {
+        self.driver.consensus()
+    }
+
+    pub(super) const fn is_removed(&self) -> bool {
+        self.removal_reason.is_some()
+    }
+
+    /// The earliest tick that consensus or SWIM has requested.
+    pub(super) fn wake_at(&self) -> Option<MonoTime> {
+        let requested = [self.driver.wake_at(), self.members.wake_at()];
+        requested.into_iter().flatten().min()
+    }
+
+    /// Lends the two parts that produce events, so that the main loop can wait for both at once.
+    pub(super) const fn event_sources(&mut self) -> (&mut ConsensusDriver, &mut PeerNetwork) {
+        (&mut self.driver, &mut self.network)
+    }
+
+    // The state machines.
+
+    pub(super) async fn step_consensus(&mut self, event: ConsensusEvent) {
+        self.driver.step(event, &mut self.network).await;
+    }
+
+    pub(super) fn step_swim(&mut self, event: SwimEvent) {
+        let consensus = self.driver.consensus();
+        let replica_count = self.placement.replica_count();
+        self.view_changed |= self
+            .members
+            .step_swim(event, &self.network, consensus, replica_count);
+    }
+
+    pub(super) async fn tick(&mut self) {
+        self.step_swim(SwimEvent::Tick);
+        self.driver.tick(&mut self.network).await;
+    }
+
+    pub(super) async fn sync_acceptor_states(&mut self) {
+        self.driver.sync(&mut self.network).await;
+    }
+
+    pub(super) async fn on_transfer_finished(&mut self, finished: FinishedTransfer) {
+        self.driver
+            .on_transfer_finished(finished, &mut self.network)
+            .await;
+    }
+
+    /// Updates what depends on how long slots have been unserved, and nodes have been down.
+    pub(super) async fn housekeeping(&mut self, replicator: &Replicator, now: MonoTime) {
+        self.view_changed = true;
+
+        // A replica that restarts alone serves nothing, and its routes may name it as the owner of
+        // slots that have failed over.
+        let has_ownerless_slots = self.driver.update_ownerless_slots(now);
+        let is_isolated = has_ownerless_slots && self.members.connected().is_empty();
+        self.handle
+            .forwarder
+            .set_partitioned(replicator.is_partitioned() || is_isolated);
+
+        self.members.record_down_nodes(clock::mono_now());
+        self.update_placement().await;
+    }
+
+    // What other threads and joining nodes are told.
+
+    /// Returns whether the view has to be published again.
+    pub(super) fn take_view_changed(&mut self) -> bool {
+        self.view_changed |= self.driver.take_owners_changed();
+        std::mem::take(&mut self.view_changed)
+    }
+
+    pub(super) fn publish_view(&self, replacement_obstacle: Option<&str>) {
+        let knows_owners = self.handle.view().knows_owners
+            || self.consensus().is_synced_with_a_peer()
+            || self.members.others().next().is_none()
+            || Slot::all().any(|slot| self.engine.serves(slot));
+        self.handle.publish_view(ClusterView {
+            knows_owners,
+            nodes: self.members.ring_nodes(&self.network),
+            hand_offs: status::hand_offs(self.consensus(), self.driver.transfer_bytes_received()),
+            rejected_messages: self.network.rejected_count(),
+            freezes: self.driver.downtime().freeze_stats(),
+            removal_reason: self.removal_reason.clone(),
+            replacement_obstacle: replacement_obstacle.map(str::to_owned),
+            targets: Arc::clone(self.placement.targets()),
+        });
+    }
+
+    /// Updates what a connecting node is told about setting its data directory aside.
+    pub(super) fn refresh_welcome(&self) {
+        let can_spare = quorums::can_spare_a_node(self.consensus(), &self.members);
+        self.network.set_replicated(can_spare);
+    }
+
+    // Peers.
+
+    pub(super) fn send(&mut self, peer: NodeId, frame: &PeerFrame) {
+        self.network.send(peer, frame);
+    }
+
+    pub(super) fn broadcast(&mut self, frame: &PeerFrame) {
+        self.members.broadcast(frame, &mut self.network);
+    }
+
+    pub(super) fn settings_frame(&self) -> PeerFrame {
+        let settings = self.placement.settings();
+        PeerFrame::Settings {
+            version: settings.version(),
+            replicas: settings.replicas(),
+        }
+    }
+
+    /// Records a new connection and sends the roster on it. Consensus is not told yet.
+    pub(super) fn on_connected(&mut self, member: MemberId) {
+        let peer = member.node;
+
+        self.streams.connect(&member);
+        self.handle.forwarder.mark_reachable(peer);
+        self.members.on_connected(peer);
+        self.view_changed = true;
+        self.step_swim(SwimEvent::Announce { to: member });
+        self.members.send_roster(peer, &mut self.network);
+    }
+
+    pub(super) async fn on_disconnected(&mut self, peer: NodeId) {
+        self.streams.disconnect(peer);
+        self.engine.wall_clock().on_disconnected(peer);
+        self.engine.disk_space().set_peer_headroom(peer, None);
+
+        self.members.on_disconnected(peer);
+        self.view_changed = true;
+        if !self.members.expects_disconnect(peer) {
+            self.step_swim(SwimEvent::Suspect { node: peer });
+        }
+
+        self.driver.on_disconnected(peer, &mut self.network).await;
+        self.update_placement().await;
+    }
+
+    pub(super) async fn on_consensus_message(&mut self, from: NodeId, message: ConsensusMessage) {
+        self.driver
+            .on_message(from, message, &mut self.network)
+            .await;
+    }
+
+    pub(super) fn on_gossip_packet(&mut self, from: NodeId, bytes: Vec<u8>) {
+        // A node that can send but not receive would report all others as down.
+        if self.consensus().is_unresponsive(from) {
+            return;
+        }
+
+        let dropped_before = self.members.dropped_packets();
+        self.step_swim(SwimEvent::Datagram { from, bytes });
+        if self.members.dropped_packets() > dropped_before {
+            self.network.report_violation(from, "invalid gossip packet");
+        }
+    }
+
+    pub(super) async fn on_roster_entries(&mut self, from: NodeId, entries: Vec<RosterEntry>) {
+        let changed = self.members.merge(from, entries, &self.network);
+        if !changed.is_empty() {
+            self.on_roster_changed().await;
+            // The peer's entry for this node may be from an earlier incarnation.
+            self.publish_local_entry().await;
+            self.members.relay_entries(&changed, &mut self.network);
+        }
+    }
+
+    pub(super) fn on_roster_digest(&mut self, from: NodeId, digest: u64) {
+        if digest != self.members.roster().digest() {
+            self.members.send_roster(from, &mut self.network);
+        }
+    }
+
+    // Membership and placement. A failed write trips the fail-stop latch, which logs the cause.
+
+    pub(super) async fn set_status(&mut self, status: MemberStatus) {
+        self.members.set_status(status);
+        self.publish_local_entry().await;
+    }
+
+    pub(super) async fn set_weight(&mut self, weight: u32) {
+        self.members.set_weight(weight);
+        self.publish_local_entry().await;
+    }
+
+    /// Marks another node as removed for good.
+    pub(super) async fn remove_member(&mut self, node: NodeId) {
+        if self.members.remove(node) {
+            self.on_entry_changed(node).await;
+        }
+    }
+
+    /// Marks another node, which holds no slots, as having left.
+    pub(super) async fn retire_member(&mut self, node: NodeId) {
+        self.members.retire(node);
+        self.on_entry_changed(node).await;
+    }
+
+    /// Refreshes this node's roster entry, and broadcasts it if it has changed.
+    pub(super) async fn publish_local_entry(&mut self) {
+        let policy_hash = self.handle.active_policies().hash;
+        match self.members.publish_local(policy_hash) {
+            Ok(true) => self.on_entry_changed(self.members.local_node()).await,
+            Ok(false) => {}
+            Err(error @ RosterError::Removed { .. }) => self.on_removed(&error.to_string()).await,
+            Err(error) => tracing::error!(%error, "failed to add this node to the roster"),
+        }
+    }
+
+    /// Applies and then broadcasts a change that this node has made to the entry of `node`.
+    async fn on_entry_changed(&mut self, node: NodeId) {
+        self.on_roster_changed().await;
+        self.members.broadcast_entry(node, &mut self.network);
+    }
+
+    /// Persists the roster, and then updates everything that depends on it.
+    async fn on_roster_changed(&mut self) {
+        self.view_changed = true;
+        let peer_count = self.members.others().count();
+        self.engine.set_peer_count(peer_count).ok();
+        let roster = self.members.roster();
+        let stored = self.engine.put_meta(ROSTER_KEY, &roster.to_bytes());
+        if stored.is_err() {
+            return;
+        }
+
+        let addresses = self.members.addresses();
+        let routes: Vec<_> = addresses
+            .iter()
+            .map(|(node, address)| (*node, address.as_str().to_owned()))
+            .collect();
+        self.handle.forwarder.set_nodes(&routes);
+        self.network.set_targets(addresses);
+        self.network.set_roster(roster.clone());
+
+        let size = startup::cluster_size(roster, self.engine.info());
+        self.handle
+            .update_policies(&self.engine, |policies| policies.set_cluster_size(size));
+        self.update_placement().await;
+    }
+
+    /// Persists, broadcasts and applies `settings` if they are newer than the current ones.
+    pub(super) async fn adopt_settings(&mut self, settings: ClusterSettings) {
+        if !self.placement.merge_settings(settings) {
+            return;
+        }
+        let stored = self
+            .engine
+            .put_meta(CLUSTER_SETTINGS_KEY, &settings.to_bytes());
+        if stored.is_ok() {
+            self.broadcast(&self.settings_frame());
+            self.update_placement().await;
+        }
+    }
+
+    /// Recomputes the slots' targets, and passes any change to consensus.
+    pub(super) async fn update_placement(&mut self) {
+        let consensus = self.driver.consensus();
+        // A new node must not take slots before it has the cluster's policies: it would grant by
+        // its own policy file.
+        if self.handle.active_policies().version == 0
+            && !holds_slots(consensus, self.members.local_node())
+        {
+            return;
+        }
+
+        let can_take_slots = disk_health::can_take_slots(&self.engine, consensus);
+        if let Some(events) = self
+            .placement
+            .update(&self.members, consensus, can_take_slots)
+        {
+            self.view_changed = true;
+            for event in events {
+                self.step_consensus(event).await;
+            }
+        }
+    }
+
+    // Removal and shutdown.
+
+    /// Handles a peer's refusal to accept this node. If the peer says that this node was removed or
+    /// is a stale copy, other nodes may be granting in its slots by now, so it must stop.
+    ///
+    /// `can_rejoin` says whether this node has seeds through which to join under a new id.
+    pub(super) async fn on_rejected_by(
+        &mut self,
+        peer: &dyn Display,
+        rejection: &PeerRejection,
+        can_rejoin: bool,
+    ) {
+        match rejection {
+            PeerRejection::Removed { .. } => {
+                // Persisted, so that the next start fails before it serves anything.
+                if self.members.remove(self.members.local_node()) {
+                    self.on_roster_changed().await;
+                }
+                self.on_removed(&rejection.to_string()).await;
+            }
+            PeerRejection::StaleDataDir { .. } => {
+                let reason = rejection.to_string();
+                let will_rejoin =
+                    can_rejoin && quorums::is_replicated(self.consensus()) != Some(false);
+                // Persisted too, so that the next start sets the directory aside, or fails before it
+                // serves anything. But the only copy of a slot is not given up for a clone that
+                // started later.
+                let is_stored = (will_rejoin || !self.members.was_admitted())
+                    && self.engine.put_meta(REMOVED_KEY, reason.as_bytes()).is_ok();
+                self.on_removed(&reason).await;
+                if will_rejoin && is_stored {
+                    self.handle.notify_must_rejoin();
+                }
+            }
+            PeerRejection::ClusterMismatch { .. } => tracing::error!(
+                %peer,
+                reason = %rejection,
+                "peer belongs to another cluster; the two clusters count separately, so together they can \
+                 exceed a limit"
+            ),
+            PeerRejection::VersionMismatch { .. }
+            | PeerRejection::Malformed { .. }
+            | PeerRejection::SlotCountMismatch { .. }
+            | PeerRejection::NotAdmitted { .. }
+            | PeerRejection::SameNode { .. }
+            | PeerRejection::DuplicateNodeId => {
+                tracing::error!(%peer, reason = %rejection, "peer rejected this node");
+            }
+        }
+    }
+
+    /// Stops granting for the rest of this incarnation. Also disconnects: some peers may still
+    /// consider this node a member, and would not fail over while they hear from it.
+    async fn on_removed(&mut self, reason: &str) {
+        if self.is_removed() {
+            return;
+        }
+        self.removal_reason = Some(reason.to_owned());
+
+        self.driver.on_removed().await;
+        self.leave_network();
+        tracing::error!(
+            reason,
+            "this node was removed from the cluster and has stopped granting"
+        );
+        self.view_changed = true;
+    }
+
+    pub(super) fn step_down(&mut self) {
+        tracing::error!(
+            "storage failed; stopping so that other replicas take over this node's slots. Repair the \
+             storage, then restart the node"
+        );
+        self.leave_network();
+        self.handle.notify_stepped_down();
+    }
+
+    pub(super) fn leave_network(&mut self) {
+        self.step_swim(SwimEvent::Leave);
+        self.network.shut_down();
+    }
+
+    #[cfg(test)]
+    pub(super) fn add_connected_peer(&mut self, entry: RosterEntry) {
+        self.members.add_connected_peer(entry);
+    }
+
+    #[cfg(test)]
+    pub(super) fn replace_consensus(&mut self, consensus: Consensus) {
+        self.driver.replace_consensus(consensus);
+    }
+}

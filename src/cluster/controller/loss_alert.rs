@@ -1,0 +1,28 @@
+//! Tells the operator, once, that slots have lost data.
+
+use ratelimit_engine::Engine;
+
+#[derive(Debug, Default)]
+pub(super) struct LossAlert {
+    /// Whether this node served lost slots when it last looked.
+    is_raised: bool,
+}
+
+impl LossAlert {
+    /// Warns when this node begins to serve slots whose loss nobody has acknowledged.
+    pub(super) fn update(&mut self, engine: &Engine) {
+        let slots = engine.table().lost_slots();
+        let was_raised = self.is_raised;
+        self.is_raised = slots > 0;
+        if self.is_raised && !was_raised {
+            tracing::warn!(
+                slots,
+                "slots lost data, including any stored overrides; restore those from an export with \
+                 `ratelimitctl override import`, then clear this alert with `ratelimitctl cluster \
+                 acknowledge-loss`. Calendar quotas in these slots are unavailable until their period \
+                 ends, unless you set a key's usage with `ratelimitctl usage`, and concurrency limits \
+                 for max_ttl. `acknowledge-loss --resume` serves them at once from what has survived"
+            );
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Executes an operator's commands.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_core::types::{MAX_WEIGHT, NodeId};
+use ratelimit_engine::{Engine, clock};
+
+use super::coordinator::Coordinator;
+use super::drain::Drain;
+use super::handle::CommandError;
+use super::placement::holds_slots;
+use crate::consensus::ConsensusEvent;
+use crate::gossip::roster::MemberStatus;
+use crate::gossip::swim::Liveness;
+
+/// How long a connected node must have been silent before it can be removed. A live node echoes
+/// several pings a second, and SWIM takes longer than this to declare a killed node down.
+const MIN_SILENCE: Duration = Duration::from_secs(2);
+
+/// The parts of the controller that an operator's command may change.
+pub(super) struct OperatorCommands<'a> {
+    engine: &'a Engine,
+    coordinator: &'a mut Coordinator,
+    drain: &'a mut Drain,
+}
+
+impl<'a> OperatorCommands<'a> {
+    pub(super) const fn new(
+        engine: &'a Engine,
+        coordinator: &'a mut Coordinator,
+        drain: &'a mut Drain,
+    ) -> Self {
+        Self {
+            engine,
+            coordinator,
+            drain,
+        }
+    }
+
+    pub(super) async fn execute(&mut self, command: NodeCommand) -> Result<(), CommandError> {
+        match command {
+            NodeCommand::Drain => {
+                self.ensure_enough_other_nodes()?;
+                tracing::info!("draining: moving this node's slots to other nodes");
+                self.coordinator.set_status(MemberStatus::Draining).await;
+            }
+            NodeCommand::Resume if self.coordinator.members().status() == MemberStatus::Left => {
+                return Err(CommandError::AlreadyLeft);
+            }
+            NodeCommand::Resume => {
+                tracing::info!("resumed: this node takes slots again");
+                self.drain.cancel_leave();
+                self.coordinator.set_status(MemberStatus::Active).await;
+            }
+            NodeCommand::Leave => {
+                self.ensure_enough_other_nodes()?;
+                tracing::info!("leaving the cluster: draining this node first");
+                self.drain.leave_when_drained();
+                self.coordinator.set_status(MemberStatus::Draining).await;
+            }
+            NodeCommand::Weight(weight) if !(1..=MAX_WEIGHT).contains(&weight) => {
+                return Err(CommandError::InvalidWeight(weight));
+            }
+            NodeCommand::Weight(weight) => {
+                tracing::info!(weight, "node weight changed until the next restart");
+                self.coordinator.set_weight(weight).await;
+            }
+            NodeCommand::Replicas(replicas) => {
+                let settings = self
+                    .coordinator
+                    .placement()
+                    .settings()
+                    .with_replicas(replicas)?;
+                tracing::info!(replicas, "operator set the replica count");
+                self.coordinator.adopt_settings(settings).await;
+            }
+            NodeCommand::Remove { node } => self.remove_node(NodeId(node)).await?,
+            NodeCommand::EndQuarantines(window_ms) => {
+                tracing::warn!(
+                    window_ms,
+                    "operator ended all quarantines older than this window"
+                );
+                self.engine
+                    .quarantine()
+                    .end_older_than(window_ms, self.engine.now())
+                    .await?;
+            }
+            NodeCommand::ResumeAfterLoss => {
+                tracing::warn!(
+                    "operator resumed all quarantined slots from their surviving copies"
+                );
+                self.engine.quarantine().resume_after_loss().await?;
+            }
+            NodeCommand::ConfirmClock => {
+                tracing::info!("an operator has confirmed the wall clock");
+                self.engine.wall_clock().confirm();
+            }
+            NodeCommand::AcknowledgeLoss => {
+                tracing::info!("operator cleared the alert about lost overrides");
+                self.engine.quarantine().acknowledge_loss().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the other nodes are too few to maintain the current replica count.
+    fn ensure_enough_other_nodes(&self) -> Result<(), CommandError> {
+        let local = self.coordinator.members().local_node();
+        let placement = self.coordinator.placement();
+        let replicas = placement.replica_count();
+        if placement.replica_count_without(local) < replicas {
+            return Err(CommandError::TooFewNodes(replicas));
+        }
+        Ok(())
+    }
+
+    /// Removes a dead node, and force-recovers the slots that cannot reach a quorum without it.
+    async fn remove_node(&mut self, node: NodeId) -> Result<(), CommandError> {
+        self.ensure_dead(node)?;
+        tracing::warn!(
+            removed = %node,
+            "operator removed a node; slots without a quorum restart from what survives, in quarantine"
+        );
+        self.coordinator.remove_member(node).await;
+        self.force_recover(node).await
+    }
+
+    /// Fails if `node` may still be granting.
+    fn ensure_dead(&self, node: NodeId) -> Result<(), CommandError> {
+        let members = self.coordinator.members();
+        if node == members.local_node() {
+            return Err(CommandError::RemoveSelf);
+        }
+
+        // The connection to a killed node outlives it by a few seconds. SWIM alone is not enough
+        // either: packet loss can make it declare a live node down.
+        let now = clock::mono_now();
+        let last_heard = self.coordinator.consensus().last_heard(node);
+        let is_silent = last_heard.is_none_or(|at| now.since(at) >= MIN_SILENCE);
+        let is_dead = is_silent && members.liveness(node) == Some(Liveness::Down);
+        if members.is_connected(node) && !is_dead {
+            return Err(CommandError::StillConnected { node });
+        }
+
+        if !members.is_view_settled(now) {
+            return Err(CommandError::RecentlyConnected);
+        }
+        Ok(())
+    }
+
+    /// Restarts the slots that have lost their quorum for good, now that `node` is removed.
+    ///
+    /// Forced recovery bypasses consensus, so only the node that received the command does it, and
+    /// only if it is connected to all remaining members. An unreachable member might own those
+    /// slots by now, or receive the same command, and two nodes would then serve them.
+    async fn force_recover(&mut self, node: NodeId) -> Result<(), CommandError> {
+        let members = self.coordinator.members();
+        let consensus = self.coordinator.consensus();
+
+        // Includes nodes removed earlier, whose slots may have been waiting for this removal.
+        let removed: BTreeSet<NodeId> = members
+            .roster()
+            .removed()
+            .filter(|&removed| holds_slots(consensus, removed))
+            .collect();
+        if !consensus.would_force_recover(&removed) {
+            return Ok(());
+        }
+        if let Some(unreachable) = members.others().find(|&peer| !members.is_connected(peer)) {
+            return Err(CommandError::PeerUnreachable { node, unreachable });
+        }
+
+        for lost in removed {
+            // The roster change has closed any connection that outlived the node. Consensus must
+            // learn of that first, because it refuses to force-recover from a connected node.
+            if self.coordinator.members().is_connected(lost) {
+                self.coordinator.on_disconnected(lost).await;
+            }
+            self.coordinator
+                .step_consensus(ConsensusEvent::ForceRecover { lost })
+                .await;
+        }
+        Ok(())
+    }
+}
