@@ -47,11 +47,14 @@ impl ActivityHistory {
     pub(crate) fn report(&self, now: MonoTime, max_samples: usize) -> NodeActivity {
         let inner = self.0.lock();
         let skipped = inner.samples.len().saturating_sub(max_samples);
-        let samples = inner.samples.iter().skip(skipped);
-        let samples = samples.map(|(at, sample)| ActivitySample {
-            age_ms: millis(now.since(*at)),
-            ..sample.clone()
-        });
+        let samples = inner
+            .samples
+            .iter()
+            .skip(skipped)
+            .map(|(at, sample)| ActivitySample {
+                age_ms: millis(now.since(*at)),
+                ..sample.clone()
+            });
         NodeActivity {
             samples: samples.collect(),
             policies: inner.policies.clone(),
@@ -91,8 +94,10 @@ mod tests {
             history.push(at(5 * n), at(5 * n + 5), sample, Vec::new());
         }
         assert_eq!(history.report(at(1002), 1000).samples.len(), 180);
-        let latest = history.report(at(1002), 2).samples.into_iter();
-        let latest: Vec<_> = latest
+        let latest: Vec<_> = history
+            .report(at(1002), 2)
+            .samples
+            .into_iter()
             .map(|sample| (sample.checks.allowed, sample.age_ms, sample.span_ms))
             .collect();
         assert_eq!(latest, [(198, 7000, 5000), (199, 2000, 5000)]);

@@ -150,7 +150,7 @@ impl AdminApi {
         let proxy = self.cluster.forwarder.counts();
         let policy_file = self.cluster.policy_file_state();
         let view = self.cluster.view();
-        let (freezes, longest_freeze) = view.freezes;
+
         NodeStatus {
             connections: self.open_connections.load(Ordering::Relaxed),
             policy_file_differs: policy_file == PolicyFileState::Differs,
@@ -163,8 +163,8 @@ impl AdminApi {
             not_owner: proxy.not_owner,
             handoff_timeouts: proxy.owner_wait_timeouts,
             peers_refused: view.rejected_messages,
-            freezes,
-            longest_freeze_ms: u64::try_from(longest_freeze.as_millis()).unwrap_or(u64::MAX),
+            freezes: view.freezes.count,
+            longest_freeze_ms: u64::try_from(view.freezes.longest.as_millis()).unwrap_or(u64::MAX),
             removed_from_cluster: view.removal_reason.clone().unwrap_or_default(),
             replacement_blocked: view.replacement_obstacle.clone().unwrap_or_default(),
             replica_links: replica_links(&self.replicator.replica_lags(), &view.nodes),

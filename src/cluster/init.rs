@@ -91,12 +91,8 @@ impl<'a> ClusterInit<'a> {
     /// Resolves when this node is to create the cluster. Cancel safe.
     pub async fn creation_requested(&self) {
         // Cannot fail, since `self` holds the sender.
-        drop(
-            self.should_create
-                .subscribe()
-                .wait_for(|create| *create)
-                .await,
-        );
+        let mut should_create = self.should_create.subscribe();
+        drop(should_create.wait_for(|create| *create).await);
     }
 
     /// # Errors
@@ -117,6 +113,7 @@ impl<'a> ClusterInit<'a> {
                 ),
             });
         }
+
         let founder = *self.seeds.first().expect("a waiting node has seeds");
         match step {
             InitStep::Create(theirs) | InitStep::Confirm(theirs) if theirs != founder => {
@@ -140,17 +137,24 @@ impl<'a> ClusterInit<'a> {
     async fn create_cluster(&self, founder: &str) -> Result<InitOutcome, WireError> {
         let others = self.seeds.iter().skip(1);
         let step = InitStep::Confirm(founder);
+
+        // Members of an existing cluster must have had the time to dial this node.
         let listened = sleep(REDIAL_INTERVAL.saturating_sub(mono_now().since(self.started)));
         let replies = join_all(others.map(|seed| self.send_step(seed, step, CONFIRM_TIMEOUT)));
         let (replies, ()) = tokio::join!(replies, listened);
+
         // One member proves that the cluster exists, whatever the other seeds say.
         if replies.contains(&Ok(InitOutcome::Exists)) || self.is_dialled_by_member() {
             return Ok(InitOutcome::Exists);
         }
-        let mut refusals = replies.into_iter();
-        if let Some(refusal) = refusals.find(|reply| *reply != Ok(InitOutcome::Confirmed)) {
+        let refusal = replies
+            .into_iter()
+            .find(|reply| *reply != Ok(InitOutcome::Confirmed));
+        if let Some(refusal) = refusal {
             return refusal;
         }
+
+        // Of two concurrent requests, only the first reports that it has created the cluster.
         if self.should_create.send_replace(true) {
             return Ok(being_created());
         }

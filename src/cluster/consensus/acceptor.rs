@@ -4,7 +4,9 @@
 //! the slots are frozen, so that no lower ballot can change the data that it describes. The local
 //! proposer goes through the same acceptor and waits for the same writes.
 
-use ratelimit_core::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet};
+use ratelimit_core::types::{
+    Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet, SlotTime,
+};
 
 use super::context::Context;
 use super::event::TaskId;
@@ -212,13 +214,13 @@ impl PendingReply {
 
     fn promise(&self, table: &SlotTable, slot: Slot) -> SlotPromise {
         let state = table.state(slot);
-        let index = self
+        let frozen = self
             .frozen
-            .binary_search_by_key(&slot, |frozen| frozen.slot);
-        let frozen = index.ok().map(|index| self.frozen[index]);
-        let (position, clock) = frozen
-            .map(|frozen| (frozen.position, frozen.clock))
-            .unwrap_or_default();
+            .binary_search_by_key(&slot, |frozen| frozen.slot)
+            .ok()
+            .map(|index| self.frozen[index]);
+        let position = frozen.map(|frozen| frozen.position).unwrap_or_default();
+        let clock = frozen.map_or(SlotTime::ZERO, |frozen| frozen.clock);
         SlotPromise {
             slot,
             chosen: state.chosen,

@@ -35,6 +35,8 @@ impl AntiEntropy {
             return;
         }
         self.next_digest_at = cx.now().plus(cx.config().digest_interval);
+
+        // Peers take turns in the order of their ids.
         let next = cx.peers().iter().find(|&&peer| Some(peer) > self.last_peer);
         if let Some(&peer) = next.or_else(|| cx.peers().first()) {
             self.last_peer = Some(peer);
@@ -55,6 +57,7 @@ impl AntiEntropy {
         if in_flight_until.is_some_and(|&until| cx.now() < until) {
             return;
         }
+
         let local = cx.slots_mut().digest();
         let mut sent: usize = 0;
         for slot in Slot::all() {
@@ -65,6 +68,7 @@ impl AntiEntropy {
             }
         }
         cx.outbox().end_digest_reply(from);
+
         // A reply of up to one group is not throttled.
         let excess = u32::try_from(sent.saturating_sub(DIGEST_GROUP_SLOTS)).unwrap_or(u32::MAX);
         let until = cx.now().plus(RECORD_TRANSMISSION_TIME * excess);

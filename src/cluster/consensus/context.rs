@@ -178,12 +178,15 @@ impl Context {
         let quorum = chosen.replicas.quorum();
         let connected = replicas
             .iter()
-            .filter(|node| self.synced_peers.contains(node));
-        let connected = connected.count();
+            .filter(|node| self.synced_peers.contains(node))
+            .count();
         let available = connected + usize::from(replicas.contains(&self.me));
         if state.is_complete() || state.accepted.is_some() {
             return available >= quorum;
         }
+
+        // The local data does not count. Either the peers are a quorum by themselves, or T5 has to
+        // hear from every replica before it settles for less.
         let is_missing = |&node: &NodeId| {
             node != self.me && !self.is_connected(node) && !self.removed.contains(&node)
         };

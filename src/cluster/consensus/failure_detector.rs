@@ -122,13 +122,18 @@ impl FailureDetector {
     pub(super) fn on_tick(&mut self, cx: &mut Context, owners: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let now = cx.now();
         let timeout = cx.config().failure_timeout;
+
+        // A long gap between ticks is a stall of this node, and must not make its peers look
+        // silent.
         let last_tick = self.last_tick.replace(now).unwrap_or(now);
         self.uptime += now.since(last_tick).min(timeout / 2);
+
         self.nodes.retain(|&node, status| {
             cx.is_connected(node)
                 || owners.contains(&node)
                 || now.since(status.last_heard) <= timeout
         });
+
         let mut suspects: Vec<NodeId> = owners.iter().copied().collect();
         suspects.retain(|&owner| self.is_silent(cx, owner));
         self.pre_votes.retain(|owner, _| suspects.contains(owner));
@@ -186,15 +191,24 @@ impl PreVote {
     /// Whether a quorum of `config` finds the owner silent, and every agreeing replica that ranks
     /// before this node has had `turn` to start its own failover.
     fn allows_failover(&self, cx: &Context, config: &SlotConfig, turn: Duration) -> bool {
-        let agrees = |node: &&NodeId| self.votes.get(*node) == Some(&Vote::OwnerSilent);
-        let replicas = config.replicas.as_slice().iter();
-        let predecessors = replicas.clone().take_while(|&&node| node != cx.me());
-        let my_turn_at = predecessors
-            .filter(agrees)
-            .fold(MonoTime::default(), |at, node| {
-                at.max(self.silent_since[node]).plus(turn)
-            });
-        replicas.filter(agrees).count() + 1 >= config.replicas.quorum() && my_turn_at <= cx.now()
+        let agrees = |node: &NodeId| self.votes.get(node) == Some(&Vote::OwnerSilent);
+        let replicas = config.replicas.as_slice();
+
+        // This node's own vote counts too.
+        let votes = 1 + replicas.iter().filter(|node| agrees(node)).count();
+        if votes < config.replicas.quorum() {
+            return false;
+        }
+
+        // Suppose that the replicas are [owner, A, B], and this node is B. If A agrees, B waits one
+        // turn from A's vote, so that the two do not preempt each other.
+        let mut my_turn_at = MonoTime::default();
+        for node in replicas.iter().take_while(|&&node| node != cx.me()) {
+            if agrees(node) {
+                my_turn_at = my_turn_at.max(self.silent_since[node]).plus(turn);
+            }
+        }
+        my_turn_at <= cx.now()
     }
 }
 

@@ -119,8 +119,9 @@ impl FollowerRole {
 
     /// Whether snapshots are waiting for [`FollowerRole::install_snapshots`].
     pub(super) fn has_snapshots(&self) -> bool {
-        let mut catch_ups = self.catch_ups.iter();
-        catch_ups.any(|catch_up| catch_up.snapshots.is_some())
+        self.catch_ups
+            .iter()
+            .any(|catch_up| catch_up.snapshots.is_some())
     }
 
     pub(super) fn progress(&self, me: NodeId) -> impl Iterator<Item = MoveProgress> {
@@ -214,6 +215,7 @@ impl FollowerRole {
             if !needs_catch_up {
                 continue;
             }
+
             if state.promised > epoch {
                 // The owner needs no report about its own ballot.
                 if state.promised.node != owner && self.is_stale_report_due(cx, slot) {
@@ -226,6 +228,7 @@ impl FollowerRole {
                 due.entry(owner).or_default().push((slot, epoch));
             }
         }
+
         // These slots cannot follow until the owner starts a higher epoch, so prompt it to.
         for ((owner, ballot), rejected) in stale {
             let report = ConsensusMessage::Promise {
@@ -257,22 +260,27 @@ impl FollowerRole {
         // Slots where this node counts towards the quorum go before those where it is a learner,
         // and do not wait for a deferred install.
         let is_replica = slots.iter().any(|&(slot, _)| cx.slots().is_replica(slot));
-        let catch_ups = self.catch_ups.iter();
-        let mut running = catch_ups.filter(|other| !is_replica || other.snapshots.is_none());
+        let mut running = self
+            .catch_ups
+            .iter()
+            .filter(|other| !is_replica || other.snapshots.is_none());
         if running.clone().count() >= cx.config().max_concurrent_catch_ups
             || running.any(|other| other.owner == owner)
         {
             return;
         }
         slots.retain(|&(slot, _)| cx.slots().is_replica(slot) == is_replica);
+
         // The commits made during a transfer must fit in the backlog. Slots for which they keep
         // overflowing it are fetched unpaced, in ever smaller batches. One overrun means little,
-        // because a new replication stream causes one too.
+        // because a new replication stream causes one too. With the default limit, a batch has 128
+        // slots at level 0, then 8, then 1.
         let urgency = |&(slot, _): &(Slot, Epoch)| self.timers[slot].overruns.saturating_sub(1);
         let level = slots.iter().map(urgency).min().unwrap_or(0);
         slots.retain(|entry| urgency(entry) == level);
         let divisor = 16_usize.saturating_pow(u32::from(level));
         slots.truncate(cx.config().max_catch_up_slots.div_ceil(divisor));
+
         let task = cx.outbox().catch_up(owner, slots.clone(), level == 0);
         self.catch_ups.push(CatchUp {
             task,
@@ -302,16 +310,15 @@ impl FollowerRole {
     ) {
         let is_due =
             |snapshot: &FetchedSlot| !defer_learners || cx.slots().is_replica(snapshot.slot);
-        let ended = |catch_up: &mut CatchUp| {
+        let is_ready = |catch_up: &mut CatchUp| {
             let snapshots = catch_up.snapshots.as_ref();
             snapshots.is_some_and(|snapshots| snapshots.is_empty() || snapshots.iter().any(is_due))
         };
-        let ended: Vec<_> = self.catch_ups.extract_if(.., ended).collect();
-        for CatchUp {
-            task, snapshots, ..
-        } in ended
-        {
-            for snapshot in snapshots.into_iter().flatten() {
+        let ended: Vec<_> = self.catch_ups.extract_if(.., is_ready).collect();
+
+        for catch_up in ended {
+            let task = catch_up.task;
+            for snapshot in catch_up.snapshots.unwrap_or_default() {
                 let slot = snapshot.slot;
                 let epoch = snapshot.position.epoch;
                 if self.states[slot] != FollowerState::Fetching(task, epoch) {
@@ -324,6 +331,8 @@ impl FollowerRole {
                     FollowerState::Idle
                 };
             }
+
+            // Slots that are still waiting got no snapshot, and try again later.
             for slot in Slot::all() {
                 if matches!(self.states[slot], FollowerState::Fetching(own, _) if own == task) {
                     self.states[slot] = FollowerState::Idle;
@@ -336,8 +345,8 @@ impl FollowerRole {
 
     /// Whether a snapshot of `epoch` may replace the local data (R2).
     ///
-    /// It may not if the slot is about to adopt the epoch. The slot may then acknowledge commits
-    /// that the older snapshot would undo.
+    /// It may not if the slot is about to adopt the epoch. Suppose that the slot adopts it and
+    /// acknowledges commits 1 to 5. A snapshot that was taken at commit 3 would undo two of those.
     fn may_install(&self, cx: &Context, slot: Slot, epoch: Epoch) -> bool {
         is_current_epoch(cx.slots().state(slot), epoch)
             && cx.slots().should_hold(slot)
@@ -364,6 +373,7 @@ impl FollowerRole {
             self.states[slot] = FollowerState::Idle;
             // Reconciliation skipped some work while the slot was busy.
             cx.slots_mut().mark_changed(slot);
+
             let state = cx.slots().state(slot);
             if is_current_epoch(state, epoch) && state.is_complete() && cx.is_connected(epoch.node)
             {
@@ -402,6 +412,7 @@ impl FollowerRole {
             persist_task: None,
             adopt_task: None,
         };
+
         for expected in slots {
             let slot = expected.slot;
             if adoption.eligible.contains(slot) || adoption.rejected.contains(slot) {
@@ -472,6 +483,7 @@ impl FollowerRole {
             }
             cx.slots_mut().mark_changed(slot);
         }
+
         if let Some(proposer) = adoption.reply_to {
             let reply = ConsensusMessage::EpochAdopted {
                 ballot,

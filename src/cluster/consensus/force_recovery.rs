@@ -68,6 +68,7 @@ impl ForceRecovery {
         }
         self.lost_nodes.insert(lost);
         self.prune_lost_nodes(cx);
+
         let orphaned: Vec<(Slot, u64)> = chosen_configs(cx)
             .filter(|(_, config)| {
                 config.replicas.contains(lost) && is_orphaned(config, &self.lost_nodes, me)
@@ -77,11 +78,13 @@ impl ForceRecovery {
         if orphaned.is_empty() {
             return;
         }
+
         // The jump depends on this node's rank by id. If two nodes recover at once, one is then far
         // ahead in both version and epoch, and the other steps down when it learns that.
         let rank = cx.peers().range(..me).count() as u64;
         cx.skip_ballots((rank + 1) * FORCED_JUMP);
         let ballot = cx.next_ballot();
+
         for (slot, version) in orphaned {
             proposer.abort(slot);
             let Some(min_version) = version.checked_add(FORCED_JUMP) else {

@@ -64,6 +64,15 @@ impl IgnoredCounts {
         self.0[reason as usize] += 1;
     }
 
+    /// The ignored input that no correct peer can have sent.
+    pub(crate) fn violations(&self) -> u64 {
+        Self::ALL
+            .into_iter()
+            .filter(|reason| reason.is_protocol_violation())
+            .map(|reason| self.count(reason))
+            .sum()
+    }
+
     pub(crate) fn count(&self, reason: IgnoreReason) -> u64 {
         self.0[reason as usize]
     }

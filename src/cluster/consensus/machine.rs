@@ -136,6 +136,11 @@ impl Consensus {
         self.cx.slots().chosen(slot).copied()
     }
 
+    /// The chosen configuration of every slot for which one is known.
+    pub(crate) fn chosen_configs(&self) -> impl Iterator<Item = SlotConfig> {
+        Slot::all().filter_map(|slot| self.chosen(slot))
+    }
+
     /// The slot's acceptor state, which may not be synced yet.
     pub(crate) fn acceptor_state(&self, slot: Slot) -> AcceptorState {
         *self.cx.slots().state(slot)
@@ -312,12 +317,12 @@ impl Consensus {
     /// Re-elects this node for the slots that it owned before the restart (O5). Slots without a
     /// reachable quorum get a re-election timer when they are reconciled.
     fn on_start(&mut self) {
-        let owned = self.cx.slots().owned().iter();
-        let (ready, deferred): (Vec<Slot>, Vec<Slot>) = owned.partition(|&slot| {
-            self.owner.serving(slot).is_none()
-                && !self.proposer.is_busy(slot)
-                && self.cx.can_reach_quorum(slot)
-        });
+        let (ready, deferred): (Vec<Slot>, Vec<Slot>) =
+            self.cx.slots().owned().iter().partition(|&slot| {
+                self.owner.serving(slot).is_none()
+                    && !self.proposer.is_busy(slot)
+                    && self.cx.can_reach_quorum(slot)
+            });
         self.start_reelection(&ready);
         for slot in deferred {
             self.cx.slots_mut().mark_changed(slot);
@@ -344,6 +349,7 @@ impl Consensus {
     fn on_tick(&mut self) {
         self.proposer.on_tick(&mut self.cx);
         self.anti_entropy.on_tick(&mut self.cx);
+
         let owners = if let Some(quiescence) = &self.quiescence {
             debug_assert!(self.can_quiesce(), "work appeared during quiescence");
             quiescence.monitored_owners.clone()
@@ -497,6 +503,7 @@ impl Consensus {
         let unmatched = self
             .proposer
             .on_epoch_adopted(cx, from, ballot, adopted, rejected);
+
         // Replies also arrive after the proposal has ended, even in a later epoch.
         let is_late_reply = |slot: Slot| {
             self.owner.serving(slot) == Some(ballot)
@@ -516,6 +523,8 @@ impl Consensus {
             let changed = self.cx.slots_mut().take_changed();
             let accepts = self.cx.outbox().take_local_accepts(me);
             let replies = self.acceptor.flush_replies(&mut self.cx);
+
+            // Messages between the local proposer and the local acceptor.
             for (ballot, proposals) in &accepts {
                 self.acceptor
                     .on_accept(&mut self.cx, me, *ballot, proposals);
@@ -524,12 +533,15 @@ impl Consensus {
                 simulation::observe(reply);
                 self.on_acceptor_reply(me, reply);
             }
+
+            // Proposals react first, because their outcomes decide what the other roles do.
             for slot in changed.iter() {
                 self.proposer.reconcile(&mut self.cx, slot);
             }
             let outcomes = self.proposer.take_outcomes();
             self.apply_outcomes(&outcomes);
             self.reconcile(&changed);
+
             if changed.is_empty() && accepts.is_empty() && replies.is_empty() && outcomes.is_empty()
             {
                 break;
@@ -608,6 +620,7 @@ impl Consensus {
         if !self.cx.slots().is_obsolete(slot) || self.is_busy(slot) {
             return;
         }
+
         let table = self.cx.slots_mut();
         table.set_obsolete(slot, false);
         table.set_completeness(slot, Completeness::Invalid);
@@ -640,6 +653,7 @@ impl Consensus {
             let due = self.owner.take_due_reelections(&self.cx);
             self.start_reelection(&due);
         }
+
         // Installing a snapshot blocks the driver for a time that grows with the slots' size, so
         // it takes turns with hand-offs, during which the owner is frozen. Only a learner can wait:
         // a hand-off from a failed owner takes seconds to time out.
@@ -651,6 +665,7 @@ impl Consensus {
             .install_snapshots(&mut self.cx, is_handing_off, |slot| {
                 self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
             });
+
         if self.cx.take_replica_scan_request() {
             self.follower.start_catch_ups(&mut self.cx, |slot| {
                 self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)

@@ -109,16 +109,17 @@ impl ConsensusMessage {
                 ballot,
                 slots,
                 rejected,
-            } => zip_padded(
-                chunks(slots, MAX_PROMISES),
-                chunks(rejected, MAX_REJECTIONS),
-            )
-            .map(|(slots, rejected)| Self::Promise {
-                ballot,
-                slots,
-                rejected,
-            })
-            .collect(),
+            } => {
+                let promises = chunks(slots, MAX_PROMISES);
+                let rejections = chunks(rejected, MAX_REJECTIONS);
+                zip_padded(promises, rejections)
+                    .map(|(slots, rejected)| Self::Promise {
+                        ballot,
+                        slots,
+                        rejected,
+                    })
+                    .collect()
+            }
             Self::Accept { ballot, slots } => chunks(slots, MAX_PROPOSALS)
                 .map(|slots| Self::Accept { ballot, slots })
                 .collect(),

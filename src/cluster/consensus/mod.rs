@@ -133,6 +133,7 @@ pub use event::{ConsensusEffect, SlotInstall};
 pub(crate) use event::{ConsensusEvent, FetchedSlot, MoveStage, TaskId};
 #[cfg(test)]
 pub(crate) use ignored::IgnoreReason;
+#[cfg(test)]
 pub(crate) use ignored::IgnoredCounts;
 pub(crate) use machine::Consensus;
 pub use message::ConsensusMessage;

@@ -157,15 +157,19 @@ impl Outbox {
     }
 
     fn push_install(&mut self, epoch: Epoch, install: PendingInstall) -> TaskId {
-        let entry = self.installs.entry(epoch);
-        let task = entry.or_insert_with(|| self.task_ids.new_task());
+        let task = self
+            .installs
+            .entry(epoch)
+            .or_insert_with(|| self.task_ids.new_task());
         task.slots.push(install);
         task.id
     }
 
     pub(super) fn adopt_epoch(&mut self, epoch: Epoch, expected: SlotPosition) -> TaskId {
-        let entry = self.adoptions.entry(epoch);
-        let task = entry.or_insert_with(|| self.task_ids.new_task());
+        let task = self
+            .adoptions
+            .entry(epoch)
+            .or_insert_with(|| self.task_ids.new_task());
         task.slots.push(expected);
         task.id
     }
@@ -197,8 +201,10 @@ impl Outbox {
         slot: Slot,
         position: Position,
     ) -> TaskId {
-        let entry = self.fetches.entry((from, ballot));
-        let task = entry.or_insert_with(|| self.task_ids.new_task());
+        let task = self
+            .fetches
+            .entry((from, ballot))
+            .or_insert_with(|| self.task_ids.new_task());
         task.slots.push((slot, position));
         task.id
     }
@@ -273,6 +279,7 @@ impl Outbox {
             ..Self::default()
         };
         let mut step = std::mem::replace(self, empty);
+
         let mut effects = Vec::new();
         if let Some(Task { id: task, slots }) = step.freeze.take() {
             effects.push(ConsensusEffect::Freeze { task, slots });
@@ -306,14 +313,18 @@ impl Outbox {
             let task = task.id;
             ConsensusEffect::Install { task, epoch, slots }
         };
+
         // Installs go first. An acceptor state that marks the data complete, or accepts a
         // configuration for it, must not reach the disk before the data.
         effects.extend(regular.into_iter().map(install_effect));
         if let Some(Task { id: task, slots }) = self.persist.take() {
-            let states = slots.iter().map(|slot| (slot, *table.state(slot)));
-            let states = states.collect();
+            let states = slots
+                .iter()
+                .map(|slot| (slot, *table.state(slot)))
+                .collect();
             effects.push(ConsensusEffect::Persist { task, states });
         }
+
         // Forced installs go last, because the other writes lack the forced configuration.
         effects.extend(forced.into_iter().map(install_effect));
         for (epoch, Task { id: task, slots }) in std::mem::take(&mut self.adoptions) {
@@ -383,6 +394,7 @@ impl Outbox {
         for (to, message) in self.messages {
             send(to, message);
         }
+
         let mut send_chosen = |to, slots: &SlotSet| {
             let records = chosen_records(table, slots);
             if !records.is_empty() {

@@ -107,6 +107,7 @@ impl OwnerRole {
         if is_busy || self.serving[slot].is_some() {
             return;
         }
+
         // Another proposer may be about to finish, so give it more time.
         let preempted = state.promised > chosen.epoch && state.promised.node != cx.me();
         let delay = if preempted {
@@ -164,6 +165,8 @@ impl OwnerRole {
         if self.next_reelection.take_if(|next| *next <= now).is_none() {
             return due;
         }
+
+        // Each timer is cleared, and set again unless it fires. That recomputes `next_reelection`.
         for slot in Slot::all() {
             let Some(at) = self.timers[slot].reelect_at.take() else {
                 continue;

@@ -144,10 +144,11 @@ enum PrepareResult {
 /// Evaluates the promises received so far (T2, T4, T5).
 ///
 /// If no quorum has complete data, this waits for every replica that was not `removed`, and then
-/// settles for a quorum with truncated data. Whatever a quorum synced is in one of those replicas,
-/// and the one with the highest position has everything that the others have. So only unsynced
-/// grants can be missing, which a single node would have lost too. `tests/model` checks this for
-/// every order of events.
+/// settles for a quorum with truncated data.
+///
+/// Suppose that all three replicas lose power, and come back with commits up to 7, 9 and 8. A commit
+/// that a quorum had synced has survived on that quorum, so the copy at 9 has it. Only unsynced
+/// grants can be missing, which a single node would have lost too. `tests/model` checks this.
 fn evaluate_promises(
     base: &SlotConfig,
     promises: &[(NodeId, SlotPromise)],
@@ -173,6 +174,7 @@ fn evaluate_promises(
         return PrepareResult::Finish(config);
     }
 
+    // T5: truncated data is a last resort, so wait while a complete replica may still reply.
     let complete = from_acceptors().filter(|(_, promise)| promise.complete);
     let has_complete_quorum = complete.count() >= quorum;
     let may_still_reply = |replica: &NodeId| {
@@ -200,12 +202,14 @@ fn evaluate_promises(
             clock: clock.unwrap_or(SlotTime::ZERO),
         };
     };
+
     // Clocks of lower epochs are ignored, because they may have run ahead of this epoch's clock.
     let clock = usable()
         .filter(|(_, promise)| promise.position.epoch == position.epoch)
         .map(|(_, promise)| promise.clock)
         .max()
         .unwrap_or(SlotTime::ZERO);
+
     let is_newest = |promise: &SlotPromise| is_usable(promise) && promise.position == position;
     // Local data will do even if this node is not an acceptor.
     if promises
@@ -308,9 +312,11 @@ impl SlotProposal {
         let timeout = cx.config().owner_first_timeout;
         let owner_is_late =
             self.prepared.contains(&owner) && cx.now().since(self.waiting_since) >= timeout;
-        let owner_only = self.reason == ProposalReason::HandOff
-            && cx.is_connected(owner)
-            && !(timeout.is_zero() || owner_is_late || self.is_prepare_resolved(owner));
+        let is_owner_pending =
+            cx.is_connected(owner) && !owner_is_late && !self.is_prepare_resolved(owner);
+        let owner_only =
+            self.reason == ProposalReason::HandOff && !timeout.is_zero() && is_owner_pending;
+
         let mut restart_timer = self.prepared.is_empty();
         for &node in self.base.replicas.as_slice() {
             let is_eligible = cx.is_connected(node) && (!owner_only || node == owner);
@@ -346,6 +352,7 @@ impl SlotProposal {
             cx.ignore(IgnoreReason::MalformedConfiguration);
             return None;
         }
+
         self.promises.push((from, *promise));
         if !is_local {
             // A newer configuration becomes the base when the slot is reconciled (T3).
@@ -354,6 +361,7 @@ impl SlotProposal {
             }
             return None;
         }
+
         let sync_time = cx.now().since(self.waiting_since);
         if self.reason == ProposalReason::HandOff && sync_time > cx.config().reply_timeout {
             // With a disk this slow, the owner would re-elect itself before our install finishes.
@@ -420,29 +428,42 @@ impl SlotProposal {
                 None
             }
             PrepareResult::DataLost { survivor, clock } => {
-                // Damaged data cannot be fetched, so only a replica can save what is left of it.
-                if survivor.is_none() && !self.base.replicas.contains(cx.me()) {
-                    return Some(ProposalOutcome::Failed);
-                }
-                // New replicas have no data to adopt, so keep the current replica set if possible.
-                if !self.is_local_install_enough() && self.base.replicas.contains(cx.me()) {
-                    self.new_replicas = NewReplicas::Unchanged;
-                }
-                if !self.is_local_install_enough() {
-                    return Some(ProposalOutcome::Failed);
-                }
-                self.is_data_lost = true;
-                self.data_position = survivor.map(|(_, position)| position);
                 self.clock = clock;
-                match survivor {
-                    Some((from, position)) if from != cx.me() => {
-                        let task = cx.outbox().fetch(from, self.ballot, self.slot, position);
-                        self.phase = ProposalPhase::Fetching { from, task };
-                        None
-                    }
-                    Some(_) | None => self.install(cx, SlotSource::Lost),
-                }
+                self.recover_from_loss(cx, survivor)
             }
+        }
+    }
+
+    /// Restarts the slot in quarantine, from the copy of `survivor` or else from what is left of the
+    /// local one (T5).
+    fn recover_from_loss(
+        &mut self,
+        cx: &mut Context,
+        survivor: Option<(NodeId, Position)>,
+    ) -> Option<ProposalOutcome> {
+        // Damaged data cannot be fetched, so only a replica can save what is left of it.
+        let is_replica = self.base.replicas.contains(cx.me());
+        if survivor.is_none() && !is_replica {
+            return Some(ProposalOutcome::Failed);
+        }
+
+        // New replicas have no data to adopt, so keep the current replica set if possible.
+        if !self.is_local_install_enough() && is_replica {
+            self.new_replicas = NewReplicas::Unchanged;
+        }
+        if !self.is_local_install_enough() {
+            return Some(ProposalOutcome::Failed);
+        }
+
+        self.is_data_lost = true;
+        self.data_position = survivor.map(|(_, position)| position);
+        match survivor {
+            Some((from, position)) if from != cx.me() => {
+                let task = cx.outbox().fetch(from, self.ballot, self.slot, position);
+                self.phase = ProposalPhase::Fetching { from, task };
+                None
+            }
+            Some(_) | None => self.install(cx, SlotSource::Lost),
         }
     }
 
@@ -508,11 +529,13 @@ impl SlotProposal {
         if cx.slots().state(slot).promised > ballot || ballot <= self.base.epoch {
             return Some(ProposalOutcome::Failed);
         }
+
         let accept_now = self.base.replicas.contains(cx.me()) && self.is_local_install_enough();
         if accept_now && !cx.accept(slot, ballot, self.base, proposed) {
             return Some(ProposalOutcome::Failed);
         }
         self.accepted_with_install = accept_now;
+
         cx.slots_mut()
             .set_completeness(slot, Completeness::Complete);
         let task = cx.outbox().install(slot, ballot, source, self.clock);
@@ -549,9 +572,13 @@ impl SlotProposal {
     /// replica that has promised with different data is skipped and catches up later.
     fn send_adopt_epoch(&mut self, cx: &mut Context) {
         // After a loss, the other copies lack the quarantine.
-        let Some(position) = self.data_position.filter(|_| !self.is_data_lost) else {
+        if self.is_data_lost {
+            return;
+        }
+        let Some(position) = self.data_position else {
             return;
         };
+
         let expected = SlotPosition {
             slot: self.slot,
             position,
@@ -685,6 +712,7 @@ impl SlotProposal {
         let chosen = self.chosen()?;
         cx.learn(self.slot, chosen);
         cx.outbox().broadcast_chosen(self.slot);
+
         if !matches!(self.phase, ProposalPhase::Accepting(_)) {
             // An earlier proposal (T4) is never served, even if it names this node. It becomes the
             // base when the slot is reconciled.
@@ -693,6 +721,7 @@ impl SlotProposal {
         if cx.slots().state(self.slot).promised > self.ballot {
             return Some(ProposalOutcome::Failed);
         }
+
         // Spares the remaining replicas a catch-up. Learners still need one, because only a
         // catch-up subscribes them to the commits.
         self.send_adopt_epoch(cx);
@@ -715,6 +744,7 @@ impl SlotProposal {
         ) {
             return Some(ProposalOutcome::Failed);
         }
+
         self.base = base;
         self.phase = ProposalPhase::Preparing;
         self.accepted_with_install = false;

@@ -67,8 +67,10 @@ impl Proposer {
 
     /// The number of rounds that were started for `reason`.
     pub(super) fn round_count(&self, reason: ProposalReason) -> usize {
-        let rounds = self.rounds.iter();
-        rounds.filter(|round| round.reason == reason).count()
+        self.rounds
+            .iter()
+            .filter(|round| round.reason == reason)
+            .count()
     }
 
     /// For each round, the node that owned its slots when it started.
@@ -93,6 +95,7 @@ impl Proposer {
         if ready.is_empty() {
             return;
         }
+
         let ballot = cx.next_ballot();
         let now = cx.now();
         let mut proposals = BTreeMap::new();
@@ -101,8 +104,10 @@ impl Proposer {
             proposals.insert(slot, proposal);
             self.busy.insert(slot);
         }
+
         // T1: the local acceptor promises first.
         acceptor.on_prepare(cx, cx.me(), ballot, &proposals.keys().copied().collect());
+
         let config = cx.config();
         self.rounds.push(ProposerRound {
             ballot,
@@ -358,6 +363,7 @@ impl ProposerRound {
         if self.phase != RoundPhase::Running {
             return;
         }
+
         let mut ready = Vec::new();
         let mut waiting_stages = Vec::new();
         for (&slot, proposal) in &self.proposals {
@@ -368,6 +374,7 @@ impl ProposerRound {
                 Some(false) | None => {}
             }
         }
+
         let lingering_since = *self.lingering_since.get_or_insert_with(|| cx.now());
         let deadline = lingering_since.plus(cx.config().batch_linger);
         let should_linger = |(_, stage): &(Slot, MoveStage)| waiting_stages.contains(stage);
@@ -377,6 +384,7 @@ impl ProposerRound {
         } else {
             self.lingering_since = None;
         }
+
         for (slot, _) in ready {
             self.update(slot, |proposal| proposal.advance(cx));
         }
@@ -392,6 +400,7 @@ impl ProposerRound {
             self.phase = RoundPhase::Running;
         }
         self.advance(cx);
+
         if from == self.owner {
             // If the owner's promise is not enough, send `Prepare` to the other replicas now.
             for promise in promises {

@@ -75,13 +75,18 @@ impl Rebalancer {
         let is_only_target = targets.as_slice().len() == 1;
         let is_ready =
             follower.follows_owner(cx, slot) && (is_only_target || table.is_replica(slot));
-        (is_reachable && is_ready).then_some(PlannedHandOff {
+        if !is_reachable || !is_ready {
+            return None;
+        }
+
+        let new_replicas = if is_only_target {
+            NewReplicas::Exactly(targets)
+        } else {
+            NewReplicas::Unchanged
+        };
+        Some(PlannedHandOff {
             owner,
-            new_replicas: if is_only_target {
-                NewReplicas::Exactly(targets)
-            } else {
-                NewReplicas::Unchanged
-            },
+            new_replicas,
         })
     }
 
@@ -105,6 +110,7 @@ impl Rebalancer {
         if !self.are_targets_stable(cx.now()) || capacity == 0 {
             return Vec::new();
         }
+
         let mut batches: BTreeMap<NodeId, Vec<(Slot, NewReplicas)>> = BTreeMap::new();
         for &slot in &self.assigned {
             let Some(hand_off) = self.hand_off(cx, follower, slot) else {
@@ -125,6 +131,7 @@ impl Rebalancer {
                 batch.push((slot, hand_off.new_replicas));
             }
         }
+
         batches
             .into_iter()
             .take(capacity)

@@ -35,8 +35,11 @@ impl ReplicaSetPlanner {
     }
 
     pub(super) fn in_sync_peers(&self, slot: Slot) -> Vec<NodeId> {
-        let peers = self.in_sync.keys().copied();
-        peers.filter(|&peer| self.is_in_sync(peer, slot)).collect()
+        self.in_sync
+            .keys()
+            .copied()
+            .filter(|&peer| self.is_in_sync(peer, slot))
+            .collect()
     }
 
     pub(super) fn on_in_sync(
@@ -85,12 +88,16 @@ impl ReplicaSetPlanner {
     /// That is the target set if it includes this node. Otherwise it is an intermediate set with
     /// this node and the target owner. No change is needed if the target owner can already take
     /// over.
+    ///
+    /// For example, owner A moves a slot from {A, B, C} to the targets {D, B, E}. A changes the set
+    /// to {A, D, B}. Then D takes the slot over, and changes the set to {D, B, E}.
     pub(super) fn next_replicas(&self, cx: &Context, slot: Slot) -> Option<Replicas> {
         let me = cx.me();
         let chosen = cx.slots().chosen(slot)?;
         if chosen.owner != me {
             return None;
         }
+
         let targets = cx.slots().targets(slot);
         let target_owner = *targets.as_slice().first()?;
         let target_count = targets.as_slice().len();
@@ -99,6 +106,7 @@ impl ReplicaSetPlanner {
         if target_owner != me && can_take_over {
             return None;
         }
+
         let next = if targets.contains(me) {
             targets
         } else {

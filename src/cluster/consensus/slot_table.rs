@@ -170,11 +170,13 @@ impl SlotTable {
         if !change(&mut self.states[slot]) {
             return false;
         }
+
         let new = self.states[slot];
         assert!(
             new.promised >= old.promised && new.version() >= old.version(),
             "acceptor state of slot {slot} went backwards: from {old:?} to {new:?}"
         );
+
         self.changed.insert(slot);
         if new.version() > old.version() {
             self.on_new_config(slot, old.chosen);
@@ -185,6 +187,7 @@ impl SlotTable {
     fn on_new_config(&mut self, slot: Slot, previous: Option<SlotConfig>) {
         self.digest[slot.index() / DIGEST_GROUP_SLOTS] = None;
         self.reindex(slot);
+
         // One of several replicas may have data on disk even if that data is invalid.
         let was_one_of_several = previous.is_some_and(|config| {
             config.replicas.quorum() > 1 && config.replicas.contains(self.me)

@@ -183,6 +183,7 @@ impl AcceptorState {
         if self.accepted.is_some() {
             flags |= ACCEPTED;
         }
+
         let mut bytes = Vec::with_capacity(192);
         bytes.extend([FORMAT, flags]);
         write_epoch(&mut bytes, self.promised);

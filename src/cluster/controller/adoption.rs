@@ -48,6 +48,8 @@ impl PendingAdoption {
             .retain(|required| promised(required.slot) <= self.epoch);
         let adopted = engine.slots().adopt_epoch(self.epoch, &self.waiting)?;
         self.adopted.extend(adopted.iter());
+
+        // Keep waiting only for slots that commits in flight can still bring to their position.
         self.waiting.retain(|&SlotPosition { slot, position, .. }| {
             let local = engine.table().position(slot);
             // Equal positions wait too: the last commit may not be in the WAL yet.
@@ -56,13 +58,13 @@ impl PendingAdoption {
                 && engine.table().is_followed(slot);
             can_reach && now < self.deadline
         });
-        Ok(self
-            .waiting
-            .is_empty()
-            .then(|| ConsensusEvent::EpochAdopted {
-                task: self.task,
-                slots: self.adopted.clone(),
-            }))
+        if !self.waiting.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(ConsensusEvent::EpochAdopted {
+            task: self.task,
+            slots: self.adopted.clone(),
+        }))
     }
 }
 

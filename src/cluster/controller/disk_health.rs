@@ -4,7 +4,6 @@
 //! slots always stays up: nobody could take them over, and it can still report the problem and
 //! apply `on_failure`.
 
-use ratelimit_core::types::Slot;
 use ratelimit_engine::Engine;
 
 use crate::consensus::Consensus;
@@ -38,7 +37,8 @@ pub(super) fn can_take_slots(engine: &Engine, consensus: &Consensus) -> bool {
 }
 
 fn has_replicated_slots(engine: &Engine, consensus: &Consensus) -> bool {
-    let mut chosen = Slot::all().filter_map(|slot| consensus.chosen(slot));
-    chosen
-        .any(|config| config.replicas.quorum() > 1 && config.replicas.contains(engine.info().node))
+    let local = engine.info().node;
+    consensus
+        .chosen_configs()
+        .any(|config| config.replicas.quorum() > 1 && config.replicas.contains(local))
 }

@@ -9,6 +9,14 @@ use ratelimit_core::types::{MonoTime, Slot, SlotSet};
 /// it. Longer than an owner needs to take a slot back after a failed hand-off.
 const OWNERLESS_AFTER: Duration = Duration::from_secs(5);
 
+/// The freezes that have ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct FreezeStats {
+    /// Counted per slot.
+    pub(crate) count: u64,
+    pub(crate) longest: Duration,
+}
+
 /// Tracks the slots that this node has frozen, or owns without serving them.
 ///
 /// A freeze lasts from the moment this node stops granting in a slot until it knows who grants
@@ -16,8 +24,7 @@ const OWNERLESS_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Downtime {
     frozen_since: BTreeMap<Slot, MonoTime>,
-    completed_freezes: u64,
-    longest_freeze: Duration,
+    completed: FreezeStats,
     /// Includes slots that have not been served since the node started.
     unserved_since: BTreeMap<Slot, MonoTime>,
 }
@@ -39,13 +46,12 @@ impl Downtime {
         if count > 0 {
             tracing::debug!(slots = count, ?longest, "frozen slots have an owner again");
         }
-        self.completed_freezes += count;
-        self.longest_freeze = self.longest_freeze.max(longest);
+        self.completed.count += count;
+        self.completed.longest = self.completed.longest.max(longest);
     }
 
-    /// The number of completed freezes, counted per slot, and the longest of them.
-    pub(super) const fn freeze_stats(&self) -> (u64, Duration) {
-        (self.completed_freezes, self.longest_freeze)
+    pub(super) const fn freeze_stats(&self) -> FreezeStats {
+        self.completed
     }
 
     /// Records which owned slots are currently `unserved`, and returns those that are now
@@ -56,7 +62,8 @@ impl Downtime {
         unserved
             .iter()
             .filter(|&slot| {
-                now.since(*self.unserved_since.entry(slot).or_insert(now)) >= OWNERLESS_AFTER
+                let since = *self.unserved_since.entry(slot).or_insert(now);
+                now.since(since) >= OWNERLESS_AFTER
             })
             .collect()
     }
@@ -77,10 +84,12 @@ mod tests {
         downtime.begin_freeze(slots(0..4), at(10));
         downtime.begin_freeze(slots(0..4), at(15));
         downtime.end_freeze(slots(2..9), at(30));
-        assert_eq!(downtime.freeze_stats(), (2, Duration::from_millis(20)));
+        assert_eq!(downtime.freeze_stats().count, 2);
+        assert_eq!(downtime.freeze_stats().longest, Duration::from_millis(20));
         downtime.end_freeze(slots(0..1), at(17));
         downtime.end_freeze(slots(0..9), at(60));
-        assert_eq!(downtime.freeze_stats(), (4, Duration::from_millis(50)));
+        assert_eq!(downtime.freeze_stats().count, 4);
+        assert_eq!(downtime.freeze_stats().longest, Duration::from_millis(50));
     }
 
     #[test]

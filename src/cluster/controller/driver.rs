@@ -21,7 +21,7 @@ use super::downtime::Downtime;
 use super::unsynced::UnsyncedWrites;
 use crate::consensus::{
     AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
-    IgnoredCounts, SlotInstall, TaskId,
+    SlotInstall, TaskId,
 };
 use crate::peer::PeerNetwork;
 use crate::peer::frame::consensus_frames;
@@ -123,31 +123,17 @@ impl ConsensusDriver {
         {
             self.adopters.record(from, *ballot, slots);
         }
-        let (invalid_before, stale_before) = self.ignored_messages();
+
+        let ignored_before = *self.consensus.ignored();
         self.step(ConsensusEvent::Received { from, message }, network)
             .await;
-        let (invalid, stale) = self.ignored_messages();
-        if invalid > invalid_before {
+        let ignored = *self.consensus.ignored();
+        if ignored.violations() > ignored_before.violations() {
             network.report_violation(from, "invalid consensus message");
-        } else if stale > stale_before {
+        } else if ignored != ignored_before {
             // Expected after a restart, when replies to the previous incarnation arrive.
             tracing::debug!(peer = %from, "ignored a late or excess consensus message");
         }
-    }
-
-    /// How many messages consensus has ignored so far: protocol violations, and all others.
-    fn ignored_messages(&self) -> (u64, u64) {
-        let mut invalid = 0;
-        let mut stale = 0;
-        for reason in IgnoredCounts::ALL {
-            let count = self.consensus.ignored().count(reason);
-            if reason.is_protocol_violation() {
-                invalid += count;
-            } else {
-                stale += count;
-            }
-        }
-        (invalid, stale)
     }
 
     pub(super) async fn on_disconnected(&mut self, peer: NodeId, network: &mut PeerNetwork) {
@@ -244,10 +230,10 @@ impl ConsensusDriver {
         network: &mut PeerNetwork,
     ) -> Option<ConsensusEvent> {
         simulation::observe(&effect);
-        self.writes += u64::from(matches!(
-            effect,
-            ConsensusEffect::Persist { .. } | ConsensusEffect::Install { .. }
-        ));
+        if let ConsensusEffect::Persist { .. } | ConsensusEffect::Install { .. } = effect {
+            self.writes += 1;
+        }
+
         match effect {
             ConsensusEffect::Persist { task, states } => {
                 self.persist(task, &states);
@@ -334,6 +320,7 @@ impl ConsensusDriver {
         // up to the reported positions.
         self.streams.unfollow(slots);
         let frozen = self.engine.slots().freeze(slots).await;
+
         // Give the last grants a chance to reach a quorum. Those that do not are in doubt: their
         // callers get an error, and they stay counted.
         let replicated = self.replicator.wait_slots_replicated(slots);
@@ -341,6 +328,7 @@ impl ConsensusDriver {
             .await
             .ok();
         self.replicator.stop_serving(slots);
+
         self.notify_superseded_owners(slots);
         self.forwarder.notify_changed();
         frozen
@@ -419,43 +407,59 @@ impl ConsensusDriver {
         fetch
             .slots
             .retain(|&(slot, _)| promised(slot) == fetch.ballot);
-        let mut is_waiting = false;
-        for &(slot, position) in &fetch.slots {
-            let is_behind = || self.complete_position(slot).is_some_and(|at| at < position);
-            // Only the owner's own promise shows that the missing commits are on their way.
-            is_waiting |= position.epoch.node == fetch.from
-                && is_behind()
-                && self.streams.replay(slot, position)
-                && is_behind();
-        }
+
+        let is_waiting = self.replay_buffered_commits(&fetch);
         let now = clock::mono_now();
         if is_waiting && now < fetch.deadline {
             self.request_tick(now.plus(COMMIT_POLL_INTERVAL));
             self.fetches.push(fetch);
             return None;
         }
+        self.finish_fetch(fetch, network).await
+    }
+
+    /// Applies the owner's commits that have arrived so far. Returns whether more are on their way.
+    fn replay_buffered_commits(&self, fetch: &PendingFetch) -> bool {
+        let mut is_waiting = false;
+        for &(slot, position) in &fetch.slots {
+            let is_behind = || self.complete_position(slot).is_some_and(|at| at < position);
+            // Only the owner's own promise shows that the missing commits are on their way.
+            let is_from_owner = position.epoch.node == fetch.from;
+            if is_from_owner && is_behind() {
+                let is_intact = self.streams.replay(slot, position);
+                is_waiting |= is_intact && is_behind();
+            }
+        }
+        is_waiting
+    }
+
+    /// Reports the slots whose local data is at the selected position, and requests snapshots of
+    /// the others.
+    async fn finish_fetch(
+        &mut self,
+        fetch: PendingFetch,
+        network: &PeerNetwork,
+    ) -> Option<ConsensusEvent> {
         let mut fetched = Vec::new();
         let mut missing = Vec::new();
         for (slot, position) in fetch.slots {
             if self.complete_position(slot) == Some(position) {
-                // The proposal has taken the clock from the promises.
-                let source = SlotSource::Local;
-                let clock = SlotTime::ZERO;
                 fetched.push(FetchedSlot {
                     slot,
-                    source,
+                    source: SlotSource::Local,
                     position,
-                    clock,
+                    // The proposal has taken the clock from the promises.
+                    clock: SlotTime::ZERO,
                 });
             } else {
-                let epoch = position.epoch;
                 missing.push(SlotRequest {
                     slot,
-                    epoch,
+                    epoch: position.epoch,
                     held: None,
                 });
             }
         }
+
         if !fetched.is_empty() {
             simulation::observe(&"fetch by replay");
             // The install's sync must cover the replayed commits.
@@ -468,6 +472,7 @@ impl ConsensusDriver {
                 slots: fetched,
             });
         }
+
         simulation::observe(&"fetch by snapshot");
         let request = TransferRequest {
             task,
@@ -527,11 +532,13 @@ impl ConsensusDriver {
         if self.forwarder.is_removed() {
             return;
         }
+
         // The replicator must know a slot before the table grants in it.
         for (slot, chosen) in slots {
             let in_sync = self.adopters.take(*slot, chosen.epoch);
             self.replicator.start_serving(*slot, chosen, &in_sync);
         }
+
         let epochs: Vec<_> = slots
             .iter()
             .map(|(slot, chosen)| (*slot, chosen.epoch))

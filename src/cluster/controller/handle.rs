@@ -14,6 +14,7 @@ use ratelimit_engine::{Engine, clock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use super::downtime::FreezeStats;
 use crate::gossip::cluster_settings::InvalidReplicaCount;
 use crate::gossip::policies::change::PolicyChange;
 use crate::gossip::policies::history::HISTORY_META_NAME;
@@ -96,8 +97,7 @@ pub struct ClusterView {
     pub hand_offs: Vec<HandOff>,
     /// How many messages and connections from peers were rejected.
     pub(crate) rejected_messages: u64,
-    /// The number of completed slot freezes, and the longest of them.
-    pub(crate) freezes: (u64, Duration),
+    pub(crate) freezes: FreezeStats,
     /// Set if the cluster has removed this node.
     pub(crate) removal_reason: Option<String>,
     /// Why this node cannot replace the member that had its address.
@@ -332,6 +332,7 @@ impl ClusterHandle {
                 ),
             }
         }
+
         *self.published_policies.write() = policies.clone();
         if should_broadcast {
             // If the queue is full, the next periodic digest announces the set.

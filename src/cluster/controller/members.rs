@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::{NodeState, RingNode};
-use ratelimit_core::types::{MonoTime, NodeId, Replicas, Slot};
+use ratelimit_core::types::{MonoTime, NodeId, Replicas};
 use ratelimit_engine::clock;
 
 use crate::consensus::Consensus;
@@ -95,8 +95,7 @@ impl Members {
 
     /// A member that is down, and whose address this node has taken over.
     pub(super) fn predecessor(&self) -> Option<NodeId> {
-        let mut entries = self.roster.entries();
-        let found = entries.find(|entry| {
+        let found = self.roster.entries().find(|entry| {
             entry.is_member() && entry.addresses == self.local.addresses && self.is_down(entry.node)
         });
         found.map(|entry| entry.node)
@@ -104,11 +103,15 @@ impl Members {
 
     /// Whether a node is down, and a live member has taken over its address.
     pub(super) fn has_successor(&self, node: NodeId) -> bool {
-        let Some(old) = self.entry(node).filter(|_| self.is_down(node)) else {
+        if !self.is_down(node) {
+            return false;
+        }
+        let Some(old) = self.entry(node) else {
             return false;
         };
-        let mut members = self.roster.ring_members();
-        members.any(|new| new.addresses == old.addresses && !self.is_down(new.node))
+        self.roster
+            .ring_members()
+            .any(|new| new.addresses == old.addresses && !self.is_down(new.node))
     }
 
     /// Merges entries from a peer. Returns the nodes whose entries changed.
@@ -164,8 +167,9 @@ impl Members {
     /// Whether a connected peer is willing to take slots. None is when the whole cluster stops at
     /// once.
     pub(super) fn has_active_peer(&self) -> bool {
-        let mut entries = self.roster.entries();
-        entries.any(|entry| entry.status == MemberStatus::Active && self.is_connected(entry.node))
+        self.roster
+            .entries()
+            .any(|entry| entry.status == MemberStatus::Active && self.is_connected(entry.node))
     }
 
     fn entry(&self, node: NodeId) -> Option<&RosterEntry> {
@@ -323,10 +327,11 @@ impl Members {
 
     /// Whether a node has announced that it is going away, and owns no slots any more.
     fn has_drained(&self, node: NodeId, consensus: &Consensus) -> bool {
-        let mut chosen = Slot::all().filter_map(|slot| consensus.chosen(slot));
         self.entry(node)
             .is_some_and(|entry| entry.status != MemberStatus::Active)
-            && chosen.all(|config| config.owner != node)
+            && consensus
+                .chosen_configs()
+                .all(|config| config.owner != node)
     }
 
     /// How many packets SWIM has dropped as invalid so far.

@@ -99,6 +99,7 @@ impl Placement {
         if inputs == self.inputs {
             return None;
         }
+
         let nodes_changed = inputs.nodes != self.inputs.nodes
             || inputs.desired_replicas != self.inputs.desired_replicas;
         if nodes_changed {
@@ -113,6 +114,7 @@ impl Placement {
             }
             self.targets = Arc::new(targets);
         }
+
         self.inputs = inputs;
         Some([
             ConsensusEvent::NodesRemoved {
@@ -133,6 +135,7 @@ impl Placement {
     ) -> PlacementInputs {
         let desired_replicas = usize::from(self.settings.replicas());
         let now = clock::mono_now();
+
         // A node that is down receives no new slots. With one replica it keeps those that it has,
         // since nobody else has their data. With more, it is eventually replaced.
         let candidates = members.roster().ring_members().map(|entry| PlacementNode {
@@ -153,6 +156,7 @@ impl Placement {
             1 => slots_owned_by(&members.down_nodes(), consensus),
             _ => Vec::new(),
         };
+
         let mut reachable = Vec::new();
         if can_take_slots {
             reachable.extend(members.connected());
@@ -190,8 +194,9 @@ impl Placement {
 
 /// Whether `node` is the owner or a replica of any slot.
 pub(super) fn holds_slots(consensus: &Consensus, node: NodeId) -> bool {
-    let mut chosen = Slot::all().filter_map(|slot| consensus.chosen(slot));
-    chosen.any(|config| config.replicas.contains(node))
+    consensus
+        .chosen_configs()
+        .any(|config| config.replicas.contains(node))
 }
 
 fn slots_owned_by(nodes: &BTreeSet<NodeId>, consensus: &Consensus) -> Vec<(Slot, NodeId)> {

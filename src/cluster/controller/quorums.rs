@@ -19,7 +19,7 @@ pub(super) fn unreplicated_slots(consensus: &Consensus, members: &Members) -> Sl
 /// The other members with which this node shares slots.
 pub(super) fn fellow_replicas(consensus: &Consensus, members: &Members) -> BTreeSet<NodeId> {
     let mut replicas = BTreeSet::new();
-    for config in Slot::all().filter_map(|slot| consensus.chosen(slot)) {
+    for config in consensus.chosen_configs() {
         if config.replicas.contains(members.local_node()) {
             replicas.extend(config.replicas.as_slice().iter().copied());
         }

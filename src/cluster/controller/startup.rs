@@ -195,6 +195,7 @@ pub(super) fn load_acceptor_states(
         engine.store().put_acceptor_states(&encoded)?;
         return Ok(states);
     }
+
     let mut states = vec![None; Slot::count()];
     for (slot, bytes) in stored {
         let state = AcceptorState::decode(bytes).map_err(|_| ClusterStartError::Damaged {
@@ -241,6 +242,7 @@ pub(super) fn load_cluster_settings(
     if !engine.info().is_bootstrap_node {
         return Ok(ClusterSettings::default());
     }
+
     let settings =
         ClusterSettings::new(1, initial_replicas).map_err(|_| ClusterStartError::BadReplicas {
             replicas: initial_replicas,
@@ -280,8 +282,10 @@ pub(super) fn ensure_not_removed(
         return Err(ClusterStartError::Stale { reason });
     }
     let local = engine.info().node;
-    let mut entries = roster.entries();
-    if entries.any(|entry| entry.node == local && entry.status == MemberStatus::Removed) {
+    if roster
+        .entries()
+        .any(|entry| entry.node == local && entry.status == MemberStatus::Removed)
+    {
         let reason = PeerRejection::Removed { node: local.0 }.to_string();
         return Err(ClusterStartError::Removed { reason });
     }
@@ -295,7 +299,9 @@ pub(super) fn load_policies(
     file: LoadedPolicyFile<'_>,
     follow: bool,
 ) -> Result<(PolicySelector, Vec<PolicyEffect>), ClusterStartError> {
-    let stored = (engine.store().meta(META_NAME)?)
+    let stored = engine
+        .store()
+        .meta(META_NAME)?
         .map(|bytes| VersionedPolicies::decode(&bytes))
         .transpose()
         .map_err(|error| ClusterStartError::Policies(Box::new(error)))?;
@@ -305,6 +311,7 @@ pub(super) fn load_policies(
     } else {
         None
     };
+
     let size = cluster_size(roster, engine.info());
     match (file, stored) {
         (Ok(file), stored) => Ok(PolicySelector::start(

@@ -26,6 +26,7 @@ pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> Rin
     };
     let view = cluster.view();
     let map = cluster.forwarder.map();
+
     // Run-length encoding of (owner, target owner), as indices into the list of nodes.
     let mut runs: Vec<(u16, u16, u16)> = Vec::new();
     for slot in Slot::all() {
@@ -98,8 +99,9 @@ fn node_index(view: &ClusterView, node: Option<NodeId>) -> u16 {
 
 /// The hand-offs to this node that are in progress. `bytes` is the total of all their transfers.
 pub(super) fn hand_offs(consensus: &Consensus, bytes: u64) -> Vec<HandOff> {
-    let moves = consensus.progress().into_iter();
-    moves
+    consensus
+        .progress()
+        .into_iter()
         .filter(|progress| progress.from != progress.to)
         .map(|progress| HandOff {
             from: progress.from.0,
@@ -144,7 +146,9 @@ pub(super) fn slot_view(
         slot: slot.number(),
         promised: wire_epoch(state.promised),
         chosen: state.chosen.as_ref().map(wire_config),
-        accepted: (state.accepted.as_ref())
+        accepted: state
+            .accepted
+            .as_ref()
             .map(|(ballot, config)| (wire_epoch(*ballot), wire_config(config))),
         complete: state.is_complete(),
         holds,
@@ -175,6 +179,7 @@ pub(super) fn ring_replicas(
     };
     let local = engine.info().node;
     let in_sync_slots = replicator.in_sync_slots();
+
     for slot in Slot::all() {
         let status = consensus.replica_status(slot);
         let group_index = match status.acceptor_state.chosen {
@@ -195,6 +200,8 @@ pub(super) fn ring_replicas(
                 NO_INDEX
             }
         };
+
+        // Consecutive slots with the same group form one run.
         match ring.runs.last_mut() {
             Some((len, run_group)) if *run_group == group_index => *len += 1,
             Some(_) | None => ring.runs.push((1, group_index)),

@@ -61,6 +61,7 @@ impl ControllerThread {
         let unreplicated = controller.unreplicated_slots();
         let cluster = controller.handle();
         let listener = controller.listener();
+
         let (started, started_rx) = oneshot::channel();
         let fail_stop = Arc::clone(engine.fail_stop());
         let main = async move || {
@@ -77,6 +78,7 @@ impl ControllerThread {
             stop: Some(stop),
             thread,
         };
+
         started_rx.await.map_err(|_| ClusterStartError::NotReady)?;
         this.wait_until_served(engine, &unreplicated).await?;
         Ok(this)
@@ -109,11 +111,8 @@ impl ControllerThread {
     /// now owns none. It keeps those that have not moved.
     pub async fn drain(&self, timeout: Duration) -> bool {
         let (reply, drained) = oneshot::channel();
-        if self
-            .cluster
-            .send_command(ControllerCommand::Drain(reply))
-            .is_err()
-        {
+        let sent = self.cluster.send_command(ControllerCommand::Drain(reply));
+        if sent.is_err() {
             return false;
         }
         let Ok(result) = tokio::time::timeout(timeout, drained).await else {

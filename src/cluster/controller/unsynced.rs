@@ -39,8 +39,9 @@ impl UnsyncedWrites {
 
     /// Removes all writes, and returns the events to deliver once they are synced.
     pub(super) fn take(&mut self) -> impl Iterator<Item = ConsensusEvent> + use<> {
-        let tasks = std::mem::take(&mut self.tasks).into_iter();
-        tasks.map(|task| ConsensusEvent::Persisted { task })
+        std::mem::take(&mut self.tasks)
+            .into_iter()
+            .map(|task| ConsensusEvent::Persisted { task })
     }
 }
 

@@ -77,13 +77,11 @@ impl ClusterSettings {
 
     /// Decodes the output of [`ClusterSettings::to_bytes`], or returns `None` if it is malformed.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (&[FORMAT], rest) = bytes.split_first_chunk()? else {
+        let &[FORMAT, ref version @ .., replicas] = bytes else {
             return None;
         };
-        let (version, &[replicas]) = rest.split_first_chunk()? else {
-            return None;
-        };
-        Self::new(u64::from_le_bytes(*version), replicas).ok()
+        let version = u64::from_le_bytes(version.try_into().ok()?);
+        Self::new(version, replicas).ok()
     }
 }
 

@@ -108,7 +108,9 @@ impl RosterEntry {
         }
     }
 
-    /// The greater entry wins a merge. The remaining fields break ties deterministically.
+    /// The greater entry wins a merge. A removal beats everything, and a later incarnation beats an
+    /// earlier one. Within an incarnation, having left beats any revision. The remaining fields
+    /// break ties deterministically.
     fn merge_order(&self) -> (bool, BootCounter, bool, u64, &Self) {
         let removed = self.status == MemberStatus::Removed;
         let left = self.status == MemberStatus::Left;
@@ -285,6 +287,7 @@ impl Roster {
                 known: known.certificate.clone(),
             });
         }
+
         match known.addresses.first() {
             // An incarnation has one address. Even if the other process has stopped, it has made
             // promises and grants under this id that the claimant does not know about (R7).
@@ -302,7 +305,7 @@ impl Roster {
     /// Whether an entry for an unknown node would exceed a limit.
     fn is_full(&self, is_member: bool) -> bool {
         let members = || self.entries().filter(|entry| entry.is_member()).count();
-        self.entries.len() >= MAX_KNOWN_NODES || is_member && members() >= MAX_NODES
+        self.entries.len() >= MAX_KNOWN_NODES || (is_member && members() >= MAX_NODES)
     }
 
     /// The number of unused node ids, if the growth since the roster had `previous_len` entries
@@ -316,16 +319,19 @@ impl Roster {
 
     /// The nodes that an operator has removed.
     pub(crate) fn removed(&self) -> impl Iterator<Item = NodeId> {
-        let entries = self.entries.values();
-        let removed = entries.filter(|entry| entry.status == MemberStatus::Removed);
+        let removed = self
+            .entries
+            .values()
+            .filter(|entry| entry.status == MemberStatus::Removed);
         removed.map(|entry| entry.node)
     }
 
     /// The nodes that slots are placed on, ordered by id. Includes unreachable and restarting ones.
     pub(crate) fn ring_members(&self) -> impl Iterator<Item = &RosterEntry> {
         let on_ring = [MemberStatus::Active, MemberStatus::Stopping];
-        let entries = self.entries.values();
-        entries.filter(move |entry| on_ring.contains(&entry.status))
+        self.entries
+            .values()
+            .filter(move |entry| on_ring.contains(&entry.status))
     }
 
     /// A hash of all entries, for anti-entropy.

@@ -269,6 +269,7 @@ impl Swim {
             SwimEvent::Suspect { node } => self.suspect(now, node, &mut out),
             SwimEvent::Leave => self.leave(&mut out),
         }
+
         self.set_timers(now, &mut out);
         while let Some(timer) = self.timers.take_due(now) {
             self.on_timer(now, timer, &mut out);
@@ -281,9 +282,11 @@ impl Swim {
     }
 
     fn receive(&mut self, from: NodeId, bytes: &[u8], out: &mut FocaOutput) {
-        let fits = bytes.len() <= MAX_PACKET_BYTES;
-        let packet = fits.then(|| packet::inspect(bytes)).flatten();
-        let Some(packet) = packet else {
+        if bytes.len() > MAX_PACKET_BYTES {
+            self.dropped.malformed += 1;
+            return;
+        }
+        let Some(packet) = packet::inspect(bytes) else {
             self.dropped.malformed += 1;
             return;
         };
@@ -332,12 +335,12 @@ impl Swim {
             let id = member.id();
             id.node == peer.node && id.boot == peer.boot && member.state() == State::Suspect
         });
-        let Some((id, incarnation)) =
-            suspect.map(|member| (member.id().clone(), member.incarnation()))
-        else {
+        let Some(suspect) = suspect else {
             return;
         };
-        if let Some(next) = incarnation.checked_add(1) {
+        // In SWIM, being alive at a higher incarnation number refutes a suspicion.
+        if let Some(next) = suspect.incarnation().checked_add(1) {
+            let id = suspect.id().clone();
             self.apply_update(Member::new(id, next, State::Alive), out);
         }
     }
@@ -369,8 +372,11 @@ impl Swim {
         }
         let me = self.identity().node;
         // The known members may include an earlier incarnation of this node.
-        let known = self.reported.values().filter(|(id, _)| id.node != me);
-        let known = known.map(|(id, _)| (id.node, (id.clone(), 0)));
+        let known = self
+            .reported
+            .values()
+            .filter(|(id, _)| id.node != me)
+            .map(|(id, _)| (id.node, (id.clone(), 0)));
         self.announced.extend(known);
     }
 
@@ -381,15 +387,16 @@ impl Swim {
     }
 
     fn suspect(&mut self, now: MonoTime, node: NodeId, out: &mut FocaOutput) {
-        let mut members = self.foca.iter_members();
-        let alive =
-            members.find(|member| member.id().node == node && member.state() == State::Alive);
-        let Some((id, incarnation)) =
-            alive.map(|member| (member.id().clone(), member.incarnation()))
-        else {
+        let alive = self
+            .foca
+            .iter_members()
+            .find(|member| member.id().node == node && member.state() == State::Alive);
+        let Some(member) = alive else {
             return;
         };
-        drop(members);
+        let id = member.id().clone();
+        let incarnation = member.incarnation();
+
         self.apply_update(Member::new(id.clone(), incarnation, State::Suspect), out);
         let at = now.plus(self.config.suspicion_timeout);
         self.timers
@@ -452,10 +459,12 @@ impl Swim {
         let is_alive = |to: &MemberId| self.foca.iter_members().any(|member| member.id() == to);
         let mut sends = out.sends;
         sends.retain(|(to, bytes)| !(packet::is_down_notice(bytes) && is_alive(to)));
-        let sends = sends.into_iter();
         let mut effects: Vec<_> = sends
+            .into_iter()
             .map(|(to, bytes)| SwimEffect::Send { to, bytes })
             .collect();
+
+        // Report each member whose identity or liveness differs from what was reported last.
         for member in self.foca.iter_membership_state() {
             let liveness = liveness(member.state());
             let reported = self.reported.get(&member.id().node);
@@ -468,12 +477,17 @@ impl Swim {
                 .insert(identity.node, (identity.clone(), liveness));
             effects.extend(transition_effects(before, liveness, identity));
         }
+
         // Forget the members that `foca` has forgotten.
         if self.reported.len() > self.foca.iter_membership_state().len() {
-            let known = self.foca.iter_membership_state();
-            let known: BTreeSet<NodeId> = known.map(|member| member.id().node).collect();
+            let known: BTreeSet<NodeId> = self
+                .foca
+                .iter_membership_state()
+                .map(|member| member.id().node)
+                .collect();
             self.reported.retain(|node, _| known.contains(node));
         }
+
         effects.extend(out.notifications);
         effects.extend(self.timers.next_at().map(SwimEffect::WakeAt));
         effects

@@ -26,27 +26,38 @@ pub(super) enum SwimTimer {
 
 #[derive(Debug, Default)]
 pub(super) struct SwimTimers {
-    /// Ordered by time, then [`priority`], then insertion.
-    queue: BTreeMap<(MonoTime, u8, u64), SwimTimer>,
+    queue: BTreeMap<TimerKey, SwimTimer>,
     next_sequence: u64,
+}
+
+/// Orders timers by time, then [`priority`], then insertion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TimerKey {
+    at: MonoTime,
+    priority: u8,
+    sequence: u64,
 }
 
 impl SwimTimers {
     pub(super) fn set(&mut self, at: MonoTime, timer: SwimTimer) {
         self.next_sequence += 1;
-        self.queue
-            .insert((at, priority(&timer), self.next_sequence), timer);
+        let key = TimerKey {
+            at,
+            priority: priority(&timer),
+            sequence: self.next_sequence,
+        };
+        self.queue.insert(key, timer);
     }
 
     /// When the next timer is due.
     pub(super) fn next_at(&self) -> Option<MonoTime> {
-        self.queue.keys().next().map(|&(at, ..)| at)
+        self.queue.keys().next().map(|key| key.at)
     }
 
     /// Removes the next timer if it is due.
     pub(super) fn take_due(&mut self, now: MonoTime) -> Option<SwimTimer> {
         let first = self.queue.first_entry()?;
-        (first.key().0 <= now).then(|| first.remove())
+        (first.key().at <= now).then(|| first.remove())
     }
 
     /// Postpones all timers if the process was paused.
@@ -58,8 +69,9 @@ impl SwimTimers {
         if late > PAUSE_THRESHOLD {
             self.queue = std::mem::take(&mut self.queue)
                 .into_iter()
-                .map(|((at, priority, sequence), timer)| {
-                    ((at.plus(late), priority, sequence), timer)
+                .map(|(mut key, timer)| {
+                    key.at = key.at.plus(late);
+                    (key, timer)
                 })
                 .collect();
         }

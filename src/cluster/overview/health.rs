@@ -86,10 +86,13 @@ impl Health {
         let total = cluster.slots.slot_count();
         let unavailable = faults.iter().map(|f| f.slots).sum::<u64>().min(total);
         let lagging = cluster.redundancy.under_replicated;
-        if unavailable == 0 && lagging > 0 && !faults.first().is_some_and(|f| f.stops_replication) {
+        let is_lag_explained = faults.first().is_some_and(|fault| fault.stops_replication);
+        if unavailable == 0 && lagging > 0 && !is_lag_explained {
             let action = "Wait before you stop a node. `ratelimitctl ring` shows the progress.";
             faults.insert(0, Fault::new("replicas are catching up", action));
         }
+
+        // The summary names the first fault, and the others become warnings.
         let (state, summary) = match faults.first() {
             None => (HealthState::Healthy, describe_healthy(cluster)),
             Some(fault) if unavailable > 0 => {
@@ -117,7 +120,8 @@ impl Health {
         let mut warnings: Vec<_> = others
             .map(|fault| format!("{} {}", sentence(&fault.cause), fault.action))
             .collect();
-        if let omitted @ 1.. = faults.len().saturating_sub(1 + MAX_WARNINGS) {
+        let omitted = faults.len().saturating_sub(1 + MAX_WARNINGS);
+        if omitted > 0 {
             warnings.push(format!("… and {omitted} more."));
         }
         Self {
@@ -181,6 +185,8 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         }
     }
     let unserved = unserved.saturating_sub(moving_slots(cluster));
+
+    // If any nodes are silent, they are taken to be the cause of all of these.
     if silent.is_empty() {
         if without_quorum > 0 {
             let cause = "owners cannot reach a quorum of their replicas";
@@ -200,6 +206,7 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
             silent_nodes(cluster, &silent).with_unavailable_slots(slots),
         );
     }
+
     if quarantined > 0 {
         let slots = plural(quarantined, "slot");
         let cause = format!("the counts of {slots} were lost and their keys are quarantined");
@@ -224,8 +231,9 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
 /// Counts the slots in hand-offs between responding nodes. Their checks only wait for a moment.
 fn moving_slots(cluster: &ClusterSnapshot<'_>) -> u64 {
     let responds = |node| cluster.reports.iter().any(|r| r.node() == NodeId(node));
-    let hand_offs = cluster.hand_offs.iter();
-    hand_offs
+    cluster
+        .hand_offs
+        .iter()
         .filter(|h| h.from != h.to && responds(h.from) && responds(h.to))
         .map(|hand_off| u64::from(hand_off.slots))
         .sum()
@@ -237,9 +245,12 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
         [_] => ("is", "does", "it"),
         _ => ("are", "do", "them"),
     };
+
     let is_replaced = |old: &NodeSummary<'_>| {
-        let mut nodes = cluster.nodes.iter();
-        nodes.any(|new| new.report.is_some() && new.address == old.address)
+        cluster
+            .nodes
+            .iter()
+            .any(|new| new.report.is_some() && new.address == old.address)
     };
     if let [old] = silent
         && is_replaced(old)
@@ -251,6 +262,7 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
         );
         return Fault::new(cause, action);
     }
+
     // Either the failure is not detected yet, or only the observer cannot reach the nodes.
     let seems_alive = |node: &&NodeSummary<'_>| {
         matches!(node.state, Some(NodeState::Alive | NodeState::Draining))
@@ -262,6 +274,7 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
             ..Fault::new(format!("{names} {does} not respond"), action)
         };
     }
+
     let restart = match silent {
         [node] => format!(
             "Restart {names}. If its disk is lost, run `ratelimitctl node remove {}`.",
@@ -277,6 +290,7 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
     if responding.len() > silent.len() {
         return Fault::new(format!("{names} {is} down"), restart);
     }
+
     // A minority cannot tell dead nodes from a partition, beyond which all may be well.
     let observers = abbreviate(responding.iter().map(|node| node.name()));
     let cause = format!("{names} {is} down or cut off from {observers}");
@@ -347,6 +361,7 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
         let action = "Check its disk, its load and its log.";
         warn(format!("{name} does not report its full status"), action);
     }
+
     let Some(status) = status else {
         return faults;
     };

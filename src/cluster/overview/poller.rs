@@ -51,8 +51,8 @@ pub enum PollError {
 
 impl PollError {
     fn with_causes(&self) -> String {
-        let causes = iter::successors(self.source(), |&error| error.source());
-        let causes = causes.map(ToString::to_string);
+        let causes =
+            iter::successors(self.source(), |&error| error.source()).map(ToString::to_string);
         join(iter::once(self.to_string()).chain(causes), ": ")
     }
 }
@@ -194,6 +194,7 @@ impl<'a> Round<'a> {
             self.record_report("", report);
         }
         self.run_queries().await;
+
         if self.replies.is_empty() {
             // All endpoints instead of just one, to notice if they belong to different clusters.
             self.queried.clear();
@@ -277,11 +278,16 @@ impl<'a> Round<'a> {
         for member in &report.ring.nodes {
             self.discover(member, node);
         }
+
         let advertised = find_member(&report.ring, node).map(|member| member.address.as_str());
-        let address = advertised.filter(|a| !a.is_empty()).unwrap_or(dialed);
-        let address = address.to_owned();
+        let address = advertised
+            .filter(|a| !a.is_empty())
+            .unwrap_or(dialed)
+            .to_owned();
         let sample = CounterSample::new(&report.ring.load, report.status.as_ref());
-        report.rates = sample.rates_since(self.poller.last_samples.insert(node, sample));
+        let previous = self.poller.last_samples.insert(node, sample);
+        report.rates = sample.rates_since(previous);
+
         let reply = NodeReply {
             node,
             address: address.clone(),
@@ -377,6 +383,8 @@ impl Query {
         let waits = self.waits_again || self.previous.is_none();
         let previous = self.previous.take();
         let Failure { mut error, dial } = previous.unwrap_or_else(|| PollError::Silent.into());
+
+        // A dial from the last poll may have finished since, or may still be running.
         let mut dial = match dial {
             Some(mut dial) if dial.is_finished() => match finish_dial(&mut dial).await {
                 Ok(admin) => return Ok(admin),
@@ -388,6 +396,7 @@ impl Query {
             Some(dial) => dial,
             None => self.dial(),
         };
+
         if waits {
             select! {
                 biased;
@@ -421,9 +430,11 @@ impl Query {
 
     async fn wait_for_timeout(&mut self) {
         let start = mono_now();
-        let limit = self.straggler_timeout.wait_for(Option::is_some).await;
-        let limit = limit.ok().and_then(|limit| *limit);
-        let limit = limit.unwrap_or_default();
+        // The timeout is set when the first node responds.
+        let limit = match self.straggler_timeout.wait_for(Option::is_some).await {
+            Ok(limit) => limit.unwrap_or_default(),
+            Err(_round_ended) => Duration::ZERO,
+        };
         sleep(limit.saturating_sub(mono_now().since(start))).await;
     }
 }

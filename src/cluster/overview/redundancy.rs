@@ -59,6 +59,8 @@ impl Redundancy {
             disconnected: disconnected_pairs(&reports),
             ..Self::default()
         };
+
+        // By slot: the node that serves it, and the replicas that this node reports.
         let mut groups = vec![None; slots.owners.len()];
         for report in &reports {
             for (slot, group) in served_slots(&report.ring.replicas, groups.len()) {
@@ -68,13 +70,17 @@ impl Redundancy {
                 }
             }
         }
+
         for (group, &owner) in groups.into_iter().zip(&slots.owners) {
             if let Some((node, group)) = group {
                 *this.served_by_node.entry(node).or_default() += 1;
                 this.add_served_slot(group);
             } else {
                 *this.unserved_by_owner.entry(owner).or_default() += 1;
-                this.unserved += u64::from(this.wanted > 0);
+                // If no node has listed its slots, nothing is known about which are served.
+                if this.wanted > 0 {
+                    this.unserved += 1;
+                }
             }
         }
         this
@@ -156,9 +162,14 @@ impl Redundancy {
     }
 
     pub(super) fn disconnected_pairs(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
-        let pairs = self.disconnected.iter();
-        let pairs = abbreviate(pairs.map(|&(a, b)| format!("{} and {}", name(a), name(b))));
-        (!pairs.is_empty()).then_some(pairs)
+        if self.disconnected.is_empty() {
+            return None;
+        }
+        let pairs = self
+            .disconnected
+            .iter()
+            .map(|&(a, b)| format!("{} and {}", name(a), name(b)));
+        Some(abbreviate(pairs))
     }
 
     fn describe_served_slots(&self, name: impl Fn(NodeId) -> String, all_served: bool) -> String {
@@ -208,6 +219,7 @@ fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
             members.remove(&NodeId(entry.node));
         }
     }
+
     let mut pairs = BTreeSet::new();
     for report in reports {
         for link in report.status.iter().flat_map(|s| &s.replica_links) {

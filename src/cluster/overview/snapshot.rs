@@ -32,6 +32,7 @@ impl<'a> ClusterSnapshot<'a> {
             .map(|report| SlotAssignment::from_ring(&report.ring))
             .collect();
         let slots = SlotAssignment::merge(&views);
+
         let ids: BTreeSet<NodeId> = reports
             .iter()
             .flat_map(|report| &report.ring.nodes)
@@ -96,6 +97,7 @@ impl<'a> NodeSummary<'a> {
             let state = most_common(entries.clone().map(|entry| entry.state))?;
             entries.find(|entry| entry.state == state)
         });
+
         let address = entry
             .map(|entry| &entry.address)
             .filter(|address| !address.is_empty())

@@ -92,6 +92,7 @@ fn owner_disagreements(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
                 *counts.entry((claimed, common)).or_default() += 1;
             }
         }
+
         let mut counts: Vec<_> = counts.into_iter().collect();
         counts.sort_by_key(|&(_, count)| Reverse(count));
         let node = report.node();
@@ -118,8 +119,11 @@ fn owner_disagreements(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 fn target_disagreements(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for (report, view) in cluster.reports.iter().zip(&cluster.views) {
-        let common = cluster.slots.targets.iter().enumerate();
-        let count = common
+        let count = cluster
+            .slots
+            .targets
+            .iter()
+            .enumerate()
             .filter(|&(slot, &target)| view.targets.get(slot).copied().flatten() != target)
             .count();
         // A node that has just joined has no targets yet.
@@ -168,8 +172,9 @@ fn knows(report: &NodeReport, node: NodeId) -> bool {
 /// Returns two responding nodes that do not know each other.
 pub(super) fn different_clusters(cluster: &ClusterSnapshot<'_>) -> Option<(NodeId, NodeId)> {
     let (first, rest) = cluster.reports.split_first()?;
-    let mut rest = rest.iter();
-    let other = rest.find(|other| !knows(first, other.node()) && !knows(other, first.node()))?;
+    let other = rest
+        .iter()
+        .find(|other| !knows(first, other.node()) && !knows(other, first.node()))?;
     Some((first.node(), other.node()))
 }
 
@@ -194,8 +199,10 @@ fn unknown_members(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 fn serving_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     let warn = |node: &NodeSummary<'_>| {
         let served = u64::from(node.report?.ring.load.slots);
-        let mut hand_offs = cluster.hand_offs.iter();
-        let in_hand_off = hand_offs.any(|h| [h.from, h.to].contains(&node.id.0));
+        let in_hand_off = cluster
+            .hand_offs
+            .iter()
+            .any(|h| [h.from, h.to].contains(&node.id.0));
         (served != node.slots && !in_hand_off).then(|| {
             let served = plural(served, "slot");
             let owned = number(node.slots);
@@ -206,8 +213,10 @@ fn serving_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 }
 
 pub(super) fn policy_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
-    let nodes = cluster.nodes.iter();
-    let nodes = nodes.filter(|node| node.report.is_some() && node.policies.is_known());
+    let nodes = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.report.is_some() && node.policies.is_known());
     let Some(common) = most_common(nodes.clone().map(|node| node.policies)) else {
         return Vec::new();
     };

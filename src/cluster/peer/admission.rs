@@ -1,7 +1,7 @@
 //! Verifies the identity of peers, on both inbound and outbound connections.
 //!
 //! A process on a restored or copied data directory has forgotten promises and grants. Its
-//! [generation](crate::gossip::generations) gives it away, and the rejection removes it.
+//! [generation](crate::gossip::generations) gives it away, and it stops when a peer rejects it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -146,6 +146,8 @@ impl PeerAdmission {
         };
         let identity = parse_identity(hello.node, &hello.address, hello.boot)?;
         let local = &self.local;
+
+        // A node that is joining does not know the cluster's id or slot count yet.
         let is_new_node = hello.kind == ConnectionKind::Join && hello.cluster == 0;
         if !is_new_node && hello.cluster != local.cluster.cluster {
             let cluster = local.cluster.cluster;
@@ -158,6 +160,7 @@ impl PeerAdmission {
         if identity.node == local.identity.node {
             return Err(self.reject_duplicate_id(identity, hello));
         }
+
         // A removal takes precedence. Otherwise a stale copy must stop, whatever its certificate.
         let peer = match self.verify_identity(identity, certificate) {
             Err(removed @ PeerRejection::Removed { .. }) => return Err(removed),
@@ -174,13 +177,15 @@ impl PeerAdmission {
 
     /// Rejects a peer that has this node's id.
     ///
-    /// If it also has this node's address, it is this node. Otherwise one of the two runs on a copy,
-    /// and the other members decide which. Without any, whichever dials the other is removed.
+    /// If the peer also has this node's address, this node has dialled itself. Otherwise one of the
+    /// two runs on a copy of the other's data directory, and the other members decide which. If there
+    /// are no other members, the process that dials is the one that must stop.
     fn reject_duplicate_id(&self, identity: MemberId, hello: &PeerHello) -> PeerRejection {
         let local = &self.local.identity;
         if identity.address == local.address {
             return PeerRejection::SameNode { node: local.node.0 };
         }
+
         let is_other = |entry: &RosterEntry| entry.node != local.node && entry.is_member();
         let has_peers = self.roster.read().entries().any(is_other);
         // This process has a generation of its own only once the members have admitted it.
@@ -190,6 +195,7 @@ impl PeerAdmission {
         if has_peers && !(is_admitted && self.is_stale(hello)) {
             return PeerRejection::DuplicateNodeId;
         }
+
         let cloned = RosterError::Cloned {
             node: local.node,
             claimed: identity.address,
@@ -246,6 +252,7 @@ impl PeerAdmission {
             | RosterError::Full
             | RosterError::InvalidEntry { .. } => not_admitted(error.to_string()),
         };
+
         let claim = IdentityClaim {
             node: identity.node,
             boot: identity.boot,
@@ -278,6 +285,8 @@ impl PeerAdmission {
             // Some of these nodes have left the cluster. Keep only the connected ones.
             seen.retain(|_, seen_peer| seen_peer.open > 0);
         }
+
+        // Only the newest incarnation's connections are counted.
         let fresh = || SeenPeer {
             identity: identity.clone(),
             certificate: certificate_name(&link.connection).unwrap_or_default(),

@@ -133,6 +133,7 @@ impl ConnectorTask {
         let Some(mut link) = self.establish(dialled).await else {
             return;
         };
+
         let (queue, frames) = mpsc::channel(SEND_QUEUE_CAPACITY);
         self.report(ConnectorEvent::Connected(ControlConnection {
             peer: link.peer.clone(),
@@ -140,6 +141,7 @@ impl ConnectorTask {
             queue,
         }))
         .await;
+
         let code = self.exchange(&mut link, frames).await;
         link.close(code);
         self.report(ConnectorEvent::Disconnected).await;
@@ -152,6 +154,8 @@ impl ConnectorTask {
             admission.await_confirmation(&mut dialled).await.ok()?;
             return Some(dialled);
         }
+
+        // That was only a probe. It prompts the peer to dial the control connection.
         drop(dialled);
         timeout(PROBE_INTERVAL, self.wait_for_inbound())
             .await

@@ -113,7 +113,13 @@ pub(super) struct Handshaker {
     /// The local address to bind, or `None` for any.
     source_ip: Option<IpAddr>,
     /// One per address family, created on first use.
-    endpoints: Mutex<[Option<Endpoint>; 2]>,
+    endpoints: Mutex<Endpoints>,
+}
+
+#[derive(Debug, Default)]
+struct Endpoints {
+    v4: Option<Endpoint>,
+    v6: Option<Endpoint>,
 }
 
 impl Handshaker {
@@ -127,14 +133,14 @@ impl Handshaker {
 
     fn endpoint(&self, to: SocketAddr) -> Result<Endpoint, TransportError> {
         let mut endpoints = self.endpoints.lock();
-        let [v4, v6] = &mut *endpoints;
+        let Endpoints { v4, v6 } = &mut *endpoints;
         let cached = if to.is_ipv6() { v6 } else { v4 };
-        match cached {
-            Some(endpoint) => Ok(endpoint.clone()),
-            None => Ok(cached
-                .insert(client_endpoint_from(self.source_ip, to)?)
-                .clone()),
+        if let Some(endpoint) = cached {
+            return Ok(endpoint.clone());
         }
+        let endpoint = client_endpoint_from(self.source_ip, to)?;
+        *cached = Some(endpoint.clone());
+        Ok(endpoint)
     }
 
     /// Connects to `to`, one of the socket addresses of `address`, and exchanges hellos.
@@ -167,28 +173,33 @@ impl Handshaker {
         let protocol_error = || PeerDialError::Protocol {
             address: address.clone(),
         };
+
         let (host, _) = address.host_and_port();
         let endpoint = self.endpoint(to)?;
-        let connecting = endpoint.connect_with(self.config.clone(), to, host);
-        let connecting = connecting.map_err(|source| PeerDialError::Connect {
-            address: address.clone(),
-            source,
-        })?;
+        let connecting = endpoint
+            .connect_with(self.config.clone(), to, host)
+            .map_err(|source| PeerDialError::Connect {
+                address: address.clone(),
+                source,
+            })?;
         let connection = connecting.await.map_err(connection_failed)?;
+
         let (mut send, mut receive) = connection.open_bi().await.map_err(connection_failed)?;
         write_frame(&mut send, hello).await;
         let mut buffer = FrameBuffer::default();
-        let response = read_frame::<PeerHelloResponse>(&mut receive, &mut buffer).await;
-        let response = response.map_err(|_| {
-            connection
-                .close_reason()
-                .map_or_else(protocol_error, connection_failed)
-        })?;
+        let response = read_frame::<PeerHelloResponse>(&mut receive, &mut buffer)
+            .await
+            .map_err(|_| {
+                connection
+                    .close_reason()
+                    .map_or_else(protocol_error, connection_failed)
+            })?;
         let welcome = response.map_err(|reason| PeerDialError::RejectedByPeer {
             address: address.clone(),
             reason,
         })?;
-        if !(VERSIONS.0..=VERSIONS.1).contains(&welcome.version) {
+        let (oldest, newest) = VERSIONS;
+        if !(oldest..=newest).contains(&welcome.version) {
             return Err(protocol_error());
         }
         Ok(PeerHandshake {
@@ -203,8 +214,8 @@ impl Handshaker {
 
 /// Resolves `address`, without caching.
 pub(super) async fn resolve(address: &Address) -> Result<Vec<SocketAddr>, PeerDialError> {
-    let resolved = tokio::net::lookup_host(address.host_and_port());
-    let resolved = timeout(RESOLVE_TIMEOUT, resolved).await;
+    let lookup = tokio::net::lookup_host(address.host_and_port());
+    let resolved = timeout(RESOLVE_TIMEOUT, lookup).await;
     match resolved.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(resolved) => Ok(resolved.take(MAX_RESOLVED_ADDRESSES).collect()),
         Err(source) => Err(PeerDialError::Resolve {

@@ -38,12 +38,15 @@ impl DialFailures {
         } else {
             self.changed_streak.saturating_add(1)
         };
-        if self.changed_streak != FAILURES_BEFORE_WARNING
-            && self.count % FAILURES_BETWEEN_WARNINGS != FAILURES_BEFORE_WARNING
-        {
+
+        let has_new_advice = self.changed_streak == FAILURES_BEFORE_WARNING;
+        // The 4th failure, the 104th, and so on.
+        let is_reminder_due = self.count % FAILURES_BETWEEN_WARNINGS == FAILURES_BEFORE_WARNING;
+        if !has_new_advice && !is_reminder_due {
             return None;
         }
-        (self.logged_advice, self.changed_streak) = (advice, 0);
+        self.logged_advice = advice;
+        self.changed_streak = 0;
         Some(advice)
     }
 }

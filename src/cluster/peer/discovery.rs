@@ -48,6 +48,7 @@ pub(super) async fn discover_peers(
         let Ok(current) = incomplete.await.map(|state| *state) else {
             return;
         };
+
         for seed in &seeds {
             let resolved = match resolve(seed).await {
                 Ok(resolved) => resolved,
@@ -87,6 +88,7 @@ pub(super) async fn discover_peers(
                 }
             }
         }
+
         if current == Connectivity::Isolated {
             tokio::time::sleep(backoff.next_delay()).await;
         } else {

@@ -97,6 +97,7 @@ pub(crate) async fn join(
             }
             Err(Some(error)) => error,
         };
+
         if let Some(alert) = last.tls_alert() {
             let advice = if alert == ALERT_CERT_EXPIRED {
                 CERT_EXPIRED_HINT
@@ -109,10 +110,12 @@ pub(crate) async fn join(
                 cause: last,
             });
         }
+
         if clock::mono_now().since(started_at) >= timeout {
             return Err(JoinError::Unreachable { timeout, last });
         }
-        if !std::mem::replace(&mut warned, true) {
+        if !warned {
+            warned = true;
             let cause = error_chain(&last);
             tracing::info!(cause, "no seed has admitted this node yet; still trying");
         }

@@ -61,8 +61,10 @@ pub(super) async fn read_frame<T: DeserializeOwned>(
         if let Some(body) = buffer.take().map_err(|_| ReadFrameError::Malformed)? {
             return decode(body).map_err(|_| ReadFrameError::Malformed);
         }
-        let chunk = stream.read_chunk(MAX_FRAME_BYTES, true).await;
-        buffer.push(&chunk.ok().flatten().ok_or(ReadFrameError::Closed)?.bytes);
+        let Ok(Some(chunk)) = stream.read_chunk(MAX_FRAME_BYTES, true).await else {
+            return Err(ReadFrameError::Closed);
+        };
+        buffer.push(&chunk.bytes);
     }
 }
 

@@ -96,6 +96,7 @@ impl PeerListener {
             Ok(Err(code)) => return PeerSessionOutcome::Closed(Some(code)),
             Err(_elapsed) => return PeerSessionOutcome::Closed(Some(CloseCode::NoHello)),
         };
+
         let code = match kind {
             ConnectionKind::Requests => {
                 return PeerSessionOutcome::Requests(ForwardingPeer {
@@ -159,6 +160,7 @@ impl PeerListener {
             }),
             Err(ReadFrameError::Closed) => return Err(CloseCode::NoHello),
         };
+
         match admitted {
             // This node is removed or stopping, so peers must not join through it or consider it
             // alive. Forwarded requests are still served, according to `on_failure`.

@@ -166,8 +166,12 @@ impl PeerNetwork {
         let local = &self.admission.local().identity;
         let is_other =
             |(node, address): &(NodeId, Address)| *node != local.node && *address != local.address;
-        let targets = targets.into_iter().filter(is_other);
-        let targets: BTreeMap<_, _> = targets.take(MAX_NODES).collect();
+        let targets: BTreeMap<_, _> = targets
+            .into_iter()
+            .filter(is_other)
+            .take(MAX_NODES)
+            .collect();
+
         for node in targets.keys() {
             self.peers.entry(*node).or_default();
         }
@@ -281,8 +285,10 @@ impl PeerNetwork {
     }
 
     pub(crate) fn connected(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let nodes = self.peers.keys().copied();
-        nodes.filter(|node| self.connection(*node).is_some())
+        self.peers
+            .keys()
+            .copied()
+            .filter(|node| self.connection(*node).is_some())
     }
 
     fn connection(&self, node: NodeId) -> Option<&ControlConnection> {
@@ -320,11 +326,14 @@ impl PeerNetwork {
                 return;
             }
         }
+
+        // Ignore an earlier incarnation of a connected peer, and make way for a later one.
         match self.connection(node).map(|control| control.peer.boot) {
             Some(connected) if connected > peer.boot => return,
             Some(connected) if connected < peer.boot => self.stop_connector(node),
             Some(_) | None => {}
         }
+
         self.peer_mut(node).advertised_address = Some(peer.address);
         self.update_connector(node);
         if let Some(connector) = self.connector(node) {
@@ -394,6 +403,7 @@ impl PeerNetwork {
         }
         // An advertised address gets one attempt. A peer that is up will make contact again.
         peer.advertised_address = None;
+
         let (reason, by_peer) = match error {
             PeerDialError::RejectedByPeer { reason, .. } => (reason, true),
             PeerDialError::PeerRejected { reason, .. } => (reason, false),

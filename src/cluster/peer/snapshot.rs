@@ -74,9 +74,10 @@ impl ChunkWriter {
         encode_within(MAX_SNAPSHOT_FRAME_BYTES, chunk, &mut self.frame)?;
         let mut rest = self.frame.as_slice();
         while !rest.is_empty() {
-            let written = timeout(STALL_TIMEOUT, self.stream.write(rest)).await;
-            let written = written.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
-            let written = written.map_err(|_| SnapshotStreamError::Interrupted)?;
+            let written = timeout(STALL_TIMEOUT, self.stream.write(rest))
+                .await
+                .map_err(|_elapsed| SnapshotStreamError::Stalled)?
+                .map_err(|_| SnapshotStreamError::Interrupted)?;
             rest = &rest[written..];
         }
         self.sent_bytes += self.frame.len() as u64;
@@ -132,8 +133,9 @@ impl ChunkReader {
     /// Any error ends the transfer.
     pub(crate) async fn next(&mut self) -> Result<Option<SnapshotChunk<'_>>, SnapshotStreamError> {
         while self.buffer.frames().next().transpose()?.is_none() {
-            let read = timeout(STALL_TIMEOUT, self.stream.read_chunk(MAX_READ_BYTES, true)).await;
-            let read = read.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
+            let read = timeout(STALL_TIMEOUT, self.stream.read_chunk(MAX_READ_BYTES, true))
+                .await
+                .map_err(|_elapsed| SnapshotStreamError::Stalled)?;
             match read.map_err(|_| SnapshotStreamError::Interrupted)? {
                 Some(read) => {
                     self.received_bytes += read.bytes.len() as u64;
@@ -168,6 +170,7 @@ impl SnapshotClient {
     ) -> Self {
         Self { dialer, addresses }
     }
+
     /// Dials `from` and sends a request. Must be awaited on the runtime of the
     /// [`super::PeerNetwork`].
     ///
@@ -180,10 +183,12 @@ impl SnapshotClient {
     ) -> Result<ChunkReader, SnapshotStreamError> {
         let opened = self.connect(from).await?.open_bi().await;
         let (mut send, stream) = opened.map_err(|_| SnapshotStreamError::Interrupted)?;
+
         let mut frame = Vec::new();
         encode_within(MAX_SNAPSHOT_FRAME_BYTES, request, &mut frame)?;
-        let written = timeout(STALL_TIMEOUT, send.write_all(&frame)).await;
-        let written = written.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
+        let written = timeout(STALL_TIMEOUT, send.write_all(&frame))
+            .await
+            .map_err(|_elapsed| SnapshotStreamError::Stalled)?;
         written.map_err(|_| SnapshotStreamError::Interrupted)?;
         send.finish()
             .map_err(|_| SnapshotStreamError::Interrupted)?;
@@ -195,8 +200,12 @@ impl SnapshotClient {
     }
 
     async fn connect(&self, node: NodeId) -> Result<Connection, SnapshotStreamError> {
-        let address = self.addresses.read().get(&node).cloned();
-        let address = address.ok_or(SnapshotStreamError::UnknownAddress { node })?;
+        let address = self
+            .addresses
+            .read()
+            .get(&node)
+            .cloned()
+            .ok_or(SnapshotStreamError::UnknownAddress { node })?;
         let link = self.dialer.dial(node, &address, ConnectionKind::Snapshot);
         Ok(link.await?.connection)
     }

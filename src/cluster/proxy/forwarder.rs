@@ -271,11 +271,14 @@ impl Forwarder {
     /// for `down_for`. Only another replica can take over, and a partitioned node would not learn
     /// of it.
     pub fn can_fail_over(&self, slot: Slot, owner: NodeId, down_for: Duration) -> bool {
-        self.map.owner_info(slot).is_none_or(|current| {
-            let is_replicated = current.replicas.quorum() > 1;
-            current.node != owner
-                || (is_replicated && !self.is_partitioned() && down_for < MAX_FAILOVER_TIME)
-        })
+        let Some(current) = self.map.owner_info(slot) else {
+            return true;
+        };
+        if current.node != owner {
+            return true;
+        }
+        let is_replicated = current.replicas.quorum() > 1;
+        is_replicated && !self.is_partitioned() && down_for < MAX_FAILOVER_TIME
     }
 
     /// Fails with `NotOwner` if another node owns `slot`.
@@ -350,9 +353,13 @@ impl Forwarder {
         request: &ForwardRequest,
         moved: impl Future<Output = ()>,
     ) -> Result<ResponseBody, ForwardError> {
-        let down_for = Some(Duration::ZERO);
-        let address = self.map.address(node);
-        let client = pool.client(node, address.ok_or(ForwardError::NotSent { down_for })?);
+        let Some(address) = self.map.address(node) else {
+            return Err(ForwardError::NotSent {
+                down_for: Some(Duration::ZERO),
+            });
+        };
+        let client = pool.client(node, address);
+
         let encoded = &request.encoded;
         let timeout = request.remaining();
         let result = client.request(encoded, request.load, timeout, moved).await;

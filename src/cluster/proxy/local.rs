@@ -118,12 +118,13 @@ impl LocalExecutor {
         let read_permits = Arc::clone(&self.read_permits);
         let started = Arc::new(AtomicBool::new(false));
         let set_started = Arc::clone(&started);
+
         // A separate task, because the caller may not be polled for a while and must not sit on a
         // permit meanwhile. The `JoinSet` aborts it if the caller gives up before it starts.
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let permit = read_permits.acquire_owned();
-            let permit = tokio::time::timeout(max_queue_wait(timeout), permit)
+            let acquire = read_permits.acquire_owned();
+            let permit = tokio::time::timeout(max_queue_wait(timeout), acquire)
                 .await
                 .ok()?;
             set_started.store(true, Ordering::Release);
@@ -135,6 +136,7 @@ impl LocalExecutor {
             .await
             .ok()
         });
+
         match tokio::time::timeout(timeout, task.join_next()).await {
             Ok(Some(Ok(Some(output)))) => Ok(output),
             Ok(_) | Err(_) if !started.load(Ordering::Acquire) => Err(WireError::Overloaded {

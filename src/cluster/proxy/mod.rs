@@ -86,6 +86,8 @@ impl RequestRouter {
         if let Some((response, barrier)) = self.limiter.execute(body, OnEvicted::Defer) {
             return CommandResponse::Ready(response, barrier);
         }
+
+        // The engine has deferred the command, so it follows its slot through the retry loop.
         let slot = match (body, body.command_target()) {
             (RequestBody::ListOverrides { cursor }, _) => StateId(*cursor).slot(),
             (_, Some(target)) => self.limiter.slot_of(target.key),

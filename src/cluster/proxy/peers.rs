@@ -82,12 +82,14 @@ impl PeerPool {
         {
             return Arc::clone(&pooled.client);
         }
+
         let backlog = match clients.iter().find(|((_, other), _)| *other == node) {
             Some((_, pooled)) => Arc::clone(&pooled.backlog),
             None => Arc::new(PeerBacklog::new(self.max_checks_per_node)),
         };
         // This also removes the clients of threads that have exited.
         clients.retain(|_, pooled| !pooled.client.is_closed());
+
         let client = PeerClient::new(&address, self.config.clone(), Arc::clone(&backlog));
         let client = Arc::new(client);
         let pooled = PooledClient {
@@ -101,9 +103,11 @@ impl PeerPool {
 
     /// Skips the reconnect backoff of all connections to `node`.
     pub(super) fn reconnect_now(&self, node: NodeId) {
-        let clients = self.clients.lock();
-        let to_node = clients.iter().filter(|((_, other), _)| *other == node);
-        to_node.for_each(|(_, pooled)| pooled.client.reconnect_now());
+        self.clients
+            .lock()
+            .iter()
+            .filter(|((_, other), _)| *other == node)
+            .for_each(|(_, pooled)| pooled.client.reconnect_now());
     }
 
     pub(super) fn close_thread_connections(&self) {

@@ -141,8 +141,9 @@ impl Request for Checks {
     }
 
     fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<WireDecision, WireError>> {
-        let checks = self.encoded.decode().into_iter();
-        checks
+        self.encoded
+            .decode()
+            .into_iter()
             .map(|check| limiter.owner_unreachable(&check))
             .collect()
     }

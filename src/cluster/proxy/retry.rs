@@ -72,6 +72,17 @@ struct Part {
     is_retry: bool,
 }
 
+impl Part {
+    const fn new(index: usize, slot: Slot) -> Self {
+        Self {
+            index,
+            slot,
+            in_doubt: false,
+            is_retry: false,
+        }
+    }
+}
+
 /// What an attempt did to one part.
 #[derive(Debug)]
 enum Outcome<T> {
@@ -82,6 +93,12 @@ enum Outcome<T> {
     Hopeless,
     /// Not executed, because a queue is full. `on_failure` does not apply: it is no outage.
     Overloaded,
+}
+
+impl<T> Outcome<T> {
+    const fn is_overloaded(&self) -> bool {
+        matches!(self, Self::Overloaded)
+    }
 }
 
 /// A request on its way to an owner.
@@ -141,6 +158,32 @@ impl<R: Request> Job<R> {
     }
 }
 
+/// Checks that are being gathered into one job.
+struct Batch {
+    destination: Destination,
+    /// The timeout of the first check.
+    timeout: Duration,
+    job: Job<Checks>,
+}
+
+impl Batch {
+    /// Adds a check, unless its timeout is too different or the batch is full.
+    fn try_add(&mut self, check: &DeferredCheck<'_>, part: Part, deadline: MonoTime) -> bool {
+        if self.timeout.abs_diff(check.timeout) > deadline_slack(self.timeout) {
+            return false;
+        }
+        if self.destination == Destination::Local && self.job.parts.len() >= CHECKS_PER_READ {
+            return false;
+        }
+        if !self.job.request.push(check.request) {
+            return false;
+        }
+        self.job.parts.push(part);
+        self.job.deadline = self.job.deadline.min(deadline);
+        true
+    }
+}
+
 /// Completes deferred requests by forwarding them, reading their keys, or waiting for their slots.
 #[derive(Debug)]
 pub struct RetryLoop {
@@ -162,46 +205,46 @@ impl RetryLoop {
         hop: Hop,
     ) -> Vec<BoxedTask<DeferredResults>> {
         let now = clock::mono_now();
-        // Each with the timeout of its first check.
-        let mut groups = BTreeMap::<_, Vec<(Destination, Duration, Job<Checks>)>>::new();
+        let mut by_replicas = BTreeMap::<_, Vec<Batch>>::new();
         let mut tasks: Vec<BoxedTask<DeferredResults>> = Vec::new();
         for (index, check) in checks.iter().enumerate() {
-            let part = Self::part(
-                index,
-                self.local.limiter().slot_of(check.request.target.key),
-            );
+            let slot = self.local.limiter().slot_of(check.request.target.key);
+            let part = Part::new(index, slot);
             let destination = self.destination(part.slot);
             let deadline = now.plus(with_margin(check.timeout));
-            let jobs = groups.entry(self.forwarder.replica_group(part.slot));
-            let jobs = jobs.or_default();
-            let newest = jobs
-                .iter_mut()
-                .rfind(|(other, _, job)| *other == destination && job.request.mode() == check.mode);
-            if let Some((_, timeout, job)) = newest
-                && timeout.abs_diff(check.timeout) <= deadline_slack(*timeout)
-                && (destination != Destination::Local || job.parts.len() < CHECKS_PER_READ)
-                && job.request.push(check.request)
+            let replicas = self.forwarder.replica_group(slot);
+            let batches = by_replicas.entry(replicas).or_default();
+
+            // Join the newest batch of the same kind if possible, or else start another.
+            let newest = batches.iter_mut().rfind(|batch| {
+                batch.destination == destination && batch.job.request.mode() == check.mode
+            });
+            if let Some(batch) = newest
+                && batch.try_add(check, part, deadline)
             {
-                job.parts.push(part);
-                job.deadline = job.deadline.min(deadline);
                 continue;
             }
             let mut request = Checks::new(check.mode);
             if request.push(check.request) {
                 let job = Job::new(request, vec![part], hop, deadline, check.load);
-                jobs.push((destination, check.timeout, job));
+                batches.push(Batch {
+                    destination,
+                    timeout: check.timeout,
+                    job,
+                });
             } else {
                 let reason = "the check is too large to forward".to_owned();
                 let failed = vec![(index, Err(WireError::Malformed { reason }))];
                 tasks.push(Box::pin(std::future::ready(failed.into())));
             }
         }
-        let jobs = groups.into_values().flatten();
-        tasks.extend(jobs.map(|(_, _, job)| self.task(job)));
+
+        let batches = by_replicas.into_values().flatten();
+        tasks.extend(batches.map(|batch| self.task(batch.job)));
         tasks
     }
 
-    /// Returns the task that executes `body`, a command for `key`.
+    /// Returns the task that executes `body`, a command for a key in `slot`.
     pub fn start_command(
         self: &Arc<Self>,
         body: &RequestBody<'_>,
@@ -210,27 +253,14 @@ impl RetryLoop {
         hop: Hop,
     ) -> BoxedTask<ResponseBody> {
         let deadline = clock::mono_now().plus(with_margin(timeout));
-        let job = Job::new(
-            Command::new(body),
-            vec![Self::part(0, slot)],
-            hop,
-            deadline,
-            1,
-        );
+        let parts = vec![Part::new(0, slot)];
+        let load = 1;
+        let job = Job::new(Command::new(body), parts, hop, deadline, load);
         let task = Arc::clone(self).run(job);
         Box::pin(async move {
             let (_, result) = task.await.results.pop().expect("one part is never split");
             result.unwrap_or_else(ResponseBody::Failed)
         })
-    }
-
-    const fn part(index: usize, slot: Slot) -> Part {
-        Part {
-            index,
-            slot,
-            in_doubt: false,
-            is_retry: false,
-        }
     }
 
     fn task<R: Request>(self: &Arc<Self>, job: Job<R>) -> BoxedTask<DeferredResults<R::Response>> {
@@ -245,6 +275,7 @@ impl RetryLoop {
             if self.has_moved(&job.parts[1..], destination) {
                 return self.split(&job, destination);
             }
+
             // Held from the first failure until the next attempt.
             let mut permit = None;
             let outcomes = match destination {
@@ -253,13 +284,12 @@ impl RetryLoop {
                 Destination::Unserved => job.all(|| Outcome::NotExecuted),
                 Destination::Nowhere => job.all(|| Outcome::Hopeless),
             };
-            let is_overloaded = outcomes
-                .iter()
-                .any(|outcome| matches!(outcome, Outcome::Overloaded));
+            let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
             if let Some(results) = self.conclude(&mut job, outcomes) {
                 return results;
             }
 
+            // Every part is to be retried. Waiting takes room in the owner's bounded queue.
             let owner = match destination {
                 Destination::Remote(owner) => Some(owner),
                 _ => None,
@@ -269,11 +299,13 @@ impl RetryLoop {
             let Some(_permit) = permit else {
                 return self.shed(&job).into();
             };
+
             let mut pause = job.backoff.next_delay().min(job.remaining());
             if is_overloaded {
                 pause = pause.min(MAX_QUEUE_BACKOFF).min(job.queue_time_left());
             }
             drop(tokio::time::timeout(pause, self.moved(&job.parts, destination)).await);
+
             if job.remaining() < MIN_RETRY_TIME {
                 if is_overloaded {
                     return self.shed(&job).into();
@@ -285,8 +317,10 @@ impl RetryLoop {
     }
 
     fn destination(&self, slot: Slot) -> Destination {
+        if self.forwarder.is_removed() {
+            return Destination::Nowhere;
+        }
         match self.forwarder.route(slot) {
-            _ if self.forwarder.is_removed() => Destination::Nowhere,
             SlotRoute::Proxy(owner) => Destination::Remote(owner),
             _ if self.local.limiter().serves(slot) => Destination::Local,
             _ if self.forwarder.is_ownerless(slot) => Destination::Nowhere,
@@ -312,9 +346,9 @@ impl RetryLoop {
         job: &Job<R>,
         destination: Destination,
     ) -> DeferredResults<R::Response> {
-        let halves: (Vec<_>, Vec<_>) =
+        let (staying, moved): (Vec<_>, Vec<_>) =
             (0..job.parts.len()).partition(|&n| self.destination(job.parts[n].slot) == destination);
-        let jobs = [job.select(&halves.0), job.select(&halves.1)].into_iter();
+        let jobs = [job.select(&staying), job.select(&moved)].into_iter();
         DeferredResults {
             results: Vec::new(),
             remaining: jobs.flatten().map(|job| self.task(job)).collect(),
@@ -331,10 +365,9 @@ impl RetryLoop {
         let mut retry = Vec::new();
         let mut failed = Vec::new();
         let mut shed = Vec::new();
-        let is_overloaded = outcomes
-            .iter()
-            .any(|outcome| matches!(outcome, Outcome::Overloaded));
+        let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
         let may_queue = is_overloaded && !job.queue_time_left().is_zero();
+
         for (position, (part, outcome)) in job.parts.iter_mut().zip(outcomes).enumerate() {
             let is_retry = std::mem::replace(&mut part.is_retry, true);
             match outcome {
@@ -363,6 +396,7 @@ impl RetryLoop {
                 }
             }
         }
+
         if retry.len() == job.parts.len() {
             return None;
         }
@@ -391,8 +425,9 @@ impl RetryLoop {
 
     fn give_up<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
         let results = job.request.on_failure(self.local.limiter());
-        let results = job.parts.iter().zip(results);
-        results
+        job.parts
+            .iter()
+            .zip(results)
             .map(|(part, result)| match result {
                 Err(_) if part.in_doubt => (part.index, Err(WireError::ResponseLost)),
                 result => (part.index, result),
@@ -413,6 +448,7 @@ impl RetryLoop {
             let redirect = |part: &Part| Outcome::Final(Err(forwarder.not_owner(part.slot)));
             return parts.iter().map(redirect).collect();
         }
+
         let request = ForwardRequest {
             encoded: job.request.encode(),
             slot: parts[0].slot,
@@ -437,6 +473,18 @@ impl RetryLoop {
                 response = relayed.unwrap_or(response);
             }
         }
+        self.outcomes_of(response, job, owner)
+    }
+
+    /// What the response to a forwarded job means for each of its parts.
+    fn outcomes_of<R: Request>(
+        &self,
+        response: Result<ResponseBody, ForwardError>,
+        job: &Job<R>,
+        owner: NodeId,
+    ) -> Vec<Outcome<R::Response>> {
+        let forwarder = &self.forwarder;
+        let parts = &job.parts;
         let results = match response {
             Ok(ResponseBody::Failed(error)) => parts.iter().map(|_| Err(error.clone())).collect(),
             Ok(body) => R::decode_response(body),
@@ -459,11 +507,13 @@ impl RetryLoop {
                 return parts.iter().map(outcome).collect();
             }
         };
+
+        // The response does not fit the request, so nothing is known about what was executed.
         if results.len() != parts.len() {
             return job.all(|| Outcome::InDoubt);
         }
-        let results = results.into_iter();
         results
+            .into_iter()
             .map(|result| match result {
                 Err(WireError::NotOwner { slot, epoch, owner }) => {
                     forwarder.on_not_owner(slot, epoch, NodeId(owner));
@@ -495,15 +545,17 @@ impl RetryLoop {
                 }
             };
         }
+
         let barriers: Vec<_> = executed.iter().flatten().filter_map(R::barrier).collect();
         let durable = limiter.wait_durable(&barriers, None);
         tokio::time::timeout(job.remaining(), durable).await.ok();
+
         let release = |pending| match R::release(pending, limiter) {
             Err(WireError::ResponseLost) => Outcome::InDoubt,
             result => Outcome::Final(result),
         };
-        let executed = executed.into_iter();
         executed
+            .into_iter()
             .map(|pending| pending.map_or(Outcome::NotExecuted, release))
             .collect()
     }

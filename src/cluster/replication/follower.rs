@@ -166,16 +166,20 @@ impl Follower {
         if self.is_following(slot, position.epoch) {
             return Ok(Vec::new());
         }
+
         let backlog = self.clear_state(slot).unwrap_or_default();
         let received = self.unapplied.get(&slot).copied().unwrap_or_default();
         if !backlog.continues_from(position) || !backlog.covers(position, received) {
             self.fall_behind(slot);
             return Err(BacklogGap { slot, position });
         }
+
         self.unapplied.remove(&slot);
         self.behind.remove(slot);
         self.rejected.remove(slot);
         self.slots[slot] = Some(FollowState::Following(position.epoch));
+
+        // The state already contains the groups up to `position`.
         let replay: Vec<BufferedGroup> = backlog
             .groups
             .into_iter()
@@ -252,6 +256,8 @@ impl Follower {
         let Some(FollowState::Behind(backlog)) = &mut self.slots[slot] else {
             unreachable!("only a slot that is behind buffers groups");
         };
+
+        // Only the newest epoch is worth buffering.
         if position.epoch > backlog.epoch {
             self.buffered_bytes -= backlog.size;
             **backlog = Backlog {
@@ -263,6 +269,7 @@ impl Follower {
         if position.epoch < backlog.epoch || backlog.has_gap {
             return GroupAction::Rejected;
         }
+
         let is_next = match backlog.groups.back().map(|last| last.position.index) {
             Some(last) if position.index <= last => return GroupAction::Buffered,
             Some(last) => position.index - 1 == last,
@@ -272,6 +279,7 @@ impl Follower {
             self.discard_backlog(slot);
             return GroupAction::Rejected;
         }
+
         let size = bytes.len() + GROUP_OVERHEAD_BYTES;
         self.buffered_bytes += size;
         backlog.size += size;
@@ -280,6 +288,7 @@ impl Follower {
             clock,
             bytes: bytes.to_vec(),
         });
+
         while self.buffered_bytes > MAX_BUFFERED_BYTES {
             if self.drop_one_backlog() == slot {
                 return GroupAction::Rejected;

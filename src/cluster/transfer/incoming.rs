@@ -70,6 +70,7 @@ impl IncomingTransfers {
             is_paced: request.is_paced,
             slots: request.slots.clone(),
         };
+
         self.tasks.spawn_local(async move {
             let error = match client.fetch(request.peer, &message).await {
                 Ok(reader) => {
@@ -108,6 +109,7 @@ impl IncomingTransfers {
             ..
         } = finished.request;
         self.bytes_received.remove(&task);
+
         if let Some(error) = &finished.error {
             if error.is_protocol_violation() {
                 network.report_violation(peer, &error_chain(error));
@@ -129,7 +131,9 @@ impl IncomingTransfers {
 
     /// The total received so far by the transfers that are running.
     pub(crate) fn bytes_received(&self) -> u64 {
-        let counters = self.bytes_received.values();
-        counters.map(|bytes| bytes.load(Ordering::Relaxed)).sum()
+        self.bytes_received
+            .values()
+            .map(|bytes| bytes.load(Ordering::Relaxed))
+            .sum()
     }
 }

@@ -61,6 +61,7 @@ pub(super) async fn receive_slots(
         let staged = StagedSnapshot::new(request.slot, max_slot_bytes);
         pending.insert(request.slot, (request, staged));
     }
+
     loop {
         match reader.next().await?.ok_or(TransferError::Truncated)? {
             SnapshotChunk::Rows { slot, rows } => {
@@ -81,6 +82,7 @@ pub(super) async fn receive_slots(
                         "snapshot of another epoch",
                     ));
                 }
+
                 let clock = SlotTime::from_ms(clock_ms);
                 let source = match digest {
                     Some(digest) => SlotSource::Rows(staged.finish(clock, SlotDigest(digest))?),

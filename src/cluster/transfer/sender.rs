@@ -60,6 +60,7 @@ impl SnapshotPlan {
         if !add_learner(&requests.iter().map(|request| request.slot).collect()) {
             return None;
         }
+
         let plan = |&SlotRequest { slot, held, .. }: &SlotRequest| {
             let position = table.position(slot);
             PlannedSlot {
@@ -168,6 +169,8 @@ impl SnapshotSender {
                     self.pacer.wait(self.writer.sent_bytes() - before).await;
                 }
             }
+
+            // The receiver discards the rows of a slot that gets no `SlotEnd`.
             for &PlannedSlot {
                 slot,
                 position,
@@ -202,7 +205,10 @@ impl SnapshotSender {
         // The sort must be stable: of two rows for the same key, the later one wins.
         rows.sort_by_key(|(id, _)| id.slot());
         for slot_rows in rows.chunk_by(|(a, _), (b, _)| a.slot() == b.slot()) {
-            let slot = slot_rows[0].0.slot();
+            let (first_id, _) = &slot_rows[0];
+            let slot = first_id.slot();
+
+            // A chunk ends before the row that would take it past its size or its number of rows.
             let mut bytes = 0;
             let mut count = 0;
             let chunks = slot_rows.chunk_by(|(_, row), (_, next)| {
@@ -210,7 +216,8 @@ impl SnapshotSender {
                 count += 1;
                 let next_fits = bytes + next.len() < TARGET_CHUNK_BYTES && count < MAX_CHUNK_ROWS;
                 if !next_fits {
-                    (bytes, count) = (0, 0);
+                    bytes = 0;
+                    count = 0;
                 }
                 next_fits
             });

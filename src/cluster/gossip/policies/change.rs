@@ -36,14 +36,19 @@ impl PolicyChange {
     pub(crate) fn removed_policies(&self) -> Option<String> {
         let before = self.replaced.as_ref()?.set.policies.keys();
         let after = &self.set.set.policies;
-        let removed = before.filter(|name| !after.contains_key(*name));
-        let removed: Vec<&str> = removed.map(String::as_str).collect();
+        let removed: Vec<&str> = before
+            .filter(|name| !after.contains_key(*name))
+            .map(String::as_str)
+            .collect();
         let (listed, more) = removed.split_at(removed.len().min(MAX_LOGGED_NAMES));
-        let listed = listed.join(", ");
-        match (listed.is_empty(), more.len()) {
-            (true, _) => None,
-            (false, 0) => Some(listed),
-            (false, more) => Some(format!("{listed} and {more} more")),
+        if listed.is_empty() {
+            return None;
+        }
+
+        let names = listed.join(", ");
+        match more.len() {
+            0 => Some(names),
+            more => Some(format!("{names} and {more} more")),
         }
     }
 }

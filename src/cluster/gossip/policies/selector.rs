@@ -129,6 +129,8 @@ impl PolicySelector {
             history,
             logged_state: PolicyFileState::Same,
         };
+
+        // The engine needs an `Activate` even if the file does not replace the stored set.
         let mut effects = selector.follow_file();
         if !effects
             .iter()
@@ -259,6 +261,7 @@ impl PolicySelector {
         if self.active.version == 0 {
             return Err(PolicyApplyError::NotJoined);
         }
+
         let next = VersionedPolicies::parse(self.next_version(now_s), "the applied file", text)?;
         if next.set == self.active.set {
             return Ok(Vec::new());
@@ -318,12 +321,15 @@ impl PolicySelector {
         let new = self.next_version(file.version);
         let next = file.with_version(new);
         let last = self.last_valid_file.replace(next.clone());
+
+        // Version 0 means that the node has no stored set yet.
         let is_active = old > 0 && next.set == self.active.set;
         let history_before = self.history.clone();
         let is_new = self
             .history
             .as_mut()
             .is_some_and(|history| history.on_file_loaded(next.hash, is_active));
+
         let is_single = self.cluster_size == ClusterSize::SingleNode;
         let should_activate = if is_single {
             !is_active && last.as_ref().is_none_or(|last| last.set != next.set)
@@ -331,12 +337,14 @@ impl PolicySelector {
             is_new && old > 0
         };
         if !should_activate {
-            let changed = self
-                .history
-                .clone()
-                .filter(|_| self.history != history_before);
-            return Vec::from_iter(changed.map(PolicyEffect::StoreHistory));
+            return match &self.history {
+                Some(history) if self.history != history_before => {
+                    vec![PolicyEffect::StoreHistory(history.clone())]
+                }
+                Some(_) | None => Vec::new(),
+            };
         }
+
         let mut effects = self.activate(next, PolicyOrigin::File);
         if is_single && last.is_none() && old > 0 {
             effects.push(PolicyEffect::LogReplaced { old, new });
@@ -360,6 +368,7 @@ impl PolicySelector {
             origin,
             replaced: Some(before).filter(|before| before.version > 0),
         };
+
         let hash = next.hash;
         let mut effects = vec![
             PolicyEffect::Store(next.clone()),

@@ -101,6 +101,8 @@ impl VersionedPolicies {
         let length = u32::try_from(self.text.len()).unwrap_or(u32::MAX);
         bytes.extend_from_slice(&length.to_le_bytes());
         bytes.extend_from_slice(self.text.as_bytes());
+
+        // Fills in the four bytes that were reserved above.
         let crc = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -120,12 +122,14 @@ impl VersionedPolicies {
         if format != FORMAT {
             return Err(PolicyDecodeError::Format { found: format });
         }
+
         let version = reader.u64()?;
         let hash = reader.u64()?;
         let length = reader.u32()?;
         let text = reader.bytes(length as usize)?;
         reader.finish().map_err(|_| corrupt("length mismatch"))?;
         let text = std::str::from_utf8(text).map_err(|_| corrupt("invalid UTF-8"))?;
+
         // The error is logged, so it must not quote the text.
         let parsed = PolicyFile::parse("the cluster's policy set", text)
             .map_err(|error| PolicyDecodeError::Text(error.without_excerpts()))?;

@@ -79,6 +79,14 @@ struct PeerAcks {
     synced: SequenceWaiter,
 }
 
+/// A slot's commit that has yet to reach a quorum at `level`.
+#[derive(Debug, Clone, Copy)]
+struct PendingCommit {
+    slot: Slot,
+    seq: u64,
+    level: DurabilityLevel,
+}
+
 impl Replicator {
     pub(crate) fn new(local_node: NodeId, replicated_slots: &Arc<AtomicSlotSet>) -> Self {
         Self {
@@ -127,8 +135,10 @@ impl Replicator {
             } else {
                 DurabilityLevel::Appended
             };
-            let mut slots = slots.iter();
-            slots.find_map(|slot| Some((slot, tracker.outstanding(slot, level)?, level)))
+            slots.iter().find_map(|slot| {
+                let seq = tracker.outstanding(slot, level)?;
+                Some(PendingCommit { slot, seq, level })
+            })
         })
         .await;
     }
@@ -264,8 +274,10 @@ impl Replicator {
     ) -> bool {
         let mut state = self.state.lock();
         let is_valid = update(&mut state.tracker);
-        let acknowledged = state.tracker.acknowledged(node, stream_id);
-        let acknowledged = acknowledged.map(|(peer, marks)| (state.acks(peer), marks));
+        let acknowledged = state
+            .tracker
+            .acknowledged(node, stream_id)
+            .map(|(peer, marks)| (state.acks(peer), marks));
         self.publish_changes(state);
         if let Some((acks, marks)) = acknowledged {
             acks.appended.advance(marks.appended);
@@ -287,16 +299,13 @@ impl Replicator {
 
     /// Waits for as long as `pending` finds a slot's commit that has yet to reach a quorum at some
     /// level. It is called again whenever that may have changed. Cancel safe.
-    async fn wait_while(
-        &self,
-        mut pending: impl FnMut(&QuorumTracker) -> Option<(Slot, u64, DurabilityLevel)>,
-    ) {
+    async fn wait_while(&self, mut pending: impl FnMut(&QuorumTracker) -> Option<PendingCommit>) {
         loop {
             // Created before the check, so that no notification is missed.
             let changed = self.changed.notified();
             let (awaited, level) = {
                 let mut state = self.state.lock();
-                let Some((slot, seq, level)) = pending(&state.tracker) else {
+                let Some(PendingCommit { slot, seq, level }) = pending(&state.tracker) else {
                     return;
                 };
                 let peers: SmallVec<[_; 2]> =
@@ -306,6 +315,9 @@ impl Replicator {
                     peers.map(|(peer, seq)| (state.acks(peer), seq)).collect();
                 (awaited, level)
             };
+
+            // Wait outside the lock, for the first of those acknowledgements or a change of the
+            // slot.
             let mut waits = SmallVec::<[_; 2]>::new();
             for (acks, seq) in &awaited {
                 waits.push(match level {
@@ -375,12 +387,14 @@ impl CommitQuorum for Replicator {
             }
             if barriers
                 .iter()
-                .any(|b| b.level() == DurabilityLevel::Synced)
+                .any(|barrier| barrier.level() == DurabilityLevel::Synced)
             {
                 self.update(|tracker, shipper| {
                     shipper.request_syncs(true, tracker, &self.outboxes);
                 });
             }
+
+            // `barriers` shrinks as they are resolved, so that none is examined again.
             let mut all_durable = true;
             self.wait_while(|tracker| {
                 while let [barrier, rest @ ..] = barriers {
@@ -388,7 +402,7 @@ impl CommitQuorum for Replicator {
                     let seq = barrier.commit;
                     let level = barrier.level();
                     match tracker.status(slot, seq, level) {
-                        CommitStatus::Pending => return Some((slot, seq, level)),
+                        CommitStatus::Pending => return Some(PendingCommit { slot, seq, level }),
                         CommitStatus::Durable => {}
                         CommitStatus::InDoubt | CommitStatus::StorageFailed => all_durable = false,
                     }

@@ -81,6 +81,7 @@ impl LogShipper {
                 self.failed.push((peer, stream_id));
                 continue;
             }
+
             let send = |payload: &[u8], last| {
                 let frame = OwnerFrame::Commit {
                     number: seq,
@@ -90,6 +91,7 @@ impl LogShipper {
                 };
                 outboxes.send(peer, stream_id, &frame)
             };
+
             self.payload.clear();
             let mut all_sent = true;
             for group in batch.groups.iter().map(|&index| &groups[index]) {

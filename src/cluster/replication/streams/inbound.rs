@@ -59,6 +59,15 @@ impl StatusUpdates {
     }
 }
 
+/// What the receiver task must know before it sends the next acknowledgement.
+#[derive(Debug)]
+pub(super) struct PreparedAck {
+    /// The slots that the acknowledgement does not cover.
+    pub(super) rejected: SlotSet,
+    /// Whether it must first wait for replayed groups to reach the WAL.
+    pub(super) has_replayed: bool,
+}
+
 /// The replica's end of one stream.
 #[derive(Debug)]
 pub(super) struct InboundStream {
@@ -134,6 +143,7 @@ impl InboundStream {
         for group in &groups {
             simulation::observe(&CommitEvent::Received(self.id, group.slot, group.position));
         }
+
         // Nearly always true. A separate, tight pass lets the CPU overlap the cache misses.
         let all_following = groups
             .iter()
@@ -178,6 +188,8 @@ impl InboundStream {
         let Some(follower) = state.follower.as_mut() else {
             return false;
         };
+
+        // The slot follows only for as long as it takes to apply the backlog.
         if table.follow(slot, through.epoch).is_err() {
             return false;
         }
@@ -186,6 +198,7 @@ impl InboundStream {
             self.apply_backlog(engine, follower, &backlog);
         }
         let is_intact = follower.is_following(slot, through.epoch);
+
         // The lock was held throughout, so no acknowledgement covers the slot.
         follower.close(&SlotSet::from_iter([slot]));
         table.unfollow(slot);
@@ -246,12 +259,13 @@ impl InboundStream {
         })
     }
 
-    /// Returns the slots that the next acknowledgement must list as rejected, and whether it must
-    /// first wait for replayed groups to reach the WAL.
-    pub(super) fn prepare_ack(&self) -> Result<(SlotSet, bool), ReceiverExit> {
+    pub(super) fn prepare_ack(&self) -> Result<PreparedAck, ReceiverExit> {
         let mut state = self.state.lock();
         let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
-        Ok((follower.take_rejected(), follower.take_replayed()))
+        Ok(PreparedAck {
+            rejected: follower.take_rejected(),
+            has_replayed: follower.take_replayed(),
+        })
     }
 
     /// Keeps only the slots that are following in the epoch of their position.
@@ -315,6 +329,7 @@ impl InboundStreams {
         if by_owner.get(&owner).is_some_and(|current| current.id > id) {
             return None;
         }
+
         let local_slots = table
             .local_slots()
             .iter()

@@ -115,6 +115,7 @@ impl LinkHandler for StreamAcceptor {
             let Some(guard) = self.streams.register(link.id, owner, connection, table) else {
                 return Some(CloseCode::Replaced);
             };
+
             // A node with a stalled disk plays dead, so that its replicas fail over.
             let is_healthy =
                 || !(self.engine.committer().disk_blocks_grants() && self.replicator.is_active());
@@ -174,15 +175,21 @@ impl ReplicationReceiver<'_> {
         if let Some(through) = self.input.sync_request.take() {
             self.syncs.request(through);
         }
+
+        // One acknowledgement covers all commits that this round has completed.
         let through = self.input.commits.last_complete;
         if through != acknowledged {
-            let (rejected, has_replayed) = self.inbound.prepare_ack()?;
-            if has_replayed {
+            let ack = self.inbound.prepare_ack()?;
+            if ack.has_replayed {
                 // The controller replayed buffered groups without waiting for the WAL append.
                 engine.committer().commit_all().await?;
             }
-            self.queue_frame(&ReplicaFrame::Applied { through, rejected });
+            self.queue_frame(&ReplicaFrame::Applied {
+                through,
+                rejected: ack.rejected,
+            });
         }
+
         let updates = self.inbound.take_updates()?;
         if !updates.behind.is_empty() {
             self.syncs.cancel_following(&updates.behind);
@@ -194,6 +201,8 @@ impl ReplicationReceiver<'_> {
             let slots = with_slot_numbers(updates.stale_epoch);
             self.queue_frame(&ReplicaFrame::StaleEpoch { slots });
         }
+
+        // A slot that has started to follow is reported as in sync only after a WAL sync.
         self.syncs.add_following(updates.following);
         self.syncs.start_if_needed(engine);
         self.flush().await?;
@@ -224,6 +233,7 @@ impl ReplicationReceiver<'_> {
                 .map(|(appends, has_more)| (!appends.is_empty(), has_more));
             (input, result)
         });
+
         let (input, result) = task.await.map_err(|_| ReceiverExit::Interrupted)?;
         self.input = input;
         let (has_appends, has_more) = result?;
@@ -408,15 +418,16 @@ impl SyncQueue {
     }
 
     fn cancel_following(&mut self, slots: &SlotSet) {
-        let running = self.running.as_mut().map(|(_, batch)| batch);
-        for batch in running.into_iter().chain([&mut self.next]) {
-            batch.following.retain(|(slot, _)| !slots.contains(*slot));
+        let is_kept = |(slot, _): &(Slot, Position)| !slots.contains(*slot);
+        if let Some((_, running)) = &mut self.running {
+            running.following.retain(is_kept);
         }
+        self.next.following.retain(is_kept);
     }
 
     fn start_if_needed(&mut self, engine: &Arc<Engine>) {
-        if self.running.is_some() || (self.next.through.is_none() && self.next.following.is_empty())
-        {
+        let has_replies = self.next.through.is_some() || !self.next.following.is_empty();
+        if self.running.is_some() || !has_replies {
             return;
         }
         let engine = Arc::clone(engine);

@@ -175,6 +175,7 @@ impl ReplicationSender {
         shared.replicator.on_connected(peer, stream_id);
         shared.forward_reports();
         tracing::debug!(%peer, stream_id, "replication stream opened");
+
         let buffer = std::mem::take(&mut link.buffer).with_limit(MAX_REPLICATION_FRAME_BYTES);
         let exit = tokio::select! {
             exit = Self::write_outbox(&mut link.send, &outbox) => exit,
@@ -183,6 +184,7 @@ impl ReplicationSender {
             () = self.ping_until_dead(&link.connection) => SenderExit::UnresponsiveReplica,
             never = self.send_clocks(stream_id) => match never {},
         };
+
         drop(registration);
         link.close(match exit {
             SenderExit::ConnectionLost => CloseCode::Done,
@@ -308,11 +310,8 @@ impl ReplicationSender {
         slots
             .into_iter()
             .map(|(slot, epoch)| {
-                (
-                    slot.number(),
-                    epoch.counter,
-                    table.slot_now(slot, now).as_ms(),
-                )
+                let clock_ms = table.slot_now(slot, now).as_ms();
+                (slot.number(), epoch.counter, clock_ms)
             })
             .collect()
     }

@@ -96,6 +96,8 @@ impl ServedSlot {
         for (mark, peer) in marks.iter_mut().zip(self.voters()) {
             *mark = peers[peer].watermarks().get(level);
         }
+
+        // The `count`-th highest mark. With voters at 9 and 5, one has commit 9, and two have 5.
         marks.sort_unstable();
         marks[MAX_REPLICAS - count]
     }
@@ -178,11 +180,13 @@ impl QuorumTracker {
     /// following it.
     pub(crate) fn start_serving(&mut self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
         self.remove_slot(slot);
+        // Whatever was in doubt stays so, but the commits of the new epoch are not.
         let earlier_epochs = Watermarks::both(self.last_seq);
         self.in_doubt[slot] = self.in_doubt[slot].min(earlier_epochs);
         if chosen.owner != self.local_node {
             return;
         }
+
         let mut subscribers = SmallVec::new();
         for &node in chosen.replicas.as_slice() {
             if node != self.local_node {
@@ -197,6 +201,7 @@ impl QuorumTracker {
                 });
             }
         }
+
         let acks_needed = chosen.replicas.quorum() - 1;
         self.slots[slot] = Some(ServedSlot {
             epoch: chosen.epoch,
@@ -208,6 +213,8 @@ impl QuorumTracker {
             state: QuorumState::Healthy,
         });
         self.served.insert(slot);
+
+        // A replica may have reported the new epoch before this node learned that it was chosen.
         for subscriber in subscribers {
             let early = self.peers[subscriber.peer].take_early_report(slot);
             let reported_early = early
@@ -243,6 +250,7 @@ impl QuorumTracker {
             self.on_disconnected(node, old_stream);
         }
         self.peers[peer].reset(Some(stream_id));
+
         for slot in self.served.iter() {
             let served = self.slots[slot].as_mut().expect("slot is served");
             let index = served.index;
@@ -336,6 +344,7 @@ impl QuorumTracker {
                 self.in_doubt[slot] = self.in_doubt[slot].max(Watermarks::both(seq));
                 continue;
             };
+
             served.index = Some(position.index);
             for subscriber in served.subscribers.iter_mut().filter(|s| s.is_streaming) {
                 subscriber
@@ -348,6 +357,7 @@ impl QuorumTracker {
             }
             served.last_commit = seq;
         }
+
         self.last_seq = previous.max(seq);
         self.record_sent(seq, previous, fanout);
     }
@@ -519,13 +529,21 @@ impl QuorumTracker {
         if seq <= self.in_doubt[slot].get(level) {
             return CommitStatus::InDoubt;
         }
-        match &self.slots[slot] {
-            _ if seq > self.last_seq => CommitStatus::Pending,
-            Some(served) if seq > served.replicated(&self.peers).get(level) => match served.state {
-                QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
-                QuorumState::Lost => CommitStatus::InDoubt,
-            },
-            Some(_) | None => CommitStatus::Durable,
+        if seq > self.last_seq {
+            return CommitStatus::Pending;
+        }
+
+        // If the slot had stopped being served with commits outstanding, they would be in doubt.
+        let Some(served) = &self.slots[slot] else {
+            return CommitStatus::Durable;
+        };
+        let is_outstanding = seq > served.replicated(&self.peers).get(level);
+        if !is_outstanding {
+            return CommitStatus::Durable;
+        }
+        match served.state {
+            QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
+            QuorumState::Lost => CommitStatus::InDoubt,
         }
     }
 
@@ -582,12 +600,11 @@ impl QuorumTracker {
 
     /// Whether no commit has to be sent anywhere, and none is pending or in doubt.
     pub(crate) fn is_idle(&self) -> bool {
-        self.served_slots()
-            .all(|(_, served)| served.subscribers.is_empty())
-            && self
-                .in_doubt
-                .values()
-                .all(|&marks| marks == Watermarks::default())
+        let is_unreplicated = self
+            .served_slots()
+            .all(|(_, served)| served.subscribers.is_empty());
+        let is_clear = |marks: &Watermarks| *marks == Watermarks::default();
+        is_unreplicated && self.in_doubt.values().all(is_clear)
     }
 
     /// Whether this node serves replicated slots and none of them had a quorum at the last tick.
@@ -623,11 +640,15 @@ impl QuorumTracker {
 
     /// For each peer, the slots for which it is in sync.
     pub(crate) fn in_sync_slots(&self) -> Vec<(NodeId, SlotSet)> {
-        let peers = self.peers.iter();
-        let mut by_peer: Vec<_> = peers.map(|peer| (peer.node(), SlotSet::EMPTY)).collect();
+        let mut by_peer: Vec<_> = self
+            .peers
+            .iter()
+            .map(|peer| (peer.node(), SlotSet::EMPTY))
+            .collect();
         for (slot, served) in self.served_slots() {
             for subscriber in served.subscribers.iter().filter(|s| s.in_sync) {
-                by_peer[subscriber.peer].1.insert(slot);
+                let (_, slots) = &mut by_peer[subscriber.peer];
+                slots.insert(slot);
             }
         }
         by_peer
@@ -683,6 +704,8 @@ impl QuorumTracker {
             .subscriber_mut(peer)
             .filter(|s| s.is_streaming)
             .ok_or(AckRejection::NotSubscribed)?;
+
+        // Suppose that the stream began after commit 10. A state at commit 8 never gets 9 and 10.
         let has_gap = subscriber
             .streamed_after
             .is_some_and(|after| position.index < after);
@@ -701,6 +724,8 @@ impl QuorumTracker {
         let Some(served) = &mut self.slots[slot] else {
             return;
         };
+
+        // Read while the peer still counts: what has reached a quorum with its help stays durable.
         let replicated = served.replicated(&self.peers);
         let Some(subscriber) = served.subscriber_mut(peer) else {
             return self.rejections.record(AckRejection::NotSubscribed);

@@ -150,7 +150,10 @@ impl PeerProgress {
         if through > self.applied {
             return Err(AckRejection::NotApplied);
         }
-        self.acked -= self.unsynced.drain(..self.unsynced_through(through)).len();
+
+        let newly_synced = self.unsynced_through(through);
+        self.unsynced.drain(..newly_synced);
+        self.acked -= newly_synced;
         self.synced = through;
         Ok(())
     }
