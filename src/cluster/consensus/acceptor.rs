@@ -8,7 +8,7 @@ use ratelimit_core::types::{
     Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet, SlotTime,
 };
 
-use super::context::Context;
+use super::context::RoleContext;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
@@ -49,7 +49,7 @@ impl Acceptor {
     /// Promises `ballot` for each slot where it is the highest so far, and freezes those slots.
     pub(super) fn on_prepare(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         ballot: Epoch,
         slots: &SlotSet,
@@ -73,7 +73,7 @@ impl Acceptor {
     /// Accepts each valid proposal that R4 allows. Invalid proposals get no reply.
     pub(super) fn on_accept(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         ballot: Epoch,
         proposals: &[Proposal],
@@ -97,7 +97,7 @@ impl Acceptor {
     }
 
     /// Whether there is capacity for another request. The local proposer is always admitted.
-    fn admit(&self, cx: &mut Context, from: NodeId) -> bool {
+    fn admit(&self, cx: &mut RoleContext, from: NodeId) -> bool {
         let admitted = from == cx.me() || self.pending.len() < MAX_PENDING_REPLIES;
         if !admitted {
             cx.ignore(IgnoreReason::Busy);
@@ -130,7 +130,7 @@ impl Acceptor {
     }
 
     /// Sends the replies that are ready, and returns those addressed to the local proposer.
-    pub(super) fn flush_replies(&mut self, cx: &mut Context) -> Vec<ConsensusMessage> {
+    pub(super) fn flush_replies(&mut self, cx: &mut RoleContext) -> Vec<ConsensusMessage> {
         let is_ready = |reply: &mut PendingReply| reply.persist.is_none() && reply.freeze.is_none();
         let mut local = Vec::new();
         for reply in self.pending.extract_if(.., is_ready) {
@@ -149,7 +149,11 @@ impl Acceptor {
 
 /// Checks that a correct proposer can have sent `proposal`. Its epoch may be below `ballot`,
 /// because a proposer completes earlier proposals unchanged (T4).
-fn validate_proposal(cx: &Context, ballot: Epoch, proposal: &Proposal) -> Result<(), IgnoreReason> {
+fn validate_proposal(
+    cx: &RoleContext,
+    ballot: Epoch,
+    proposal: &Proposal,
+) -> Result<(), IgnoreReason> {
     let Proposal { base, proposed, .. } = proposal;
     let state = cx.slots().state(proposal.slot);
     if !is_well_formed(base) || !is_well_formed(proposed) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, NodeId, Slot};
 
-use super::context::Context;
+use super::context::RoleContext;
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, DIGEST_GROUP_SLOTS, DIGEST_GROUPS};
 
@@ -30,7 +30,7 @@ pub(super) struct AntiEntropy {
 
 impl AntiEntropy {
     /// Sends a digest to the next peer, if one is due.
-    pub(super) fn on_tick(&mut self, cx: &mut Context) {
+    pub(super) fn on_tick(&mut self, cx: &mut RoleContext) {
         if cx.now() < self.next_digest_at {
             return;
         }
@@ -48,7 +48,7 @@ impl AntiEntropy {
     ///
     /// Digests are ignored while a large reply may still be in flight. On a slow path, repeating it
     /// every second would delay all other messages.
-    pub(super) fn on_digest(&mut self, cx: &mut Context, from: NodeId, remote: &[u64]) {
+    pub(super) fn on_digest(&mut self, cx: &mut RoleContext, from: NodeId, remote: &[u64]) {
         if remote.len() != DIGEST_GROUPS {
             cx.ignore(IgnoreReason::WrongSize);
             return;
@@ -80,7 +80,7 @@ impl AntiEntropy {
     }
 }
 
-pub(super) fn send_digest(cx: &mut Context, peer: NodeId) {
+pub(super) fn send_digest(cx: &mut RoleContext, peer: NodeId) {
     let groups = cx.slots_mut().digest();
     cx.outbox().send(peer, ConsensusMessage::Digest { groups });
 }

@@ -24,7 +24,7 @@ const MAX_COUNTER_JUMP: u64 = 1 << 32;
 /// The time, the connected peers, the slot table, the ballot counter and the effects of the current
 /// step. Passed to every role as `cx`.
 #[derive(Debug)]
-pub(super) struct Context {
+pub(super) struct RoleContext {
     me: NodeId,
     config: ConsensusConfig,
     now: MonoTime,
@@ -43,7 +43,7 @@ pub(super) struct Context {
     replica_scan_requested: bool,
 }
 
-impl Context {
+impl RoleContext {
     pub(super) fn new(me: NodeId, slots: SlotTable, config: ConsensusConfig, seed: u64) -> Self {
         Self {
             me,

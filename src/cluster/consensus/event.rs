@@ -132,7 +132,7 @@ pub enum ConsensusEffect {
         task: TaskId,
         /// The epoch of the installed data.
         epoch: Epoch,
-        slots: Vec<SlotInstall>,
+        slots: Vec<InstallRequest>,
     },
     /// Fetch a snapshot from the owner `from`, which keeps serving, then report
     /// [`ConsensusEvent::Fetched`]. The owner's commits are buffered until
@@ -168,7 +168,7 @@ pub enum ConsensusEffect {
 
 /// One slot of a [`ConsensusEffect::Install`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SlotInstall {
+pub struct InstallRequest {
     pub slot: Slot,
     pub source: SlotSource,
     /// The data's commit index within the epoch. It is 0 when a proposer installs.

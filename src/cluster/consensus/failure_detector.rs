@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, NodeId, Slot, SlotConfig};
 
-use super::context::Context;
+use super::context::RoleContext;
 use super::ignored::IgnoreReason;
 use super::message::ConsensusMessage;
 
@@ -52,11 +52,11 @@ enum Vote {
 }
 
 impl FailureDetector {
-    pub(super) fn on_message(&mut self, cx: &Context, from: NodeId) {
+    pub(super) fn on_message(&mut self, cx: &RoleContext, from: NodeId) {
         self.nodes.entry(from).or_default().last_heard = cx.now();
     }
 
-    pub(super) fn on_heartbeat(&mut self, cx: &mut Context, peer: NodeId, is_responsive: bool) {
+    pub(super) fn on_heartbeat(&mut self, cx: &mut RoleContext, peer: NodeId, is_responsive: bool) {
         let status = self.nodes.entry(peer).or_default();
         status.is_unresponsive = !is_responsive;
         if is_responsive {
@@ -77,7 +77,7 @@ impl FailureDetector {
             .is_some_and(|status| status.is_unresponsive)
     }
 
-    fn is_silent(&self, cx: &Context, node: NodeId) -> bool {
+    fn is_silent(&self, cx: &RoleContext, node: NodeId) -> bool {
         let status = self.nodes.get(&node).copied().unwrap_or_default();
         status.is_unresponsive || self.uptime > status.responded_at + cx.config().failure_timeout
     }
@@ -90,7 +90,7 @@ impl FailureDetector {
         }
     }
 
-    pub(super) fn on_pre_vote(&mut self, cx: &mut Context, from: NodeId, owner: NodeId) {
+    pub(super) fn on_pre_vote(&mut self, cx: &mut RoleContext, from: NodeId, owner: NodeId) {
         let owner_alive = owner == cx.me() || !self.is_silent(cx, owner);
         cx.outbox()
             .send(from, ConsensusMessage::PreVoteReply { owner, owner_alive });
@@ -104,7 +104,7 @@ impl FailureDetector {
 
     pub(super) fn on_pre_vote_reply(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         owner: NodeId,
         owner_alive: bool,
@@ -119,7 +119,11 @@ impl FailureDetector {
     }
 
     /// Checks the [`monitored_owners`], runs a pre-vote about each silent one, and returns those.
-    pub(super) fn on_tick(&mut self, cx: &mut Context, owners: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    pub(super) fn on_tick(
+        &mut self,
+        cx: &mut RoleContext,
+        owners: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
         let now = cx.now();
         let timeout = cx.config().failure_timeout;
 
@@ -144,7 +148,7 @@ impl FailureDetector {
     }
 
     /// The slots of `owner` that it is this node's turn to fail over.
-    pub(super) fn slots_to_fail_over(&self, cx: &Context, owner: NodeId) -> Vec<Slot> {
+    pub(super) fn slots_to_fail_over(&self, cx: &RoleContext, owner: NodeId) -> Vec<Slot> {
         let Some(pre_vote) = self.pre_votes.get(&owner) else {
             return Vec::new();
         };
@@ -160,7 +164,7 @@ impl FailureDetector {
 impl PreVote {
     /// Asks the peers that have not been asked, including newly connected ones. Starts over when
     /// the votes are too old.
-    fn poll(&mut self, cx: &mut Context, owner: NodeId) {
+    fn poll(&mut self, cx: &mut RoleContext, owner: NodeId) {
         if cx.now().since(self.sent_at) > cx.config().failure_timeout {
             self.sent_at = cx.now();
             self.votes.clear();
@@ -172,12 +176,12 @@ impl PreVote {
         }
     }
 
-    fn ask(&mut self, cx: &mut Context, voter: NodeId, owner: NodeId) {
+    fn ask(&mut self, cx: &mut RoleContext, voter: NodeId, owner: NodeId) {
         self.votes.insert(voter, Vote::Pending);
         cx.outbox().send(voter, ConsensusMessage::PreVote { owner });
     }
 
-    fn record(&mut self, cx: &mut Context, voter: NodeId, owner_alive: bool) {
+    fn record(&mut self, cx: &mut RoleContext, voter: NodeId, owner_alive: bool) {
         if owner_alive {
             self.votes.insert(voter, Vote::OwnerAlive);
             self.silent_since.remove(&voter);
@@ -190,7 +194,7 @@ impl PreVote {
 
     /// Whether a quorum of `config` finds the owner silent, and every agreeing replica that ranks
     /// before this node has had `turn` to start its own failover.
-    fn allows_failover(&self, cx: &Context, config: &SlotConfig, turn: Duration) -> bool {
+    fn allows_failover(&self, cx: &RoleContext, config: &SlotConfig, turn: Duration) -> bool {
         let agrees = |node: &NodeId| self.votes.get(node) == Some(&Vote::OwnerSilent);
         let replicas = config.replicas.as_slice();
 
@@ -213,13 +217,13 @@ impl PreVote {
 }
 
 /// Failovers start in a tick, and must not wait for the regular one.
-fn tick_now(cx: &mut Context) {
+fn tick_now(cx: &mut RoleContext) {
     let now = cx.now();
     cx.outbox().wake_at(now);
 }
 
 /// The owners of the slots that this node could fail over.
-pub(super) fn monitored_owners(cx: &Context) -> BTreeSet<NodeId> {
+pub(super) fn monitored_owners(cx: &RoleContext) -> BTreeSet<NodeId> {
     // `collect` would sort thousands of duplicates to find a few owners.
     let mut owners = BTreeSet::new();
     owners.extend(monitored_slots(cx).map(|(_, config)| config.owner));
@@ -227,7 +231,7 @@ pub(super) fn monitored_owners(cx: &Context) -> BTreeSet<NodeId> {
 }
 
 /// The slots of other owners where this node is one of several replicas.
-fn monitored_slots(cx: &Context) -> impl Iterator<Item = (Slot, &SlotConfig)> {
+fn monitored_slots(cx: &RoleContext) -> impl Iterator<Item = (Slot, &SlotConfig)> {
     cx.slots().followed().iter().filter_map(|slot| {
         let config = cx.slots().chosen(slot)?;
         (config.replicas.quorum() > 1 && config.replicas.contains(cx.me()))

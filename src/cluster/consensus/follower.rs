@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotSet};
 
 use super::acceptor::MAX_PENDING_REPLIES;
-use super::context::Context;
+use super::context::RoleContext;
 use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, SlotRejection};
@@ -30,7 +30,7 @@ pub(super) struct FollowerRole {
     timers: SlotArray<CatchUpTimers>,
     /// At most one per owner is being transferred.
     catch_ups: Vec<CatchUp>,
-    adoptions: Vec<PendingAdoption>,
+    adoptions: Vec<PendingAdoptionReply>,
 }
 
 /// ```text
@@ -59,7 +59,7 @@ struct CatchUp {
 
 /// An `AdoptEpoch` request whose reply waits until the promise and the new epoch are synced.
 #[derive(Debug)]
-struct PendingAdoption {
+struct PendingAdoptionReply {
     /// `None` once the proposer has disconnected (R6).
     reply_to: Option<NodeId>,
     ballot: Epoch,
@@ -92,7 +92,7 @@ impl FollowerRole {
     }
 
     /// Whether the slot follows the epoch of its chosen configuration.
-    pub(super) fn follows_owner(&self, cx: &Context, slot: Slot) -> bool {
+    pub(super) fn follows_owner(&self, cx: &RoleContext, slot: Slot) -> bool {
         cx.slots()
             .chosen(slot)
             .is_some_and(|chosen| self.epoch(slot) == Some(chosen.epoch))
@@ -133,7 +133,7 @@ impl FollowerRole {
         })
     }
 
-    fn start_following(&mut self, cx: &mut Context, slot: Slot, epoch: Epoch) {
+    fn start_following(&mut self, cx: &mut RoleContext, slot: Slot, epoch: Epoch) {
         self.states[slot] = FollowerState::Following(epoch);
         cx.outbox().follow(slot, epoch);
     }
@@ -156,7 +156,7 @@ impl FollowerRole {
     }
 
     /// Stops following or fetching an epoch that the slot's acceptor state has superseded.
-    pub(super) fn reconcile(&mut self, cx: &Context, slot: Slot) {
+    pub(super) fn reconcile(&mut self, cx: &RoleContext, slot: Slot) {
         let state = cx.slots().state(slot);
         let chosen_epoch = state.chosen.map_or(Epoch::ZERO, |chosen| chosen.epoch);
         self.stop_if(slot, |epoch| epoch < state.promised.max(chosen_epoch));
@@ -177,7 +177,7 @@ impl FollowerRole {
     ///
     /// A deposed owner may keep committing for a while. That does not affect slots which follow, or
     /// are fetched from, its successor.
-    pub(super) fn on_fell_behind(&mut self, cx: &mut Context, owner: NodeId, slots: &SlotSet) {
+    pub(super) fn on_fell_behind(&mut self, cx: &mut RoleContext, owner: NodeId, slots: &SlotSet) {
         for slot in slots.iter() {
             if matches!(self.states[slot], FollowerState::Fetching(_, epoch) if epoch.node == owner)
             {
@@ -195,7 +195,7 @@ impl FollowerRole {
     /// which `is_proposing` holds are skipped.
     pub(super) fn start_catch_ups(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         is_proposing: impl Fn(Slot) -> bool,
     ) {
         let mut due: BTreeMap<NodeId, Vec<(Slot, Epoch)>> = BTreeMap::new();
@@ -244,7 +244,7 @@ impl FollowerRole {
     }
 
     /// Returns `true` once per `preempted_timeout`, starting one timeout after the first call.
-    fn is_stale_report_due(&mut self, cx: &Context, slot: Slot) -> bool {
+    fn is_stale_report_due(&mut self, cx: &RoleContext, slot: Slot) -> bool {
         let next = cx.now().plus(cx.config().preempted_timeout);
         let report_at = self.timers[slot].report_stale_at.get_or_insert(next);
         let is_due = *report_at <= cx.now();
@@ -256,7 +256,7 @@ impl FollowerRole {
 
     /// Fetches one batch of `slots`, unless a fetch from `owner` is running or the limit is
     /// reached.
-    fn start_fetch(&mut self, cx: &mut Context, owner: NodeId, mut slots: Vec<(Slot, Epoch)>) {
+    fn start_fetch(&mut self, cx: &mut RoleContext, owner: NodeId, mut slots: Vec<(Slot, Epoch)>) {
         // Slots where this node counts towards the quorum go before those where it is a learner,
         // and do not wait for a deferred install.
         let is_replica = slots.iter().any(|&(slot, _)| cx.slots().is_replica(slot));
@@ -304,7 +304,7 @@ impl FollowerRole {
     /// `defer_learners`, those that no quorum depends on are kept for a later call.
     pub(super) fn install_snapshots(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         defer_learners: bool,
         is_proposing: impl Fn(Slot) -> bool,
     ) {
@@ -347,13 +347,13 @@ impl FollowerRole {
     ///
     /// It may not if the slot is about to adopt the epoch. Suppose that the slot adopts it and
     /// acknowledges commits 1 to 5. A snapshot that was taken at commit 3 would undo two of those.
-    fn may_install(&self, cx: &Context, slot: Slot, epoch: Epoch) -> bool {
+    fn may_install(&self, cx: &RoleContext, slot: Slot, epoch: Epoch) -> bool {
         is_current_epoch(cx.slots().state(slot), epoch)
             && cx.slots().should_hold(slot)
             && !self.is_adopting(slot)
     }
 
-    fn back_off(&mut self, cx: &mut Context, slot: Slot) {
+    fn back_off(&mut self, cx: &mut RoleContext, slot: Slot) {
         let timers = &mut self.timers[slot];
         timers.consecutive_failures = timers.consecutive_failures.saturating_add(1);
         let backoff = cx.config().backoff(timers.consecutive_failures);
@@ -362,7 +362,7 @@ impl FollowerRole {
     }
 
     /// Starts following the slots of an installed snapshot, if their epoch is still current.
-    pub(super) fn on_installed(&mut self, cx: &mut Context, task: TaskId) {
+    pub(super) fn on_installed(&mut self, cx: &mut RoleContext, task: TaskId) {
         for slot in Slot::all() {
             let FollowerState::Installing(own, epoch) = self.states[slot] else {
                 continue;
@@ -394,7 +394,7 @@ impl FollowerRole {
     /// Promises `ballot` for the eligible slots and has the driver relabel their data.
     pub(super) fn on_adopt_epoch(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         ballot: Epoch,
         slots: &[SlotPosition],
@@ -403,7 +403,7 @@ impl FollowerRole {
             cx.ignore(IgnoreReason::Busy);
             return;
         }
-        let mut adoption = PendingAdoption {
+        let mut adoption = PendingAdoptionReply {
             reply_to: Some(from),
             ballot,
             eligible: SlotSet::EMPTY,
@@ -430,7 +430,7 @@ impl FollowerRole {
     }
 
     /// Records which slots the driver has relabelled.
-    pub(super) fn on_epoch_adopted(&mut self, cx: &mut Context, task: TaskId, slots: &SlotSet) {
+    pub(super) fn on_epoch_adopted(&mut self, cx: &mut RoleContext, task: TaskId, slots: &SlotSet) {
         for adoption in &mut self.adoptions {
             if adoption.adopt_task == Some(task) {
                 adoption.adopt_task = None;
@@ -443,7 +443,7 @@ impl FollowerRole {
         self.finish_adoptions(cx);
     }
 
-    pub(super) fn on_persisted(&mut self, cx: &mut Context, task: TaskId) {
+    pub(super) fn on_persisted(&mut self, cx: &mut RoleContext, task: TaskId) {
         for adoption in &mut self.adoptions {
             adoption.persist_task.take_if(|pending| *pending == task);
         }
@@ -451,8 +451,8 @@ impl FollowerRole {
     }
 
     /// Completes the adoptions whose writes are synced.
-    fn finish_adoptions(&mut self, cx: &mut Context) {
-        let is_synced = |adoption: &mut PendingAdoption| {
+    fn finish_adoptions(&mut self, cx: &mut RoleContext) {
+        let is_synced = |adoption: &mut PendingAdoptionReply| {
             adoption.persist_task.is_none() && adoption.adopt_task.is_none()
         };
         let synced: Vec<_> = self.adoptions.extract_if(.., is_synced).collect();
@@ -462,7 +462,7 @@ impl FollowerRole {
         cx.request_replica_scan();
     }
 
-    fn finish_adoption(&mut self, cx: &mut Context, mut adoption: PendingAdoption) {
+    fn finish_adoption(&mut self, cx: &mut RoleContext, mut adoption: PendingAdoptionReply) {
         let ballot = adoption.ballot;
         for slot in adoption.eligible.iter() {
             let state = cx.slots().state(slot);

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig};
 
-use super::context::Context;
+use super::context::RoleContext;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::owner::OwnerRole;
@@ -60,7 +60,12 @@ impl ForceRecovery {
     }
 
     /// Declares `lost` permanently lost, and starts to recover the slots that this orphans.
-    pub(super) fn declare_lost(&mut self, cx: &mut Context, proposer: &mut Proposer, lost: NodeId) {
+    pub(super) fn declare_lost(
+        &mut self,
+        cx: &mut RoleContext,
+        proposer: &mut Proposer,
+        lost: NodeId,
+    ) {
         let me = cx.me();
         if lost == me || cx.is_connected(lost) {
             cx.ignore(IgnoreReason::NodeAlive);
@@ -108,7 +113,7 @@ impl ForceRecovery {
 
     /// Bounds the set over a long uptime. A lost node only matters while it is a replica of some
     /// slot, whose other replicas may be declared lost later.
-    fn prune_lost_nodes(&mut self, cx: &Context) {
+    fn prune_lost_nodes(&mut self, cx: &RoleContext) {
         let replicas: BTreeSet<NodeId> = chosen_configs(cx)
             .flat_map(|(_, config)| config.replicas.as_slice())
             .copied()
@@ -117,7 +122,12 @@ impl ForceRecovery {
     }
 
     /// Learns, broadcasts and serves forced configurations once they are durable.
-    pub(super) fn on_installed(&mut self, cx: &mut Context, owner: &mut OwnerRole, task: TaskId) {
+    pub(super) fn on_installed(
+        &mut self,
+        cx: &mut RoleContext,
+        owner: &mut OwnerRole,
+        task: TaskId,
+    ) {
         for (slot, config) in self.installs.remove(&task).unwrap_or_default() {
             cx.slots_mut().mark_changed(slot);
             // As in T8, serve only if no higher ballot or newer configuration has intervened.
@@ -136,7 +146,7 @@ impl ForceRecovery {
 }
 
 /// Whether declaring all of `lost` lost would orphan any slot.
-pub(super) fn has_orphaned_slots(cx: &Context, lost: &BTreeSet<NodeId>) -> bool {
+pub(super) fn has_orphaned_slots(cx: &RoleContext, lost: &BTreeSet<NodeId>) -> bool {
     chosen_configs(cx).any(|(_, config)| is_orphaned(config, lost, cx.me()))
 }
 
@@ -151,6 +161,6 @@ fn is_orphaned(config: &SlotConfig, lost: &BTreeSet<NodeId>, me: NodeId) -> bool
             .all(|node| lost.contains(node) || *node == me)
 }
 
-fn chosen_configs(cx: &Context) -> impl Iterator<Item = (Slot, &SlotConfig)> {
+fn chosen_configs(cx: &RoleContext) -> impl Iterator<Item = (Slot, &SlotConfig)> {
     Slot::all().filter_map(|slot| Some((slot, cx.slots().chosen(slot)?)))
 }

@@ -8,7 +8,7 @@ use ratelimit_core::types::{Epoch, MonoTime, NodeId, Replicas, Slot, SlotConfig,
 use super::acceptor::Acceptor;
 use super::anti_entropy::{AntiEntropy, send_digest};
 use super::config::ConsensusConfig;
-use super::context::Context;
+use super::context::RoleContext;
 use super::event::{ConsensusEffect, ConsensusEvent, MoveProgress, TaskId};
 use super::failure_detector::{FailureDetector, monitored_owners};
 use super::follower::FollowerRole;
@@ -34,7 +34,7 @@ const MAX_FAILOVER_ROUNDS: usize = 8;
 /// its chosen configuration, and no higher ballot is promised for it.
 #[derive(Debug)]
 pub(crate) struct Consensus {
-    cx: Context,
+    cx: RoleContext,
     acceptor: Acceptor,
     proposer: Proposer,
     owner: OwnerRole,
@@ -95,7 +95,7 @@ impl Consensus {
         seed: u64,
     ) -> Self {
         Self {
-            cx: Context::new(me, SlotTable::new(me, states), config, seed),
+            cx: RoleContext::new(me, SlotTable::new(me, states), config, seed),
             acceptor: Acceptor::default(),
             proposer: Proposer::default(),
             owner: OwnerRole::default(),
@@ -756,7 +756,7 @@ const fn preserves_quiescence(event: &ConsensusEvent) -> bool {
 }
 
 /// Checks that a list in a message has at most one item per slot.
-fn validate_length<T>(cx: &mut Context, items: &[T]) -> bool {
+fn validate_length<T>(cx: &mut RoleContext, items: &[T]) -> bool {
     let is_valid = items.len() <= Slot::count();
     if !is_valid {
         cx.ignore(IgnoreReason::WrongSize);

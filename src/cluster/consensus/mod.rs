@@ -129,7 +129,7 @@ mod state;
 mod tests;
 
 pub(crate) use config::ConsensusConfig;
-pub use event::{ConsensusEffect, SlotInstall};
+pub use event::{ConsensusEffect, InstallRequest};
 pub(crate) use event::{ConsensusEvent, FetchedSlot, MoveStage, TaskId};
 #[cfg(test)]
 pub(crate) use ignored::IgnoreReason;

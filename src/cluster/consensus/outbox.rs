@@ -8,7 +8,7 @@ use ratelimit_core::types::{
 };
 use ratelimit_engine::slots::SlotSource;
 
-use super::event::{ConsensusEffect, FetchedSlot, SlotInstall, TaskId};
+use super::event::{ConsensusEffect, FetchedSlot, InstallRequest, TaskId};
 use super::message::{ConsensusMessage, Proposal};
 use super::slot_table::SlotTable;
 use super::state::Completeness;
@@ -23,7 +23,7 @@ pub(super) struct Outbox {
 
     freeze: Option<Task<SlotSet>>,
     persist: Option<Task<SlotSet>>,
-    installs: BTreeMap<Epoch, Task<Vec<PendingInstall>>>,
+    installs: BTreeMap<Epoch, Task<Vec<QueuedInstall>>>,
     adoptions: BTreeMap<Epoch, Task<Vec<SlotPosition>>>,
     catch_ups: Vec<ConsensusEffect>,
     follow: Vec<(Slot, Epoch)>,
@@ -72,9 +72,9 @@ impl TaskIds {
     }
 }
 
-/// A [`SlotInstall`] whose acceptor state has not been read yet.
+/// A [`InstallRequest`] whose acceptor state has not been read yet.
 #[derive(Debug)]
-struct PendingInstall {
+struct QueuedInstall {
     slot: Slot,
     source: SlotSource,
     index: u64,
@@ -83,15 +83,15 @@ struct PendingInstall {
     forced: Option<SlotConfig>,
 }
 
-impl PendingInstall {
-    fn resolve(self, table: &SlotTable) -> SlotInstall {
+impl QueuedInstall {
+    fn resolve(self, table: &SlotTable) -> InstallRequest {
         let mut acceptor_state = *table.state(self.slot);
         if let Some(forced) = self.forced {
             acceptor_state.chosen = Some(forced);
             acceptor_state.accepted = None;
             acceptor_state.completeness = Completeness::Complete;
         }
-        SlotInstall {
+        InstallRequest {
             slot: self.slot,
             source: self.source,
             index: self.index,
@@ -122,7 +122,7 @@ impl Outbox {
         source: SlotSource,
         clock: SlotTime,
     ) -> TaskId {
-        let install = PendingInstall {
+        let install = QueuedInstall {
             slot,
             source,
             index: 0,
@@ -134,7 +134,7 @@ impl Outbox {
 
     /// Installs the snapshot of a catch-up.
     pub(super) fn install_snapshot(&mut self, snapshot: FetchedSlot) -> TaskId {
-        let install = PendingInstall {
+        let install = QueuedInstall {
             slot: snapshot.slot,
             source: snapshot.source,
             index: snapshot.position.index,
@@ -146,7 +146,7 @@ impl Outbox {
 
     /// Installs what is left of a slot and stores `config` as chosen, without a quorum.
     pub(super) fn install_forced(&mut self, slot: Slot, config: SlotConfig) -> TaskId {
-        let install = PendingInstall {
+        let install = QueuedInstall {
             slot,
             source: SlotSource::Lost,
             index: 0,
@@ -156,7 +156,7 @@ impl Outbox {
         self.push_install(config.epoch, install)
     }
 
-    fn push_install(&mut self, epoch: Epoch, install: PendingInstall) -> TaskId {
+    fn push_install(&mut self, epoch: Epoch, install: QueuedInstall) -> TaskId {
         let task = self
             .installs
             .entry(epoch)
@@ -304,7 +304,7 @@ impl Outbox {
         let (forced, regular): (Vec<_>, Vec<_>) = std::mem::take(&mut self.installs)
             .into_iter()
             .partition(|(_, task)| task.slots.iter().any(|slot| slot.forced.is_some()));
-        let install_effect = |(epoch, task): (Epoch, Task<Vec<PendingInstall>>)| {
+        let install_effect = |(epoch, task): (Epoch, Task<Vec<QueuedInstall>>)| {
             let slots = task
                 .slots
                 .into_iter()

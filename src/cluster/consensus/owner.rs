@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotArray};
 
-use super::context::Context;
+use super::context::RoleContext;
 
 /// The serving epoch, proposal backoff and re-election timer of every slot.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl OwnerRole {
     }
 
     /// Starts serving a slot whose configuration was chosen with `epoch` (T8).
-    pub(super) fn start_serving(&mut self, cx: &mut Context, slot: Slot, epoch: Epoch) {
+    pub(super) fn start_serving(&mut self, cx: &mut RoleContext, slot: Slot, epoch: Epoch) {
         let previous = std::mem::replace(&mut self.last_served[slot], epoch);
         assert!(
             epoch >= previous,
@@ -48,7 +48,7 @@ impl OwnerRole {
 
     /// Stops granting if a higher ballot was promised or another configuration was chosen (O4).
     /// Returns whether it did.
-    pub(super) fn step_down_if_superseded(&mut self, cx: &mut Context, slot: Slot) -> bool {
+    pub(super) fn step_down_if_superseded(&mut self, cx: &mut RoleContext, slot: Slot) -> bool {
         let Some(epoch) = self.serving[slot] else {
             return false;
         };
@@ -73,7 +73,7 @@ impl OwnerRole {
     }
 
     /// Extends the slot's backoff after a failed proposal.
-    pub(super) fn back_off(&mut self, cx: &Context, slot: Slot, jitter: Duration) {
+    pub(super) fn back_off(&mut self, cx: &RoleContext, slot: Slot, jitter: Duration) {
         let timers = &mut self.timers[slot];
         timers.consecutive_failures = timers.consecutive_failures.saturating_add(1);
         let backoff = cx.config().backoff(timers.consecutive_failures);
@@ -89,7 +89,7 @@ impl OwnerRole {
     /// it. Cancels the re-election if another node owns the slot.
     pub(super) fn update_reelection_timer(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         slot: Slot,
         is_busy: bool,
         jitter: Duration,
@@ -124,7 +124,7 @@ impl OwnerRole {
     /// promise to may be about to start one, so the re-election is delayed.
     pub(super) fn on_stale_epoch(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         peer: NodeId,
         promises: &[(Slot, Epoch)],
     ) {
@@ -143,7 +143,7 @@ impl OwnerRole {
     }
 
     /// Sets the re-election timer unless it is already running.
-    fn schedule_reelection(&mut self, cx: &mut Context, slot: Slot, delay: Duration) {
+    fn schedule_reelection(&mut self, cx: &mut RoleContext, slot: Slot, delay: Duration) {
         let timers = &self.timers[slot];
         if timers.reelect_at.is_none() {
             let at = cx.now().plus(delay).max(timers.backoff_until);
@@ -159,7 +159,7 @@ impl OwnerRole {
 
     /// Returns the slots whose re-election is due, and clears their timers. Slots without a
     /// reachable quorum are postponed instead.
-    pub(super) fn take_due_reelections(&mut self, cx: &Context) -> Vec<Slot> {
+    pub(super) fn take_due_reelections(&mut self, cx: &RoleContext) -> Vec<Slot> {
         let now = cx.now();
         let mut due = Vec::new();
         if self.next_reelection.take_if(|next| *next <= now).is_none() {

@@ -19,7 +19,7 @@ use ratelimit_core::types::{
 };
 use ratelimit_engine::slots::SlotSource;
 
-use super::context::Context;
+use super::context::RoleContext;
 use super::event::{FetchedSlot, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{Proposal, SlotPromise};
@@ -269,7 +269,7 @@ impl SlotProposal {
     }
 
     /// Whether the current phase has enough replies, or `None` if it does not wait for replies.
-    pub(super) fn has_quorum(&self, cx: &Context) -> Option<bool> {
+    pub(super) fn has_quorum(&self, cx: &RoleContext) -> Option<bool> {
         match &self.phase {
             ProposalPhase::Preparing => Some(self.prepare_result(cx) != PrepareResult::Wait),
             ProposalPhase::Adopting { adopted, .. } => {
@@ -283,7 +283,7 @@ impl SlotProposal {
     }
 
     /// Enters the next phase if the current one has enough replies.
-    pub(super) fn advance(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+    pub(super) fn advance(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
         if self.has_quorum(cx) != Some(true) {
             return None;
         }
@@ -304,7 +304,7 @@ impl SlotProposal {
     /// A hand-off prepares the owner first, and the others only if its promise is late or not
     /// enough. They keep acknowledging its commits until it has stopped granting, so no grant fails
     /// for lack of a quorum.
-    pub(super) fn send_prepares(&mut self, cx: &mut Context) {
+    pub(super) fn send_prepares(&mut self, cx: &mut RoleContext) {
         if self.phase != ProposalPhase::Preparing || self.has_quorum(cx) == Some(true) {
             return;
         }
@@ -334,7 +334,7 @@ impl SlotProposal {
     /// Records a promise. The local one proves that the ballot is synced, so `Prepare` can be sent.
     pub(super) fn on_promise(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         promise: &SlotPromise,
     ) -> Option<ProposalOutcome> {
@@ -387,13 +387,13 @@ impl SlotProposal {
         self.has_promised(node) || self.interrupted.contains(&node)
     }
 
-    fn prepare_result(&self, cx: &Context) -> PrepareResult {
+    fn prepare_result(&self, cx: &RoleContext) -> PrepareResult {
         evaluate_promises(&self.base, &self.promises, cx.me(), cx.removed())
     }
 
     /// Leaves phase 1 if the promises allow it: finishes an earlier proposal (T4), or gets the
     /// newest data (T5).
-    pub(super) fn act_on_promises(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+    pub(super) fn act_on_promises(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
         // If a newer configuration is known, the proposal must be rebased first (T3).
         if self.phase != ProposalPhase::Preparing
             || cx.slots().state(self.slot).version() > self.base.version
@@ -438,7 +438,7 @@ impl SlotProposal {
     /// local one (T5).
     fn recover_from_loss(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         survivor: Option<(NodeId, Position)>,
     ) -> Option<ProposalOutcome> {
         // Damaged data cannot be fetched, so only a replica can save what is left of it.
@@ -495,7 +495,7 @@ impl SlotProposal {
     /// If `task` is this proposal's fetch, takes the slot's data out of `fetched` and installs it.
     pub(super) fn on_fetched(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         task: TaskId,
         fetched: &mut BTreeMap<Slot, FetchedSlot>,
     ) -> Option<ProposalOutcome> {
@@ -521,7 +521,7 @@ impl SlotProposal {
     ///
     /// If this node is an acceptor and no other replica needs the data first, its acceptance (T7)
     /// goes into the same atomic write.
-    fn install(&mut self, cx: &mut Context, source: SlotSource) -> Option<ProposalOutcome> {
+    fn install(&mut self, cx: &mut RoleContext, source: SlotSource) -> Option<ProposalOutcome> {
         let slot = self.slot;
         let ballot = self.ballot;
         let proposed = self.own_config(cx.me())?;
@@ -546,7 +546,7 @@ impl SlotProposal {
     /// Continues if `task` is this proposal's install.
     pub(super) fn on_installed(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         task: TaskId,
     ) -> Option<ProposalOutcome> {
         if self.phase != (ProposalPhase::Installing { task }) {
@@ -562,7 +562,7 @@ impl SlotProposal {
         self.request_adoption(cx)
     }
 
-    fn request_adoption(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+    fn request_adoption(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
         self.send_adopt_epoch(cx);
         self.waiting_since = cx.now();
         self.fail_unless_viable(cx)
@@ -570,7 +570,7 @@ impl SlotProposal {
 
     /// Sends `AdoptEpoch`, once, to each connected new replica that may have the selected data. A
     /// replica that has promised with different data is skipped and catches up later.
-    fn send_adopt_epoch(&mut self, cx: &mut Context) {
+    fn send_adopt_epoch(&mut self, cx: &mut RoleContext) {
         // After a loss, the other copies lack the quarantine.
         if self.is_data_lost {
             return;
@@ -598,7 +598,7 @@ impl SlotProposal {
     /// Records a reply to `AdoptEpoch`.
     pub(super) fn on_adoption_reply(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         succeeded: bool,
     ) -> Option<ProposalOutcome> {
@@ -626,7 +626,7 @@ impl SlotProposal {
     // Phase 2: accept.
 
     /// Proposes this node's configuration (T7). A quorum of the new replicas has the data.
-    fn propose_own_config(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+    fn propose_own_config(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
         let proposed = self.own_config(cx.me())?;
         let accepted_by = if self.accepted_with_install {
             vec![cx.me()]
@@ -644,7 +644,7 @@ impl SlotProposal {
     }
 
     /// Sends `Accept` to the reachable acceptors that have not accepted yet, including this node.
-    fn send_accepts(&mut self, cx: &mut Context, proposed: SlotConfig) {
+    fn send_accepts(&mut self, cx: &mut RoleContext, proposed: SlotConfig) {
         let proposal = Proposal {
             slot: self.slot,
             base: self.base,
@@ -674,7 +674,7 @@ impl SlotProposal {
     }
 
     /// Counts an acceptance towards the current proposal, if it is for that proposal.
-    pub(super) fn on_accepted(&mut self, cx: &mut Context, from: NodeId) {
+    pub(super) fn on_accepted(&mut self, cx: &mut RoleContext, from: NodeId) {
         let Some(version) = self.take_accept_in_flight(from) else {
             cx.ignore(IgnoreReason::Unsolicited);
             return;
@@ -708,7 +708,7 @@ impl SlotProposal {
 
     /// Enforces "serve only once chosen" (T8). This is the only source of
     /// [`ProposalOutcome::Chosen`].
-    pub(super) fn conclude_if_chosen(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+    pub(super) fn conclude_if_chosen(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
         let chosen = self.chosen()?;
         cx.learn(self.slot, chosen);
         cx.outbox().broadcast_chosen(self.slot);
@@ -737,7 +737,11 @@ impl SlotProposal {
 
     /// Restarts phase 1 from a newer base, keeping the ballot and the promises (T3). Fails if the
     /// proposal has already selected its data.
-    pub(super) fn rebase(&mut self, cx: &mut Context, base: SlotConfig) -> Option<ProposalOutcome> {
+    pub(super) fn rebase(
+        &mut self,
+        cx: &mut RoleContext,
+        base: SlotConfig,
+    ) -> Option<ProposalOutcome> {
         if !matches!(
             self.phase,
             ProposalPhase::Preparing | ProposalPhase::Finishing(_)
@@ -755,7 +759,7 @@ impl SlotProposal {
     }
 
     /// Sends the requests of the current phase to peers that have just become reachable.
-    pub(super) fn on_connected(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+    pub(super) fn on_connected(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
         self.send_prepares(cx);
         if matches!(self.phase, ProposalPhase::Adopting { .. }) {
             return self.request_adoption(cx);
@@ -766,7 +770,7 @@ impl SlotProposal {
     /// Forgets the requests to `peer`, which will get no reply (R6).
     pub(super) fn on_disconnected(
         &mut self,
-        cx: &Context,
+        cx: &RoleContext,
         peer: NodeId,
     ) -> Option<ProposalOutcome> {
         self.accepts_in_flight.retain(|(to, _)| *to != peer);
@@ -777,12 +781,12 @@ impl SlotProposal {
         self.fail_unless_viable(cx)
     }
 
-    fn fail_unless_viable(&self, cx: &Context) -> Option<ProposalOutcome> {
+    fn fail_unless_viable(&self, cx: &RoleContext) -> Option<ProposalOutcome> {
         (!self.is_viable(cx)).then_some(ProposalOutcome::Failed)
     }
 
     /// Whether the current phase can still complete with the peers that are connected.
-    fn is_viable(&self, cx: &Context) -> bool {
+    fn is_viable(&self, cx: &RoleContext) -> bool {
         match &self.phase {
             ProposalPhase::Preparing => is_quorum(&self.base.replicas, |node| {
                 node == cx.me()
@@ -810,13 +814,13 @@ impl SlotProposal {
     }
 
     /// Whether the replies of the current phase are overdue, or can only be had with a new ballot.
-    pub(super) fn is_stalled(&self, cx: &Context, timeout: Duration) -> bool {
+    pub(super) fn is_stalled(&self, cx: &RoleContext, timeout: Duration) -> bool {
         let timed_out = cx.now().since(self.waiting_since) > timeout;
         (timed_out || self.needs_new_ballot(cx)) && self.has_quorum(cx) == Some(false)
     }
 
     /// Whether no promise is outstanding and an interrupted acceptor has reconnected.
-    fn needs_new_ballot(&self, cx: &Context) -> bool {
+    fn needs_new_ballot(&self, cx: &RoleContext) -> bool {
         self.phase == ProposalPhase::Preparing
             && self.interrupted.iter().any(|&node| cx.is_connected(node))
             && self

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotSet};
 
 use super::acceptor::Acceptor;
-use super::context::Context;
+use super::context::RoleContext;
 use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{SlotPromise, SlotRejection};
@@ -85,7 +85,7 @@ impl Proposer {
     }
 
     /// Starts a round for the planned slots that have a chosen configuration and are not busy.
-    pub(super) fn start(&mut self, cx: &mut Context, acceptor: &mut Acceptor, plan: RoundPlan) {
+    pub(super) fn start(&mut self, cx: &mut RoleContext, acceptor: &mut Acceptor, plan: RoundPlan) {
         let ready: Vec<_> = plan
             .slots
             .into_iter()
@@ -142,7 +142,7 @@ impl Proposer {
     }
 
     /// Reacts to a change of the slot's acceptor state.
-    pub(super) fn reconcile(&mut self, cx: &mut Context, slot: Slot) {
+    pub(super) fn reconcile(&mut self, cx: &mut RoleContext, slot: Slot) {
         if self.busy.contains(slot) {
             for round in &mut self.rounds {
                 round.reconcile(cx, slot);
@@ -152,7 +152,7 @@ impl Proposer {
 
     pub(super) fn on_promise(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         ballot: Epoch,
         promises: &[SlotPromise],
@@ -166,7 +166,7 @@ impl Proposer {
 
     pub(super) fn on_accepted(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         ballot: Epoch,
         accepted: &SlotSet,
@@ -180,7 +180,7 @@ impl Proposer {
 
     fn round_for_reply(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         ballot: Epoch,
     ) -> Option<&mut ProposerRound> {
@@ -199,7 +199,7 @@ impl Proposer {
     /// Handles a reply to `AdoptEpoch`. Returns the slots that have no proposal with this ballot.
     pub(super) fn on_epoch_adopted(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         from: NodeId,
         ballot: Epoch,
         adopted: &SlotSet,
@@ -222,7 +222,12 @@ impl Proposer {
         unmatched
     }
 
-    pub(super) fn on_fetched(&mut self, cx: &mut Context, task: TaskId, slots: Vec<FetchedSlot>) {
+    pub(super) fn on_fetched(
+        &mut self,
+        cx: &mut RoleContext,
+        task: TaskId,
+        slots: Vec<FetchedSlot>,
+    ) {
         let mut fetched = slots.into_iter().map(|data| (data.slot, data)).collect();
         for round in &mut self.rounds {
             round.update_all(|_, proposal| proposal.on_fetched(cx, task, &mut fetched));
@@ -231,7 +236,7 @@ impl Proposer {
 
     pub(super) fn on_partly_fetched(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         task: TaskId,
         slots: Vec<FetchedSlot>,
     ) {
@@ -244,32 +249,32 @@ impl Proposer {
         }
     }
 
-    pub(super) fn on_installed(&mut self, cx: &mut Context, task: TaskId) {
+    pub(super) fn on_installed(&mut self, cx: &mut RoleContext, task: TaskId) {
         for round in &mut self.rounds {
             round.update_all(|_, proposal| proposal.on_installed(cx, task));
         }
     }
 
-    pub(super) fn on_connected(&mut self, cx: &mut Context) {
+    pub(super) fn on_connected(&mut self, cx: &mut RoleContext) {
         for round in self.running_rounds() {
             round.update_all(|_, proposal| proposal.on_connected(cx));
         }
     }
 
-    pub(super) fn on_disconnected(&mut self, cx: &mut Context, peer: NodeId) {
+    pub(super) fn on_disconnected(&mut self, cx: &mut RoleContext, peer: NodeId) {
         for round in &mut self.rounds {
             round.on_disconnected(cx, peer);
         }
     }
 
     /// Resumes the proposals that were waiting for a replica that has now been removed (T5).
-    pub(super) fn on_nodes_removed(&mut self, cx: &mut Context) {
+    pub(super) fn on_nodes_removed(&mut self, cx: &mut RoleContext) {
         for round in self.running_rounds() {
             round.update_all(|_, proposal| proposal.act_on_promises(cx));
         }
     }
 
-    pub(super) fn on_tick(&mut self, cx: &mut Context) {
+    pub(super) fn on_tick(&mut self, cx: &mut RoleContext) {
         for round in self.running_rounds() {
             round.prepare_others_if_owner_is_late(cx);
             let timeout = round.reply_timeout;
@@ -359,7 +364,7 @@ impl ProposerRound {
     /// A proposal lingers briefly while others in the same phase still wait for replies. Otherwise
     /// a batch with different replica sets would fragment, and every fragment would cost each node
     /// its own fsyncs. Lingering is safe: to the proposal it looks like a slower reply.
-    fn advance(&mut self, cx: &mut Context) {
+    fn advance(&mut self, cx: &mut RoleContext) {
         if self.phase != RoundPhase::Running {
             return;
         }
@@ -390,7 +395,7 @@ impl ProposerRound {
         }
     }
 
-    fn on_promises(&mut self, cx: &mut Context, from: NodeId, promises: &[SlotPromise]) {
+    fn on_promises(&mut self, cx: &mut RoleContext, from: NodeId, promises: &[SlotPromise]) {
         for promise in promises {
             self.update(promise.slot, |proposal| {
                 proposal.on_promise(cx, from, promise)
@@ -411,7 +416,7 @@ impl ProposerRound {
         }
     }
 
-    fn on_accepted(&mut self, cx: &mut Context, from: NodeId, slots: &SlotSet) {
+    fn on_accepted(&mut self, cx: &mut RoleContext, from: NodeId, slots: &SlotSet) {
         for slot in slots.iter() {
             if let Some(proposal) = self.proposals.get_mut(&slot) {
                 proposal.on_accepted(cx, from);
@@ -422,7 +427,7 @@ impl ProposerRound {
 
     /// Fails the proposals that a higher ballot has preempted (T9). A proposal that is already
     /// chosen, and only lingering, is unaffected.
-    fn on_prepare_rejected(&mut self, cx: &mut Context, rejections: &[SlotRejection]) {
+    fn on_prepare_rejected(&mut self, cx: &mut RoleContext, rejections: &[SlotRejection]) {
         for rejection in rejections {
             let preempted = self.learn_from_rejection(cx, rejection);
             self.update(rejection.slot, |proposal| {
@@ -433,7 +438,12 @@ impl ProposerRound {
 
     /// Like [`ProposerRound::on_prepare_rejected`], but a rejected `Accept` fails its proposal even
     /// without a higher ballot.
-    fn on_accept_rejected(&mut self, cx: &mut Context, from: NodeId, rejections: &[SlotRejection]) {
+    fn on_accept_rejected(
+        &mut self,
+        cx: &mut RoleContext,
+        from: NodeId,
+        rejections: &[SlotRejection],
+    ) {
         for rejection in rejections {
             let preempted = self.learn_from_rejection(cx, rejection);
             self.update(rejection.slot, |proposal| {
@@ -445,7 +455,7 @@ impl ProposerRound {
     }
 
     /// Learns the ballot and configuration in a rejection. Returns whether that ballot is higher.
-    fn learn_from_rejection(&self, cx: &mut Context, rejection: &SlotRejection) -> bool {
+    fn learn_from_rejection(&self, cx: &mut RoleContext, rejection: &SlotRejection) -> bool {
         let is_plausible = cx.observe_ballot(rejection.promised);
         if let Some(chosen) = rejection.chosen {
             cx.learn_from_peer(rejection.slot, chosen);
@@ -454,7 +464,7 @@ impl ProposerRound {
     }
 
     /// Ends or rebases a proposal after a higher local promise (T9) or a newer configuration (T3).
-    fn reconcile(&mut self, cx: &mut Context, slot: Slot) {
+    fn reconcile(&mut self, cx: &mut RoleContext, slot: Slot) {
         let state = *cx.slots().state(slot);
         let phase = self.phase;
         let reason = self.reason;
@@ -482,7 +492,7 @@ impl ProposerRound {
         });
     }
 
-    fn on_disconnected(&mut self, cx: &mut Context, peer: NodeId) {
+    fn on_disconnected(&mut self, cx: &mut RoleContext, peer: NodeId) {
         self.update_all(|_, proposal| proposal.on_disconnected(cx, peer));
         if self.owner == peer && self.phase == RoundPhase::Running {
             self.prepare_others_if_owner_is_late(cx);
@@ -490,7 +500,7 @@ impl ProposerRound {
     }
 
     /// In a hand-off, sends `Prepare` to the other replicas if the owner is late or disconnected.
-    fn prepare_others_if_owner_is_late(&mut self, cx: &mut Context) {
+    fn prepare_others_if_owner_is_late(&mut self, cx: &mut RoleContext) {
         if self.reason == ProposalReason::HandOff {
             for proposal in self.proposals.values_mut() {
                 proposal.send_prepares(cx);

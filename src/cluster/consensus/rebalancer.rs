@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_core::types::{MonoTime, NodeId, Replicas, Slot};
 
-use super::context::Context;
+use super::context::RoleContext;
 use super::failure_detector::FailureDetector;
 use super::follower::FollowerRole;
 use super::owner::OwnerRole;
@@ -34,7 +34,7 @@ struct PlannedHandOff {
 impl Rebalancer {
     pub(super) fn on_targets_changed(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         targets: Vec<Replicas>,
         reachable: Vec<NodeId>,
     ) {
@@ -52,7 +52,12 @@ impl Rebalancer {
     }
 
     /// Whether this node should take the slot from its owner, and is able to.
-    pub(super) fn wants_hand_off(&self, cx: &Context, follower: &FollowerRole, slot: Slot) -> bool {
+    pub(super) fn wants_hand_off(
+        &self,
+        cx: &RoleContext,
+        follower: &FollowerRole,
+        slot: Slot,
+    ) -> bool {
         self.hand_off(cx, follower, slot).is_some()
     }
 
@@ -61,7 +66,7 @@ impl Rebalancer {
     /// the replica set.
     fn hand_off(
         &self,
-        cx: &Context,
+        cx: &RoleContext,
         follower: &FollowerRole,
         slot: Slot,
     ) -> Option<PlannedHandOff> {
@@ -93,7 +98,7 @@ impl Rebalancer {
     /// Plans the next hand-offs: one batch from each owner that no round is taking slots from yet.
     pub(super) fn plan(
         &self,
-        cx: &Context,
+        cx: &RoleContext,
         owner_role: &OwnerRole,
         follower: &FollowerRole,
         proposer: &Proposer,
@@ -141,6 +146,6 @@ impl Rebalancer {
 }
 
 /// Whether this node is the slot's target owner.
-fn is_assigned(cx: &Context, slot: Slot) -> bool {
+fn is_assigned(cx: &RoleContext, slot: Slot) -> bool {
     cx.slots().targets(slot).as_slice().first() == Some(&cx.me())
 }

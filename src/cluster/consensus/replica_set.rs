@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use ratelimit_core::types::{MonoTime, NodeId, Replicas, Slot, SlotArray, SlotSet};
 
-use super::context::Context;
+use super::context::RoleContext;
 use super::owner::OwnerRole;
 use super::proposal::NewReplicas;
 use super::state::same_nodes;
@@ -44,7 +44,7 @@ impl ReplicaSetPlanner {
 
     pub(super) fn on_in_sync(
         &mut self,
-        cx: &mut Context,
+        cx: &mut RoleContext,
         owner_role: &OwnerRole,
         peer: NodeId,
         slots: &SlotSet,
@@ -77,7 +77,7 @@ impl ReplicaSetPlanner {
     }
 
     /// Clears the slot's backoff once it needs no change any more.
-    pub(super) fn reconcile(&mut self, cx: &Context, slot: Slot) {
+    pub(super) fn reconcile(&mut self, cx: &RoleContext, slot: Slot) {
         if self.next_replicas(cx, slot).is_none() {
             self.backoff[slot] = ChangeBackoff::default();
         }
@@ -91,7 +91,7 @@ impl ReplicaSetPlanner {
     ///
     /// For example, owner A moves a slot from {A, B, C} to the targets {D, B, E}. A changes the set
     /// to {A, D, B}. Then D takes the slot over, and changes the set to {D, B, E}.
-    pub(super) fn next_replicas(&self, cx: &Context, slot: Slot) -> Option<Replicas> {
+    pub(super) fn next_replicas(&self, cx: &RoleContext, slot: Slot) -> Option<Replicas> {
         let me = cx.me();
         let chosen = cx.slots().chosen(slot)?;
         if chosen.owner != me {
@@ -124,7 +124,7 @@ impl ReplicaSetPlanner {
     /// Up to one batch of the changes that can start now.
     pub(super) fn ready_changes(
         &self,
-        cx: &Context,
+        cx: &RoleContext,
         owner_role: &OwnerRole,
         can_propose: impl Fn(Slot) -> bool,
     ) -> Vec<(Slot, NewReplicas)> {
@@ -143,13 +143,13 @@ impl ReplicaSetPlanner {
     }
 
     /// Starts the backoff that applies if this attempt does not bring about the change.
-    pub(super) fn record_attempt(&mut self, cx: &Context, slot: Slot) {
+    pub(super) fn record_attempt(&mut self, cx: &RoleContext, slot: Slot) {
         let backoff = &mut self.backoff[slot];
         backoff.attempts = backoff.attempts.saturating_add(1);
         backoff.until = cx.now().plus(cx.config().backoff(backoff.attempts));
     }
 
-    fn is_ready(&self, cx: &Context, slot: Slot, next: &Replicas) -> bool {
+    fn is_ready(&self, cx: &RoleContext, slot: Slot, next: &Replicas) -> bool {
         let has_data = |&node: &NodeId| {
             node == cx.me() || (cx.is_connected(node) && self.is_in_sync(node, slot))
         };

@@ -21,7 +21,7 @@ use super::downtime::Downtime;
 use super::unsynced::UnsyncedWrites;
 use crate::consensus::{
     AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
-    SlotInstall, TaskId,
+    InstallRequest, TaskId,
 };
 use crate::peer::PeerNetwork;
 use crate::peer::frame::consensus_frames;
@@ -359,7 +359,7 @@ impl ConsensusDriver {
         &self,
         task: TaskId,
         epoch: Epoch,
-        slots: Vec<SlotInstall>,
+        slots: Vec<InstallRequest>,
     ) -> Option<ConsensusEvent> {
         let installations = slots.into_iter().map(|install| Installation {
             slot: install.slot,

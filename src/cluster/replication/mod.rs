@@ -6,7 +6,7 @@
 //! 1. The committer hands each record to the [`Replicator`] before it writes the record locally.
 //!    The [`tracker`] decides which peer needs which of the record's per-slot groups (O2).
 //! 2. The groups travel over one stream per peer ([`streams`]).
-//! 3. At the replica, the [`follower`] keeps the groups in order. They are applied to the table,
+//! 3. At the replica, the [`sequencer`] keeps the groups in order. They are applied to the table,
 //!    appended to the replica's own WAL, and then acknowledged (R1).
 //! 4. A grant is released once enough replicas of its own slot have acknowledged its commit (O3).
 //!
@@ -19,13 +19,13 @@
 //! - A commit is *in doubt* if its slot was frozen, or has lost its quorum, before a quorum had
 //!   acknowledged it. Its grants stay counted, but their callers get an error.
 //!
-//! The tracker and the follower are sans-IO. Rule codes such as O2 refer to the list in
+//! The tracker and the sequencer are sans-IO. Rule codes such as O2 refer to the list in
 //! [`crate::consensus`].
 #![cfg_attr(not(test), warn(clippy::wildcard_enum_match_arm))]
 
-mod follower;
-mod outbox;
 mod replicator;
+mod send_queue;
+mod sequencer;
 pub(crate) mod streams;
 #[cfg(test)]
 mod tests;
@@ -37,11 +37,11 @@ pub(crate) use tracker::{AckRejection, AckRejectionCounts, ReplicaLag};
 
 // The model tests drive the state machines directly.
 #[cfg(test)]
-pub(crate) use self::follower::ApplyOutcome;
+pub(crate) use self::sequencer::ApplyOutcome;
 #[cfg(test)]
-pub(crate) use self::follower::Follower;
+pub(crate) use self::sequencer::CommitSequencer;
 #[cfg(test)]
-pub(crate) use self::follower::GroupAction;
+pub(crate) use self::sequencer::GroupAction;
 #[cfg(test)]
 pub(crate) use self::tracker::CommitFanout;
 #[cfg(test)]

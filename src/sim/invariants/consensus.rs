@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use ratelimit_cluster::consensus::{
-    AcceptorState, ConsensusEffect, ConsensusMessage, SlotInstall, SlotPromise,
+    AcceptorState, ConsensusEffect, ConsensusMessage, InstallRequest, SlotPromise,
 };
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotConfig, SlotTime};
 use ratelimit_engine::Engine;
@@ -169,7 +169,7 @@ impl ConsensusChecker {
     }
 
     /// Checks that some quorum of the promises for `ballot` justifies what its proposer installs.
-    fn check_selection(&self, ballot: Epoch, install: &SlotInstall) {
+    fn check_selection(&self, ballot: Epoch, install: &InstallRequest) {
         let slot = install.slot;
         // A forced recovery stores its own configuration as chosen, and has no promises.
         let Some(base) = install

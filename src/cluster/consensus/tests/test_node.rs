@@ -8,7 +8,7 @@ use ratelimit_core::types::{
 use ratelimit_engine::slots::SlotSource;
 
 use crate::consensus::{
-    AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, SlotInstall, TaskId,
+    AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, InstallRequest, TaskId,
 };
 
 /// A slot's data: its position and the ids of the grants that it contains.
@@ -28,7 +28,7 @@ pub(super) type CatchUpRequest = (TaskId, NodeId, Vec<(Slot, Epoch)>);
 pub(super) enum Write {
     Persist(TaskId, Vec<(Slot, AcceptorState)>),
     /// Each install comes with its fetched data, if any.
-    Install(TaskId, Epoch, Vec<(SlotInstall, Option<SlotData>)>),
+    Install(TaskId, Epoch, Vec<(InstallRequest, Option<SlotData>)>),
     AdoptEpoch(TaskId, Epoch, Vec<SlotPosition>),
     Freeze(TaskId, Box<SlotSet>),
 }

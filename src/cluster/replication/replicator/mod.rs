@@ -27,7 +27,7 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use self::shipper::LogShipper;
-use super::outbox::Outboxes;
+use super::send_queue::SendQueues;
 use super::tracker::{AckRejectionCounts, PeerIndex, QuorumTracker, ReplicaLag, ReplicaReport};
 
 /// Ships the engine's commits to replicas, and releases responses once a quorum has them.
@@ -35,7 +35,7 @@ use super::tracker::{AckRejectionCounts, PeerIndex, QuorumTracker, ReplicaLag, R
 /// Methods that share a name with one of [`QuorumTracker`] call that method under the lock.
 pub struct Replicator {
     state: Mutex<ReplicatorState>,
-    outboxes: Outboxes,
+    send_queues: SendQueues,
     /// The sequence number of the last commit, maintained even while inactive.
     last_seq: AtomicU64,
     /// Whether commits are reported to the tracker. Changes only under the lock.
@@ -95,7 +95,7 @@ impl Replicator {
                 shipper: LogShipper::default(),
                 acks: Vec::new(),
             }),
-            outboxes: Outboxes::default(),
+            send_queues: SendQueues::default(),
             last_seq: AtomicU64::new(0),
             is_active: AtomicBool::new(false),
             replicated_slots: Arc::clone(replicated_slots),
@@ -145,8 +145,8 @@ impl Replicator {
 
     // Called by the streams.
 
-    pub(super) const fn outboxes(&self) -> &Outboxes {
-        &self.outboxes
+    pub(super) const fn send_queues(&self) -> &SendQueues {
+        &self.send_queues
     }
 
     pub(super) fn on_connected(&self, peer: NodeId, stream_id: u64) {
@@ -206,7 +206,7 @@ impl Replicator {
         let has_waiters = self.sync_waiters.any();
         self.update(|tracker, shipper| {
             tracker.tick(now);
-            shipper.request_syncs(has_waiters, tracker, &self.outboxes);
+            shipper.request_syncs(has_waiters, tracker, &self.send_queues);
             if tracker.is_idle() {
                 self.is_active.store(false, Ordering::SeqCst);
             }
@@ -355,10 +355,10 @@ impl CommitQuorum for Replicator {
             if empty {
                 tracker.on_empty_commit(seq);
             } else {
-                shipper.ship(seq, record, tracker, &self.outboxes)?;
+                shipper.ship(seq, record, tracker, &self.send_queues)?;
             }
             if has_waiters {
-                shipper.request_syncs(true, tracker, &self.outboxes);
+                shipper.request_syncs(true, tracker, &self.send_queues);
             }
             Ok(())
         })
@@ -390,7 +390,7 @@ impl CommitQuorum for Replicator {
                 .any(|barrier| barrier.level() == DurabilityLevel::Synced)
             {
                 self.update(|tracker, shipper| {
-                    shipper.request_syncs(true, tracker, &self.outboxes);
+                    shipper.request_syncs(true, tracker, &self.send_queues);
                 });
             }
 

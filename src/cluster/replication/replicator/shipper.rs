@@ -7,7 +7,7 @@ use ratelimit_core::types::{NodeId, Position, Slot};
 use ratelimit_engine::table::codec::CodecError;
 use ratelimit_engine::table::commit_record::{SlotGroup, collect_groups, parse_unchecked};
 
-use crate::replication::outbox::Outboxes;
+use crate::replication::send_queue::SendQueues;
 use crate::replication::tracker::{CommitFanout, QuorumTracker, SyncRequest};
 
 /// The payload buffer shrinks to this capacity after each commit.
@@ -34,7 +34,7 @@ impl LogShipper {
         seq: u64,
         record: &[u8],
         tracker: &mut QuorumTracker,
-        outboxes: &Outboxes,
+        send_queues: &SendQueues,
     ) -> Result<(), CodecError> {
         let (header, groups) = parse_unchecked(record)?;
         let groups = collect_groups(groups)?;
@@ -42,8 +42,8 @@ impl LogShipper {
         self.positions
             .extend(groups.iter().map(|group| (group.slot, group.position)));
         tracker.on_commit(seq, &self.positions, &mut self.fanout);
-        self.send_batches(seq, header.stamp.as_ms(), &groups, outboxes);
-        self.report_failures(tracker, outboxes);
+        self.send_batches(seq, header.stamp.as_ms(), &groups, send_queues);
+        self.report_failures(tracker, send_queues);
         Ok(())
     }
 
@@ -52,18 +52,18 @@ impl LogShipper {
         &mut self,
         has_waiters: bool,
         tracker: &mut QuorumTracker,
-        outboxes: &Outboxes,
+        send_queues: &SendQueues,
     ) {
         tracker.collect_sync_requests(has_waiters, &mut self.sync_requests);
         for request in self.sync_requests.drain(..) {
             let frame = OwnerFrame::Sync {
                 through: request.through,
             };
-            if !outboxes.send(request.peer, request.stream_id, &frame) {
+            if !send_queues.send(request.peer, request.stream_id, &frame) {
                 self.failed.push((request.peer, request.stream_id));
             }
         }
-        self.report_failures(tracker, outboxes);
+        self.report_failures(tracker, send_queues);
     }
 
     /// Queues each peer's batch, split between groups if it exceeds one frame.
@@ -72,7 +72,7 @@ impl LogShipper {
         seq: u64,
         stamp_ms: u64,
         groups: &[SlotGroup<'_>],
-        outboxes: &Outboxes,
+        send_queues: &SendQueues,
     ) {
         for batch in self.fanout.iter() {
             let peer = batch.peer;
@@ -89,7 +89,7 @@ impl LogShipper {
                     last,
                     groups: payload,
                 };
-                outboxes.send(peer, stream_id, &frame)
+                send_queues.send(peer, stream_id, &frame)
             };
 
             self.payload.clear();
@@ -113,7 +113,7 @@ impl LogShipper {
         self.payload.shrink_to(MAX_RETAINED_BYTES);
     }
 
-    fn report_failures(&mut self, tracker: &mut QuorumTracker, outboxes: &Outboxes) {
+    fn report_failures(&mut self, tracker: &mut QuorumTracker, send_queues: &SendQueues) {
         for (peer, stream_id, slot) in self.oversized.drain(..) {
             tracing::warn!(%peer, %slot, "commit is too large to replicate; the replica will catch up from a snapshot");
             tracker.on_group_skipped(peer, stream_id, slot);
@@ -121,7 +121,7 @@ impl LogShipper {
         for (peer, stream_id) in self.failed.drain(..) {
             tracing::warn!(%peer, stream_id, "replica is lagging too far; reconnecting");
             tracker.on_disconnected(peer, stream_id);
-            outboxes.abort(peer, stream_id);
+            send_queues.abort(peer, stream_id);
         }
     }
 }

@@ -20,7 +20,7 @@ use ratelimit_engine::table::Table;
 use ratelimit_engine::table::commit_record::{SlotGroup, collect_groups, split_groups};
 use tokio::sync::Notify;
 
-use crate::replication::follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction};
+use crate::replication::sequencer::{ApplyOutcome, BufferedGroup, CommitSequencer, GroupAction};
 
 /// Resolves when applied groups have been appended to the WAL. Dropping it does not cancel the
 /// append.
@@ -81,7 +81,7 @@ pub(super) struct InboundStream {
 #[derive(Debug)]
 struct InboundState {
     /// `None` once the stream has ended or was replaced.
-    follower: Option<Follower>,
+    sequencer: Option<CommitSequencer>,
     updates: StatusUpdates,
 }
 
@@ -94,7 +94,7 @@ impl InboundStream {
         local_slots: SlotSet,
     ) -> Self {
         let state = InboundState {
-            follower: Some(Follower::new(owner, local_slots)),
+            sequencer: Some(CommitSequencer::new(owner, local_slots)),
             updates: StatusUpdates::default(),
         };
         Self {
@@ -116,7 +116,7 @@ impl InboundStream {
 
     /// Once this returns, the stream applies nothing more. Blocks while groups are being applied.
     pub(super) fn end(&self) {
-        self.state.lock().follower = None;
+        self.state.lock().sequencer = None;
         self.wake_receiver.notify_one();
     }
 
@@ -139,7 +139,7 @@ impl InboundStream {
         let mut groups = collect_groups(split_groups(self.owner, bytes))
             .map_err(|_| ReceiverExit::ProtocolViolation("malformed commit groups"))?;
         let mut state = self.state.lock();
-        let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
+        let sequencer = state.sequencer.as_mut().ok_or(ReceiverExit::Replaced)?;
         for group in &groups {
             simulation::observe(&CommitEvent::Received(self.id, group.slot, group.position));
         }
@@ -147,15 +147,15 @@ impl InboundStream {
         // Nearly always true. A separate, tight pass lets the CPU overlap the cache misses.
         let all_following = groups
             .iter()
-            .all(|group| follower.is_following(group.slot, group.position.epoch));
+            .all(|group| sequencer.is_following(group.slot, group.position.epoch));
         if !all_following {
             groups.retain(|group| {
                 let action =
-                    follower.on_group(group.slot, group.position, group.clock, group.raw());
+                    sequencer.on_group(group.slot, group.position, group.clock, group.raw());
                 action == GroupAction::Apply
             });
         }
-        Ok(apply_groups(engine, follower, &groups))
+        Ok(apply_groups(engine, sequencer, &groups))
     }
 
     /// Starts following `slots` from their current positions, and replays their buffered groups. A
@@ -164,17 +164,17 @@ impl InboundStream {
         for &slot in slots {
             // Locked per slot: a replay may read from disk while the receiver task waits.
             let state = &mut *self.state.lock();
-            let Some(follower) = state.follower.as_mut() else {
+            let Some(sequencer) = state.sequencer.as_mut() else {
                 // The next stream starts with all slots behind.
                 return;
             };
-            let Ok(backlog) = follower.follow(slot, engine.table().position(slot)) else {
+            let Ok(backlog) = sequencer.follow(slot, engine.table().position(slot)) else {
                 continue;
             };
             // The receiver waits for the appends before its next acknowledgement.
-            self.apply_backlog(engine, follower, &backlog);
+            self.apply_backlog(engine, sequencer, &backlog);
             let position = engine.table().position(slot);
-            if follower.is_following(slot, position.epoch) {
+            if sequencer.is_following(slot, position.epoch) {
                 state.updates.following.push((slot, position));
             }
         }
@@ -185,7 +185,7 @@ impl InboundStream {
     pub(super) fn replay(&self, engine: &Engine, slot: Slot, through: Position) -> bool {
         let table = engine.table();
         let mut state = self.state.lock();
-        let Some(follower) = state.follower.as_mut() else {
+        let Some(sequencer) = state.sequencer.as_mut() else {
             return false;
         };
 
@@ -193,24 +193,29 @@ impl InboundStream {
         if table.follow(slot, through.epoch).is_err() {
             return false;
         }
-        if let Ok(mut backlog) = follower.follow(slot, table.position(slot)) {
+        if let Ok(mut backlog) = sequencer.follow(slot, table.position(slot)) {
             backlog.retain(|group| group.position <= through);
-            self.apply_backlog(engine, follower, &backlog);
+            self.apply_backlog(engine, sequencer, &backlog);
         }
-        let is_intact = follower.is_following(slot, through.epoch);
+        let is_intact = sequencer.is_following(slot, through.epoch);
 
         // The lock was held throughout, so no acknowledgement covers the slot.
-        follower.close(&SlotSet::from_iter([slot]));
+        sequencer.close(&SlotSet::from_iter([slot]));
         table.unfollow(slot);
         is_intact
     }
 
     /// Applies buffered groups, without waiting for their WAL appends.
-    fn apply_backlog(&self, engine: &Engine, follower: &mut Follower, backlog: &[BufferedGroup]) {
+    fn apply_backlog(
+        &self,
+        engine: &Engine,
+        sequencer: &mut CommitSequencer,
+        backlog: &[BufferedGroup],
+    ) {
         for buffered in backlog {
             let groups = collect_groups(split_groups(self.owner, &buffered.bytes))
                 .expect("a buffered group was parsed when it arrived");
-            drop(apply_groups(engine, follower, &groups));
+            drop(apply_groups(engine, sequencer, &groups));
         }
     }
 
@@ -218,10 +223,10 @@ impl InboundStream {
     pub(super) fn begin_catch_up(&self, slots: &SlotSet) -> bool {
         let mut state = self.state.lock();
         state.updates.cancel_following(slots);
-        let Some(follower) = state.follower.as_mut() else {
+        let Some(sequencer) = state.sequencer.as_mut() else {
             return false;
         };
-        follower.begin_catch_up(slots);
+        sequencer.begin_catch_up(slots);
         true
     }
 
@@ -229,8 +234,8 @@ impl InboundStream {
     pub(super) fn unfollow(&self, slots: &SlotSet) {
         let mut state = self.state.lock();
         state.updates.cancel_following(slots);
-        if let Some(follower) = state.follower.as_mut() {
-            follower.close(slots);
+        if let Some(sequencer) = state.sequencer.as_mut() {
+            sequencer.close(slots);
         }
     }
 
@@ -250,8 +255,8 @@ impl InboundStream {
 
     pub(super) fn take_updates(&self) -> Result<StatusUpdates, ReceiverExit> {
         let state = &mut *self.state.lock();
-        let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
-        let behind = follower.take_behind();
+        let sequencer = state.sequencer.as_mut().ok_or(ReceiverExit::Replaced)?;
+        let behind = sequencer.take_behind();
         state.updates.cancel_following(&behind);
         Ok(StatusUpdates {
             behind,
@@ -261,27 +266,27 @@ impl InboundStream {
 
     pub(super) fn prepare_ack(&self) -> Result<PreparedAck, ReceiverExit> {
         let mut state = self.state.lock();
-        let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
+        let sequencer = state.sequencer.as_mut().ok_or(ReceiverExit::Replaced)?;
         Ok(PreparedAck {
-            rejected: follower.take_rejected(),
-            has_replayed: follower.take_replayed(),
+            rejected: sequencer.take_rejected(),
+            has_replayed: sequencer.take_replayed(),
         })
     }
 
     /// Keeps only the slots that are following in the epoch of their position.
     pub(super) fn retain_following(&self, slots: &mut Vec<(Slot, Position)>) {
         let state = self.state.lock();
-        let follower = state.follower.as_ref();
+        let sequencer = state.sequencer.as_ref();
         slots.retain(|&(slot, position)| {
-            follower.is_some_and(|follower| follower.is_following(slot, position.epoch))
+            sequencer.is_some_and(|sequencer| sequencer.is_following(slot, position.epoch))
         });
     }
 }
 
-/// Applies groups to the table, and reports those that it rejects to the follower.
+/// Applies groups to the table, and reports those that it rejects to the sequencer.
 fn apply_groups<'e>(
     engine: &'e Engine,
-    follower: &mut Follower,
+    sequencer: &mut CommitSequencer,
     groups: &[SlotGroup<'_>],
 ) -> Option<impl PendingAppend + use<'e>> {
     let owner = groups.first()?.position.epoch.node;
@@ -293,7 +298,7 @@ fn apply_groups<'e>(
             ApplyRejection::NotFollowing | ApplyRejection::Unusable => ApplyOutcome::Closed,
         };
         let group = &groups[index];
-        follower.on_apply_outcome(
+        sequencer.on_apply_outcome(
             group.slot,
             group.position,
             group.clock,

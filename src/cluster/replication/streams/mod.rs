@@ -12,7 +12,7 @@
 //! - [`receiver`]: the replica's end. [`inbound`] is the state that it shares with the controller.
 //! - [`events`]: what both ends report to the controller.
 //!
-//! This module only does I/O. The tracker, the follower and the table make the decisions.
+//! This module only does I/O. The tracker, the sequencer and the table make the decisions.
 
 mod events;
 mod inbound;
@@ -126,7 +126,7 @@ impl ReplicationStreams {
 
     /// Sends `peer` all further commits of `slots`. Returns `false` if there is no stream to it.
     pub(crate) fn add_learner(&self, peer: NodeId, slots: &SlotSet) -> bool {
-        let Some(stream_id) = self.replicator.outboxes().stream_id(peer) else {
+        let Some(stream_id) = self.replicator.send_queues().stream_id(peer) else {
             return false;
         };
         self.replicator.add_learner(peer, stream_id, slots);

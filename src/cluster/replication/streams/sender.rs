@@ -1,6 +1,6 @@
 //! The owner's end of the replication streams.
 //!
-//! One [`ReplicationSender`] task per peer connects, writes the peer's outbox and reads its
+//! One [`ReplicationSender`] task per peer connects, writes the peer's send queue and reads its
 //! acknowledgements. These tasks run on the worker threads, where most commits are made and
 //! awaited. The replicator's timer runs there too, because the controller may block in a sync.
 
@@ -24,8 +24,8 @@ use tokio::time::timeout;
 use super::events::StreamEvents;
 use crate::gossip::identity::MemberId;
 use crate::peer::{Link, PeerDialer, RejectionCounters, keep_connected};
-use crate::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
 use crate::replication::replicator::Replicator;
+use crate::replication::send_queue::{MAX_SEND_QUEUE_BYTES, SendQueue};
 use crate::replication::tracker::ReplicaReport;
 
 /// How often the replicator's timer runs.
@@ -118,7 +118,7 @@ impl Senders {
                 } => {
                     // If this is dropped the stream is closing, and the next one starts behind.
                     let frame = OwnerFrame::Behind { slots };
-                    self.replicator.outboxes().send(peer, stream_id, &frame);
+                    self.replicator.send_queues().send(peer, stream_id, &frame);
                 }
             }
         }
@@ -128,7 +128,7 @@ impl Senders {
 /// Why the sender closes a stream.
 enum SenderExit {
     ConnectionLost,
-    /// The outbox overflowed.
+    /// The send queue overflowed.
     SlowReplica,
     /// The replica has stopped echoing pings (see [`Pinger::is_dead`]).
     UnresponsiveReplica,
@@ -152,7 +152,7 @@ struct StreamRegistration<'a> {
 impl Drop for StreamRegistration<'_> {
     fn drop(&mut self) {
         let replicator = &self.shared.replicator;
-        replicator.outboxes().remove(self.peer, self.stream_id);
+        replicator.send_queues().remove(self.peer, self.stream_id);
         replicator.on_disconnected(self.peer, self.stream_id);
         self.shared.forward_reports();
     }
@@ -163,10 +163,11 @@ impl ReplicationSender {
         let shared = &*self.shared;
         let peer = self.peer.node;
         let stream_id = link.id;
-        let outbox = shared
-            .replicator
-            .outboxes()
-            .open(peer, stream_id, MAX_OUTBOX_BYTES);
+        let send_queue =
+            shared
+                .replicator
+                .send_queues()
+                .open(peer, stream_id, MAX_SEND_QUEUE_BYTES);
         let registration = StreamRegistration {
             shared,
             peer,
@@ -178,8 +179,8 @@ impl ReplicationSender {
 
         let buffer = std::mem::take(&mut link.buffer).with_limit(MAX_REPLICATION_FRAME_BYTES);
         let exit = tokio::select! {
-            exit = Self::write_outbox(&mut link.send, &outbox) => exit,
-            () = outbox.overflowed() => SenderExit::SlowReplica,
+            exit = Self::write_send_queue(&mut link.send, &send_queue) => exit,
+            () = send_queue.overflowed() => SenderExit::SlowReplica,
             exit = self.read_acks(&mut link.stream, stream_id, buffer) => exit,
             () = self.ping_until_dead(&link.connection) => SenderExit::UnresponsiveReplica,
             never = self.send_clocks(stream_id) => match never {},
@@ -209,20 +210,20 @@ impl ReplicationSender {
             let is_responsive = pinger.ping().await;
             self.shared.events.heartbeat(self.peer.node, is_responsive);
             if is_responsive {
-                let peers = u32::try_from(self.shared.replicator.outboxes().count());
+                let peers = u32::try_from(self.shared.replicator.send_queues().count());
                 let interval = PING_SPACING.saturating_mul(peers.unwrap_or(u32::MAX));
                 tokio::time::sleep(interval.clamp(PING_INTERVAL, MAX_PING_INTERVAL)).await;
             }
         }
     }
 
-    async fn write_outbox(stream: &mut SendStream, outbox: &Outbox) -> SenderExit {
-        while let Some(chunk) = outbox.next_chunk().await {
+    async fn write_send_queue(stream: &mut SendStream, send_queue: &SendQueue) -> SenderExit {
+        while let Some(chunk) = send_queue.next_chunk().await {
             let len = chunk.len();
             if stream.write_chunk(chunk.into()).await.is_err() {
                 return SenderExit::ConnectionLost;
             }
-            outbox.mark_written(len);
+            send_queue.mark_written(len);
         }
         SenderExit::SlowReplica
     }
@@ -291,7 +292,7 @@ impl ReplicationSender {
                     let frame = OwnerFrame::Clocks { slots };
                     self.shared
                         .replicator
-                        .outboxes()
+                        .send_queues()
                         .send(peer, stream_id, &frame);
                 }
             }

@@ -1,6 +1,6 @@
-//! Tests of the tracker and the follower, without I/O.
+//! Tests of the tracker and the sequencer, without I/O.
 
-mod follower;
 mod replica_messages;
+mod sequencer;
 mod watermark;
 mod world;

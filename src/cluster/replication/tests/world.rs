@@ -10,7 +10,7 @@ use ratelimit_core::types::{
 use ratelimit_engine::CommitStatus;
 
 use crate::replication::{
-    ApplyOutcome, CommitFanout, Follower, GroupAction, QuorumTracker, Watermarks,
+    ApplyOutcome, CommitFanout, CommitSequencer, GroupAction, QuorumTracker, Watermarks,
 };
 
 pub(super) const ME: NodeId = NodeId(0);
@@ -40,7 +40,7 @@ enum Reply {
 
 pub(super) struct Replica {
     pub(super) stream_id: Option<u64>,
-    follower: Follower,
+    sequencer: CommitSequencer,
     frames: VecDeque<(u64, Vec<(Slot, Position)>)>,
     replies: VecDeque<Reply>,
     positions: BTreeMap<Slot, Position>,
@@ -54,7 +54,7 @@ impl Default for Replica {
     fn default() -> Self {
         Self {
             stream_id: None,
-            follower: Follower::new(ME, SlotSet::EMPTY),
+            sequencer: CommitSequencer::new(ME, SlotSet::EMPTY),
             frames: VecDeque::new(),
             replies: VecDeque::new(),
             positions: BTreeMap::new(),
@@ -121,7 +121,7 @@ impl World {
             let replica = self.replicas.get_mut(peer).unwrap();
             replica.frozen.remove(&slot);
             replica.positions.insert(slot, Position { epoch, index: 0 });
-            let backlog = replica.follower.follow(slot, Position { epoch, index: 0 });
+            let backlog = replica.sequencer.follow(slot, Position { epoch, index: 0 });
             assert_eq!(backlog, Ok(Vec::new()));
         }
         let chosen = SlotConfig {
@@ -187,7 +187,7 @@ impl World {
         let replica = self.replicas.get_mut(&peer).unwrap();
         let behind = replica.positions.keys().copied().collect();
         replica.stream_id = Some(self.last_stream_id);
-        replica.follower = Follower::new(ME, behind);
+        replica.sequencer = CommitSequencer::new(ME, behind);
         replica.frames.clear();
         replica.replies.clear();
         replica.applied = 0;
@@ -211,19 +211,19 @@ impl World {
         };
         for (slot, at) in groups {
             match replica
-                .follower
+                .sequencer
                 .on_group(slot, at, SlotTime::ZERO, b"group")
             {
                 GroupAction::Apply => {
                     let outcome = replica.apply(slot, at);
                     replica
-                        .follower
+                        .sequencer
                         .on_apply_outcome(slot, at, SlotTime::ZERO, b"group", outcome);
                 }
                 GroupAction::Buffered | GroupAction::Rejected => {}
             }
         }
-        let rejected = replica.follower.take_rejected();
+        let rejected = replica.sequencer.take_rejected();
         replica.applied = seq;
         replica.replies.push_back(Reply::Applied(seq, rejected));
         self.record_positions(peer, false);
@@ -261,7 +261,7 @@ impl World {
         let (Some(stream_id), Some(epoch)) = (replica.stream_id, self.serving.get(&slot)) else {
             return;
         };
-        replica.follower.begin_catch_up(&set(&[slot]));
+        replica.sequencer.begin_catch_up(&set(&[slot]));
         self.tracker.add_learner(peer, stream_id, &set(&[slot]));
         let index = self.epochs[epoch].1.index;
         replica.catching_up = Some((
@@ -288,7 +288,7 @@ impl World {
         }
         replica.positions.insert(slot, at);
         replica.frozen.remove(&slot);
-        if let Ok(backlog) = replica.follower.follow(slot, at) {
+        if let Ok(backlog) = replica.sequencer.follow(slot, at) {
             for group in backlog {
                 assert_eq!(replica.apply(slot, group.position), ApplyOutcome::Applied);
             }

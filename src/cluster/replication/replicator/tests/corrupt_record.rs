@@ -61,12 +61,12 @@ async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() 
         owner,
         replicas: Replicas::from_nodes(&[owner, A, B]),
     };
-    let outbox = connect(&quorum.0, MAX_OUTBOX_BYTES);
+    let send_queue = connect(&quorum.0, MAX_SEND_QUEUE_BYTES);
     quorum.0.start_serving(slot, &chosen, &[A]);
 
     let barrier = engine.check_one("api", "key", 1).barrier.unwrap();
     assert!(!engine.wait_durable(&[barrier], None).await);
     assert!(engine.fail_stop().is_tripped());
     assert_eq!(try_wait(&quorum.0, barrier), None);
-    assert!(sent(&outbox).is_empty());
+    assert!(sent(&send_queue).is_empty());
 }

@@ -31,7 +31,7 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
     let [one, two, three] = ["one", "two", "three"].map(|key| engine.slot_of(key));
     let position = |slot| engine.table().position(slot);
     let replicator = Replicator::new(owner, &Arc::default());
-    let outbox = connect(&replicator, MAX_OUTBOX_BYTES);
+    let send_queue = connect(&replicator, MAX_SEND_QUEUE_BYTES);
     for (slot, nodes) in [
         (one, &[owner, A][..]),
         (two, &[owner]),
@@ -49,7 +49,7 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
     replicator
         .on_commit(taken.seq, &record, taken.empty)
         .unwrap();
-    let frames = take_frames(&outbox);
+    let frames = take_frames(&send_queue);
     let [frame] = &frames[..] else {
         panic!("{frames:?}");
     };

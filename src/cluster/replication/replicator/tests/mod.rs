@@ -23,7 +23,7 @@ use ratelimit_engine::test_util::options;
 use ratelimit_engine::{CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted};
 
 use super::Replicator;
-use crate::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
+use crate::replication::send_queue::{MAX_SEND_QUEUE_BYTES, SendQueue};
 
 mod confirmation;
 mod corrupt_record;
@@ -37,19 +37,19 @@ const EPOCH: Epoch = Epoch {
     node: ME,
 };
 
-/// Opens stream 5 to A, and returns its outbox.
-fn connect(replicator: &Replicator, max_bytes: usize) -> Arc<Outbox> {
-    let outbox = replicator.outboxes().open(A, 5, max_bytes);
+/// Opens stream 5 to A, and returns its send queue.
+fn connect(replicator: &Replicator, max_bytes: usize) -> Arc<SendQueue> {
+    let send_queue = replicator.send_queues().open(A, 5, max_bytes);
     replicator.on_connected(A, 5);
-    outbox
+    send_queue
 }
 
-/// Drains the outbox, and returns the body of each frame.
-fn take_frames(outbox: &Outbox) -> Vec<Vec<u8>> {
+/// Drains the send queue, and returns the body of each frame.
+fn take_frames(send_queue: &SendQueue) -> Vec<Vec<u8>> {
     let mut buffer = FrameBuffer::with_max(MAX_REPLICATION_FRAME_BYTES);
     let mut frames = Vec::new();
-    while let Some(Some(chunk)) = outbox.next_chunk().now_or_never() {
-        outbox.mark_written(chunk.len());
+    while let Some(Some(chunk)) = send_queue.next_chunk().now_or_never() {
+        send_queue.mark_written(chunk.len());
         buffer.push(&chunk);
         while let Some(body) = buffer.take().unwrap() {
             frames.push(body.to_vec());
@@ -58,8 +58,8 @@ fn take_frames(outbox: &Outbox) -> Vec<Vec<u8>> {
     frames
 }
 
-/// Drains the outbox, and describes each frame.
-fn sent(outbox: &Outbox) -> Vec<String> {
+/// Drains the send queue, and describes each frame.
+fn sent(send_queue: &SendQueue) -> Vec<String> {
     let describe = |body: &Vec<u8>| match decode(body).unwrap() {
         OwnerFrame::Commit {
             number,
@@ -76,7 +76,7 @@ fn sent(outbox: &Outbox) -> Vec<String> {
         OwnerFrame::Sync { through } => format!("sync {through}"),
         other => format!("{other:?}"),
     };
-    take_frames(outbox).iter().map(describe).collect()
+    take_frames(send_queue).iter().map(describe).collect()
 }
 
 /// Lets the grace period of every slot without a quorum expire.
@@ -113,9 +113,9 @@ fn record(number: u64, groups: &[(u16, u64, usize)]) -> Vec<u8> {
 
 /// Slots 1 and 2 are replicated to A and B, and slot 3 is unreplicated. A is connected, and is in
 /// sync for slot 1 only.
-fn setup() -> (Replicator, Arc<Outbox>) {
+fn setup() -> (Replicator, Arc<SendQueue>) {
     let replicator = Replicator::new(ME, &Arc::default());
-    let outbox = connect(&replicator, MAX_OUTBOX_BYTES);
+    let send_queue = connect(&replicator, MAX_SEND_QUEUE_BYTES);
     for (n, nodes) in [(1, &[ME, A, B][..]), (2, &[ME, A, B]), (3, &[ME])] {
         let chosen = SlotConfig {
             version: 1,
@@ -126,7 +126,7 @@ fn setup() -> (Replicator, Arc<Outbox>) {
         let in_sync = if n == 1 { &[A][..] } else { &[] };
         replicator.start_serving(slot(n), &chosen, in_sync);
     }
-    (replicator, outbox)
+    (replicator, send_queue)
 }
 
 fn barrier(commit: u64, slot_number: u16, durability: Durability) -> CommitBarrier {
@@ -145,11 +145,11 @@ fn try_wait(replicator: &Replicator, barrier: CommitBarrier) -> Option<bool> {
 
 #[tokio::test]
 async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
-    let (replicator, outbox) = setup();
+    let (replicator, send_queue) = setup();
     replicator
         .on_commit(1, &record(1, &[(1, 1, 20), (3, 1, 20)]), false)
         .unwrap();
-    assert_eq!(sent(&outbox), ["commit 1 at 55: 20 bytes"]);
+    assert_eq!(sent(&send_queue), ["commit 1 at 55: 20 bytes"]);
     let granted = barrier(1, 1, Durability::None);
     assert_eq!(try_wait(&replicator, granted), None);
     let waiting = replicator.wait_replicated(std::slice::from_ref(&granted));
@@ -163,12 +163,12 @@ async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
 
 #[test]
 fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
-    let (replicator, outbox) = setup();
+    let (replicator, send_queue) = setup();
     let sync_waiter = replicator.sync_waiters().register();
     replicator
         .on_commit(1, &record(1, &[(1, 1, 19)]), false)
         .unwrap();
-    assert_eq!(sent(&outbox), ["commit 1 at 55: 19 bytes", "sync 1"]);
+    assert_eq!(sent(&send_queue), ["commit 1 at 55: 19 bytes", "sync 1"]);
     drop(sync_waiter);
     assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
     let granted = barrier(1, 1, Durability::Fsync);
@@ -178,17 +178,17 @@ fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
     replicator
         .on_commit(2, &record(2, &[(1, 2, 19)]), false)
         .unwrap();
-    assert_eq!(sent(&outbox), ["commit 2 at 55: 19 bytes"]);
+    assert_eq!(sent(&send_queue), ["commit 2 at 55: 19 bytes"]);
     assert_eq!(
         try_wait(&replicator, barrier(2, 1, Durability::Fsync)),
         None
     );
-    assert_eq!(sent(&outbox), ["sync 2"]);
+    assert_eq!(sent(&send_queue), ["sync 2"]);
 }
 
 #[test]
 fn losing_a_quorum_puts_only_that_slots_commits_in_doubt() {
-    let (replicator, _outbox) = setup();
+    let (replicator, _send_queue) = setup();
     replicator
         .on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false)
         .unwrap();
@@ -231,7 +231,7 @@ fn is_replicated(replicator: &Replicator, slots: &[u16]) -> bool {
 
 #[tokio::test]
 async fn a_freeze_waits_for_the_commits_of_its_own_slots_only() {
-    let (replicator, _outbox) = setup();
+    let (replicator, _send_queue) = setup();
     assert!(is_replicated(&replicator, &[1, 2, 3]));
     replicator
         .on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false)
@@ -256,7 +256,7 @@ async fn a_freeze_waits_for_the_commits_of_its_own_slots_only() {
 
 #[test]
 fn a_node_is_partitioned_when_none_of_its_replicated_slots_has_a_quorum() {
-    let (replicator, _outbox) = setup();
+    let (replicator, _send_queue) = setup();
     let tick_at = |ms: u64| replicator.tick(MonoTime::from_ns(ms * 1_000_000));
     tick_at(1);
     tick_at(600);
@@ -283,16 +283,16 @@ fn a_node_is_partitioned_when_none_of_its_replicated_slots_has_a_quorum() {
 }
 
 #[test]
-fn a_stream_whose_outbox_is_full_is_closed_without_blocking_commits() {
+fn a_stream_whose_send_queue_is_full_is_closed_without_blocking_commits() {
     let (replicator, _) = setup();
-    let full = replicator.outboxes().open(A, 5, 0);
+    let full = replicator.send_queues().open(A, 5, 0);
     replicator
         .on_commit(1, &record(1, &[(1, 1, 12)]), false)
         .unwrap();
     assert_eq!(full.overflowed().now_or_never(), Some(()));
     assert!(replicator.replica_lags().iter().all(|peer| !peer.connected));
     // Nothing more is sent on that stream, even if there is space.
-    let empty = replicator.outboxes().open(A, 5, MAX_OUTBOX_BYTES);
+    let empty = replicator.send_queues().open(A, 5, MAX_SEND_QUEUE_BYTES);
     replicator
         .on_commit(2, &record(2, &[(1, 2, 12)]), false)
         .unwrap();
@@ -301,10 +301,10 @@ fn a_stream_whose_outbox_is_full_is_closed_without_blocking_commits() {
 
 #[test]
 fn a_stream_with_too_many_unsynced_commits_is_closed() {
-    let (replicator, outbox) = setup();
+    let (replicator, send_queue) = setup();
     let mut seq = 0;
     while replicator.replica_lags()[0].connected {
-        assert_eq!(outbox.overflowed().now_or_never(), None);
+        assert_eq!(send_queue.overflowed().now_or_never(), None);
         assert!(replicator.on_applied(A, 5, seq, &SlotSet::EMPTY));
         seq += 1;
         replicator
@@ -314,12 +314,12 @@ fn a_stream_with_too_many_unsynced_commits_is_closed() {
     assert_eq!(seq, (1 << 16) + 1);
     let never_sent = barrier(seq, 1, Durability::Process);
     assert_eq!(try_wait(&replicator, never_sent), None);
-    assert_eq!(outbox.overflowed().now_or_never(), Some(()));
+    assert_eq!(send_queue.overflowed().now_or_never(), Some(()));
 }
 
 #[test]
 fn a_large_commit_is_split_between_groups_and_an_oversized_group_is_skipped() {
-    let (replicator, outbox) = setup();
+    let (replicator, send_queue) = setup();
     let half = MAX_GROUPS_BYTES / 2 + 1;
     let groups = [(1, 1, half), (2, 1, half)];
     replicator.on_commit(1, &record(1, &groups), false).unwrap();
@@ -327,11 +327,11 @@ fn a_large_commit_is_split_between_groups_and_an_oversized_group_is_skipped() {
         format!("commit 1 at 55: {half} bytes, continued"),
         format!("commit 1 at 55: {half} bytes"),
     ];
-    assert_eq!(sent(&outbox), frames);
+    assert_eq!(sent(&send_queue), frames);
     replicator
         .on_commit(2, &record(2, &[(1, 2, 2 * half)]), false)
         .unwrap();
-    assert_eq!(sent(&outbox), ["commit 2 at 55: 0 bytes"]);
+    assert_eq!(sent(&send_queue), ["commit 2 at 55: 0 bytes"]);
     assert!(replicator.on_applied(A, 5, 2, &SlotSet::EMPTY));
     let skipped = barrier(2, 1, Durability::Process);
     assert_eq!(

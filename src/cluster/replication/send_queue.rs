@@ -1,7 +1,7 @@
 //! Send queues of the replication streams. The committer fills them, and each stream's task drains
 //! its own.
 //!
-//! A slow replica never blocks a commit: its outbox overflows and its stream is closed. A frame is
+//! A slow replica never blocks a commit: its send queue overflows and its stream is closed. A frame is
 //! written on the stream that it was queued for, or not at all (R6).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 /// Limit on the bytes queued for one peer, including those being written: seconds of commits at
 /// full load. A replica that lags further is better served by a snapshot.
-pub(super) const MAX_OUTBOX_BYTES: usize = 32 << 20;
+pub(super) const MAX_SEND_QUEUE_BYTES: usize = 32 << 20;
 
 /// Small frames are coalesced into writes of up to this size.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -25,7 +25,7 @@ const COMMIT_HEADER_BYTES: usize = 32;
 
 /// The bounded send queue of one stream.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(super) struct SendQueue {
     stream_id: u64,
     max_bytes: usize,
     queue: Mutex<ChunkQueue>,
@@ -38,11 +38,11 @@ struct ChunkQueue {
     chunks: VecDeque<Vec<u8>>,
     /// The size of `chunks`, plus the chunk that is being written.
     bytes: usize,
-    /// Once set, the outbox stays empty and the stream must close.
+    /// Once set, the send queue stays empty and the stream must close.
     overflowed: bool,
 }
 
-impl Outbox {
+impl SendQueue {
     fn new(stream_id: u64, max_bytes: usize) -> Self {
         Self {
             stream_id,
@@ -53,7 +53,7 @@ impl Outbox {
         }
     }
 
-    /// Queues an encoded frame. Returns `false` if the outbox overflows, or has overflowed before.
+    /// Queues an encoded frame. Returns `false` if the send queue overflows, or has overflowed before.
     fn push(&self, frame: Vec<u8>) -> bool {
         let queued = self.queue.lock().push(frame, self.max_bytes);
         self.ready.notify_one();
@@ -69,7 +69,7 @@ impl Outbox {
         self.overflowed.notify_one();
     }
 
-    /// Resolves once the outbox has overflowed, even if the writer is blocked. Supports a single
+    /// Resolves once the send queue has overflowed, even if the writer is blocked. Supports a single
     /// waiter. Cancel safe.
     pub(super) async fn overflowed(&self) {
         while !self.queue.lock().overflowed {
@@ -78,7 +78,7 @@ impl Outbox {
     }
 
     /// Waits for the next chunk to write, or returns `None` after an overflow. The caller must call
-    /// [`Outbox::mark_written`] afterwards. Supports a single writer. Cancel safe.
+    /// [`SendQueue::mark_written`] afterwards. Supports a single writer. Cancel safe.
     pub(super) async fn next_chunk(&self) -> Option<Vec<u8>> {
         loop {
             {
@@ -119,26 +119,26 @@ impl ChunkQueue {
     }
 }
 
-/// The outbox of each peer's current stream.
+/// The send queue of each peer's current stream.
 #[derive(Debug, Default)]
-pub(super) struct Outboxes {
-    by_peer: RwLock<BTreeMap<NodeId, Arc<Outbox>>>,
+pub(super) struct SendQueues {
+    by_peer: RwLock<BTreeMap<NodeId, Arc<SendQueue>>>,
 }
 
-impl Outboxes {
-    /// Creates the outbox of a new stream, replacing that of the peer's previous stream.
-    pub(super) fn open(&self, peer: NodeId, stream_id: u64, max_bytes: usize) -> Arc<Outbox> {
-        let outbox = Arc::new(Outbox::new(stream_id, max_bytes));
-        self.by_peer.write().insert(peer, Arc::clone(&outbox));
-        outbox
+impl SendQueues {
+    /// Creates the send queue of a new stream, replacing that of the peer's previous stream.
+    pub(super) fn open(&self, peer: NodeId, stream_id: u64, max_bytes: usize) -> Arc<SendQueue> {
+        let send_queue = Arc::new(SendQueue::new(stream_id, max_bytes));
+        self.by_peer.write().insert(peer, Arc::clone(&send_queue));
+        send_queue
     }
 
-    /// Removes the outbox of a stream that has ended, unless it was replaced already.
+    /// Removes the send queue of a stream that has ended, unless it was replaced already.
     pub(super) fn remove(&self, peer: NodeId, stream_id: u64) {
         let mut by_peer = self.by_peer.write();
         if by_peer
             .get(&peer)
-            .is_some_and(|outbox| outbox.stream_id == stream_id)
+            .is_some_and(|send_queue| send_queue.stream_id == stream_id)
         {
             by_peer.remove(&peer);
         }
@@ -154,11 +154,11 @@ impl Outboxes {
         self.by_peer
             .read()
             .get(&peer)
-            .map(|outbox| outbox.stream_id)
+            .map(|send_queue| send_queue.stream_id)
     }
 
     /// Encodes a frame and queues it for one stream, without blocking. Returns `false` if the frame
-    /// was dropped, which normally means that the stream has ended or its outbox has overflowed.
+    /// was dropped, which normally means that the stream has ended or its send queue has overflowed.
     pub(super) fn send(&self, peer: NodeId, stream_id: u64, frame: &OwnerFrame<'_>) -> bool {
         let mut bytes = Vec::new();
         if let OwnerFrame::Commit { groups, .. } = frame {
@@ -171,15 +171,15 @@ impl Outboxes {
         let by_peer = self.by_peer.read();
         by_peer
             .get(&peer)
-            .is_some_and(|outbox| outbox.stream_id == stream_id && outbox.push(bytes))
+            .is_some_and(|send_queue| send_queue.stream_id == stream_id && send_queue.push(bytes))
     }
 
     /// Discards a stream's queued frames and makes its task close it.
     pub(super) fn abort(&self, peer: NodeId, stream_id: u64) {
-        if let Some(outbox) = self.by_peer.read().get(&peer)
-            && outbox.stream_id == stream_id
+        if let Some(send_queue) = self.by_peer.read().get(&peer)
+            && send_queue.stream_id == stream_id
         {
-            outbox.force_overflow();
+            send_queue.force_overflow();
         }
     }
 }
@@ -190,52 +190,55 @@ mod tests {
 
     #[tokio::test]
     async fn frames_keep_their_order_and_small_ones_are_coalesced() {
-        let outbox = Outbox::new(1, MAX_OUTBOX_BYTES);
+        let send_queue = SendQueue::new(1, MAX_SEND_QUEUE_BYTES);
         let mut pushed = Vec::new();
         let mut written = Vec::new();
         let mut chunks = 0;
         for n in 0..200u8 {
             let frame = vec![n; 1 + usize::from(n) * 20];
             pushed.extend_from_slice(&frame);
-            assert!(outbox.push(frame));
+            assert!(send_queue.push(frame));
         }
         while written.len() < pushed.len() {
-            let chunk = outbox.next_chunk().await.unwrap();
-            outbox.mark_written(chunk.len());
+            let chunk = send_queue.next_chunk().await.unwrap();
+            send_queue.mark_written(chunk.len());
             written.extend_from_slice(&chunk);
             chunks += 1;
         }
         assert!(written == pushed);
         assert!(chunks < 20, "{chunks}");
-        assert_eq!(outbox.queue.lock().bytes, 0);
+        assert_eq!(send_queue.queue.lock().bytes, 0);
     }
 
     #[tokio::test]
     async fn an_overflow_is_permanent_and_visible_at_both_ends() {
-        let outbox = Outbox::new(1, 100);
-        assert!(outbox.push(vec![0; 60]));
+        let send_queue = SendQueue::new(1, 100);
+        assert!(send_queue.push(vec![0; 60]));
         // The chunk that is being written counts towards the limit.
-        assert_eq!(outbox.next_chunk().await.map(|chunk| chunk.len()), Some(60));
-        assert!(!outbox.push(vec![0; 60]));
-        outbox.mark_written(60);
-        assert!(!outbox.push(vec![0; 1]));
-        assert_eq!(outbox.next_chunk().await, None);
+        assert_eq!(
+            send_queue.next_chunk().await.map(|chunk| chunk.len()),
+            Some(60)
+        );
+        assert!(!send_queue.push(vec![0; 60]));
+        send_queue.mark_written(60);
+        assert!(!send_queue.push(vec![0; 1]));
+        assert_eq!(send_queue.next_chunk().await, None);
     }
 
     #[test]
     fn a_frame_is_queued_only_for_the_stream_it_was_meant_for() {
-        let outboxes = Outboxes::default();
+        let send_queues = SendQueues::default();
         let peer = NodeId(1);
         let frame = OwnerFrame::Sync { through: 1 };
-        assert!(!outboxes.send(peer, 1, &frame));
+        assert!(!send_queues.send(peer, 1, &frame));
         for stream_id in [1, 2] {
-            outboxes.open(peer, stream_id, 100);
+            send_queues.open(peer, stream_id, 100);
         }
-        assert!(!outboxes.send(peer, 1, &frame));
-        assert!(outboxes.send(peer, 2, &frame));
-        outboxes.remove(peer, 1);
-        assert_eq!(outboxes.stream_id(peer), Some(2));
-        outboxes.remove(peer, 2);
-        assert_eq!(outboxes.stream_id(peer), None);
+        assert!(!send_queues.send(peer, 1, &frame));
+        assert!(send_queues.send(peer, 2, &frame));
+        send_queues.remove(peer, 1);
+        assert_eq!(send_queues.stream_id(peer), Some(2));
+        send_queues.remove(peer, 2);
+        assert_eq!(send_queues.stream_id(peer), None);
     }
 }

@@ -2,7 +2,7 @@
 //! buffered or rejected. Sans-IO.
 //!
 //! A slot is either *following* or *behind*. While it is behind, the groups of the newest epoch are
-//! buffered until a snapshot is installed; [`Follower::follow`] then returns them for replay. The
+//! buffered until a snapshot is installed; [`CommitSequencer::follow`] then returns them for replay. The
 //! buffer is bounded: when it is full, the slot's groups are rejected until catch-up restarts.
 //!
 //! An acknowledgement covers every group except those of the slots that it lists as rejected. Slots
@@ -35,7 +35,7 @@ pub(crate) struct BufferedGroup {
 /// What the caller has to do with an incoming group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupAction {
-    /// Apply it to the table, and report a failure to [`Follower::on_apply_outcome`].
+    /// Apply it to the table, and report a failure to [`CommitSequencer::on_apply_outcome`].
     Apply,
     /// Nothing: it is buffered until the slot has caught up, or was buffered before.
     Buffered,
@@ -75,7 +75,7 @@ enum FollowState {
 
 /// Ordering state for the groups that arrive on one stream.
 #[derive(Debug)]
-pub(crate) struct Follower {
+pub(crate) struct CommitSequencer {
     owner: NodeId,
     slots: SlotArray<Option<FollowState>>,
     /// Per slot, the highest position received since the slot last followed.
@@ -89,8 +89,8 @@ pub(crate) struct Follower {
     replayed: bool,
 }
 
-impl Follower {
-    /// Creates the follower for a new stream from `owner`. `behind` must hold all of the owner's
+impl CommitSequencer {
+    /// Creates the sequencer for a new stream from `owner`. `behind` must hold all of the owner's
     /// slots on this node: nothing carries over from an earlier stream (R6).
     pub(crate) fn new(owner: NodeId, behind: SlotSet) -> Self {
         Self {
