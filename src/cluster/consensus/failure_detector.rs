@@ -232,7 +232,7 @@ pub(super) fn monitored_owners(cx: &RoleContext) -> BTreeSet<NodeId> {
 
 /// The slots of other owners where this node is one of several replicas.
 fn monitored_slots(cx: &RoleContext) -> impl Iterator<Item = (Slot, &SlotConfig)> {
-    cx.slots().followed().iter().filter_map(|slot| {
+    cx.slots().should_follow().iter().filter_map(|slot| {
         let config = cx.slots().chosen(slot)?;
         (config.replicas.quorum() > 1 && config.replicas.contains(cx.me()))
             .then_some((slot, config))

@@ -200,7 +200,7 @@ impl FollowerRole {
     ) {
         let mut due: BTreeMap<NodeId, Vec<(Slot, Epoch)>> = BTreeMap::new();
         let mut stale: BTreeMap<(NodeId, Epoch), Vec<SlotRejection>> = BTreeMap::new();
-        for slot in cx.slots().followed().iter() {
+        for slot in cx.slots().should_follow().iter() {
             let state = cx.slots().state(slot);
             let Some(chosen) = &state.chosen else {
                 continue;

@@ -59,7 +59,7 @@ impl ForceRecovery {
         self.lost_nodes.remove(&peer);
     }
 
-    /// Declares `lost` permanently lost, and starts to recover the slots that this orphans.
+    /// Declares `lost` permanently lost, and starts to recover the slots that are lost with it.
     pub(super) fn declare_lost(
         &mut self,
         cx: &mut RoleContext,
@@ -74,13 +74,13 @@ impl ForceRecovery {
         self.lost_nodes.insert(lost);
         self.prune_lost_nodes(cx);
 
-        let orphaned: Vec<(Slot, u64)> = chosen_configs(cx)
+        let lost_slots: Vec<(Slot, u64)> = chosen_configs(cx)
             .filter(|(_, config)| {
-                config.replicas.contains(lost) && is_orphaned(config, &self.lost_nodes, me)
+                config.replicas.contains(lost) && is_slot_lost(config, &self.lost_nodes, me)
             })
             .map(|(slot, config)| (slot, config.version))
             .collect();
-        if orphaned.is_empty() {
+        if lost_slots.is_empty() {
             return;
         }
 
@@ -90,7 +90,7 @@ impl ForceRecovery {
         cx.skip_ballots((rank + 1) * FORCED_JUMP);
         let ballot = cx.next_ballot();
 
-        for (slot, version) in orphaned {
+        for (slot, version) in lost_slots {
             proposer.abort(slot);
             let Some(min_version) = version.checked_add(FORCED_JUMP) else {
                 continue;
@@ -145,14 +145,14 @@ impl ForceRecovery {
     }
 }
 
-/// Whether declaring all of `lost` lost would orphan any slot.
-pub(super) fn has_orphaned_slots(cx: &RoleContext, lost: &BTreeSet<NodeId>) -> bool {
-    chosen_configs(cx).any(|(_, config)| is_orphaned(config, lost, cx.me()))
+/// Whether declaring all of `lost` lost would leave any slot to recover.
+pub(super) fn has_lost_slots(cx: &RoleContext, lost: &BTreeSet<NodeId>) -> bool {
+    chosen_configs(cx).any(|(_, config)| is_slot_lost(config, lost, cx.me()))
 }
 
 /// Whether a quorum is lost and no replica other than `me` survives. Another survivor might have
 /// newer data.
-fn is_orphaned(config: &SlotConfig, lost: &BTreeSet<NodeId>, me: NodeId) -> bool {
+fn is_slot_lost(config: &SlotConfig, lost: &BTreeSet<NodeId>, me: NodeId) -> bool {
     let replicas = config.replicas.as_slice();
     let lost_count = replicas.iter().filter(|node| lost.contains(node)).count();
     lost_count >= config.replicas.quorum()

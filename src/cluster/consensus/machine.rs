@@ -12,7 +12,7 @@ use super::context::RoleContext;
 use super::event::{ConsensusEffect, ConsensusEvent, MoveProgress, TaskId};
 use super::failure_detector::{FailureDetector, monitored_owners};
 use super::follower::FollowerRole;
-use super::force_recovery::{ForceRecovery, has_orphaned_slots};
+use super::force_recovery::{ForceRecovery, has_lost_slots};
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::message::{ConsensusMessage, SlotRejection};
 use super::owner::OwnerRole;
@@ -66,7 +66,7 @@ pub(crate) enum SlotRole {
     /// It serves the slot.
     Serving { epoch: Epoch },
     /// It owns the slot, but has just restarted or has promised a higher ballot.
-    Suspended,
+    Frozen,
     /// Another node owns the slot.
     Remote { owner: NodeId },
     /// No configuration is known yet.
@@ -153,7 +153,7 @@ impl Consensus {
         }
         match self.chosen(slot).map(|chosen| chosen.owner) {
             None => SlotRole::Unknown,
-            Some(owner) if owner == self.cx.me() => SlotRole::Suspended,
+            Some(owner) if owner == self.cx.me() => SlotRole::Frozen,
             Some(owner) => SlotRole::Remote { owner },
         }
     }
@@ -222,7 +222,7 @@ impl Consensus {
 
     /// Whether declaring all of `lost` lost would restart any slot on this node.
     pub(crate) fn would_force_recover(&self, lost: &BTreeSet<NodeId>) -> bool {
-        has_orphaned_slots(&self.cx, lost)
+        has_lost_slots(&self.cx, lost)
     }
 
     #[cfg(test)]

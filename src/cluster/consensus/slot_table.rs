@@ -18,7 +18,7 @@ pub(super) struct SlotTable {
     targets: Vec<Replicas>,
     // Scanning all slots instead of these three indexes would be a quarter of the cost of a move.
     owned: SlotSet,
-    followed: SlotSet,
+    should_follow: SlotSet,
     replicated: SlotSet,
     /// Slots that must be reconciled before the current step ends.
     changed: SlotSet,
@@ -40,7 +40,7 @@ impl SlotTable {
             states,
             targets: Vec::new(),
             owned: SlotSet::EMPTY,
-            followed: SlotSet::EMPTY,
+            should_follow: SlotSet::EMPTY,
             replicated: SlotSet::EMPTY,
             changed: SlotSet::EMPTY,
             obsolete: SlotSet::EMPTY,
@@ -88,8 +88,8 @@ impl SlotTable {
     }
 
     /// Slots that another node owns and that this node should hold as a replica or learner.
-    pub(super) const fn followed(&self) -> &SlotSet {
-        &self.followed
+    pub(super) const fn should_follow(&self) -> &SlotSet {
+        &self.should_follow
     }
 
     /// Slots that have, or should have, more than one replica.
@@ -207,10 +207,10 @@ impl SlotTable {
         let replicated =
             chosen.is_some_and(|config| wants_replicas || config.replicas.quorum() > 1);
         let owned = chosen.is_some_and(|config| config.owner == self.me);
-        let followed = !owned && self.should_hold(slot);
+        let should_follow = !owned && self.should_hold(slot);
         self.replicated.set(slot, replicated);
         self.owned.set(slot, owned);
-        self.followed.set(slot, followed);
+        self.should_follow.set(slot, should_follow);
     }
 
     /// Schedules the slot to be reconciled before the current step ends.

@@ -156,8 +156,8 @@ impl Coordinator {
 
         // A replica that restarts alone serves nothing, and its routes may name it as the owner of
         // slots that have failed over.
-        let has_ownerless_slots = self.driver.update_ownerless_slots(now);
-        let is_isolated = has_ownerless_slots && self.members.connected().is_empty();
+        let has_unavailable_slots = self.driver.update_unavailable_slots(now);
+        let is_isolated = has_unavailable_slots && self.members.connected().is_empty();
         self.handle
             .forwarder
             .set_partitioned(replicator.is_partitioned() || is_isolated);

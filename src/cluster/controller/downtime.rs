@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, Slot, SlotSet};
 
-/// After this long without being served, a slot counts as ownerless and its checks stop waiting for
+/// After this long without being served, a slot counts as unavailable and its checks stop waiting for
 /// it. Longer than an owner needs to take a slot back after a failed hand-off.
-const OWNERLESS_AFTER: Duration = Duration::from_secs(5);
+const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The freezes that have ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -55,15 +55,15 @@ impl Downtime {
     }
 
     /// Records which owned slots are currently `unserved`, and returns those that are now
-    /// ownerless.
-    pub(super) fn update_ownerless(&mut self, unserved: &SlotSet, now: MonoTime) -> SlotSet {
+    /// unavailable.
+    pub(super) fn update_unavailable(&mut self, unserved: &SlotSet, now: MonoTime) -> SlotSet {
         self.unserved_since
             .retain(|slot, _| unserved.contains(*slot));
         unserved
             .iter()
             .filter(|&slot| {
                 let since = *self.unserved_since.entry(slot).or_insert(now);
-                now.since(since) >= OWNERLESS_AFTER
+                now.since(since) >= UNAVAILABLE_AFTER
             })
             .collect()
     }
@@ -93,19 +93,19 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_becomes_ownerless_after_five_unserved_seconds() {
+    fn a_slot_becomes_unavailable_after_five_unserved_seconds() {
         let mut downtime = Downtime::default();
-        let mut ownerless = |ms: u64, unserved: &[u16]| -> Vec<u16> {
+        let mut unavailable = |ms: u64, unserved: &[u16]| -> Vec<u16> {
             let unserved: SlotSet = unserved.iter().filter_map(|n| Slot::new(*n)).collect();
-            let ownerless = downtime.update_ownerless(&unserved, at(ms));
-            ownerless.iter().map(Slot::number).collect()
+            let unavailable = downtime.update_unavailable(&unserved, at(ms));
+            unavailable.iter().map(Slot::number).collect()
         };
-        assert_eq!(ownerless(0, &[0, 1]), [0u16; 0]);
-        assert_eq!(ownerless(4_900, &[0, 1, 2]), [0u16; 0]);
-        assert_eq!(ownerless(5_000, &[0, 1, 2]), [0, 1]);
+        assert_eq!(unavailable(0, &[0, 1]), [0u16; 0]);
+        assert_eq!(unavailable(4_900, &[0, 1, 2]), [0u16; 0]);
+        assert_eq!(unavailable(5_000, &[0, 1, 2]), [0, 1]);
         // Slot 0 is served briefly, which restarts its timer.
-        assert_eq!(ownerless(5_100, &[1, 2]), [1]);
-        assert_eq!(ownerless(9_900, &[0, 1, 2]), [1, 2]);
-        assert_eq!(ownerless(10_000, &[]), [0u16; 0]);
+        assert_eq!(unavailable(5_100, &[1, 2]), [1]);
+        assert_eq!(unavailable(9_900, &[0, 1, 2]), [1, 2]);
+        assert_eq!(unavailable(10_000, &[]), [0u16; 0]);
     }
 }

@@ -560,16 +560,16 @@ impl ConsensusDriver {
 
     /// Finds the slots that this node owns but has not served for a long time, and has the proxy
     /// answer their checks by `on_failure`. Returns whether there are any.
-    pub(super) fn update_ownerless_slots(&mut self, now: MonoTime) -> bool {
+    pub(super) fn update_unavailable_slots(&mut self, now: MonoTime) -> bool {
         let map = self.forwarder.map();
         let table = self.engine.table();
         let unserved: SlotSet = Slot::all()
             .filter(|&slot| map.is_local(slot) && !table.is_served(slot))
             .collect();
-        let ownerless = self.downtime.update_ownerless(&unserved, now);
-        let has_ownerless = !ownerless.is_empty();
-        self.forwarder.set_ownerless(ownerless);
-        has_ownerless
+        let unavailable = self.downtime.update_unavailable(&unserved, now);
+        let has_unavailable = !unavailable.is_empty();
+        self.forwarder.set_unavailable_slots(unavailable);
+        has_unavailable
     }
 
     pub(super) const fn consensus(&self) -> &Consensus {

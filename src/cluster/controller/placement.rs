@@ -23,7 +23,7 @@ struct PlacementInputs {
     nodes: Vec<PlacementNode>,
     desired_replicas: usize,
     /// Unreplicated slots whose owners are down, with those owners. No other node can take them.
-    stranded: Vec<(Slot, NodeId)>,
+    unavailable_slots: Vec<(Slot, NodeId)>,
     /// The nodes from which this node may take slots.
     reachable: Vec<NodeId>,
     removed: BTreeSet<NodeId>,
@@ -106,10 +106,10 @@ impl Placement {
             self.log_replica_count(&inputs);
         }
         // If no node can take slots, the previous targets remain.
-        if (nodes_changed || inputs.stranded != self.inputs.stranded)
+        if (nodes_changed || inputs.unavailable_slots != self.inputs.unavailable_slots)
             && let Some(mut targets) = placement::targets(&inputs.nodes, inputs.desired_replicas)
         {
-            for &(slot, owner) in &inputs.stranded {
+            for &(slot, owner) in &inputs.unavailable_slots {
                 targets[slot.index()] = Replicas::single(owner);
             }
             self.targets = Arc::new(targets);
@@ -152,7 +152,7 @@ impl Placement {
                 && (members.has_successor(node)
                     || members.down_for(node, now).is_some_and(is_overdue))
         });
-        let stranded = match effective_replicas(nodes.len(), desired_replicas) {
+        let unavailable_slots = match effective_replicas(nodes.len(), desired_replicas) {
             1 => slots_owned_by(&members.down_nodes(), consensus),
             _ => Vec::new(),
         };
@@ -165,7 +165,7 @@ impl Placement {
         PlacementInputs {
             nodes,
             desired_replicas,
-            stranded,
+            unavailable_slots,
             reachable,
             removed: members.roster().removed().collect(),
         }

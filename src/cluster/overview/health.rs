@@ -153,7 +153,7 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     let redundancy = &cluster.redundancy;
     let mut faults = Vec::new();
     let mut silent = Vec::new();
-    let mut stranded = 0;
+    let mut owned_by_silent = 0;
     let mut without_quorum = 0;
     let mut quarantined = 0;
     let mut unserved = redundancy.unserved_of(None);
@@ -164,7 +164,7 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
             None if node.state.is_some_and(has_departed) => unserved += idle,
             None => {
                 silent.push(node);
-                stranded += idle;
+                owned_by_silent += idle;
             }
             Some(report) => {
                 let status = report.status.as_ref();
@@ -200,7 +200,7 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
             faults.push(Fault::new(cause, action).with_unavailable_slots(unserved));
         }
     } else {
-        let slots = stranded + without_quorum + unserved;
+        let slots = owned_by_silent + without_quorum + unserved;
         faults.insert(
             0,
             silent_nodes(cluster, &silent).with_unavailable_slots(slots),

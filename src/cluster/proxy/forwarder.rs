@@ -102,8 +102,8 @@ pub struct Forwarder {
     removed: AtomicBool,
     /// This node reaches no other node, so its routes may be stale.
     partitioned: AtomicBool,
-    /// Local slots that have been unavailable for so long that requests no longer wait for them.
-    ownerless: Mutex<SlotSet>,
+    /// Local slots that have been frozen for so long that requests no longer wait for them.
+    unavailable: Mutex<SlotSet>,
     /// Set before the policy hash in `map`, so that routes are never older than their tag.
     ipv6_prefix: Mutex<Ipv6Prefix>,
     options: ProxyOptions,
@@ -131,7 +131,7 @@ impl Forwarder {
             relays: PeerPool::new(relay_config, options.max_checks_per_owner),
             removed: AtomicBool::new(false),
             partitioned: AtomicBool::new(false),
-            ownerless: Mutex::new(SlotSet::EMPTY),
+            unavailable: Mutex::new(SlotSet::EMPTY),
             ipv6_prefix: Mutex::default(),
             options,
             unreachable_log: Mutex::default(),
@@ -209,14 +209,14 @@ impl Forwarder {
         }
     }
 
-    /// Sets the slots that have had no owner for so long that requests should not wait for one.
-    pub fn set_ownerless(&self, slots: SlotSet) {
-        *self.ownerless.lock() = slots;
+    /// Sets the slots that have been frozen for so long that requests should not wait for them.
+    pub fn set_unavailable_slots(&self, slots: SlotSet) {
+        *self.unavailable.lock() = slots;
     }
 
     /// May be stale, so check first whether the slot is served here.
-    pub(super) fn is_ownerless(&self, slot: Slot) -> bool {
-        self.ownerless.lock().contains(slot)
+    pub(super) fn is_unavailable(&self, slot: Slot) -> bool {
+        self.unavailable.lock().contains(slot)
     }
 
     pub(crate) fn is_removed(&self) -> bool {

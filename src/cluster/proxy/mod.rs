@@ -3,7 +3,7 @@
 //! [`RequestRouter`] tries the local engine first. Whatever that defers takes one of three paths:
 //!
 //! - **Another node owns the slot.** The request is forwarded to the owner ([`forwarder`]).
-//! - **The slot has no owner right now**, usually because of a hand-off. The request waits.
+//! - **The slot is frozen**, usually because of a hand-off. The request waits.
 //! - **The key was evicted to disk.** It is decided on a blocking thread ([`local`]).
 //!
 //! A forwarded request is never forwarded again: the receiver decides it, waits for the slot, or

@@ -9,10 +9,10 @@
 //! | any other response | | pass it on |
 //!
 //! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
-//! waiting cannot help: this node is removed, the slot has long been [ownerless], or its owner is
+//! waiting cannot help: this node is removed, the slot is [unavailable], or its owner is
 //! unreachable and [will not be replaced].
 //!
-//! [ownerless]: Forwarder::set_ownerless
+//! [unavailable]: Forwarder::set_unavailable_slots
 //! [will not be replaced]: Forwarder::can_fail_over
 
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ enum Destination {
     Local,
     /// The slot is frozen, or its owner is not known yet.
     Unserved,
-    /// This node is removed or the slot has long had no owner, so waiting cannot help.
+    /// This node is removed or the slot is unavailable, so waiting cannot help.
     Nowhere,
 }
 
@@ -323,7 +323,7 @@ impl RetryLoop {
         match self.forwarder.route(slot) {
             SlotRoute::Proxy(owner) => Destination::Remote(owner),
             _ if self.local.limiter().serves(slot) => Destination::Local,
-            _ if self.forwarder.is_ownerless(slot) => Destination::Nowhere,
+            _ if self.forwarder.is_unavailable(slot) => Destination::Nowhere,
             SlotRoute::Local | SlotRoute::Unknown => Destination::Unserved,
         }
     }

@@ -147,7 +147,7 @@ impl CheckedNode {
             let role = self.consensus.role(slot(n));
             let expected = match role {
                 SlotRole::Serving { epoch } => Some(epoch),
-                SlotRole::Suspended | SlotRole::Remote { .. } | SlotRole::Unknown => None,
+                SlotRole::Frozen | SlotRole::Remote { .. } | SlotRole::Unknown => None,
             };
             assert_eq!(
                 serving, expected,

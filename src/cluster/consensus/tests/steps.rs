@@ -87,7 +87,7 @@ fn startup_reconfigures_all_slots_in_one_round() {
     );
     assert_eq!(
         consensus.role(slot(0)),
-        SlotRole::Suspended,
+        SlotRole::Frozen,
         "O5: an old epoch is never resumed"
     );
     let effects = consensus.step(MonoTime::from_ns(1), ConsensusEvent::Start);
@@ -292,7 +292,7 @@ fn an_owner_serves_again_after_an_abandoned_prepare() {
         [2, 3, 4, 5],
         "O4: it must stop immediately"
     );
-    assert_eq!(world.node(1).consensus.role(slot(0)), SlotRole::Suspended);
+    assert_eq!(world.node(1).consensus.role(slot(0)), SlotRole::Frozen);
     world.run_for(Duration::from_millis(900));
     assert_eq!(
         world.node(1).serves(),

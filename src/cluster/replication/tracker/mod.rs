@@ -36,18 +36,18 @@ use super::watermarks::Watermarks;
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Limit on the peers that receive one slot's commits: its replicas, and as many learners again.
-const MAX_SUBSCRIBERS: usize = 10;
+const MAX_FOLLOWERS: usize = 10;
 
 /// A replica or learner of a served slot.
 #[derive(Debug, Clone, Copy)]
-struct Subscriber {
+struct TrackedFollower {
     peer: PeerIndex,
     /// `false` for a learner, whose acknowledgements do not count.
     is_voter: bool,
     /// Whether the slot's commits are being sent to the peer. A voter's are while it is connected.
-    is_streaming: bool,
+    is_subscribed: bool,
     /// The index of the slot's last commit that the peer's current stream did not deliver. `None`
-    /// until the next commit, if the slot's index was unknown when streaming began.
+    /// until the next commit, if the slot's index was unknown when the peer was subscribed.
     streamed_after: Option<u64>,
     in_sync: bool,
 }
@@ -63,7 +63,7 @@ enum QuorumState {
     },
     /// The grace period has expired. The slot's outstanding commits are in doubt until a quorum is
     /// back.
-    Lost,
+    NoQuorum,
 }
 
 #[derive(Debug)]
@@ -75,7 +75,7 @@ struct ServedSlot {
     /// How many replicas besides the owner make a quorum.
     acks_needed: usize,
     /// Inline for three replicas, because every commit scans this.
-    subscribers: SmallVec<[Subscriber; 2]>,
+    followers: SmallVec<[TrackedFollower; 2]>,
     /// The sequence number of the last commit that touched the slot.
     last_commit: u64,
     /// What was on a quorum when a replica last fell out of sync.
@@ -86,8 +86,11 @@ struct ServedSlot {
 impl ServedSlot {
     /// The replicas whose acknowledgements count.
     fn voters(&self) -> impl Iterator<Item = PeerIndex> {
-        let in_sync = self.subscribers.iter().filter(|s| s.is_voter && s.in_sync);
-        in_sync.map(|s| s.peer)
+        let in_sync = self
+            .followers
+            .iter()
+            .filter(|follower| follower.is_voter && follower.in_sync);
+        in_sync.map(|follower| follower.peer)
     }
 
     /// The last commit that `count` voters have at `level`, or 0 if there are fewer voters.
@@ -114,12 +117,14 @@ impl ServedSlot {
         acknowledged.max(self.confirmed).bound_for(self.last_commit)
     }
 
-    fn subscriber(&self, peer: PeerIndex) -> Option<&Subscriber> {
-        self.subscribers.iter().find(|s| s.peer == peer)
+    fn follower(&self, peer: PeerIndex) -> Option<&TrackedFollower> {
+        self.followers.iter().find(|follower| follower.peer == peer)
     }
 
-    fn subscriber_mut(&mut self, peer: PeerIndex) -> Option<&mut Subscriber> {
-        self.subscribers.iter_mut().find(|s| s.peer == peer)
+    fn follower_mut(&mut self, peer: PeerIndex) -> Option<&mut TrackedFollower> {
+        self.followers
+            .iter_mut()
+            .find(|follower| follower.peer == peer)
     }
 
     /// Whether the slot has had no quorum since at least the last tick.
@@ -127,7 +132,7 @@ impl ServedSlot {
         match self.state {
             QuorumState::Healthy => false,
             QuorumState::Grace { since } => since.is_some(),
-            QuorumState::Lost => true,
+            QuorumState::NoQuorum => true,
         }
     }
 }
@@ -144,7 +149,7 @@ pub(crate) struct QuorumTracker {
     peers: PeerTable,
     /// Slots in [`QuorumState::Grace`].
     in_grace: SlotSet,
-    /// Slots in [`QuorumState::Lost`].
+    /// Slots in [`QuorumState::NoQuorum`].
     without_quorum: SlotSet,
     /// Per slot, the commits up to which everything counts as in doubt, because an epoch ended
     /// before all of its commits were on a quorum. Kept for the lifetime of the process, because a
@@ -187,15 +192,15 @@ impl QuorumTracker {
             return;
         }
 
-        let mut subscribers = SmallVec::new();
+        let mut followers = SmallVec::new();
         for &node in chosen.replicas.as_slice() {
             if node != self.local_node {
                 let peer = self.peers.get_or_insert(node);
                 let is_connected = self.peers[peer].stream_id().is_some();
-                subscribers.push(Subscriber {
+                followers.push(TrackedFollower {
                     peer,
                     is_voter: true,
-                    is_streaming: is_connected,
+                    is_subscribed: is_connected,
                     streamed_after: Some(0),
                     in_sync: is_connected && in_sync.contains(&node),
                 });
@@ -207,7 +212,7 @@ impl QuorumTracker {
             epoch: chosen.epoch,
             index: (acks_needed > 0).then_some(0),
             acks_needed,
-            subscribers: subscribers.clone(),
+            followers: followers.clone(),
             last_commit: 0,
             confirmed: earlier_epochs,
             state: QuorumState::Healthy,
@@ -215,13 +220,12 @@ impl QuorumTracker {
         self.served.insert(slot);
 
         // A replica may have reported the new epoch before this node learned that it was chosen.
-        for subscriber in subscribers {
-            let early = self.peers[subscriber.peer].take_early_report(slot);
+        for follower in followers {
+            let early = self.peers[follower.peer].take_early_report(slot);
             let reported_early = early
-                .is_some_and(|position| self.mark_in_sync(subscriber.peer, slot, position).is_ok());
-            if subscriber.in_sync || reported_early {
-                self.reports
-                    .in_sync(self.peers[subscriber.peer].node(), slot);
+                .is_some_and(|position| self.mark_in_sync(follower.peer, slot, position).is_ok());
+            if follower.in_sync || reported_early {
+                self.reports.in_sync(self.peers[follower.peer].node(), slot);
             }
         }
         self.recompute_quorum(slot);
@@ -241,7 +245,7 @@ impl QuorumTracker {
             // Inserted one by one: `collect` would sort thousands of entries to find a few peers.
             let mut in_use = BTreeSet::new();
             for (_, served) in self.served_slots() {
-                in_use.extend(served.subscribers.iter().map(|s| s.peer));
+                in_use.extend(served.followers.iter().map(|follower| follower.peer));
             }
             self.peers.recycle(node, &in_use);
         }
@@ -254,9 +258,9 @@ impl QuorumTracker {
         for slot in self.served.iter() {
             let served = self.slots[slot].as_mut().expect("slot is served");
             let index = served.index;
-            if let Some(subscriber) = served.subscriber_mut(peer) {
-                subscriber.is_streaming = true;
-                subscriber.streamed_after = index;
+            if let Some(follower) = served.follower_mut(peer) {
+                follower.is_subscribed = true;
+                follower.streamed_after = index;
             }
         }
     }
@@ -268,14 +272,16 @@ impl QuorumTracker {
         };
         for slot in self.served.clone().iter() {
             let served = self.slots[slot].as_mut().expect("slot is served");
-            let Some(subscriber) = served.subscriber_mut(peer) else {
+            let Some(follower) = served.follower_mut(peer) else {
                 continue;
             };
-            subscriber.is_streaming = false;
+            follower.is_subscribed = false;
             // This needs the peer's acknowledgements, so it must precede the reset below.
             self.mark_out_of_sync(peer, slot);
             let served = self.slots[slot].as_mut().expect("slot is served");
-            served.subscribers.retain(|s| s.is_voter || s.is_streaming);
+            served
+                .followers
+                .retain(|follower| follower.is_voter || follower.is_subscribed);
         }
         self.peers[peer].reset(None);
     }
@@ -292,18 +298,18 @@ impl QuorumTracker {
                 continue;
             };
             let index = served.index;
-            let is_full = served.subscribers.len() >= MAX_SUBSCRIBERS;
-            match served.subscriber_mut(peer) {
-                Some(subscriber) if subscriber.is_streaming => {}
-                Some(subscriber) => {
-                    subscriber.is_streaming = true;
-                    subscriber.streamed_after = index;
+            let is_full = served.followers.len() >= MAX_FOLLOWERS;
+            match served.follower_mut(peer) {
+                Some(follower) if follower.is_subscribed => {}
+                Some(follower) => {
+                    follower.is_subscribed = true;
+                    follower.streamed_after = index;
                 }
                 None if is_full => self.rejections.record(AckRejection::TooManyLearners),
-                None => served.subscribers.push(Subscriber {
+                None => served.followers.push(TrackedFollower {
                     peer,
                     is_voter: false,
-                    is_streaming: true,
+                    is_subscribed: true,
                     streamed_after: index,
                     in_sync: false,
                 }),
@@ -319,7 +325,7 @@ impl QuorumTracker {
                 unreachable!("slot is in its grace period");
             };
             if now.since(*since.get_or_insert(now)) > GRACE_PERIOD {
-                self.set_state(slot, QuorumState::Lost);
+                self.set_state(slot, QuorumState::NoQuorum);
             }
         }
     }
@@ -346,13 +352,17 @@ impl QuorumTracker {
             };
 
             served.index = Some(position.index);
-            for subscriber in served.subscribers.iter_mut().filter(|s| s.is_streaming) {
-                subscriber
+            for follower in served
+                .followers
+                .iter_mut()
+                .filter(|follower| follower.is_subscribed)
+            {
+                follower
                     .streamed_after
                     .get_or_insert_with(|| position.index.saturating_sub(1));
-                let peer = &self.peers[subscriber.peer];
+                let peer = &self.peers[follower.peer];
                 if let Some(stream_id) = peer.stream_id() {
-                    fanout.add(subscriber.peer, peer.node(), stream_id, group);
+                    fanout.add(follower.peer, peer.node(), stream_id, group);
                 }
             }
             served.last_commit = seq;
@@ -399,8 +409,8 @@ impl QuorumTracker {
         };
         if let Some(served) = &mut self.slots[slot] {
             let index = served.index;
-            if let Some(subscriber) = served.subscriber_mut(peer) {
-                subscriber.streamed_after = index;
+            if let Some(follower) = served.follower_mut(peer) {
+                follower.streamed_after = index;
             }
         }
         self.mark_out_of_sync(peer, slot);
@@ -513,7 +523,7 @@ impl QuorumTracker {
             // do not replicate the slot (it is the next owner).
             let blocks_replication = self.slots[slot]
                 .as_ref()
-                .is_some_and(|served| promised > served.epoch && served.subscriber(peer).is_some());
+                .is_some_and(|served| promised > served.epoch && served.follower(peer).is_some());
             if blocks_replication {
                 self.mark_out_of_sync(peer, slot);
                 self.reports.stale_epoch(node, slot, promised);
@@ -543,7 +553,7 @@ impl QuorumTracker {
         }
         match served.state {
             QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
-            QuorumState::Lost => CommitStatus::InDoubt,
+            QuorumState::NoQuorum => CommitStatus::InDoubt,
         }
     }
 
@@ -588,7 +598,9 @@ impl QuorumTracker {
         let served = self.served_slots().map(|(_, served)| served);
         served
             .filter(|served| served.acks_needed > 0 && served.state == QuorumState::Healthy)
-            .map(|s| s.acknowledged_by(s.acks_needed + 1, DurabilityLevel::Synced, &self.peers))
+            .map(|served| {
+                served.acknowledged_by(served.acks_needed + 1, DurabilityLevel::Synced, &self.peers)
+            })
             .min()
             .unwrap_or(0)
     }
@@ -602,7 +614,7 @@ impl QuorumTracker {
     pub(crate) fn is_idle(&self) -> bool {
         let is_unreplicated = self
             .served_slots()
-            .all(|(_, served)| served.subscribers.is_empty());
+            .all(|(_, served)| served.followers.is_empty());
         let is_clear = |marks: &Watermarks| *marks == Watermarks::default();
         is_unreplicated && self.in_doubt.values().all(is_clear)
     }
@@ -633,7 +645,11 @@ impl QuorumTracker {
             return Vec::new();
         };
         self.served_slots()
-            .filter(|(_, served)| served.subscriber(peer).is_some_and(|s| s.is_streaming))
+            .filter(|(_, served)| {
+                served
+                    .follower(peer)
+                    .is_some_and(|follower| follower.is_subscribed)
+            })
             .map(|(slot, served)| (slot, served.epoch))
             .collect()
     }
@@ -646,8 +662,8 @@ impl QuorumTracker {
             .map(|peer| (peer.node(), SlotSet::EMPTY))
             .collect();
         for (slot, served) in self.served_slots() {
-            for subscriber in served.subscribers.iter().filter(|s| s.in_sync) {
-                let (_, slots) = &mut by_peer[subscriber.peer];
+            for follower in served.followers.iter().filter(|follower| follower.in_sync) {
+                let (_, slots) = &mut by_peer[follower.peer];
                 slots.insert(slot);
             }
         }
@@ -700,19 +716,19 @@ impl QuorumTracker {
             return Err(AckRejection::WrongEpoch);
         }
         let is_ahead = served.index.is_some_and(|index| position.index > index);
-        let subscriber = served
-            .subscriber_mut(peer)
-            .filter(|s| s.is_streaming)
+        let follower = served
+            .follower_mut(peer)
+            .filter(|follower| follower.is_subscribed)
             .ok_or(AckRejection::NotSubscribed)?;
 
         // Suppose that the stream began after commit 10. A state at commit 8 never gets 9 and 10.
-        let has_gap = subscriber
+        let has_gap = follower
             .streamed_after
             .is_some_and(|after| position.index < after);
         if has_gap || is_ahead {
             return Err(AckRejection::InvalidPosition);
         }
-        subscriber.in_sync = true;
+        follower.in_sync = true;
         Ok(())
     }
 
@@ -727,10 +743,10 @@ impl QuorumTracker {
 
         // Read while the peer still counts: what has reached a quorum with its help stays durable.
         let replicated = served.replicated(&self.peers);
-        let Some(subscriber) = served.subscriber_mut(peer) else {
+        let Some(follower) = served.follower_mut(peer) else {
             return self.rejections.record(AckRejection::NotSubscribed);
         };
-        if std::mem::take(&mut subscriber.in_sync) {
+        if std::mem::take(&mut follower.in_sync) {
             served.confirmed = replicated.min(Watermarks::both(self.last_seq));
             self.reports.out_of_sync(self.peers[peer].node(), slot);
             self.recompute_quorum(slot);
@@ -743,7 +759,7 @@ impl QuorumTracker {
         let state = match served.state {
             _ if served.voters().count() >= served.acks_needed => QuorumState::Healthy,
             QuorumState::Healthy => QuorumState::Grace { since: None },
-            state @ (QuorumState::Grace { .. } | QuorumState::Lost) => state,
+            state @ (QuorumState::Grace { .. } | QuorumState::NoQuorum) => state,
         };
         self.set_state(slot, state);
     }
@@ -752,7 +768,8 @@ impl QuorumTracker {
         self.slots[slot].as_mut().expect("slot is served").state = state;
         let in_grace = matches!(state, QuorumState::Grace { .. });
         self.in_grace.set(slot, in_grace);
-        self.without_quorum.set(slot, state == QuorumState::Lost);
+        self.without_quorum
+            .set(slot, state == QuorumState::NoQuorum);
         self.has_changed = true;
     }
 

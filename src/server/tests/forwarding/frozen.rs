@@ -58,13 +58,13 @@ async fn waiting_for_a_slot_times_out() {
 }
 
 #[tokio::test]
-async fn requests_do_not_wait_for_a_slot_marked_ownerless() {
+async fn requests_do_not_wait_for_a_slot_marked_unavailable() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
     one.limiter.freeze(10);
     // Slot 11 is served again, but the controller has not noticed yet.
-    let ownerless = [10, 11].into_iter().filter_map(Slot::new);
-    one.forwarder.set_ownerless(ownerless.collect());
+    let unavailable = [10, 11].into_iter().filter_map(Slot::new);
+    one.forwarder.set_unavailable_slots(unavailable.collect());
     for hop in [Hop::Client, Hop::Forwarded] {
         let results = one.decide(&["10:a", "11:b"], LONG, hop).await;
         let expected = [UNAVAILABLE, granted("11:b", WireSource::Owner)];
