@@ -47,55 +47,81 @@
 //! A *position* `(epoch, index)` counts a slot's commits within an epoch. An *incarnation* is one
 //! run of a node's process. Timeouts affect liveness only.
 //!
-//! `tests/model` checks every order of a few failovers, power losses and damaged disks, for one
-//! slot on three fixed replicas. It omits changes of the replica set, clocks and forced recovery,
-//! which only the simulator samples.
-//! Change a rule only with a model that shows the change to be safe. Comments cite the
-//! rules by their codes.
+//! Only some of the rules are model-checked. `tests/model` checks T5 and the rules that it relies on,
+//! in every order of a few failovers, power losses and damaged disks, for one slot on three fixed
+//! replicas. It is a model of the rules, and does not run this code. It omits changes of the replica
+//! set, refunds, clocks and forced recovery, which only the simulator samples.
+//!
+//! Change a rule only with a model that shows the change to be safe. Comments cite the rules by their
+//! codes. The states of a slot and of a replica are defined in `src/docs/internals/consensus.md`.
 //!
 //! Owner:
 //! - **O1** It grants only at an epoch that it started to serve in this incarnation, and only while
 //!   it has promised no higher ballot.
+//!   Enforced by `OwnerRole::start_serving` and `ConsensusDriver::serve`.
 //! - **O2** It sends each commit to the replicas, possibly before its own write has finished. O5
 //!   makes this safe.
+//!   Enforced by `LogShipper::ship`.
 //! - **O3** It acknowledges a grant once a quorum, including itself, has the commit.
+//!   Enforced by `QuorumTracker::status`.
 //! - **O4** It stops granting as soon as it promises a higher ballot. Denials need no quorum.
+//!   Enforced by `OwnerRole::step_down_if_superseded` and `ConsensusDriver::freeze`.
 //! - **O5** After a restart it never resumes an old epoch: it reconfigures all of its slots.
+//!   Enforced by `Consensus::on_start`.
 //!
 //! Replica and acceptor:
 //! - **R1** It applies a commit only if it is the next one in the epoch of its data.
+//!   Enforced by `CommitSequencer::on_group` and `CommitSequencer::follow`. The engine's table
+//!   checks the position of each commit as it applies it.
 //! - **R2** It installs a snapshot only if that is ahead of its data and it has promised no higher
 //!   ballot. A snapshot replaces the data and is never merged.
+//!   Enforced by `FollowerRole::install_snapshots` and `FollowerRole::may_install`.
 //! - **R3** On `Prepare` with a ballot above its promise, it syncs the new promise and only then
 //!   replies with `Promise`.
+//!   Enforced by `AcceptorState::promise` and `Acceptor::flush_replies`.
 //! - **R4** On `Accept`, unless it has promised a higher ballot or knows a newer chosen
 //!   configuration, it syncs the proposal and only then replies with `Accepted`.
+//!   Enforced by `AcceptorState::accept` and `Acceptor::flush_replies`.
 //! - **R5** If it may have lost data, it still promises and accepts, but its data does not count
 //!   until it installs a snapshot that it requested in this incarnation. Data that was only
 //!   truncated by a power loss counts as a last resort (T5).
+//!   Enforced by `startup::record_data_loss` and `Consensus::on_damaged`.
 //! - **R6** A message belongs to one connection between two incarnations and never outlives it.
+//!   Enforced by `Consensus::on_disconnected` and `InboundStreams::register`.
 //! - **R7** A node whose disk was wiped, damaged or restored gets a new id. A restarted node takes no
 //!   part until its peers have checked its [generation](crate::gossip::generations).
+//!   Enforced by `startup::join_cluster`, `PeerAdmission::admit` and
+//!   `PeerAdmission::wait_until_checked`.
 //! - **R8** A node that is no longer a replica may delete the slot's data, but never its acceptor
 //!   state.
+//!   Enforced by `Consensus::write_tombstone_if_obsolete`.
 //!
 //! Proposer:
 //! - **T1** It takes the newest chosen configuration as the *base*, promises its new ballot itself,
 //!   and then sends `Prepare` to the base's replicas.
+//!   Enforced by `Proposer::start` and `SlotProposal::send_prepares`.
 //! - **T2** It waits for promises from a quorum of them.
+//!   Enforced by `proposal::evaluate_promises`.
 //! - **T3** If a promise reports a newer chosen configuration, that becomes the base.
+//!   Enforced by `SlotProposal::rebase`.
 //! - **T4** If a promise reports an accepted configuration of the next version, that one may
 //!   already be chosen. The proposer first completes the one with the highest ballot, unchanged.
+//!   Enforced by `proposal::evaluate_promises`.
 //! - **T5** From a quorum of replicas with complete data, it takes the data with the highest
 //!   position, and the highest slot clock of that epoch. If all have replied and no quorum is
 //!   complete, truncated data counts too. Failing that, the slot is quarantined, and starts from
 //!   the usable data with the highest position, or else from what the proposer can read of its own.
+//!   Enforced by `proposal::evaluate_promises` and `SlotProposal::recover_from_loss`.
 //! - **T6** It installs that data at a quorum of the new replicas. If the replica set does not
 //!   change, installing it locally is enough.
+//!   Enforced by `SlotProposal::on_installed`.
 //! - **T7** It sends `Accept` to the *old* replicas. The configuration is chosen once a quorum of
 //!   them has accepted it.
+//!   Enforced by `SlotProposal::send_accepts` and `SlotProposal::chosen`.
 //! - **T8** It serves only after that, and only if it has promised no higher ballot meanwhile.
+//!   Enforced by `SlotProposal::conclude_if_chosen` and `Outbox::serve_effect`.
 //! - **T9** A rejection with a higher promise aborts the proposal. Nothing needs to be undone.
+//!   Enforced by `ProposerRound::on_prepare_rejected` and `ProposerRound::on_accept_rejected`.
 //!
 //! # References
 //!

@@ -19,6 +19,7 @@ mod harness;
 mod missing_replica;
 mod quiescence;
 mod replicated;
+mod rules;
 mod slow_network;
 mod steps;
 mod strategies;
