@@ -2,22 +2,27 @@
 //! identities.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use ratelimit_client::Client;
 use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::tls::Credentials;
+use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection,
 };
 use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT};
+use ratelimit_server::node::{Node, NodeOptions};
 
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
-use crate::peer::ClusterIdentity;
 use crate::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
 use crate::peer::frame::PeerFrame;
 use crate::peer::link::{ReadFrameError, read_frame, write_frame};
 use crate::peer::rejections::RejectionKind;
+use crate::peer::{ClusterIdentity, PeerAcceptor as _, RejectReason};
 
 fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
     PeerHello {
@@ -206,28 +211,65 @@ async fn a_node_that_has_shut_down_closes_its_connections_and_admits_nobody() {
 async fn untrusted_certificates_and_other_roles_are_rejected() {
     let authority = CertificateAuthority::create("test").unwrap();
     let foreign = CertificateAuthority::create("test").unwrap();
-    let mut one = TestNode::start(&authority, 1);
-    let at = free_address();
-    for role in [Role::Client, Role::Admin] {
-        let dialer = Handshaker::new(&credentials(&authority, role, "c")).unwrap();
-        let error = connect(&dialer, &one, hello(2, 1, &at)).await.unwrap_err();
-        assert!(
-            matches!(error, PeerDialError::ConnectionFailed { .. }),
-            "{error:?}"
-        );
-    }
-    let anonymous = ratelimit_client::transport::tls::Credentials::anonymous(&authority).unwrap();
-    let dialer = Handshaker::new(&anonymous).unwrap();
-    assert!(connect(&dialer, &one, hello(2, 1, &at)).await.is_err());
-    assert_eq!(one.rejections(RejectionKind::Role).await, 3);
 
-    // Neither side trusts the other's CA.
-    let dialer = Handshaker::new(&credentials(&foreign, Role::Node, &node_name(2))).unwrap();
-    assert!(connect(&dialer, &one, hello(2, 1, &at)).await.is_err());
-    while one.rejections(RejectionKind::Handshake).await == 0 {
-        tokio::task::yield_now().await;
+    // The QUIC server checks certificates before the listener sees them, so this takes a whole node.
+    let mut options = NodeOptions::new(credentials(&authority, Role::Node, &node_name(1)));
+    options.workers = 1;
+    let node = Node::start(&options, &PolicySet::default()).unwrap();
+    let address = Address::new(&node.address().to_string()).unwrap();
+    let admin = Client::builder()
+        .seeds([node.address()])
+        .tls(credentials(&authority, Role::Admin, "someone"))
+        .timeout(Duration::from_secs(60))
+        .connect_admin()
+        .await
+        .unwrap();
+
+    let cases = [
+        credentials(&authority, Role::Client, "c"),
+        credentials(&authority, Role::Admin, "c"),
+        Credentials::anonymous(&authority).unwrap(),
+        // Neither side trusts the other's CA.
+        credentials(&foreign, Role::Node, &node_name(2)),
+    ];
+    let hello = hello(2, 1, &free_address());
+    for (expected, credentials) in (1..).zip(&cases) {
+        let dialer = Handshaker::new(credentials).unwrap();
+        let result = dialer.connect(&address, node.address(), &hello).await;
+        assert!(
+            matches!(result, Err(PeerDialError::ConnectionFailed { .. })),
+            "{result:?}"
+        );
+        let counted = async {
+            while admin.status().await.unwrap().peers_refused != expected {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), counted)
+            .await
+            .expect("the rejection was not counted once");
     }
-    assert_eq!(one.with_network(|net| net.connected().count()).await, 0);
+    assert_eq!(admin.ring().await.unwrap().nodes.len(), 1);
+
+    let stop = move || node.stop(Duration::ZERO).unwrap();
+    tokio::task::spawn_blocking(stop).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_servers_rejections_are_counted_by_kind() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut one = TestNode::start(&authority, 1);
+    let listener = one.with_network(|net| net.listener()).await;
+    for reason in [
+        RejectReason::Role,
+        RejectReason::Handshake,
+        RejectReason::Expired,
+        RejectReason::NodeNotTrusted,
+    ] {
+        listener.on_rejected(socket(&one), reason);
+    }
+    assert_eq!(one.rejections(RejectionKind::Role).await, 1);
+    assert_eq!(one.rejections(RejectionKind::Handshake).await, 3);
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ async fn serve_peer(incoming: Incoming, acceptor: Arc<dyn PeerAcceptor>) {
     match acceptor.accept(&connection).await {
         PeerSessionOutcome::Requests(_unanswered) => drop(connection.closed().await),
         PeerSessionOutcome::Closed(Some(code)) => {
-            connection.close(code.number(), code.as_str().as_bytes())
+            connection.close(code.number(), code.as_str().as_bytes());
         }
         PeerSessionOutcome::Closed(None) => {}
     }
