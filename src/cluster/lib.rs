@@ -8,6 +8,7 @@
 //! | [`proxy`] | forwards a check to the owner of its slot | yes |
 //! | [`admin`] | admin requests and node status | yes |
 //! | [`init`] | creates a cluster from nodes that wait for one | yes |
+//! | [`overview`] | polls all nodes and merges their views, for the CLI and the console | yes |
 //! | [`activity`] | the last 15 minutes of this node's traffic | no |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
 //! | [`transfer`] | slot snapshots, for nodes that catch up | yes |
@@ -32,6 +33,14 @@
 //!
 //! A failover runs steps 3 to 5 from a replica, after a pre-vote has confirmed that a quorum has
 //! lost contact with the owner.
+//!
+//! This crate is internal to the workspace, and its interface is not stable.
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    unnameable_types,
+    reason = "only other crates of the workspace use these items"
+)]
 
 pub mod activity;
 pub mod admin;

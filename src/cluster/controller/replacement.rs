@@ -99,7 +99,9 @@ impl Replacement {
     }
 
     fn set_obstacle(&mut self, obstacle: Option<String>) {
-        if let (None, Some(reason)) = (&self.obstacle, &obstacle) {
+        if self.obstacle.is_none()
+            && let Some(reason) = &obstacle
+        {
             tracing::warn!("{reason}");
         }
         self.obstacle = obstacle;
