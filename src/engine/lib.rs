@@ -290,7 +290,7 @@ impl Engine {
 
     /// Answers `request` according to its policy's `on_failure`, because the key's owner is
     /// unreachable.
-    pub(crate) fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
+    pub fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
         let policy = self.find_policy(&request.target.policy)?;
         let key = self.ipv6_prefix().group(request.target.key);
         let limits = &policy.limits_for(&key).limits;

@@ -49,6 +49,8 @@ pub trait LocalLimiter: GrantTracker + Debug + 'static {
     fn record_overload(&self);
 }
 
+// If a method of `Engine` is not `pub`, `Self::method` resolves to this trait and calls itself.
+#[deny(unconditional_recursion)]
 impl LocalLimiter for Engine {
     fn slot_of(&self, key: &str) -> Slot {
         Self::slot_of(self, key)
