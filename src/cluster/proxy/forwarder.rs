@@ -67,6 +67,7 @@ pub struct ProxyCounts {
 }
 
 /// A batch of checks or a command, ready to be sent to another node.
+#[derive(Debug)]
 pub struct ForwardRequest {
     pub encoded: EncodedRequest,
     /// The slot whose replicas can relay the request.
