@@ -159,8 +159,6 @@ pub use event::{ConsensusEffect, InstallRequest};
 pub(crate) use event::{ConsensusEvent, FetchedSlot, MoveStage, TaskId};
 #[cfg(test)]
 pub(crate) use ignored::IgnoreReason;
-#[cfg(test)]
-pub(crate) use ignored::IgnoredCounts;
 pub(crate) use machine::Consensus;
 pub use message::ConsensusMessage;
 #[cfg(test)]

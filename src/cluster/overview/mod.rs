@@ -6,10 +6,10 @@
 //! [`Health`] is the verdict on a snapshot, and [`warnings()`] describes the differences.
 
 #[cfg(any(test, feature = "test-util"))]
-#[cfg_attr(not(test), expect(clippy::unwrap_used, reason = "test code"))]
 #[expect(
+    clippy::unwrap_used,
     clippy::field_reassign_with_default,
-    reason = "fixtures are built step by step"
+    reason = "test code"
 )]
 pub mod fixtures;
 pub mod format;

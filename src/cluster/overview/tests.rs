@@ -13,7 +13,7 @@ use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::MAX_ADMIN_RESPONSE_BYTES;
 use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
-use ratelimit_core::types::{Role, SLOT_COUNT};
+use ratelimit_core::types::Role;
 use tokio::time::sleep;
 
 use super::{ClusterPoller, NodeReply};

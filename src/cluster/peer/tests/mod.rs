@@ -6,16 +6,12 @@ mod joining;
 pub(crate) mod server;
 mod snapshots;
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
 use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT};
-use ratelimit_engine::clock;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 

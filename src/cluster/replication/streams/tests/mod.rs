@@ -26,7 +26,7 @@ use ratelimit_engine::slots::{Installation, SlotSource};
 use ratelimit_engine::table::codec::Row;
 use ratelimit_engine::test_util::options;
 use ratelimit_engine::{
-    CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted, clock,
+    CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted,
 };
 pub(crate) use rows::{assert_same, rows_of};
 use tokio::runtime::Handle;
