@@ -55,8 +55,8 @@ impl CommitBench {
         let clocks = Arc::new(SlotClocks::default());
         let table = Table::new(capacity, 1, NodeId(1), clocks);
         for slot in Slot::all() {
-            table.load_without_manifest(slot);
-            table.serve_standalone(slot, Epoch::ZERO);
+            table.slots().load_without_manifest(slot);
+            table.slots().serve_standalone(slot, Epoch::ZERO);
         }
         let layout = table
             .layouts
@@ -83,13 +83,14 @@ impl CommitBench {
             is_inline: false,
             absent_at: None,
         };
-        matches!(self.table.check(now, &query), CheckOutcome::Decided { verdict, .. } if verdict.granted)
+        let outcome = self.table.check(now, &query);
+        matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.granted)
     }
 
     /// Takes a commit and returns the size of its record in bytes.
     pub fn commit(&mut self, now: SlotTime) -> usize {
         self.record.clear();
-        self.table.take_commit(now, &mut self.record);
+        self.table.commits().take(now, &mut self.record);
         self.record.len()
     }
 }

@@ -74,7 +74,7 @@ impl Checkpointer {
             self.ticks_per_checkpoint
         };
         // Existing keys grow too, so the table can exceed its limit without any insert failing.
-        let needs_eviction = eviction_requested || table.is_over_memory_limit();
+        let needs_eviction = eviction_requested || table.evictor().is_over_memory_limit();
         let needs_compaction = self.needs_compaction(states, tick);
         let needs_checkpoint = needs_eviction
             || needs_compaction
@@ -86,11 +86,12 @@ impl Checkpointer {
             self.stamp = Some(clocks);
         }
         if needs_checkpoint {
-            (self.checkpointed_tick, self.checkpointed_bytes) = (tick, wal_bytes);
+            self.checkpointed_tick = tick;
+            self.checkpointed_bytes = wal_bytes;
             states.checkpoint()?;
         }
         if needs_eviction {
-            table.evict_to_target(states.now());
+            table.evictor().evict_to_target(states.now());
         }
         if needs_compaction {
             states.compact()?;
@@ -104,7 +105,8 @@ impl Checkpointer {
     fn stamp_predicts(&self, clocks: &StartupClocks) -> bool {
         self.stamp.as_ref().is_some_and(|stamp| {
             let elapsed_ms = clocks.mono.since(stamp.mono).as_millis();
-            let drift_ms = (u128::from(stamp.wall_ms) + elapsed_ms).abs_diff(clocks.wall_ms.into());
+            let predicted_wall_ms = u128::from(stamp.wall_ms) + elapsed_ms;
+            let drift_ms = predicted_wall_ms.abs_diff(clocks.wall_ms.into());
             stamp.boot_id == clocks.boot_id && drift_ms <= u128::from(MAX_STAMP_DRIFT_MS)
         })
     }
@@ -123,7 +125,7 @@ impl Checkpointer {
         let keys = std::mem::take(&mut self.recent_keys);
         // `keys` excludes evicted keys, so it says nothing about the live rows while any are
         // evicted.
-        let is_due = 2 * keys < self.peak_keys && !states.table().may_need_store();
+        let is_due = 2 * keys < self.peak_keys && !states.table().evictor().may_need_store();
         if is_due {
             self.peak_keys = keys;
         }
@@ -231,7 +233,7 @@ mod tests {
                 assert_eq!(driver.engine.table().counters().keys, 0);
             } else {
                 let later = driver.engine.now().plus_ms(2 * 3_600_000);
-                while driver.engine.table().sweep(later) > 0 {}
+                while driver.engine.table().evictor().sweep(later) > 0 {}
             }
             driver.run(TICKS_PER_COMPACTION).unwrap();
             let left = stored_bytes(dir.path());

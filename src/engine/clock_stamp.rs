@@ -38,9 +38,11 @@ pub(crate) fn needs_confirmation(store: &dyn Store) -> Result<bool, StoreError> 
 }
 
 pub(crate) fn encode(slot_time: SlotTime, clocks: &StartupClocks) -> Vec<u8> {
-    let times = [slot_time.as_ms(), clocks.mono.as_ns(), clocks.wall_ms];
-    let times = times.into_iter().flat_map(u64::to_le_bytes);
-    times.chain(clocks.boot_id.bytes()).collect()
+    [slot_time.as_ms(), clocks.mono.as_ns(), clocks.wall_ms]
+        .into_iter()
+        .flat_map(u64::to_le_bytes)
+        .chain(clocks.boot_id.bytes())
+        .collect()
 }
 
 /// Reads the stored stamp, if there is a usable one.

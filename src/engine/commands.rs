@@ -15,7 +15,7 @@ use super::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::slot_to_real_ms;
 use crate::storage::store::StoreOp;
-use crate::table::{KeyQuery, UpdateError};
+use crate::table::{KeyQuery, LockedKey, UpdateError, overrides};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
@@ -76,7 +76,7 @@ impl CommandRunner {
 
     /// Checks that the slot is served here and has a quorum, and that the storage works.
     pub(crate) fn check_slot_available(&self, slot: Slot) -> Result<(), NotExecuted> {
-        if !self.states.table().is_served(slot) {
+        if !self.states.table().slots().is_served(slot) {
             return Err(NotExecuted::Deferred);
         }
         if self.quorum.lacks_quorum(slot) {
@@ -88,17 +88,23 @@ impl CommandRunner {
         Ok(())
     }
 
-    /// Runs a table operation, and runs it again after loading its key if that was evicted.
+    /// Runs `operation` under the key's lock, and again after loading the key if it was evicted.
     pub(crate) fn with_loaded_key<T>(
         &self,
         mut query: KeyQuery<'_>,
         on_evicted: OnEvicted,
-        operation: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
+        operation: impl Fn(&mut LockedKey<'_>) -> Result<T, UpdateError>,
     ) -> Result<T, NotExecuted> {
         let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let now = self.states.now();
-            match operation(now, &query) {
+            // The lock is released at the end of this statement, before any disk I/O.
+            let attempt = self
+                .states
+                .table()
+                .lock_key(now, &query)
+                .and_then(|mut key| operation(&mut key));
+            match attempt {
                 Ok(result) => return Ok(result),
                 Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
             }
@@ -131,9 +137,10 @@ impl CommandRunner {
             (UpdateError::NotLoaded { .. } | UpdateError::Full, OnEvicted::Defer)
             | (UpdateError::NotServed, _) => Err(NotExecuted::Deferred),
             (UpdateError::UntrustedClock, _) => {
-                let cause = Outage::UntrustedClock;
-                let retry_ms = OUTAGE_RETRY_MS;
-                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
+                Err(NotExecuted::Rejected(WireError::CountsUnavailable {
+                    cause: Outage::UntrustedClock,
+                    retry_ms: OUTAGE_RETRY_MS,
+                }))
             }
             (UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage, _) => {
                 let reason = error.to_string();
@@ -156,11 +163,14 @@ impl CommandRunner {
         on_evicted: OnEvicted,
     ) -> Result<(), NotExecuted> {
         let table = self.states.table();
-        if table.slot_quarantine_left_ms(query.id.slot(), MAX_WINDOW_MS, self.states.now()) == 0 {
+        if table
+            .quarantines()
+            .slot_left_ms(query.id.slot(), MAX_WINDOW_MS, self.states.now())
+            == 0
+        {
             return Ok(());
         }
-        let key =
-            self.with_loaded_key(query, on_evicted, |now, query| table.inspect(now, query))?;
+        let key = self.with_loaded_key(query, on_evicted, |key| key.inspect())?;
         if key.slot_quarantine_ms == 0 {
             return Ok(());
         }
@@ -179,9 +189,7 @@ impl CommandRunner {
         used: &[Option<u64>],
         on_evicted: OnEvicted,
     ) -> Result<Option<CommitBarrier>, NotExecuted> {
-        self.change_synced(query, on_evicted, |now, query| {
-            self.states.table().set_usage(now, query, used)
-        })
+        self.change_synced(query, on_evicted, |key| key.set_usage(used))
     }
 
     /// Validates and stores a key's override, or removes it.
@@ -192,8 +200,10 @@ impl CommandRunner {
         on_evicted: OnEvicted,
     ) -> Result<Option<CommitBarrier>, NotExecuted> {
         if let Some(entry) = entry {
-            let limits = query.policy.validate_override(&entry.value);
-            let limits = limits.map_err(|reason| WireError::InvalidArgument { reason })?;
+            let limits = query
+                .policy
+                .validate_override(&entry.value)
+                .map_err(|reason| WireError::InvalidArgument { reason })?;
             if !entry.is_storable() {
                 let reason = format!(
                     "an override needs policy and tier names of at most {MAX_POLICY_NAME_BYTES} \
@@ -210,9 +220,7 @@ impl CommandRunner {
                     .map_err(|_| WireError::StorageFailed)?;
             }
         }
-        self.change_synced(query, on_evicted, |now, query| {
-            self.states.table().set_override(now, query, entry)
-        })
+        self.change_synced(query, on_evicted, |key| key.set_override(entry))
     }
 
     /// Makes an admin's change to a key. Unlike counts, such a change is not restored by later
@@ -221,7 +229,7 @@ impl CommandRunner {
         &self,
         mut query: KeyQuery<'_>,
         on_evicted: OnEvicted,
-        change: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<Option<u64>, UpdateError>,
+        change: impl Fn(&mut LockedKey<'_>) -> Result<Option<u64>, UpdateError>,
     ) -> Result<Option<CommitBarrier>, NotExecuted> {
         query.journaled = self.states.is_persistent();
         let commit_seq = self.with_loaded_key(query, on_evicted, change)?;
@@ -245,29 +253,36 @@ impl CommandRunner {
         if on_evicted == OnEvicted::Defer {
             return Err(NotExecuted::Deferred);
         }
+
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut next = Some(first);
         'slots: for _ in 0..MAX_SLOTS_PER_PAGE {
-            let Some(from) = next.filter(|id| !self.quorum.lacks_quorum(id.slot())) else {
+            let Some(from) = next else { break };
+            if self.quorum.lacks_quorum(from.slot()) {
                 break;
-            };
+            }
             // A response has one barrier, which confirms the page's first slot.
             if from != first && self.states.table().replicated_slots.contains(from.slot()) {
                 break;
             }
-            let listed = self
-                .states
-                .table()
-                .list_overrides(self.states.now(), from, &*self.states);
+
+            let listed =
+                overrides::list(self.states.table(), self.states.now(), from, &*self.states);
             if self.states.damaged().contains(from.slot()) {
                 break;
             }
             let Some(listed) = listed.map_err(|_| WireError::StorageFailed)? else {
                 break;
             };
+
             // An incomplete export could replace the backup that the recovery needs.
-            if self.states.table().has_lost_overrides(from.slot()) {
+            if self
+                .states
+                .table()
+                .quarantines()
+                .has_lost_overrides(from.slot())
+            {
                 let reason = format!(
                     "slot {} has lost its overrides, so the list would be incomplete; import them \
                      again, then run `ratelimitctl cluster acknowledge-loss`",
@@ -275,6 +290,7 @@ impl CommandRunner {
                 );
                 return Err(WireError::CommandRefused { reason }.into());
             }
+
             for (id, entry) in listed {
                 bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
                 if bytes > MAX_PAGE_BYTES || entries.len() == MAX_BATCH_SIZE {
@@ -285,7 +301,9 @@ impl CommandRunner {
             }
             next = Slot::new(from.slot().number() + 1).map(StateId::first_in_slot);
         }
+
         if next == Some(first) {
+            // Not even the first slot could be listed here.
             return Err(NotExecuted::Deferred);
         }
         let next = next.map(|id| id.0);
@@ -310,11 +328,11 @@ mod tests {
         assert_eq!(check(&engine, 0..1), [Ok(true)]);
 
         let policies = engine.policies().current();
-        let query = engine.key_query(policies.named("api").unwrap(), "key", 0);
-        let query = query.unwrap();
+        let query = engine
+            .key_query(policies.named("api").unwrap(), "key", 0)
+            .unwrap();
         let runner = &engine.commands;
-        let broken =
-            || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_, _| panic!("a bug"));
+        let broken = || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_| panic!("a bug"));
         catch_unwind(AssertUnwindSafe(broken)).unwrap_err();
         assert_eq!(check(&engine, 0..1), [Err(WireError::StorageFailed)]);
     }

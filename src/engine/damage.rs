@@ -7,6 +7,7 @@
 use ratelimit_core::types::{AtomicSlotSet, Slot, StateId};
 
 use super::state_store::StateStore;
+use crate::storage::recovery::IdGap;
 use crate::storage::store::{ScanOutcome, StateRow, Store, StoreError};
 use crate::table::RowStore;
 use crate::table::codec::{CodecError, Row, decode_row};
@@ -34,6 +35,7 @@ pub(crate) fn discard_blocks(store: &dyn Store, damaged: &AtomicSlotSet) -> Resu
         let ScanOutcome::Damaged { after, before } = outcome else {
             return Vec::new();
         };
+        let gap = IdGap { after, before };
         let mark = |slot| -> StateRow {
             damaged.set(slot, true);
             // An empty row fails its checksum, so the slot is still known to be damaged after a
@@ -41,7 +43,7 @@ pub(crate) fn discard_blocks(store: &dyn Store, damaged: &AtomicSlotSet) -> Resu
             (StateId(StateId::first_in_slot(slot).0 + 1), Vec::new())
         };
         Slot::all()
-            .filter(|&slot| super::incomplete::gap_touches((after, before), slot))
+            .filter(|&slot| gap.touches(slot))
             .map(mark)
             .collect()
     })

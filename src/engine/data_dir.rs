@@ -88,6 +88,7 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
         source,
     };
     fs::read_dir(dir).map_err(unreadable)?;
+
     let mut verifier = RecordVerifier::default();
     let directory =
         inspect::verify(dir, &mut verifier).map_err(|error| unreadable(io::Error::other(error)))?;
@@ -102,6 +103,7 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
         synced: directory.watermark.map(|watermark| watermark.synced),
         ..DataReport::default()
     };
+
     let intact = directory.is_intact();
     match directory.database {
         Ok(database) => report.add_database(database),
@@ -115,6 +117,7 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
             .damage
             .push(format!("the database cannot be opened: {cause}")),
     }
+
     if report.closed {
         // A clean close also syncs empty commits, which the watermark does not record.
         report.synced = report.synced.max(report.last_commit);
@@ -141,9 +144,10 @@ impl DataReport {
                 "the database can be opened only partially: {cause}"
             ));
         }
-        let bad_meta = database.bad_meta.iter();
-        self.damage
-            .extend(bad_meta.map(|name| format!("the metadata value `{name}` is corrupt")));
+        for name in &database.bad_meta {
+            self.damage
+                .push(format!("the metadata value `{name}` is corrupt"));
+        }
         if database.meta_is_broken {
             self.damage
                 .push("some metadata values cannot be listed".to_owned());
@@ -162,12 +166,12 @@ impl DataReport {
 
     fn add_recovery(&mut self, recovery: &RecoveryReport) {
         self.last_commit = recovery.next_commit.checked_sub(1);
-        if let Some((from, to)) = recovery.unreadable {
+        if let Some(gap) = recovery.unreadable {
             let end = |id: Option<StateId>, open: &str| {
                 id.map_or_else(|| open.to_owned(), |id| format!("{:032x}", id.0))
             };
-            let from = end(from, "the first");
-            let to = end(to, "the last");
+            let from = end(gap.after, "the first");
+            let to = end(gap.before, "the last");
             self.damage
                 .push(format!("rows between {from} and {to} cannot be read"));
         }

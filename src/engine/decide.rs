@@ -160,7 +160,7 @@ impl Decider {
         let table = self.states.table();
         // A separate loop from the hashing, so that the CPU overlaps the cache and TLB misses.
         for check in checks.iter().flatten() {
-            table.prefetch_home(check.query.id);
+            table.stripes().prefetch_home(check.query.id);
         }
 
         let use_fast_path = context.mode == CheckMode::Consume && context.is_healthy();
@@ -185,6 +185,7 @@ impl Decider {
             }
         }
 
+        // The second pass. Whatever it does not decide stays in the list, and is deferred.
         undecided.retain(|&index| {
             let decision = match &checks[index] {
                 Ok(check) => self.decide(check, context),
@@ -208,7 +209,7 @@ impl Decider {
         let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         let slot = check.query.id.slot();
         // This node's problems must not affect keys that another node owns.
-        if !context.is_healthy() && !self.states.table().is_served(slot) {
+        if !context.is_healthy() && !self.states.table().slots().is_served(slot) {
             return None;
         }
         if context.storage_failed {
@@ -220,7 +221,7 @@ impl Decider {
         self.decide_from_counts(check, context)
     }
 
-    /// Decides for a key that is unlimited, or else blocked for `blocked_ms`.
+    /// Decides for a key that is blocked for `blocked_ms`, or with `None` for one that is unlimited.
     #[inline(never)]
     fn decide_uncounted(
         &self,
@@ -260,9 +261,11 @@ impl Decider {
         policy: &ActivePolicy,
         limits: &Limits,
     ) -> Option<PendingDecision> {
+        if limits.is_counted() {
+            return None;
+        }
         let blocked_ms = (*limits == Limits::BLOCKED).then_some(BLOCKED_RETRY_MS);
-        (!limits.is_counted())
-            .then(|| self.decide_uncounted(policy, blocked_ms, CheckMode::Consume))
+        Some(self.decide_uncounted(policy, blocked_ms, CheckMode::Consume))
     }
 
     /// Without a quorum nothing can be counted. A key whose acknowledged counts fill its limit is
@@ -308,6 +311,7 @@ impl Decider {
                 Err(cause) => return Some(self.unavailable(check, cause)),
             };
         }
+
         Some(match outcome {
             CheckOutcome::Decided {
                 verdict,
@@ -361,18 +365,20 @@ impl Decider {
         let table = self.states.table();
         match (context.mode, context.claim) {
             (CheckMode::Consume, None) => table.check(context.now, query),
-            (CheckMode::Consume, Some(claim)) => {
-                let mut claimed = Claimed::default();
-                let outcome;
-                match claim {
-                    Claim::Reservation(request) => {
-                        (outcome, claimed.reservation) = table.reserve(context.now, query, request);
-                    }
-                    Claim::Lease(wanted) => {
-                        (outcome, claimed.lease) = table.lease(context.now, query, wanted);
-                    }
-                }
-                context.claimed.set(claimed);
+            (CheckMode::Consume, Some(Claim::Reservation(request))) => {
+                let (outcome, reservation) = table.reserve(context.now, query, request);
+                context.claimed.set(Claimed {
+                    reservation,
+                    ..Claimed::default()
+                });
+                outcome
+            }
+            (CheckMode::Consume, Some(Claim::Lease(wanted))) => {
+                let (outcome, lease) = table.lease(context.now, query, wanted);
+                context.claimed.set(Claimed {
+                    lease,
+                    ..Claimed::default()
+                });
                 outcome
             }
             (CheckMode::Peek, _) => table.peek(context.now, query),
@@ -464,10 +470,14 @@ impl Decider {
         reason: DegradedReason,
         retry_after_ms: u64,
     ) -> PendingDecision {
-        let limits = self
+        let limits = match self
             .states
             .table()
-            .known_limits(self.states.now(), &check.query);
+            .lock_key(self.states.now(), &check.query)
+        {
+            Ok(key) => key.limits(),
+            Err(_) => check.query.limits.clone(),
+        };
         self.degraded(check.policy, &limits, reason, retry_after_ms)
     }
 
@@ -485,6 +495,7 @@ impl Decider {
         let allowed = policy.fails_open();
         self.counters.record_degraded();
         active.counters.record_degraded_reason(reason, allowed);
+
         let retry_ms = match reason {
             DegradedReason::Quarantine => slot_to_real_ms(retry_after_ms),
             _ => retry_after_ms,
@@ -499,6 +510,7 @@ impl Decider {
                 DegradedReason::UntrustedClock => unavailable(Outage::UntrustedClock),
             });
         }
+
         let (limit, window_ms) = match limits.as_slice() {
             [] if *limits == Limits::UNLIMITED => (UNLIMITED_PERMITS, 0),
             [] => (0, 0),
@@ -590,6 +602,7 @@ fn from_verdict(
     } else {
         to_real_ms(verdict.kind, verdict.retry_after_ms)
     };
+
     let has_changed = counted || verdict.starts_block;
     let barrier = commit_seq.map(|seq| {
         if has_changed {

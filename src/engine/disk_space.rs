@@ -72,9 +72,11 @@ impl DiskSpaceMonitor {
         if min_free_bytes == 0 {
             return KeyRoom::default();
         }
+
         let room_for_keys = |bytes: u64| {
             let uncommitted = bytes.saturating_sub(unsaved_keys * BYTES_PER_UNSAVED_KEY);
-            Some(uncommitted / BYTES_PER_NEW_KEY).filter(|&keys| keys < AMPLE_KEYS)
+            let keys = uncommitted / BYTES_PER_NEW_KEY;
+            (keys < AMPLE_KEYS).then_some(keys)
         };
         let peers = self.peer_headroom.lock();
         let least_headroom = peers

@@ -55,11 +55,14 @@ impl BudgetUpdater {
     pub(crate) fn tick(&mut self, engine: &Engine, disk: Option<DiskUsage>) {
         let unsaved_keys = engine.table().unsaved_count();
         let monitor = engine.disk_space();
-        let room = disk.map(|disk| monitor.update(disk, self.min_free_bytes, unsaved_keys));
-        let room = room.unwrap_or_default();
+        let room = disk
+            .map(|disk| monitor.update(disk, self.min_free_bytes, unsaved_keys))
+            .unwrap_or_default();
 
         let policies = Arc::clone(&engine.policies().current());
-        let has_max_keys = policies.all().any(|it| it.policy.max_keys.is_some());
+        let has_max_keys = policies
+            .all()
+            .any(|active| active.policy.max_keys.is_some());
         if has_max_keys || room != KeyRoom::default() {
             self.advance_census(engine);
         } else {
@@ -72,9 +75,14 @@ impl BudgetUpdater {
         }
 
         let estimates = estimates(engine);
-        let most_keys = estimates.iter().map(|it| it.keys).max().unwrap_or(0);
+        let most_keys = estimates
+            .iter()
+            .map(|estimate| estimate.keys)
+            .max()
+            .unwrap_or(0);
         for estimate in &estimates {
-            // "At least half" includes every policy of a flood that uses several.
+            // A policy with half as many keys as the largest is large too. Otherwise a flood that is
+            // spread over several policies would be stopped in only one of them.
             let is_large = 2 * estimate.keys >= most_keys;
             let new_keys = if is_large {
                 room.large_policy
@@ -90,14 +98,17 @@ impl BudgetUpdater {
         if self.estimates.is_empty() {
             self.estimates = estimates(engine);
         }
+
         let table = engine.table();
         let visits = MIN_VISITS_PER_TICK.max(table.counters().keys / TICKS_PER_CENSUS);
         let visits = usize::try_from(visits).unwrap_or(usize::MAX);
-        let complete =
-            table.advance_census(&mut self.census, engine.now(), engine.states(), visits);
+        let complete = self
+            .census
+            .advance(table, engine.now(), engine.states(), visits);
         let Some(mut keys_by_tag) = complete else {
             return;
         };
+
         for estimate in self.estimates.drain(..) {
             let counted = match estimate.tag {
                 Some(tag) => keys_by_tag.remove(&tag).unwrap_or(0),
@@ -110,7 +121,7 @@ impl BudgetUpdater {
     fn log_refusals(&mut self, engine: &Engine, policies: &[Estimate]) {
         let refusals = policies
             .iter()
-            .map(|it| it.counters.new_keys_refused())
+            .map(|policy| policy.counters.new_keys_refused())
             .sum();
         let now = Duration::from_nanos(clock::mono_now().as_ns());
         if refusals > self.logged_refusals && self.log.check(now).is_some() {

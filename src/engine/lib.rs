@@ -153,7 +153,9 @@ impl Engine {
         options: &EngineOptions,
         policies: &PolicySet,
     ) -> Result<Arc<Self>, EngineError> {
-        Ok(Self::open_in_cluster(open_store(options)?, options, policies, &NO_CLUSTER)?.0)
+        let store = open_store(options)?;
+        let (engine, _) = Self::open_in_cluster(store, options, policies, &NO_CLUSTER)?;
+        Ok(engine)
     }
 
     /// Recovers the data directory and activates `policies`. Also returns the quorum that `hooks`
@@ -175,6 +177,7 @@ impl Engine {
         let quarantine = QuarantineManager::load(Arc::clone(&states), Arc::clone(&quorum))?;
         let quarantine = Arc::new(quarantine);
         let counters = Arc::new(EngineCounters::default());
+
         let wall_clock = Arc::new(WallClockMonitor::new(options.max_clock_error));
         if is_clock_unconfirmed {
             wall_clock.await_peers();
@@ -183,6 +186,7 @@ impl Engine {
         states
             .table()
             .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
+
         let decider = Decider::new(&states, &quorum, &counters);
         let engine = Self {
             policies: PolicyRegistry::new(KeyHasher::new(&recovered.info.key_secret)),
@@ -202,6 +206,7 @@ impl Engine {
             stored_acceptor_states: recovered.acceptor_states,
             incomplete_slots: recovered.incomplete_slots,
         };
+
         engine.activate_policies(policies)?;
         if let NodeRole::Standalone = options.role {
             let info = &engine.info;
@@ -234,10 +239,6 @@ impl Engine {
         let mut inline_policies = inline_policies.iter();
         let snapshot = self.policies.current();
         let mut named_policies = PolicyCache::new(&snapshot);
-        let resolve = |request: &'_ CheckRequest<'_>, policy| {
-            let query = self.key_query(policy, request.target.key, request.cost)?;
-            Ok(ResolvedCheck { query, policy })
-        };
         let checks: Vec<_> = requests
             .iter()
             .map(|request| {
@@ -248,13 +249,15 @@ impl Engine {
                         None => unreachable!("every inline request has an entry"),
                     },
                 };
-                resolve(request, policy)
+                let query = self.key_query(policy, request.target.key, request.cost)?;
+                Ok(ResolvedCheck { query, policy })
             })
             .collect();
 
         let context = self.decider.context(mode, on_evicted);
         let start = decisions.len();
         let deferred = self.decider.decide_batch(&checks, &context, decisions);
+
         if mode == CheckMode::Consume {
             let decisions = &decisions[start..];
             record_policy_metrics(&checks, decisions, &deferred);
@@ -274,7 +277,7 @@ impl Engine {
     pub fn check_single(&self, request: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
         let decide = |policy: &ActivePolicy| {
             let query = self.key_query(policy, request.target.key, request.cost)?;
-            self.table().prefetch(query.id);
+            self.table().stripes().prefetch_record(query.id);
             let context = self.decider.context(mode, OnEvicted::Load);
             let check = ResolvedCheck { query, policy };
             let decision = self.decider.decide(&check, &context);
@@ -317,14 +320,19 @@ impl Engine {
         let Some((commit, durability)) = latest.zip(strongest) else {
             return true;
         };
+
         // Registered before the commit is taken, so that the replicas sync in parallel with this
         // node.
         let needs_sync = self.quorum.is_active() && durability == Durability::Fsync;
         let _sync_waiter = needs_sync.then(|| self.quorum.sync_waiters().register());
         let written = self.committer().wait_durable(commit, durability).await;
-        if written.is_err() || !self.quorum.is_active() {
-            return written.is_ok();
+        if written.is_err() {
+            return false;
         }
+        if !self.quorum.is_active() {
+            return true;
+        }
+
         let replicated = self.quorum.wait_replicated(barriers);
         match quorum_timeout {
             Some(timeout) => tokio::time::timeout(timeout, replicated).await == Ok(true),
@@ -349,7 +357,8 @@ impl Engine {
         let Some(slot) = slot.filter(|&slot| self.table().replicated_slots.contains(slot)) else {
             return self.execute_unconfirmed(body, on_evicted);
         };
-        let epoch = self.table().position(slot).epoch;
+
+        let epoch = self.table().slots().position(slot).epoch;
         let (response, barrier) = self.execute_unconfirmed(body, on_evicted)?;
         let depends_on_slot = matches!(
             response,
@@ -360,11 +369,12 @@ impl Engine {
                     WireError::UnknownReservation | WireError::TooManyReservations { .. }
                 )
         );
+
         if barrier.is_some() || !depends_on_slot {
             return Some((response, barrier));
         }
         // If the slot has moved meanwhile, the command is deferred. It has changed nothing.
-        let commit_seq = self.table().confirm(slot, epoch).ok()?;
+        let commit_seq = self.table().commits().confirm_epoch(slot, epoch).ok()?;
         let barrier = commit_seq.map(|seq| CommitBarrier::confirmation(seq, slot));
         Some((response, barrier))
     }
@@ -406,16 +416,6 @@ impl Engine {
                     ttl_ms: *ttl_ms,
                 };
                 self.reserve(check, request, on_evicted)
-                    .map(|(pending, reservation)| {
-                        let body = match pending.decision {
-                            Ok(decision) => ResponseBody::Reserved {
-                                decision,
-                                reservation: reservation.map(|id| id.0),
-                            },
-                            Err(error) => ResponseBody::Failed(error),
-                        };
-                        (body, pending.barrier)
-                    })
             }
             RequestBody::Lease { check, want } => self.lease(check, *want, on_evicted),
             RequestBody::Settle {
@@ -450,14 +450,11 @@ impl Engine {
                 .map(|barrier| (ResponseBody::Done, barrier)),
             RequestBody::GetOverride { target } => {
                 self.key_override(target, on_evicted).map(|entry| {
-                    let entries = Vec::from_iter(entry);
-                    (
-                        ResponseBody::Overrides {
-                            entries,
-                            next: None,
-                        },
-                        None,
-                    )
+                    let page = ResponseBody::Overrides {
+                        entries: Vec::from_iter(entry),
+                        next: None,
+                    };
+                    (page, None)
                 })
             }
             RequestBody::ListOverrides { cursor } => self
@@ -469,8 +466,12 @@ impl Engine {
                 Err(WireError::Malformed { reason }.into())
             }
         };
-        match result.inspect(|(response, _)| observe_leases(body, response)) {
-            Ok(response) => Some(response),
+
+        match result {
+            Ok((response, barrier)) => {
+                observe_leases(body, &response);
+                Some((response, barrier))
+            }
             Err(NotExecuted::Deferred) => None,
             Err(NotExecuted::Rejected(error)) => {
                 // Only checks count as errors: settling an expired reservation, say, is routine.
@@ -484,12 +485,12 @@ impl Engine {
 
     /// Decides `request` like a check. If permits were counted, also opens a reservation for them
     /// and returns its ID. See [`RequestBody::Reserve`] for repeated requests.
-    pub(crate) fn reserve(
+    fn reserve(
         &self,
         request: &CheckRequest<'_>,
         reservation: ReservationRequest,
         on_evicted: OnEvicted,
-    ) -> Result<(PendingDecision, Option<ReservationId>), NotExecuted> {
+    ) -> Result<(ResponseBody, Option<CommitBarrier>), NotExecuted> {
         let (pending, claimed) = self.decide_with_claim(request, on_evicted, |policy| {
             let ttl_ms = validate_ttl(&policy.policy, reservation.ttl_ms)?;
             Ok(Claim::Reservation(ReservationRequest {
@@ -497,7 +498,14 @@ impl Engine {
                 ..reservation
             }))
         })?;
-        Ok((pending, claimed.reservation))
+        let response = match pending.decision {
+            Ok(decision) => ResponseBody::Reserved {
+                decision,
+                reservation: claimed.reservation.map(|id| id.0),
+            },
+            Err(error) => ResponseBody::Failed(error),
+        };
+        Ok((response, pending.barrier))
     }
 
     /// See [`RequestBody::Lease`].
@@ -509,15 +517,15 @@ impl Engine {
     ) -> Result<(ResponseBody, Option<CommitBarrier>), NotExecuted> {
         let claim = Claim::Lease(want.saturating_sub(request.cost));
         let (pending, claimed) = self.decide_with_claim(request, on_evicted, |_| Ok(claim))?;
-        let leased = |decision| ResponseBody::Leased {
-            decision,
-            extra: claimed.lease.extra,
-            valid_for_ms: claimed.lease.valid_for_ms,
+        let response = match pending.decision {
+            Ok(decision) => ResponseBody::Leased {
+                decision,
+                extra: claimed.lease.extra,
+                valid_for_ms: claimed.lease.valid_for_ms,
+            },
+            Err(error) => ResponseBody::Failed(error),
         };
-        Ok((
-            pending.decision.map_or_else(ResponseBody::Failed, leased),
-            pending.barrier,
-        ))
+        Ok((response, pending.barrier))
     }
 
     fn decide_with_claim(
@@ -530,14 +538,21 @@ impl Engine {
         if !self.serves(self.slot_of(request.target.key)) {
             return Err(NotExecuted::Deferred);
         }
+
         let policy = &*self.find_policy(&request.target.policy)?;
         let query = self.key_query(policy, request.target.key, request.cost)?;
-        let context = self.decider.context(CheckMode::Consume, on_evicted);
-        let context = context.with_claim(claim(policy)?);
+        let context = self
+            .decider
+            .context(CheckMode::Consume, on_evicted)
+            .with_claim(claim(policy)?);
         let check = ResolvedCheck { query, policy };
-        let pending = self.decider.decide(&check, &context);
-        let pending = pending.ok_or(NotExecuted::Deferred)?;
+        let pending = self
+            .decider
+            .decide(&check, &context)
+            .ok_or(NotExecuted::Deferred)?;
+
         CounterBatch::default().record(&policy.counters, &pending.decision);
+        // The tracker takes batches, so this is a batch of one check with the index 0.
         let denials = is_denial(&pending).then_some(0).into_iter();
         let describe = |_| key_sample(request.target.key, &check, &pending);
         self.hot_keys.record(1, denials, context.now(), describe);
@@ -558,16 +573,18 @@ impl Engine {
         if update == KeyUpdate::Reset && !policy.policy.fails_open() {
             self.commands.check_reset_allowed(query, on_evicted)?;
         }
-        let (permits, commit_seq) =
-            self.commands
-                .with_loaded_key(query, on_evicted, |now, query| {
-                    self.table().update(now, query, update)
-                })?;
+
+        let applied = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.update(update))?;
+
         if let KeyUpdate::Settle(..) = update {
             simulation::observe(&simulation::SettlementEvent { state: query.id });
         }
-        let barrier = commit_seq.map(|seq| policy.barrier(seq, query.id.slot()));
-        Ok((permits, barrier))
+        let barrier = applied
+            .commit_seq
+            .map(|seq| policy.barrier(seq, query.id.slot()));
+        Ok((applied.permits, barrier))
     }
 
     /// See [`RequestBody::SetUsage`].
@@ -593,7 +610,16 @@ impl Engine {
         on_evicted: OnEvicted,
     ) -> Result<Option<CommitBarrier>, NotExecuted> {
         self.check_available(target)?;
-        let policy = self.find_override_policy(&target.policy, value.is_some())?;
+        let name = configured_name(&target.policy)?;
+        let policy = match self.find_policy(&target.policy) {
+            // Overrides outlive their policy. Any policy of the same name will do to delete one.
+            Err(_) if value.is_none() => {
+                self.policies
+                    .new_inline(name, Limits::UNLIMITED, &self.table().layouts)
+            }
+            found => found?,
+        };
+
         let query = self.key_query(&policy, target.key, 0)?;
         let entry = value.map(|value| OverrideEntry {
             policy: policy.name.clone(),
@@ -614,34 +640,11 @@ impl Engine {
         on_evicted: OnEvicted,
     ) -> Result<Option<OverrideEntry>, NotExecuted> {
         self.check_available(target)?;
-        let policy = self.find_override_policy(&target.policy, true)?;
+        configured_name(&target.policy)?;
+        let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
         self.commands
-            .with_loaded_key(query, on_evicted, |now, query| {
-                self.table().key_override(now, query)
-            })
-    }
-
-    /// Finds the policy of an override. Overrides outlive their policy, so unless `must_exist`, a
-    /// removed policy is replaced by one that is good enough to delete them.
-    fn find_override_policy(
-        &self,
-        policy: &PolicyRef<'_>,
-        must_exist: bool,
-    ) -> Result<Arc<ActivePolicy>, WireError> {
-        let PolicyRef::Named(name) = policy else {
-            let reason =
-                "an inline policy cannot have overrides; send the key's own limits instead";
-            let reason = reason.to_owned();
-            return Err(WireError::InvalidArgument { reason });
-        };
-        match self.find_policy(policy) {
-            Err(_) if !must_exist => {
-                let layouts = &self.table().layouts;
-                Ok(self.policies.new_inline(name, Limits::UNLIMITED, layouts))
-            }
-            found => found,
-        }
+            .with_loaded_key(query, on_evicted, |key| key.key_override())
     }
 
     /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
@@ -656,9 +659,7 @@ impl Engine {
         let query = self.key_query(&policy, target.key, 0)?;
         let usage = self
             .commands
-            .with_loaded_key(query, on_evicted, |now, query| {
-                self.table().usage(now, query)
-            })?;
+            .with_loaded_key(query, on_evicted, |key| key.usage())?;
         if usage.is_blocked {
             return Ok(vec![WireUsage::default()]);
         }
@@ -684,7 +685,11 @@ impl Engine {
         let key = self.ipv6_prefix().group(target.key);
         loop {
             let now = self.now();
-            match self.table().inspect(now, &query) {
+            let inspected = self
+                .table()
+                .lock_key(now, &query)
+                .and_then(|mut key| key.inspect());
+            match inspected {
                 Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
                 Err(error) => {
                     self.commands
@@ -704,19 +709,22 @@ impl Engine {
             );
             return Err(EngineError::Policies(message.into()));
         }
+
         let longest_ms = policies::longest_window_ms(set);
         self.quarantine.record_window(longest_ms)?;
         self.policies.replace(set, &self.table().layouts);
         self.ipv6_prefix
             .store(set.ipv6_prefix.bits(), Ordering::Relaxed);
+
         let mut limits = set.policies.values().flat_map(Policy::all_limits);
         let has_quota = limits.any(|limits| limits.contains(LimitKind::CalendarQuota));
         self.wall_clock.set_needed(has_quota);
-        let (slots, remaining_ms) = self.table().quarantined_slots(self.now(), longest_ms);
-        if slots > 0 {
+
+        let quarantined = self.table().quarantines().slots(self.now(), longest_ms);
+        if quarantined.count > 0 {
             tracing::warn!(
-                slots,
-                remaining_s = slot_to_real_ms(remaining_ms).div_ceil(1000),
+                slots = quarantined.count,
+                remaining_s = slot_to_real_ms(quarantined.longest_left_ms).div_ceil(1000),
                 "slots lost their counts: since then, each of their keys is quarantined {}; if all \
                  of these were shorter at the time, `ratelimitctl cluster end-quarantine` ends \
                  this sooner",
@@ -735,7 +743,8 @@ impl Engine {
     /// Returns the limits that apply to `check` unless its key has a stored override, or the error
     /// that deciding it would give whatever the key's state is.
     pub fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
-        let (snapshot, inline);
+        let snapshot;
+        let inline;
         // Unlike `find_policy`, this touches no shared reference count for a configured policy.
         let policy = if let PolicyRef::Named(name) = check.target.policy {
             snapshot = self.policies.current();
@@ -744,6 +753,7 @@ impl Engine {
             inline = self.find_policy(&check.target.policy)?;
             &inline
         };
+
         validate_key(check.target.key)?;
         let key = self.ipv6_prefix().group(check.target.key);
         let limits = &policy.limits_for(&key).limits;
@@ -788,8 +798,10 @@ impl Engine {
                 continue;
             }
             // Most batches repeat a single policy.
-            let repeated = resolved.last().filter(|_| previous == Some(policy));
-            let entry = repeated.map_or_else(|| self.find_policy(policy), Clone::clone);
+            let entry = match resolved.last() {
+                Some(last) if previous == Some(policy) => last.clone(),
+                _ => self.find_policy(policy),
+            };
             resolved.push(entry);
             previous = Some(policy);
         }
@@ -827,7 +839,7 @@ impl Engine {
 
     /// Whether `slot` is served here. Only a hint: the table checks again under the stripe lock.
     pub fn serves(&self, slot: Slot) -> bool {
-        self.table().is_served(slot)
+        self.table().slots().is_served(slot)
     }
 
     /// The node's slot clock. Each slot's own clock is this plus the slot's offset.
@@ -1014,6 +1026,17 @@ impl std::fmt::Debug for Engine {
     }
 }
 
+/// The name of a policy that can have overrides. Fails for an inline policy.
+fn configured_name<'a>(policy: &PolicyRef<'a>) -> Result<&'a str, WireError> {
+    let PolicyRef::Named(name) = policy else {
+        let reason = "an inline policy cannot have overrides; send the key's own limits instead";
+        return Err(WireError::InvalidArgument {
+            reason: reason.to_owned(),
+        });
+    };
+    Ok(name)
+}
+
 /// Returns the time to live that a reservation gets. Clients know that it is capped at
 /// [`MAX_RESERVATION_TTL`], but not the policy's `max_ttl`, so exceeding that is an error.
 fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
@@ -1038,9 +1061,8 @@ fn record_policy_metrics(
     let mut deferred = deferred.iter().peekable();
     let mut batch = CounterBatch::default();
     for (index, (check, pending)) in checks.iter().zip(decisions).enumerate() {
-        if deferred.next_if_eq(&&index).is_none()
-            && let Ok(check) = check
-        {
+        let is_deferred = deferred.next_if_eq(&&index).is_some();
+        if !is_deferred && let Ok(check) = check {
             batch.record(&check.policy.counters, &pending.decision);
         }
     }

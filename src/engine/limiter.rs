@@ -83,6 +83,10 @@ impl LimiterOptions {
 /// only dropped recovers as if it had crashed.
 ///
 /// ```
+/// # mod distributed_rate_limiter {
+/// #     pub use ratelimit_core::policy::{Limit, Policy, PolicySet};
+/// #     pub use ratelimit_engine::{Limiter, LimiterOptions};
+/// # }
 /// use distributed_rate_limiter::{Limit, Limiter, LimiterOptions, Policy, PolicySet};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -180,6 +184,7 @@ impl Limiter {
             .zip(&requests)
             .map(|(result, request)| Ok(result?.decision(request.cost)))
             .collect();
+        // In ascending order, so that each error ends up at the index of its check.
         for (index, error) in invalid {
             results.insert(index, Err(error));
         }

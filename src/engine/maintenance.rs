@@ -71,22 +71,26 @@ async fn run(engine: &Engine, config: &StorageConfig) {
             Wakeup::Evict => true,
             Wakeup::Stop => return,
         };
+
         engine.wall_clock().tick();
         if is_clock_unconfirmed && engine.wall_clock().health().problem().is_none() {
             is_clock_unconfirmed = false;
             // The fail-stop latch logs any failure.
             states.put_meta(clock_stamp::UNCONFIRMED_KEY, &[0]).ok();
         }
+
         let sweep = eviction_requested || tick.is_multiple_of(TICKS_PER_SWEEP);
         if sweep {
-            table.sweep(states.now());
-            table.purge_expired_quarantines(states.now());
+            table.evictor().sweep(states.now());
+            table.quarantines().purge_expired(states.now());
         }
+
         // First due right after the first sweep: WAL replay may have registered many layouts for
         // states that have expired.
         if tick % TICKS_PER_LAYOUT_RELEASE == TICKS_PER_SWEEP {
             engine.release_unused_layouts();
         }
+
         if !states.is_persistent() || states.fail_stop().is_tripped() {
             if eviction_requested {
                 tokio::time::sleep(TABLE_FULL_PAUSE).await;

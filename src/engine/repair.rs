@@ -11,13 +11,13 @@ use ratelimit_core::policy::MAX_WINDOW_MS;
 use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
 
 use super::error::EngineError;
-use super::incomplete::{HeldSlots, RowGap, gap_touches};
+use super::incomplete::HeldSlots;
 use super::quarantine::DURATION;
 use super::wal_source::WalSource;
 use super::{clock, quarantine};
 use crate::config::AfterPowerLoss;
 use crate::storage::fail_stop::FailStop;
-use crate::storage::recovery::RecoveryReport;
+use crate::storage::recovery::{IdGap, RecoveryReport};
 use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::{ScanOutcome, StateRow, Store};
 use crate::table::Table;
@@ -58,7 +58,8 @@ impl<'a> Repair<'a> {
     ) -> Result<(), EngineError> {
         if let Some(reason) = full_quarantine_reason(report, after_power_loss) {
             // Overrides are synced, so a power loss alone takes none.
-            self.quarantine_all(&reason, window_ms, report.lost_commits.is_some())?;
+            let overrides_lost = report.lost_commits.is_some();
+            self.quarantine_all(&reason, window_ms, overrides_lost)?;
         }
         self.repair_rows(report)?;
         if report.lost_commits.is_some() {
@@ -102,9 +103,12 @@ impl<'a> Repair<'a> {
     ) -> Vec<StateRow> {
         let table = self.table();
         let quarantine = |slot| {
-            let row = table.quarantine_slot(slot, window_ms, self.now);
-            let marked = overrides_lost.then(|| table.mark_overrides_lost(slot));
-            marked.flatten().unwrap_or(row)
+            let row = table.quarantines().add_slot(slot, window_ms, self.now);
+            if overrides_lost {
+                table.quarantines().mark_overrides_lost(slot).unwrap_or(row)
+            } else {
+                row
+            }
         };
         slots.iter().map(quarantine).collect()
     }
@@ -112,8 +116,12 @@ impl<'a> Repair<'a> {
     fn repair_rows(&self, report: &RecoveryReport) -> Result<(), EngineError> {
         let mut rows: Vec<StateRow> = Vec::new();
         for &id in &report.bad_rows {
-            tracing::error!(state = %id, "stored key state is corrupt; the key has lost any stored override, and is quarantined {DURATION}");
-            let quarantine = self.table().quarantine(id, self.now);
+            tracing::error!(
+                state = %id,
+                "stored key state is corrupt; the key has lost any stored override, and is \
+                 quarantined {DURATION}"
+            );
+            let quarantine = self.table().quarantines().add_key(id, self.now);
             rows.push((id, quarantine_row(id, quarantine)));
         }
         // Each of those rows may have held an override, whose limits are unknown.
@@ -134,22 +142,21 @@ impl<'a> Repair<'a> {
 
     /// Quarantines the slots whose rows could not be read, either by recovery or by the repair's
     /// copy.
-    fn quarantine_unreadable(&self, gap: RowGap, copied: ScanOutcome<StateId>) -> Vec<StateRow> {
+    fn quarantine_unreadable(&self, gap: IdGap, copied: ScanOutcome<StateId>) -> Vec<StateRow> {
         let copy_gap = match copied {
             ScanOutcome::Complete => None,
-            ScanOutcome::Damaged { after, before } => Some((after, before)),
+            ScanOutcome::Damaged { after, before } => Some(IdGap { after, before }),
         };
         let slots: SlotSet = Slot::all()
-            .filter(|&slot| {
-                gap_touches(gap, slot) || copy_gap.is_some_and(|gap| gap_touches(gap, slot))
-            })
-            .filter(|&slot| self.table().has_slot(slot))
+            .filter(|&slot| gap.touches(slot) || copy_gap.is_some_and(|gap| gap.touches(slot)))
+            .filter(|&slot| self.table().slots().contains(slot))
             .collect();
         tracing::error!(
             first = slots.iter().next().map(|slot| slot.to_string()),
             last = slots.iter().last().map(|slot| slot.to_string()),
             slots = slots.len(),
-            "some stored key states are unreadable; these slots may have lost stored overrides, and all their keys are quarantined {DURATION}"
+            "some stored key states are unreadable; these slots may have lost stored overrides, and \
+             all their keys are quarantined {DURATION}"
         );
         self.quarantine_slots(&slots, MAX_WINDOW_MS, true)
     }

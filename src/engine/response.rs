@@ -169,7 +169,10 @@ impl PendingDecision {
         if let Some(error) = status.error() {
             // A commit that is merely slow, as in a burst, must not turn a denial into a grant.
             let is_slow_denial = status == CommitStatus::Pending
-                && self.decision.as_ref().is_ok_and(|it| !it.allowed);
+                && self
+                    .decision
+                    .as_ref()
+                    .is_ok_and(|decision| !decision.allowed);
             self.replace_grant(error, barrier.fails_open && !is_slow_denial, tracker);
         }
         self.barrier = None;
@@ -210,18 +213,26 @@ pub fn release_command_response(
     let Some(error) = tracker.commit_status(barrier).error() else {
         return body;
     };
-    let (decision, respond): (_, fn(_) -> _) = match body {
-        ResponseBody::Reserved { decision, .. } => (decision, ResponseBody::unreserved),
-        ResponseBody::Leased { decision, .. } => (decision, ResponseBody::unleased),
-        ResponseBody::Failed(_) | ResponseBody::Usage(_) | ResponseBody::Overrides { .. } => {
-            return ResponseBody::Failed(unconfirmed(error));
+
+    // The check of a reservation or lease can fail open, but then reserves or leases nothing.
+    let replace = |decision| {
+        let mut pending = PendingDecision {
+            decision: Ok(decision),
+            barrier: None,
+        };
+        pending.replace_grant(error.clone(), barrier.fails_open, tracker);
+        pending.decision
+    };
+    match body {
+        ResponseBody::Reserved { decision, .. } => {
+            replace(decision).map_or_else(ResponseBody::Failed, ResponseBody::unreserved)
         }
-        _ => return ResponseBody::Failed(error),
-    };
-    let mut pending = PendingDecision {
-        decision: Ok(decision),
-        barrier: None,
-    };
-    pending.replace_grant(error, barrier.fails_open, tracker);
-    pending.decision.map_or_else(ResponseBody::Failed, respond)
+        ResponseBody::Leased { decision, .. } => {
+            replace(decision).map_or_else(ResponseBody::Failed, ResponseBody::unleased)
+        }
+        ResponseBody::Failed(_) | ResponseBody::Usage(_) | ResponseBody::Overrides { .. } => {
+            ResponseBody::Failed(unconfirmed(error))
+        }
+        _ => ResponseBody::Failed(error),
+    }
 }

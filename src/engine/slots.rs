@@ -23,7 +23,7 @@ use crate::table::codec::{Row, quarantine_row};
 use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::{
-    FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, Table, TableLoadError,
+    FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, ReplicaApplier, Table, TableLoadError,
 };
 
 /// A slot state to install.
@@ -97,12 +97,12 @@ impl SlotManager {
     pub async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
         let table = self.table();
         let now = self.states.now();
-        table.freeze(slots, now);
+        table.slots().freeze(slots, now);
         self.states.committer().flush().await?;
         let position = |slot| SlotPosition {
             slot,
-            position: table.position(slot),
-            clock: table.slot_now(slot, now),
+            position: table.slots().position(slot),
+            clock: table.slots().time(slot, now),
         };
         Ok(slots.iter().map(position).collect())
     }
@@ -126,22 +126,26 @@ impl SlotManager {
         let mut pending = Vec::with_capacity(installations.len());
         for installation in installations {
             // The new rows must not be expired by the clock of the old state.
-            table.unfollow(installation.slot);
+            table.slots().unfollow(installation.slot);
             let (write, install) = self.prepare(epoch, now, installation)?;
             writes.push(write);
             pending.push(install);
         }
+
         // Snapshots and replicated commits may have counts under windows that were never used here.
         self.quarantine
             .record_window(table.layouts.longest_window_ms())?;
+
         let update_table = || {
             for install in pending {
                 match install.prepared {
                     Some(prepared) => {
-                        table.install(prepared, &install.manifest);
+                        table.slots().install(prepared, &install.manifest);
                         self.states.damaged().set(install.slot, false);
                     }
-                    None => table.install_local_state(install.slot, &install.manifest),
+                    None => table
+                        .slots()
+                        .install_local_state(install.slot, &install.manifest),
                 }
             }
         };
@@ -163,28 +167,32 @@ impl SlotManager {
             state,
         } = installation;
         let table = self.table();
+        // `None` keeps the rows that this node has.
         let rows = match state {
-            SlotSource::Local if table.has_slot(slot) => None,
+            SlotSource::Local if table.slots().contains(slot) => None,
             SlotSource::Local => Some(Vec::new()),
             SlotSource::Rows(rows) => Some(rows),
             SlotSource::Lost => {
-                clock = clock.max(table.slot_now(slot, now));
+                clock = clock.max(table.slots().time(slot, now));
                 Some(with_quarantine(slot, self.surviving_rows(slot)?, clock))
             }
             SlotSource::LostExcept(rows) => Some(with_quarantine(slot, rows, clock)),
         };
+
         let position = Position { epoch, index };
         let (prepared, manifest) = if let Some(rows) = &rows {
-            let prepared = table
-                .prepare_install(slot, rows)
+            let prepared = PreparedSlot::decode(slot, rows, &table.layouts)
                 .map_err(|error| self.cannot_install(slot, error))?;
-            let manifest = table.manifest(position, position, clock, now);
+            let manifest = table.slots().manifest(position, position, clock, now);
             (Some(prepared), manifest)
         } else {
             let committed = self.states.committer().committed();
-            let manifest = table.manifest_for_local_state(slot, position, committed, clock, now);
+            let manifest = table
+                .slots()
+                .manifest_for_local_state(slot, position, committed, clock, now);
             (None, manifest)
         };
+
         let rows_to_write = match rows {
             // Nothing is ever evicted, so the table alone holds the rows.
             Some(_) if !self.states.is_persistent() => Some(Vec::new()),
@@ -210,7 +218,7 @@ impl SlotManager {
         let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));
         let mut rows = Vec::new();
         loop {
-            match self.table().export_fuzzy(&mut snapshot, &stored, &mut rows) {
+            match snapshot.next_chunk(self.table(), &stored, &mut rows) {
                 Ok(true) => {}
                 Ok(false) => return Ok(rows),
                 Err(error) => return Err(self.states.fail_stop().trip(error)),
@@ -234,9 +242,10 @@ impl SlotManager {
     /// # Errors
     /// For the first slot that was not installed, or was frozen since. The others are served.
     pub fn serve(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
+        // Unlike `try_for_each`, the fold continues after an error.
         let served = slots
             .iter()
-            .map(|&(slot, epoch)| self.table().serve(slot, epoch))
+            .map(|&(slot, epoch)| self.table().slots().serve(slot, epoch))
             .fold(Ok(()), Result::and);
         self.quarantine
             .take_over(slots.iter().map(|&(slot, _)| slot));
@@ -247,10 +256,15 @@ impl SlotManager {
     /// limiter, whose slots no other node can own.
     pub(crate) fn serve_standalone(&self, node: NodeId, boot_counter: u64) {
         let table = self.table();
-        let counter = table.max_epoch_counter().saturating_add(1);
-        let counter = counter.max(boot_counter);
-        for slot in table.local_slots().iter() {
-            table.serve_standalone(slot, Epoch { counter, node });
+        let counter = table
+            .slots()
+            .max_epoch_counter()
+            .saturating_add(1)
+            .max(boot_counter);
+        for slot in table.slots().local().iter() {
+            table
+                .slots()
+                .serve_standalone(slot, Epoch { counter, node });
         }
         self.quarantine.take_over(Slot::all());
     }
@@ -258,11 +272,11 @@ impl SlotManager {
     /// Deletes everything about `slots` except their acceptor states. Blocks.
     pub fn drop_slots(&self, slots: &SlotSet) -> Result<(), StorageFailed> {
         let table = self.table();
-        table.freeze(slots, self.states.now());
+        table.slots().freeze(slots, self.states.now());
         let manifest = SlotManifest::Dropped.encode();
         self.states.row_writer().drop_slots(slots, &manifest, || {
             for slot in slots.iter() {
-                table.drop_slot(slot);
+                table.slots().remove(slot);
                 self.states.damaged().set(slot, false);
             }
         })
@@ -280,7 +294,7 @@ impl SlotManager {
     pub fn follow(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
         slots
             .iter()
-            .map(|&(slot, epoch)| self.table().follow(slot, epoch))
+            .map(|&(slot, epoch)| self.table().slots().follow(slot, epoch))
             .fold(Ok(()), Result::and)
     }
 
@@ -311,10 +325,11 @@ impl SlotManager {
             bytes: Vec::with_capacity(groups.iter().map(|group| group.raw().len()).sum()),
             positions: Vec::with_capacity(groups.len()),
         };
+
         let mut has_duplicates = false;
         let mut rejected = Vec::new();
         let mut index = 0;
-        table.apply_groups(groups, &*self.states, |group, outcome| {
+        ReplicaApplier::new(table, &*self.states).apply_groups(groups, |group, outcome| {
             let slot = group.slot;
             let mut reject = |rejection| rejected.push((index, rejection));
             match outcome {
@@ -330,16 +345,23 @@ impl SlotManager {
                     reject(ApplyRejection::Full);
                 }
                 Err(error) => {
-                    tracing::warn!(%slot, %owner, %error, "cannot apply a replicated commit; the slot needs a new snapshot");
-                    table.unfollow(slot);
+                    tracing::warn!(
+                        %slot,
+                        %owner,
+                        %error,
+                        "cannot apply a replicated commit; the slot needs a new snapshot"
+                    );
+                    table.slots().unfollow(slot);
                     reject(ApplyRejection::Unusable);
                 }
             }
             index += 1;
         });
+
         for &(slot, _) in &record.positions {
             simulation::observe(&CommitEvent::Applied(slot));
         }
+
         let append =
             (!record.bytes.is_empty()).then(|| committer.append_replicated(Box::new(record)));
         let appended = async move {
@@ -369,10 +391,13 @@ impl SlotManager {
         let adopted: Vec<_> = slots
             .iter()
             .filter_map(|expected| {
-                let manifest = table.try_adopt_epoch(*expected, epoch, now, committed)?;
+                let manifest = table
+                    .slots()
+                    .try_adopt_epoch(*expected, epoch, now, committed)?;
                 Some((expected.slot, manifest))
             })
             .collect();
+
         let encoded: Vec<_> = adopted
             .iter()
             .map(|(slot, manifest)| (*slot, SlotManifest::Installed(*manifest).encode()))
@@ -380,7 +405,7 @@ impl SlotManager {
         if !encoded.is_empty() {
             self.states.row_writer().put_manifests(&encoded, || {
                 for (slot, manifest) in &adopted {
-                    table.install_local_state(*slot, manifest);
+                    table.slots().install_local_state(*slot, manifest);
                 }
             })?;
         }
@@ -430,7 +455,7 @@ impl ReplicatedRecord for AppliedGroups {
 
     fn on_appended(&self) {
         for &(slot, position) in &self.positions {
-            self.table.mark_journaled(slot, position);
+            self.table.slots().mark_journaled(slot, position);
             simulation::observe(&CommitEvent::Appended(slot, position));
         }
     }

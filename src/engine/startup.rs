@@ -150,10 +150,10 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         max_bytes: options.max_bytes,
         can_evict: info.persistent,
     };
-    let mut table = Table::new(capacity, 1, info.node, Arc::clone(&slot_clocks));
+    let table = Table::new(capacity, 1, info.node, Arc::clone(&slot_clocks));
     load_manifests(&table, &*store)?;
     let (report, slot_clock) = load_states(&table, &*store, options.max_clock_error)?;
-    table.set_next_commit_seq(report.next_commit);
+    table.commits().set_open_seq(report.next_commit);
     let table = Arc::new(table);
 
     let held = HeldSlots::classify(info.node, &acceptor_states, &table, hooks.decode_slot_state);
@@ -161,6 +161,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         ensure_undamaged(&*store, &report)?;
     }
     let incomplete_slots = held.find_incomplete(&*store, &report, options.after_power_loss)?;
+
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
     let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
     let fail_stop = Arc::new(FailStop::new());
@@ -184,6 +185,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         options.sync_interval,
         clock::mono_now,
     )?;
+
     tracing::info!(
         node = %info.node,
         cluster = format!("{:032x}", info.cluster),
@@ -246,7 +248,10 @@ pub fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
         slot_clocks: Arc::clone(&slot_clocks),
     })?;
     if options.create && !store.open_state().created {
-        tracing::info!(path = %path.display(), "--create has no effect: the data directory is already initialized");
+        tracing::info!(
+            path = %path.display(),
+            "--create has no effect: the data directory is already initialized"
+        );
     }
     let info = node_info(options, &store.identity(), store.boot_counter().0);
     Ok(OpenedStore {
@@ -282,8 +287,10 @@ fn new_identity(role: NodeRole) -> NodeIdentity {
 }
 
 fn node_info(options: &EngineOptions, identity: &NodeIdentity, boot_counter: u64) -> NodeInfo {
-    let data_dir = options.data_dir.as_deref();
-    let data_dir = data_dir.map_or_else(|| "memory".into(), Path::to_string_lossy);
+    let data_dir = options
+        .data_dir
+        .as_deref()
+        .map_or_else(|| "memory".into(), Path::to_string_lossy);
     NodeInfo {
         node: identity.node,
         cluster: identity.cluster,
@@ -302,11 +309,11 @@ fn load_manifests(table: &Table, store: &dyn Store) -> Result<(), StoreError> {
     let mut manifests = store.slot_manifests()?.into_iter().peekable();
     for slot in Slot::all() {
         let Some((_, manifest)) = manifests.next_if(|(next, _)| *next == slot) else {
-            table.load_without_manifest(slot);
+            table.slots().load_without_manifest(slot);
             continue;
         };
         match SlotManifest::decode(&manifest) {
-            Ok(SlotManifest::Installed(installed)) => table.load_manifest(slot, &installed),
+            Ok(SlotManifest::Installed(installed)) => table.slots().load_manifest(slot, &installed),
             Ok(SlotManifest::Dropped) => {}
             Err(_) => {
                 let name = format!("slot/{slot}");
@@ -314,12 +321,15 @@ fn load_manifests(table: &Table, store: &dyn Store) -> Result<(), StoreError> {
             }
         }
     }
+
     if let Some(bytes) = store.meta(POSITIONS_KEY)?.filter(|bytes| !bytes.is_empty()) {
         let positions = positions::decode(&bytes).map_err(|_| StoreError::MetaUndecodable {
             name: POSITIONS_KEY.to_owned(),
         })?;
         for stored in positions {
-            table.restore_position(stored.slot, stored.position, stored.clock);
+            table
+                .slots()
+                .restore_position(stored.slot, stored.position, stored.clock);
         }
     }
     Ok(())
@@ -335,6 +345,7 @@ fn load_states(
     // Crediting too much would expire counts and blocks for good; too little only prolongs them.
     let is_unconfirmed = clock_stamp::needs_confirmation(store)?;
     let max_clock_error = max_clock_error.filter(|_| !is_unconfirmed);
+
     let clocks = clock::start_clocks();
     let resume = |at_least| resume_slot_clock(stamp.as_ref(), at_least, &clocks, max_clock_error);
     // The WAL may hold later stamps, so this is only a lower bound on the slot time.

@@ -19,7 +19,7 @@ use crate::storage::store::{StateRow, Store, StoreError};
 use crate::table::codec::{Row, quarantine_row};
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::staging::MAX_CHUNK_BYTES;
-use crate::table::{ReloadOutcome, RowStore, Table, TableLoadError};
+use crate::table::{ReloadOutcome, RowStore, Table, TableLoadError, checkpoint, load};
 
 /// Why a key's state cannot be used right now. Its counts are unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -172,18 +172,20 @@ impl StateStore {
         read: impl Fn(&dyn Store) -> Result<T, StoreError>,
         verify: impl Fn(&T) -> Result<(), StoreError>,
     ) -> Result<T, StoreError> {
-        let read_once = |rows| verify(&rows).map(|()| rows);
-        let mut result = self.read_blocks(&read).and_then(read_once);
+        let verified = |rows| verify(&rows).map(|()| rows);
+        let mut result = self.read_blocks(&read).and_then(verified);
+
         if !self.is_embedded && matches!(result, Err(StoreError::Unreadable { .. })) {
             // Under the lock, so that the mark cannot land on a copy that was installed since.
             result = self.row_writer().exclusively(|| {
-                let result = read(&*self.store).and_then(read_once);
+                let result = read(&*self.store).and_then(verified);
                 if matches!(result, Err(StoreError::Unreadable { .. })) {
                     self.damaged.set(slot, true);
                 }
                 result
             });
         }
+
         // After the read, because a repair may have removed the very rows that it looked for.
         if self.damaged.contains(slot) {
             let source = format!("this node's copy of slot {slot} is damaged").into();
@@ -204,16 +206,18 @@ impl StateStore {
         now: SlotTime,
     ) -> Result<Option<u64>, StateUnavailable> {
         let corruption = match self.row(id) {
-            Ok(row) => match self.table.reload_state(id, row.as_deref(), evictions, now) {
-                Ok(ReloadOutcome::Retry) => return Ok(None),
-                Ok(ReloadOutcome::Absent) => return Ok(Some(evictions)),
-                Ok(ReloadOutcome::TableFull) => {
-                    return self.try_free_capacity_for(id).map(|()| None);
+            Ok(row) => {
+                match load::reload_evicted(&self.table, id, row.as_deref(), evictions, now) {
+                    Ok(ReloadOutcome::Retry) => return Ok(None),
+                    Ok(ReloadOutcome::Absent) => return Ok(Some(evictions)),
+                    Ok(ReloadOutcome::TableFull) => {
+                        return self.try_free_capacity_for(id).map(|()| None);
+                    }
+                    // The row is intact, and can be loaded once fewer window layouts are in use.
+                    Err(TableLoadError::Layouts(_)) => return Err(StateUnavailable::TableFull),
+                    Err(error) => error.to_string(),
                 }
-                // The row is intact, and can be loaded once fewer window layouts are in use.
-                Err(TableLoadError::Layouts(_)) => return Err(StateUnavailable::TableFull),
-                Err(error) => error.to_string(),
-            },
+            }
             Err(StoreError::Unreadable { .. }) if !self.is_embedded => {
                 return Err(StateUnavailable::Damaged);
             }
@@ -230,11 +234,20 @@ impl StateStore {
                 return Err(StateUnavailable::StorageFailed);
             }
         };
-        tracing::error!(state = %id, error = %corruption, "stored key state is corrupt; the key has lost any stored override, and is quarantined until its counts would have lapsed, or an admin resets it or sets its usage");
+
+        tracing::error!(
+            state = %id,
+            error = %corruption,
+            "stored key state is corrupt; the key has lost any stored override, and is quarantined \
+             until its counts would have lapsed, or an admin resets it or sets its usage"
+        );
         // Overwrite the corrupt row, or it would quarantine the key again later. If this fails, the
         // fail-stop latch logs it.
         let quarantine = |rows: &mut Vec<StateRow>| {
-            rows.push((id, quarantine_row(id, self.table.quarantine(id, now))));
+            rows.push((
+                id,
+                quarantine_row(id, self.table.quarantines().add_key(id, now)),
+            ));
         };
         let source = self.committer.source();
         self.row_writer().save(source, quarantine).ok();
@@ -246,11 +259,16 @@ impl StateStore {
         let due = self.read_error_log.lock().check(now);
         if let Some(suppressed) = due {
             let error = error_chain(error);
-            tracing::error!(state = %id, error, suppressed, "cannot read a stored key state; its counts are not lost");
+            tracing::error!(
+                state = %id,
+                error,
+                suppressed,
+                "cannot read a stored key state; its counts are not lost"
+            );
         }
     }
 
-    /// Saves dirty states so that one of them can be evicted in favor of `id`: those near its
+    /// Saves changed states so that one of them can be evicted in favour of `id`: those near its
     /// position in the table, or all of them if that is not enough. Blocks.
     pub(crate) fn try_free_capacity_for(&self, id: StateId) -> Result<(), StateUnavailable> {
         if !self.persistent {
@@ -258,16 +276,16 @@ impl StateStore {
         }
         let writer = self.row_writer();
         let source = self.committer.source();
-        let nearby = |rows: &mut Vec<StateRow>| self.table.collect_unsaved_near(id, rows);
+        let nearby = |rows: &mut Vec<StateRow>| checkpoint::collect_near(&self.table, id, rows);
         let saved = writer.save(source, nearby)?;
-        if saved == 0 && !self.table.can_evict_near(id) {
+        if saved == 0 && !self.table.evictor().can_evict_near(id) {
             writer.save_all(source)?;
-            self.table.evict_to_target(self.now());
+            self.table.evictor().evict_to_target(self.now());
         }
         Ok(())
     }
 
-    /// Writes all dirty states as rows and truncates the WAL. Blocks.
+    /// Writes all unsaved states as rows and truncates the WAL. Blocks.
     pub(crate) fn checkpoint(&self) -> Result<(), StorageFailed> {
         let committed = self.committer.committed();
         let source = self.committer.source();

@@ -1,5 +1,7 @@
 //! Converts the engine's state into the messages of the admin protocol.
 
+use std::time::Duration;
+
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::admin::{
     ClockHealth, KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
@@ -23,20 +25,24 @@ pub(crate) fn key_inspection(
     state: table::KeyDetails,
 ) -> KeyInspection {
     let now = state.at;
-    let limits = state.usage.limits.iter().zip(state.buckets);
-    let limits = limits.map(|(usage, buckets)| LimitInspection {
-        limit: usage.limit.to_string(),
-        kind: usage.limit.kind(),
-        permits: usage.limit.permits(),
-        window_ms: usage.limit.window_ms(),
-        used: usage.used,
-        reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
-        bucket_ms: usage.limit.bucket_ms(),
-        buckets: buckets
-            .iter()
-            .map(|bucket| (bucket.start.as_ms(), bucket.permits))
-            .collect(),
-    });
+    let limits = state
+        .usage
+        .limits
+        .iter()
+        .zip(state.buckets)
+        .map(|(usage, buckets)| LimitInspection {
+            limit: usage.limit.to_string(),
+            kind: usage.limit.kind(),
+            permits: usage.limit.permits(),
+            window_ms: usage.limit.window_ms(),
+            used: usage.used,
+            reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
+            bucket_ms: usage.limit.bucket_ms(),
+            buckets: buckets
+                .iter()
+                .map(|bucket| (bucket.start.as_ms(), bucket.permits))
+                .collect(),
+        });
     KeyInspection {
         slot: query.id.slot().number(),
         now_ms: now.as_ms(),
@@ -57,6 +63,7 @@ pub(crate) fn key_inspection(
 pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
     let policy = &active.policy;
     let overrides = policy.overrides().count();
+    let to_ms = |duration: Duration| duration.as_millis().try_into().ok();
     PolicySummary {
         name: active.name.clone(),
         limits: policy.limits.to_strings(),
@@ -66,10 +73,8 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
         tiers: policy.tiers.keys().cloned().collect(),
         timezone: policy.timezone.to_string(),
-        block_for_ms: policy
-            .block_for
-            .and_then(|it| it.as_millis().try_into().ok()),
-        max_ttl_ms: policy.max_ttl.and_then(|it| it.as_millis().try_into().ok()),
+        block_for_ms: policy.block_for.and_then(to_ms),
+        max_ttl_ms: policy.max_ttl.and_then(to_ms),
     }
 }
 
@@ -99,9 +104,9 @@ pub(crate) fn node_status(
         boot_counter: info.boot_counter,
         uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
         keys: table_counters.keys,
-        keys_max: table.capacity().max_keys,
+        keys_max: table.evictor().capacity().max_keys,
         table_bytes: table_counters.bytes,
-        table_bytes_max: table.capacity().max_bytes,
+        table_bytes_max: table.evictor().capacity().max_bytes,
         resident_bytes: resident_bytes(),
         checks: grants + denials,
         grants,
@@ -113,7 +118,9 @@ pub(crate) fn node_status(
         commits: committer.commits(),
         committed: committer.committed(),
         synced: committer.synced(),
-        quarantined_keys: table.quarantined_count(now, quarantine.longest_window_ms()),
+        quarantined_keys: table
+            .quarantines()
+            .count(now, quarantine.longest_window_ms()),
         quarantine_ms: quarantine.all_slots_left_ms(now),
         storage: storage_health(states),
         data_dir: info.data_dir.clone(),
@@ -123,8 +130,10 @@ pub(crate) fn node_status(
         disk_is_slow: !states.fail_stop().is_tripped() && committer.disk_is_slow(),
         disk_space: disk_space.latest(),
         clock,
-        lost_slots: table.lost_slots(),
-        quarantined_slots: table.quarantined_served_slots(now, quarantine.longest_window_ms()),
+        lost_slots: table.quarantines().lost_slots(),
+        quarantined_slots: table
+            .quarantines()
+            .served_slots(now, quarantine.longest_window_ms()),
         ..NodeStatus::default()
     }
 }
@@ -142,7 +151,11 @@ fn storage_health(states: &StateStore) -> StorageHealth {
 /// Resident memory of this process, or 0 if it cannot be read.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages = statm.split_ascii_whitespace().nth(1);
-    let pages: u64 = pages.and_then(|pages| pages.parse().ok()).unwrap_or(0);
+    // The second field is the number of resident pages.
+    let pages: u64 = statm
+        .split_ascii_whitespace()
+        .nth(1)
+        .and_then(|pages| pages.parse().ok())
+        .unwrap_or(0);
     pages * rustix::param::page_size() as u64
 }

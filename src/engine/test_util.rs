@@ -208,7 +208,7 @@ pub fn install(engine: &Engine, epoch: Epoch, index: u64, state: impl Fn() -> Sl
         slot,
         index,
         acceptor_state: Vec::new(),
-        clock: engine.table().slot_now(slot, engine.now()),
+        clock: engine.table().slots().time(slot, engine.now()),
         state: state(),
     });
     engine
@@ -266,7 +266,8 @@ impl ReplicaPair {
         let mut record = Vec::new();
         self.owner
             .table()
-            .take_commit(self.owner.now(), &mut record);
+            .commits()
+            .take(self.owner.now(), &mut record);
         let (_, groups) = parse(&record).unwrap();
         let raw = groups.map(|group| group.unwrap().raw().to_vec());
         raw.collect::<Vec<_>>().concat()
@@ -288,13 +289,13 @@ impl ReplicaPair {
         let now = SlotTime::from_ms(u64::MAX / 4);
         let table = &self.replica.table();
         all()
-            .map(|slot| (table.position(slot), table.slot_now(slot, now)))
+            .map(|slot| (table.slots().position(slot), table.slots().time(slot, now)))
             .collect()
     }
 
     pub fn owner_positions(&self) -> Vec<Position> {
         all()
-            .map(|slot| self.owner.table().position(slot))
+            .map(|slot| self.owner.table().slots().position(slot))
             .collect()
     }
 }
@@ -304,19 +305,19 @@ pub fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
     let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
     let mut rows = Vec::new();
     let stored = engine.slots().stored_rows();
-    while engine
-        .table()
-        .export_fuzzy(&mut snapshot, stored, &mut rows)
+    while snapshot
+        .next_chunk(engine.table(), stored, &mut rows)
         .unwrap()
     {}
     let mut staged = BTreeMap::new();
     for (id, row) in rows {
-        let staging = staged.entry(id.slot());
-        let staging = staging.or_insert_with(|| StagedSnapshot::new(id.slot(), 1 << 30));
+        let staging = staged
+            .entry(id.slot())
+            .or_insert_with(|| StagedSnapshot::new(id.slot(), 1 << 30));
         staging.insert(id, row).unwrap();
     }
     let finish = |(slot, staging): (Slot, StagedSnapshot)| {
-        let clock = engine.table().slot_now(slot, engine.now());
+        let clock = engine.table().slots().time(slot, engine.now());
         (slot, staging.finish(clock, snapshot.digest(slot)).unwrap())
     };
     staged.into_iter().map(finish).collect()

@@ -8,7 +8,7 @@ use crate::algorithm::SlotClock;
 use crate::storage::checkpoint::CheckpointSource;
 use crate::storage::committer::CommitSource;
 use crate::storage::store::{StateRow, StoreError, StoreOp};
-use crate::table::{CheckpointCursor, Table, TakenCommit, positions};
+use crate::table::{CheckpointCursor, Table, TakenCommit, checkpoint, positions};
 
 /// Supplies commit records and checkpoint rows, and passes each commit on to replication.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl CommitSource for WalSource {
     fn take_commit(&self, record: &mut Vec<u8>) -> Result<TakenCommit, StoreError> {
         let start = record.len();
         let now = self.clock.read(clock::mono_now());
-        let taken = self.table.take_commit(now, record);
+        let taken = self.table.commits().take(now, record);
         // Replicas may get the commit before it is written locally (O2). That is safe because a
         // restarted owner never continues its old epoch (O5).
         self.quorum
@@ -55,11 +55,11 @@ impl CommitSource for WalSource {
     }
 
     fn assist_commit(&self) {
-        self.table.assist_commit();
+        self.table.commits().assist();
     }
 
     fn reserve_seq(&self) -> u64 {
-        self.table.allocate_commit_seq()
+        self.table.commits().allocate_seq()
     }
 }
 
@@ -67,14 +67,14 @@ impl CheckpointSource for WalSource {
     type Cursor = CheckpointCursor;
 
     fn next_unsaved(&self, cursor: &mut CheckpointCursor, rows: &mut Vec<StateRow>) -> bool {
-        self.table.collect_unsaved(cursor, rows)
+        cursor.collect_next(&self.table, rows)
     }
 
     fn positions(&self, committed: u64) -> Vec<u8> {
-        positions::encode(&self.table.durable_positions(committed))
+        positions::encode(&self.table.slots().durable_positions(committed))
     }
 
     fn mark_saved(&self, rows: &[StateRow]) {
-        self.table.mark_saved(rows);
+        checkpoint::mark_saved(&self.table, rows);
     }
 }

@@ -38,9 +38,10 @@ impl Block {
             counted_since: now,
         };
         for &LimitUsage { limit, used, .. } in usage {
-            let fits = cost <= limit.permits().saturating_sub(used);
+            if cost <= limit.permits().saturating_sub(used) {
+                continue;
+            }
             let counted_since = match limit.kind() {
-                _ if fits => continue,
                 LimitKind::Concurrency => continue,
                 // A bucket that is never full counts a grant indefinitely.
                 LimitKind::TokenBucket => SlotTime::ZERO,

@@ -83,6 +83,7 @@ impl CalendarQuota {
         if time.wall.is_confirmed {
             self.correct_wrong_clock(&time, context.now);
         }
+
         let has_ended = |period: &Period| period.end_ms <= time.wall.earliest_ms();
         self.previous.take_if(|period| has_ended(period));
 
@@ -91,13 +92,18 @@ impl CalendarQuota {
             // A stored period never ends earlier, even after a change of the zone.
             return self;
         }
+
         // After a change of the zone or the reset day, the new period can contain earlier grants.
+        // The current period is then extended, and keeps its count. The same happens if there is no
+        // room for another period.
         let has_grants =
             |last: LastGrant| period_end_ms(self.unit, &time, last.latest_ms) >= end_ms;
         if self.previous.is_some() || self.last_grant.is_some_and(has_grants) {
             self.current.end_ms = end_ms;
             return self;
         }
+
+        // Start a new period. Grants that may belong to the old one still count in both.
         self.previous = Some(self.current).filter(|period| !has_ended(period));
         let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(1));
         self.current = Period {
@@ -173,6 +179,7 @@ impl Counter for CalendarQuota {
         for period in self.periods_mut() {
             period.used = period.used.saturating_add(cost);
         }
+
         let Some(CalendarTime { wall, .. }) = context.calendar else {
             return;
         };
@@ -189,7 +196,10 @@ impl Counter for CalendarQuota {
     fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
         let mut state = self.advanced(context);
         let mut max_refunded = 0;
-        for period in state.periods_mut().filter(|it| it.since <= grant.at) {
+        for period in state
+            .periods_mut()
+            .filter(|period| period.since <= grant.at)
+        {
             let refunded = grant.cost.min(period.used);
             period.used -= refunded;
             max_refunded = max_refunded.max(refunded);

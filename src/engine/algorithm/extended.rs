@@ -28,9 +28,7 @@ use super::counter::Counter;
 use super::layout::{WindowLayout, WindowSpec};
 use super::token_bucket::TokenBucket;
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
-use super::window::{
-    Bucket, SlidingWindow, {self},
-};
+use super::window::{self, Bucket, SlidingWindow};
 use super::window_counts::WindowCounts;
 
 /// The most retired counters, and the most exemptions, that a key keeps.
@@ -113,7 +111,7 @@ impl ExtendedState {
                 .counters
                 .iter()
                 .zip(limits)
-                .all(|(it, &limit)| it.spec() == limit.into())
+                .all(|(counter, &limit)| counter.spec() == limit.into())
     }
 
     /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
@@ -121,6 +119,7 @@ impl ExtendedState {
         if self.matches(limits) {
             return;
         }
+
         let new_limits = limits;
         let limits = limits.as_slice();
         let is_kept = |spec| limits.iter().any(|&limit| CounterSpec::from(limit) == spec);
@@ -129,14 +128,20 @@ impl ExtendedState {
 
         for &limit in limits {
             let spec = CounterSpec::from(limit);
-            // A counter that another limit keeps is not the predecessor of this one. Buckets are
-            // an exact history, though, which any window can use.
-            let sources = old.iter().filter(|source| match (source.spec(), spec) {
+            // A counter that another limit keeps is not the predecessor of this one. Suppose that a
+            // token bucket is added beside a monthly quota: it starts full, not with the month's
+            // usage. A window's buckets are an exact history, though, which any window can use.
+            let predecessors = old.iter().filter(|source| match (source.spec(), spec) {
                 (CounterSpec::Window(_), CounterSpec::Window(_)) => true,
                 (other, _) => other == spec || !is_kept(other),
             });
-            let retired = self.retired.iter().map(|retired| &retired.counter);
-            let sources = sources.chain(retired.filter(|counter| counter.spec() == spec));
+            let returning = self
+                .retired
+                .iter()
+                .map(|retired| &retired.counter)
+                .filter(|counter| counter.spec() == spec);
+            let sources = predecessors.chain(returning);
+
             let mut counter = AnyCounter::new(spec);
             counter.inherit(sources, limit.permits(), context);
             // What was used under other limits could take months to refill at this rate.
@@ -148,12 +153,13 @@ impl ExtendedState {
             self.counters.push(counter);
         }
 
+        // Retire the counters that no limit has taken over, and keep those that last longest.
         self.retired.extend(old.into_iter().map(|counter| {
             let until = counter.get().expires_at();
             RetiredCounter { counter, until }
         }));
         self.retired
-            .retain(|it| it.until > context.now && !is_kept(it.counter.spec()));
+            .retain(|retired| retired.until > context.now && !is_kept(retired.counter.spec()));
         self.retired.sort_by_key(|retired| Reverse(retired.until));
         self.retired.truncate(MAX_REMEMBERED);
         self.record_bursts(new_limits);
@@ -200,7 +206,8 @@ impl ExtendedState {
         cost: u64,
         context: &Context<'_>,
     ) -> Result<Verdict, CostAboveLimit> {
-        Ok(self.strictest(limits, cost, context)?.1)
+        let (_, verdict) = self.strictest(limits, cost, context)?;
+        Ok(verdict)
     }
 
     /// Returns the index and the verdict of the deciding limit.
@@ -216,7 +223,9 @@ impl ExtendedState {
             .iter()
             .zip(limits.as_slice())
             .map(|(counter, &limit)| counter.get().peek(limit, cost, context));
-        let strictest = verdicts.enumerate().min_by_key(|(_, it)| it.rank());
+        let strictest = verdicts
+            .enumerate()
+            .min_by_key(|(_, verdict)| verdict.rank());
         Ok(strictest.expect("there is at least one limit"))
     }
 
@@ -281,18 +290,21 @@ impl ExtendedState {
 
     /// Returns the most permits refunded under any limit.
     pub(super) fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
+        let is_time_known = grant.at != SlotTime::MAX;
         let max_used = self.max_used(context);
-        let refunds = self.counters.iter_mut().map(|counter| {
+        let mut refunded = 0;
+        for counter in &mut self.counters {
             let mut grant = grant;
-            if grant.at == SlotTime::MAX {
-                // The grant may be among those that only the other limits still count.
+            if !is_time_known {
+                // The grant may be among those that only the other limits still count. If they count
+                // 10 permits and this one 7, then a refund of 5 returns only 2 here.
                 let lapsed = max_used.saturating_sub(counter.get().used(context));
                 grant.cost = grant.cost.saturating_sub(lapsed);
             }
-            counter.get_mut().refund(grant, context)
-        });
-        let mut refunded = refunds.max().unwrap_or(0);
-        if grant.at != SlotTime::MAX {
+            refunded = refunded.max(counter.get_mut().refund(grant, context));
+        }
+
+        if is_time_known {
             for RetiredCounter { counter, .. } in &mut self.retired {
                 refunded = refunded.max(counter.get_mut().refund(grant, &context.now.into()));
             }
@@ -302,9 +314,12 @@ impl ExtendedState {
 
     /// The most permits that any limit still counts, other than a concurrency limit.
     pub(super) fn max_used(&self, context: &Context<'_>) -> u64 {
-        let counters = self.counters.iter();
-        let counters = counters.filter(|counter| counter.spec() != CounterSpec::Concurrency);
-        counters.map(|it| it.get().used(context)).max().unwrap_or(0)
+        self.counters
+            .iter()
+            .filter(|counter| counter.spec() != CounterSpec::Concurrency)
+            .map(|counter| counter.get().used(context))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Clears the counts and the block, but keeps the override.
@@ -329,9 +344,13 @@ impl ExtendedState {
     pub(crate) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
         let spec = limit.into();
         self.exemptions
-            .retain(|it| it.spec != spec && it.until >= now);
-        let at = now;
-        self.exemptions.insert(0, Exemption { spec, at, until });
+            .retain(|old| old.spec != spec && old.until >= now);
+        let exemption = Exemption {
+            spec,
+            at: now,
+            until,
+        };
+        self.exemptions.insert(0, exemption);
         self.exemptions.truncate(MAX_REMEMBERED);
     }
 
@@ -388,7 +407,11 @@ impl ExtendedState {
 
     /// How long a grant counts under the state's sliding windows or its override's own limits, or 0.
     pub(crate) fn longest_window_ms(&self) -> u64 {
-        let override_ms = match self.key_override.as_ref().map(|it| &it.entry.value.limits) {
+        let override_limits = self
+            .key_override
+            .as_ref()
+            .map(|stored| &stored.entry.value.limits);
+        let override_ms = match override_limits {
             Some(OverrideLimits::Limits(limits)) => limits.longest_window_ms(),
             Some(OverrideLimits::Tier(_)) | None => 0,
         };
@@ -412,13 +435,12 @@ impl ExtendedState {
     /// Takes a `grant` that was rolled back out of the cause of the [`Block`], and lifts the block
     /// if no cause is left. Returns whether the state has changed.
     pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
-        let Some(block) = self
-            .block
-            .as_mut()
-            .filter(|block| block.is_due_to(grant, now))
-        else {
+        let Some(block) = &mut self.block else {
             return false;
         };
+        if !block.is_due_to(grant, now) {
+            return false;
+        }
         block.excess = block.excess.saturating_sub(grant.cost);
         self.block.take_if(|block| block.excess == 0);
         true
@@ -428,7 +450,10 @@ impl ExtendedState {
 
     /// When the last count expires, ignoring the override and the block.
     pub(super) fn counts_expire_at(&self) -> SlotTime {
-        let expiries = self.counters.iter().map(|it| it.get().expires_at());
+        let expiries = self
+            .counters
+            .iter()
+            .map(|counter| counter.get().expires_at());
         expiries.max().unwrap_or_default()
     }
 
@@ -480,10 +505,10 @@ impl ExtendedState {
             postcard::take_from_bytes::<Self>(bytes).map_err(|_| MalformedBytes)?;
         reader.bytes(bytes.len() - rest.len())?;
         state.counters.shrink_to_fit();
-        state
-            .is_within_bounds()
-            .then_some(state)
-            .ok_or(MalformedBytes)
+        if !state.is_within_bounds() {
+            return Err(MalformedBytes);
+        }
+        Ok(state)
     }
 
     fn is_within_bounds(&self) -> bool {
@@ -541,8 +566,9 @@ impl CounterSpec {
         }
     }
 
-    /// The factor by which the span of `old` differs from this one's. A longer sliding window has
-    /// all that a shorter one needs.
+    /// The factor by which the span of `old` differs from this one's: 60 between a minute and an
+    /// hour. From a longer sliding window to a shorter one it is 1, because the longer window has
+    /// every bucket that the shorter one needs.
     fn distance_from(self, old: Self) -> u64 {
         let new_ms = self.span_ms().max(1);
         let old_ms = old.span_ms().max(1);
@@ -603,7 +629,7 @@ impl AnyCounter {
     }
 
     /// Fills a new counter from the most suitable of `sources`. From a counter of another type it
-    /// takes at most `permits`, which already leaves nothing.
+    /// takes at most `permits`, the new limit, which is enough to exhaust that limit.
     fn inherit<'a>(
         &mut self,
         sources: impl Iterator<Item = &'a Self>,
@@ -617,6 +643,7 @@ impl AnyCounter {
             let closeness = Reverse(new.distance_from(old));
             let coverage_ms = old.span_ms().min(new.span_ms());
             let shortest = Reverse(old.span_ms());
+            // The criteria, most important first.
             (
                 old == new,
                 closeness,
@@ -625,6 +652,7 @@ impl AnyCounter {
                 shortest,
             )
         });
+
         let Some(source) = best else { return };
         match (source, new) {
             _ if source.spec() == new => *self = source.clone(),

@@ -257,9 +257,11 @@ impl KeyState {
 
     /// Whether the state is extended, and [`Self::adopt`] would leave it as it is.
     pub(crate) fn is_extended_for(&self, limits: &Limits, now: SlotTime) -> bool {
-        self.extended().is_some_and(|state| {
-            state.matches(limits) && !(limits.is_windows_only() && state.has_only_counters(now))
-        })
+        let Some(state) = self.extended() else {
+            return false;
+        };
+        let could_be_compact = || limits.is_windows_only() && state.has_only_counters(now);
+        state.matches(limits) && !could_be_compact()
     }
 
     /// Whether [`Self::adopt_extended`] would leave the state as it is.

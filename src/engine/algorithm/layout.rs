@@ -93,6 +93,7 @@ impl WindowLayout {
     /// Returns limits that have this layout, if there are any. Their permits are arbitrary.
     pub(crate) fn to_limits(self) -> Option<Limits> {
         let limits = self.specs().iter().map(|spec| {
+            // The width of a limit's buckets follows from its permits: small limits get 1 ms.
             let permits = if spec.bucket_ms == 1 { 1 } else { u64::MAX };
             Limit::from_millis(permits, spec.window_ms)
         });
@@ -250,6 +251,8 @@ impl LayoutRegistry {
             return Ok(under_lock(id, &inner.entries[id.index()].pin));
         }
         drop(inner);
+
+        // Another thread may register the layout before this one gets the write lock.
         let mut inner = self.inner.write();
         let id = match inner.find_and_mark(&layout) {
             Some(id) => id,
@@ -272,15 +275,19 @@ impl LayoutRegistry {
         if inner.ids.len() < MAX_INLINE_LAYOUTS / 2 {
             return;
         }
+
+        // Reset the marks. Only pinned layouts, and those of evicted states, start out marked.
         for entry in &mut inner.entries {
             if std::mem::take(entry.evicted.get_mut()) {
                 entry.stored_until = now.plus_ms(entry.layout.longest_window_ms());
             }
-            *entry.in_use.get_mut() = Arc::strong_count(&entry.pin) > 1 || now < entry.stored_until;
+            let is_pinned = Arc::strong_count(&entry.pin) > 1;
+            *entry.in_use.get_mut() = is_pinned || now < entry.stored_until;
         }
         inner.mark(LayoutId::EXTENDED);
         drop(inner);
 
+        // Mark. The iterator locks stripes, so it must advance without the registry's lock.
         for ids in ids_per_stripe {
             let inner = self.inner.read();
             for id in ids {
@@ -288,6 +295,7 @@ impl LayoutRegistry {
             }
         }
 
+        // Sweep.
         let inner = &mut *self.inner.write();
         inner.ids.retain(|_, id| {
             let in_use = *inner.entries[id.index()].in_use.get_mut();

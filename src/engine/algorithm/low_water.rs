@@ -61,6 +61,7 @@ impl LowWaterMarks {
             mark.usage = lowest;
         }
         self.0.retain(|mark| mark.usage > 0);
+        // Steps of the same height become one, which is reserved if either was.
         self.0.dedup_by(|later, earlier| {
             let is_same = later.usage == earlier.usage;
             earlier.is_reserved |= is_same && later.is_reserved;
@@ -124,12 +125,14 @@ impl LowWaterMarks {
             let rank = |&index: &usize| {
                 let mark = self.0[index];
                 let below = index.checked_sub(1).map_or(0, |below| self.0[below].usage);
-                (mark.is_reserved, mark.usage.saturating_sub(below))
+                let height = mark.usage.saturating_sub(below);
+                (mark.is_reserved, height)
             };
             let Some(index) = (0..self.0.len()).min_by_key(rank) else {
                 return;
             };
             let removed = self.0.remove(index);
+            // The grants of the removed mark now use the one below it.
             if let Some(below) = index.checked_sub(1) {
                 self.0[below].is_reserved |= removed.is_reserved;
             }

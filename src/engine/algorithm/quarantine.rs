@@ -17,7 +17,8 @@ pub struct Quarantine {
     /// When all of them would have expired. The quarantine ends then, even for a longer window.
     pub(crate) until: SlotTime,
     /// Whether a slot may have lost its stored overrides too, and no operator has acknowledged
-    /// that. Overrides do not heal, so this outlasts `until`. It affects no decision.
+    /// that. Overrides do not heal, so this outlasts `until`. Until then, an `unlimited` override
+    /// does not exempt its key, because the commit that revoked it may be among the lost ones.
     pub(crate) overrides_lost: bool,
 }
 

@@ -13,12 +13,20 @@
 //! [`ReservationPatch`], together with all of the key's buckets. Patches hold whole entries and are
 //! applied in order, so the last one that mentions a reservation decides, and replay is idempotent.
 //!
-//! A patch may be replayed onto a row that is newer than the log, and then rewinds its buckets.
-//! **Invariant**: an open reservation is counted in the buckets, or else cancelling it would refund
-//! other grants. So a patch also rewinds the reservations: it lists all that were made at or after
-//! its own time, and applying it drops any others from that time on. A settlement
-//! that only the row recorded was never acknowledged; it is rewound to the estimate, which then
-//! stays counted as if the reservation had expired.
+//! # Replaying onto a newer row
+//!
+//! **Invariant**: an open reservation is counted in the buckets. Otherwise cancelling it would
+//! refund other grants.
+//!
+//! After a crash, a key's row can be newer than the log. Suppose that a patch is committed at time
+//! 10, that reservation R is made at time 12, and that a checkpoint saves the key before R is
+//! committed. Recovery loads the row, which has R, and replays the patch, whose buckets do not
+//! count R. So R must go too: applying a patch drops every reservation that was made at or after
+//! the patch's time. Some made at exactly time 10 may be counted in the patch. It lists those, and
+//! they are put back.
+//!
+//! Likewise, the row may have a settlement that the log lacks, which was never acknowledged. The
+//! patch's buckets bring back the estimate, and it stays counted as if the reservation had expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -208,6 +216,7 @@ impl Reservations {
         });
         let mut candidates = std::iter::once(request.id).chain(same_key);
         let mut entry = candidates.find_map(|id| self.get(id, now).ok())?;
+
         entry.shared |= entry.id != request.id;
         entry.ttl_ms = entry.ttl_ms.max(request.ttl_ms);
         self.restart(entry, now);
@@ -238,6 +247,7 @@ impl Reservations {
         let estimate = self.get(id, context.now)?.grant;
         self.remove(id);
         self.mark_changed(id);
+
         if actual < estimate.cost {
             let cost = estimate.cost - actual;
             state.refund(limits, Grant { cost, ..estimate }, context);
@@ -308,6 +318,7 @@ impl Reservations {
         if ids.len() >= self.entries.len() {
             return None;
         }
+
         let open = ids.iter().filter_map(|id| self.entries.get(id));
         let closed = ids.iter().filter(|id| !self.entries.contains_key(id));
         Some(ReservationPatch {
@@ -320,6 +331,7 @@ impl Reservations {
 
     /// Applies a patch from the WAL or from the slot's owner.
     pub(crate) fn apply(&mut self, patch: &ReservationPatch) {
+        // Only a row that is newer than the patch has later reservations. See the module's example.
         let rewound: Vec<_> = self.made_since(patch.at).collect();
         for &id in rewound.iter().chain(&patch.closed) {
             self.remove(id);

@@ -66,6 +66,7 @@ impl TokenBucket {
         let ticks = scaled.div_ceil(self.ticks_per_permit());
         bucket.full_at = bucket.ticks_at(now).saturating_add(ticks);
         bucket.since = self.since.max(now);
+
         bucket.marks = self.marks.clone();
         bucket.marks.record_usage(self.ticks_until_full(now));
         bucket
@@ -164,7 +165,9 @@ impl Counter for TokenBucket {
         let wanted = self.ticks_for(grant.cost).min(usage);
         self.marks.record_usage(usage);
 
-        // What cannot have refilled yet needs no mark, and leaves those of earlier grants alone.
+        // The part of the grant that cannot have refilled yet is refunded in any case. At 10 permits
+        // a second, that is 70 of a grant of 100 after 3 s. It leaves the marks of earlier grants
+        // alone. The rest is refunded only as far as the grant's own mark allows.
         let mut ticks = 0;
         if grant.at >= self.since {
             let age_ms = now.ms_since(grant.at);

@@ -89,9 +89,10 @@ impl CostAboveLimit {
     /// Fails if `cost` can never be granted under `limits`.
     #[inline]
     pub(crate) fn check(limits: &Limits, cost: u64) -> Result<(), Self> {
-        match limits.min_permits() {
-            limit if cost > limit => Err(Self { cost, limit }),
-            _ => Ok(()),
+        let limit = limits.min_permits();
+        if cost > limit {
+            return Err(Self { cost, limit });
         }
+        Ok(())
     }
 }

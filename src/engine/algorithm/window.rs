@@ -67,16 +67,21 @@ impl Counter for SlidingWindow {
 
     fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
-        match bucket_start(self.spec, grant.at) {
-            _ if grant.at == SlotTime::MAX => self.lists.subtract_oldest(0, oldest, grant.cost),
-            start if start >= oldest => self.lists.subtract(0, start, grant.cost),
-            _ => 0,
+        if grant.at == SlotTime::MAX {
+            return self.lists.subtract_oldest(0, oldest, grant.cost);
         }
+        let start = bucket_start(self.spec, grant.at);
+        if start < oldest {
+            return 0;
+        }
+        self.lists.subtract(0, start, grant.cost)
     }
 
     fn expires_at(&self) -> SlotTime {
         let newest = self.buckets().next_back();
-        newest.map_or(SlotTime::ZERO, |it| self.spec.bucket_expiry(it.start))
+        newest.map_or(SlotTime::ZERO, |bucket| {
+            self.spec.bucket_expiry(bucket.start)
+        })
     }
 }
 
@@ -109,14 +114,21 @@ impl TryFrom<StoredWindow> for SlidingWindow {
 
     fn try_from(stored: StoredWindow) -> Result<Self, Self::Error> {
         let spec = WindowSpec::new(stored.window_ms, stored.bucket_ms).ok_or("invalid window")?;
-        let buckets = stored.buckets.into_iter().map(|(number, permits)| {
-            let start = SlotTime::from_ms(number.checked_mul(spec.bucket_ms)?);
-            Some(Bucket { start, permits })
-        });
-        let buckets = buckets.collect::<Option<Vec<_>>>().filter(|buckets| {
-            u8::try_from(buckets.len()).is_ok() && buckets.is_sorted_by(|a, b| a.start < b.start)
-        });
-        Ok(Self::new(spec, &buckets.ok_or("invalid buckets")?))
+        let buckets = stored
+            .buckets
+            .into_iter()
+            .map(|(number, permits)| {
+                let start = SlotTime::from_ms(number.checked_mul(spec.bucket_ms)?);
+                Some(Bucket { start, permits })
+            })
+            .collect::<Option<Vec<_>>>()
+            .ok_or("invalid buckets")?;
+
+        let is_sorted = buckets.is_sorted_by(|a, b| a.start < b.start);
+        if buckets.len() > usize::from(u8::MAX) || !is_sorted {
+            return Err("invalid buckets");
+        }
+        Ok(Self::new(spec, &buckets))
     }
 }
 

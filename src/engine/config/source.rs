@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
-use std::io::{
-    Read, {self},
-};
+use std::io::{self, Read};
 use std::ops::Range;
 use std::path::Path;
 
@@ -15,7 +13,7 @@ use toml::de::DeTable;
 use super::diagnostic::{ConfigError, Diagnostic, Excerpt, Severity, SourceLocation, Validated};
 use super::suggest;
 
-/// Large enough for 100,000 overrides, and keeps a path such as `/dev/zero` from exhausting memory.
+/// Enough for 100,000 file overrides, and keeps a path such as `/dev/zero` from exhausting memory.
 const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// Further diagnostics are only counted, so that a file of the wrong kind does not flood the log.
@@ -160,7 +158,8 @@ fn strip_secrets(line: &str) -> &str {
         let key = trimmed.split(ends_key).next().unwrap_or_default();
         let name = key.rsplit('.').next().unwrap_or_default();
         if suggest::closest(name.trim_matches(['"', '\'']), SECRET_KEYS).is_some() {
-            return &line[..offset + entry.len() - trimmed.len() + key.len()];
+            let key_start = offset + entry.len() - trimmed.len();
+            return &line[..key_start + key.len()];
         }
         offset += entry.len();
     }
@@ -174,12 +173,15 @@ fn excerpt(line: &str, highlight: &Span) -> Excerpt {
     let from = clamp(start.saturating_sub(EXCERPT_CONTEXT_BYTES));
     let to = clamp(start + EXCERPT_CONTEXT_BYTES);
     let end = clamp(highlight.end).min(to);
+
     // Control characters could drive the terminal.
     let printable = |text: &str| {
         text.replace('\t', " ")
             .replace(char::is_control, "\u{fffd}")
     };
-    let [before, marked, after] = [from..start, start..end, end..to].map(|r| printable(&line[r]));
+    let before = printable(&line[from..start]);
+    let marked = printable(&line[start..end]);
+    let after = printable(&line[end..to]);
     Excerpt {
         highlight: before.len()..before.len() + marked.len(),
         text: [before, marked, after].concat(),
@@ -226,7 +228,7 @@ impl Reporter<'_> {
     ) {
         let (table_name, known) = table;
         let name = key.get_ref().as_ref();
-        // A key that needs quotes may be a misplaced override, and rate limit keys are never
+        // A key that needs quotes may be a misplaced file override, and rate limit keys are never
         // logged.
         let is_bare = name
             .bytes()

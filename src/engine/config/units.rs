@@ -78,6 +78,7 @@ fn parse(text: &str, units: &'static [(&str, u64)]) -> Result<u64, UnitError> {
     if number.is_empty() || unit.is_empty() || unit.starts_with(['.', ',', '-', '+']) {
         return Err(UnitError::Syntax(text.to_owned()));
     }
+
     let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
         let names = || units.iter().map(|(name, _)| *name);
         return Err(UnitError::UnknownUnit {

@@ -12,9 +12,7 @@ use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
-use super::policies::{
-    PolicyFile, {self},
-};
+use super::policies::{self, PolicyFile};
 use super::source::{SourceFile, read_file};
 
 /// The file is read only after this long without events, because editors write in several steps.

@@ -1,8 +1,8 @@
 //! Finds the most requested and most denied keys of the last 60 to 90 seconds.
 //!
 //! The [`sampler`] chooses which checks to record: every denial while denials are rare. Each
-//! policy's denials go to a sketch of their own, so that a flood of one cannot evict the keys of
-//! another.
+//! policy's denials go to a sketch of their own, so that a flood in one policy cannot displace the
+//! keys of another.
 //!
 //! The sketches hold plaintext keys, in memory only: 25 kB each plus the keys, and about 20 MB at
 //! worst.
@@ -78,6 +78,7 @@ impl HotKeyTracker {
                 if let Some(check) = describe(index)
                     && let Some(mut window) = self.requested.try_lock()
                 {
+                    // The checks of all policies share one sketch.
                     window.record(period, 0, &check, CHECK_INTERVAL);
                 }
             });
@@ -115,16 +116,21 @@ fn read_keys(window: &Mutex<Window>, first_period: u64) -> Vec<HotKey> {
             hot.checks += entry.weight();
             hot.denied += entry.denials;
             *samples += entry.samples;
-            (hot.policy, hot.key) = (entry.policy, entry.key);
+            hot.policy = entry.policy;
+            hot.key = entry.key;
         }
     }
-    let keys = by_id.into_values();
-    keys.filter(|(hot, samples)| *samples >= MIN_SAMPLES || *samples == hot.checks)
+
+    // A key with as many samples as checks was counted exactly, however few those are.
+    by_id
+        .into_values()
+        .filter(|(hot, samples)| *samples >= MIN_SAMPLES || *samples == hot.checks)
         .map(|(hot, _)| hot)
         .collect()
 }
 
-/// The sketches of the latest periods, by the period's number and then by group.
+/// The sketches of the latest periods, by the period's number and then by group. The group of a
+/// denial is its policy's hash.
 #[derive(Debug, Default)]
 struct Window(BTreeMap<u64, BTreeMap<u64, TopKeys>>);
 

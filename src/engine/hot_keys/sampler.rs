@@ -68,6 +68,7 @@ impl Sampler {
             self.by_policy = FrequentIds::EMPTY;
             self.total = 0;
         }
+
         #[expect(clippy::cast_possible_truncation, reason = "half a hash is enough")]
         let count = self.by_key.increment(denial.id.0 as u64);
         let mut weight = self.thin_out(count / KEY_BUDGET)?;
@@ -81,7 +82,9 @@ impl Sampler {
     #[inline]
     fn thin_out(&mut self, spent: u64) -> Option<u64> {
         let weight = (spent + 1).next_power_of_two();
-        (weight == 1 || self.random() & (weight - 1) == 0).then_some(weight)
+        // The weight is a power of two, so this is true with a probability of `1 / weight`.
+        let passes = weight == 1 || self.random() & (weight - 1) == 0;
+        passes.then_some(weight)
     }
 
     /// Returns 32 random bits, using xorshift64 (Marsaglia 2003).

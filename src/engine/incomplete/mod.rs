@@ -9,7 +9,7 @@
 //! After a power loss a copy is merely *truncated*: it lacks only commits that were not synced. It
 //! can still be used if no quorum has a better one, unless `after_power_loss` demands a quarantine.
 
-use ratelimit_core::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotSet, StateId};
+use ratelimit_core::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotSet};
 
 use crate::config::AfterPowerLoss;
 use crate::storage::recovery::RecoveryReport;
@@ -102,12 +102,12 @@ impl HeldSlots {
         table: &Table,
         decode: DecodeSlotState,
     ) -> Self {
-        let mut unreplicated = table.local_slots();
+        let mut unreplicated = table.slots().local();
         let mut replicated = SlotSet::EMPTY;
         for (slot, bytes) in acceptor_states {
             // The controller refuses to start with a corrupt acceptor state, before anything is
             // served.
-            let Some(state) = decode(bytes, node, table.position(*slot).epoch) else {
+            let Some(state) = decode(bytes, node, table.slots().position(*slot).epoch) else {
                 continue;
             };
             // A copy that an earlier start invalidated has nothing more to lose.
@@ -146,6 +146,7 @@ impl HeldSlots {
         let previous = IncompleteSlots::decode(&store.meta(META_KEY)?.unwrap_or_default());
         let lost_power = report.may_have_lost_power();
         let accept_truncated = !lost_power || after_power_loss == AfterPowerLoss::Accept;
+
         let mut slots = SlotSet::EMPTY;
         let mut truncated = SlotSet::EMPTY;
         for slot in self.replicated.iter() {
@@ -160,6 +161,7 @@ impl HeldSlots {
                 truncated.insert(slot);
             }
         }
+
         let incomplete = IncompleteSlots { slots, truncated };
         if incomplete != previous {
             store.put_meta(META_KEY, &incomplete.encode())?;
@@ -172,17 +174,8 @@ impl HeldSlots {
 /// Whether the slot may have lost changes that had been synced.
 fn is_damaged(report: &RecoveryReport, slot: Slot) -> bool {
     report.lost_commits.is_some()
-        || report.unreadable.is_some_and(|gap| gap_touches(gap, slot))
+        || report.unreadable.is_some_and(|gap| gap.touches(slot))
         || report.bad_rows.iter().any(|id| id.slot() == slot)
-}
-
-/// The readable IDs on either side of a range of unreadable rows. `None` is an open end.
-pub(crate) type RowGap = (Option<StateId>, Option<StateId>);
-
-/// Whether the gap may have contained rows of `slot`.
-pub(crate) fn gap_touches((after, before): RowGap, slot: Slot) -> bool {
-    after.is_none_or(|after| after.slot() <= slot)
-        && before.is_none_or(|before| slot <= before.slot())
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
+use ratelimit_core::types::StateId;
+
 use super::*;
 use crate::repair::Repair;
-use crate::storage::recovery::CommitLoss;
+use crate::storage::recovery::{CommitLoss, IdGap};
 use crate::test_util::{ReplicaPair, decode_slot_state, encode_slot_state, open};
 use crate::{Engine, NodeRole};
 
@@ -22,7 +24,7 @@ fn slot(number: u16) -> Slot {
 
 /// The number of quarantined slots and keys.
 fn quarantined(engine: &Engine) -> u64 {
-    engine.table().quarantined_count(engine.now(), 60_000)
+    engine.table().quarantines().count(engine.now(), 60_000)
 }
 
 const fn intact() -> RecoveryReport {
@@ -83,8 +85,8 @@ async fn incomplete_slots_are_reported_until_they_are_cleared() {
         (RecoveryReport { lost_commits: Some(CommitLoss::LogDamaged), ..intact() }, accept, &[5, 6, 7], &[]),
         (RecoveryReport { bad_rows: vec![id(6), id(9)], ..intact() }, accept, &[6], &[]),
         (RecoveryReport { bad_rows: vec![id(6)], ..lost_power }, accept, &[5, 6, 7], &[5, 7]),
-        (RecoveryReport { unreadable: Some((Some(id(6)), Some(id(6)))), ..intact() }, accept, &[6], &[]),
-        (RecoveryReport { unreadable: Some((None, Some(id(6)))), ..intact() }, accept, &[5, 6], &[]),
+        (RecoveryReport { unreadable: Some(IdGap { after: Some(id(6)), before: Some(id(6)) }), ..intact() }, accept, &[6], &[]),
+        (RecoveryReport { unreadable: Some(IdGap { after: None, before: Some(id(6)) }), ..intact() }, accept, &[5, 6], &[]),
     ];
     for (report, after_power_loss, slots, truncated) in cases {
         let set = |numbers: &[u16]| numbers.iter().map(|n| slot(*n)).collect();

@@ -51,6 +51,7 @@ impl InlinePolicies {
         if !registry.current().allows_inline() {
             return Err(WireError::InlineLimitsDisabled);
         }
+
         let invalid = |reason: &str| WireError::InvalidInlineLimit {
             name: truncate_name(name),
             reason: reason.to_owned(),
@@ -60,9 +61,12 @@ impl InlinePolicies {
                 "a name must have 1 to 64 letters, digits, `-`, `_`, `.` or `:`",
             ));
         }
+
         let count = limits.len();
-        let limits: Result<Vec<Limit>, _> = limits.iter().map(|&raw| raw.try_into()).collect();
         let limits = limits
+            .iter()
+            .map(|&raw| Limit::try_from(raw))
+            .collect::<Result<Vec<_>, _>>()
             .and_then(|limits| Limits::new(limits).ok_or(LimitError::Count { count }))
             .map_err(|error| invalid(&error.to_string()))?;
 
@@ -70,6 +74,7 @@ impl InlinePolicies {
         if let Some(policy) = self.cache.get(&key) {
             return Ok(policy);
         }
+
         // Rounded up, or a client could force one blocking sync after another with slowly growing
         // windows.
         self.quarantine

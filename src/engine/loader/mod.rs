@@ -11,7 +11,7 @@ use ratelimit_core::types::{Slot, SlotTime, StateId};
 use crate::storage::recovery::{BadRecord, RecoverySink, RowScan};
 use crate::storage::store::{Store, StoreError};
 use crate::table::codec::CodecError;
-use crate::table::{Table, TableLoadError, commit_record};
+use crate::table::{Table, TableLoadError, apply, commit_record, load};
 
 /// Commit records are buffered up to this size, which amortizes the cost of spawning threads.
 const REPLAY_BATCH_BYTES: usize = 4 << 20;
@@ -111,12 +111,15 @@ impl<'a> TableLoader<'a> {
             }
             row.flatten()
         };
+
         let mut start = 0;
         let mut result = Ok(());
         for &(seq, end) in &self.records {
             let replayed = commit_record::parse_unchecked(&self.buffer[start..end])
                 .map_err(TableLoadError::from)
-                .and_then(|(_, groups)| self.table.replay(groups, in_partition, &mut read_row))
+                .and_then(|(_, groups)| {
+                    apply::replay(self.table, groups, in_partition, &mut read_row)
+                })
                 .map_err(|error| (seq, error));
             result = result.and(replayed);
             start = end;
@@ -127,7 +130,7 @@ impl<'a> TableLoader<'a> {
 
 impl RecoverySink for TableLoader<'_> {
     fn load_row(&mut self, id: StateId, row: &[u8]) -> Result<(), BadRecord> {
-        let loaded = self.table.load_row(id, row, self.now);
+        let loaded = load::load_at_startup(self.table, id, row, self.now);
         loaded.map_err(|error| self.reject(format!("the row of state {id}"), error))
     }
 

@@ -19,7 +19,7 @@ use crate::test_util::{check_all, open_on, open_with, policies};
 /// Recovers the engine's store with `threads` threads, and returns the report and the resulting
 /// rows.
 fn recovered(engine: &Engine, threads: usize) -> (RecoveryReport, BTreeMap<StateId, Vec<u8>>) {
-    recovered_into(engine.table().capacity(), engine, threads)
+    recovered_into(engine.table().evictor().capacity(), engine, threads)
 }
 
 /// Like [`recovered`], into a table of the given capacity.
@@ -38,7 +38,7 @@ fn try_recover_table(
     threads: usize,
 ) -> Option<(Table, RecoveryReport)> {
     let table = Table::new(capacity, 1, NodeId(1), Arc::default());
-    Slot::all().for_each(|slot| table.load_without_manifest(slot));
+    Slot::all().for_each(|slot| table.slots().load_without_manifest(slot));
     let mut loader = TableLoader::new(&table, &**engine.store(), SlotTime::ZERO);
     loader.threads = threads;
     let report = recover(&**engine.store(), &mut loader).ok()?;
@@ -56,7 +56,7 @@ fn try_recover_into(
     let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
     let stored = engine.slots().stored_rows();
     let mut rows = Vec::new();
-    while table.export_fuzzy(&mut snapshot, stored, &mut rows).ok()? {}
+    while snapshot.next_chunk(&table, stored, &mut rows).ok()? {}
     Some((report, rows.into_iter().collect()))
 }
 
@@ -112,7 +112,7 @@ async fn a_commit_on_top_of_a_corrupt_row_quarantines_no_other_key() {
     // With no capacity, rows stay in the store and are read when a commit changes them.
     let capacity = TableCapacity {
         max_keys: 0,
-        ..engine.table().capacity()
+        ..engine.table().evictor().capacity()
     };
     let (_, report) = try_recover_table(capacity, &engine, 1).unwrap();
     assert_eq!(report.records, 1);
@@ -133,7 +133,7 @@ async fn failed_reads_abort_recovery_or_quarantine_the_key_but_lose_no_counts() 
     // The last commit does not include the counts that were checkpointed before it.
     let capacity = TableCapacity {
         max_keys: 0,
-        ..engine.table().capacity()
+        ..engine.table().evictor().capacity()
     };
     let (_, intact) = recovered_into(capacity, &engine, 1);
     assert_eq!(intact.len(), 1);

@@ -38,6 +38,7 @@ pub struct ActivePolicy {
     /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
     default_limits: ResolvedLimits,
+    // The file overrides, in order of precedence.
     exact: HashMap<String, ResolvedLimits>,
     ranges: BTreeMap<AddressRange, ResolvedLimits>,
     prefixes: BTreeMap<String, ResolvedLimits>,
@@ -67,6 +68,7 @@ impl ActivePolicy {
                 layout: id.unwrap_or(LayoutId::EXTENDED),
             }
         };
+
         let exact = policy
             .exact
             .iter()
@@ -183,7 +185,11 @@ impl<'a, 'name> PolicyCache<'a, 'name> {
         match self.last {
             // Callers of the embedded limiter usually pass the very same string.
             Some((last, policy)) if std::ptr::eq(last, name) || last == name => Ok(policy),
-            _ => Ok(self.last.insert((name, self.snapshot.named(name)?)).1),
+            _ => {
+                let policy = self.snapshot.named(name)?;
+                self.last = Some((name, policy));
+                Ok(policy)
+            }
         }
     }
 }
@@ -265,7 +271,7 @@ impl PolicyRegistry {
     }
 }
 
-/// The longest window of any policy, override or tier in `set`.
+/// The longest window of any policy, file override or tier in `set`.
 pub(crate) fn longest_window_ms(set: &PolicySet) -> u64 {
     let limits = set.policies.values().flat_map(Policy::all_limits);
     limits.map(Limits::longest_window_ms).max().unwrap_or(0)

@@ -75,15 +75,18 @@ impl QuarantineManager {
     pub(crate) fn covers(&self, slot: Slot) -> bool {
         let table = self.states.table();
         let now = self.states.now();
-        table.slot_quarantine_left_ms(slot, self.longest_window_ms(), now) > 0
+        table
+            .quarantines()
+            .slot_left_ms(slot, self.longest_window_ms(), now)
+            > 0
     }
 
     /// If all slots of this node are quarantined, the slot time until the last one ends; else 0.
     pub(crate) fn all_slots_left_ms(&self, now: SlotTime) -> u64 {
         let table = self.states.table();
-        let (slots, left_ms) = table.quarantined_slots(now, self.longest_window_ms());
-        if slots > 0 && slots == table.local_slots().len() as u64 {
-            left_ms
+        let quarantined = table.quarantines().slots(now, self.longest_window_ms());
+        if quarantined.count == table.slots().local().len() as u64 {
+            quarantined.longest_left_ms
         } else {
             0
         }
@@ -125,7 +128,7 @@ impl QuarantineManager {
             self.extend(slot, self.longest_window_ms());
             // A repair at startup stores quarantines without a commit, so a replica at the same
             // position may lack them.
-            self.states.table().replicate_slot_quarantine(slot);
+            self.states.table().quarantines().replicate_slot(slot);
         }
     }
 
@@ -141,7 +144,8 @@ impl QuarantineManager {
         };
         self.states
             .table()
-            .update_slot_quarantine(slot, self.states.now(), extend)
+            .quarantines()
+            .update_slot(slot, self.states.now(), extend)
     }
 
     /// Ends the quarantines of served slots that have lasted for `window_ms` plus the longest
@@ -190,7 +194,8 @@ impl QuarantineManager {
         for slot in Slot::all() {
             self.states
                 .table()
-                .update_slot_quarantine(slot, now, &change);
+                .quarantines()
+                .update_slot(slot, now, &change);
         }
     }
 
@@ -199,7 +204,7 @@ impl QuarantineManager {
     pub fn begin(&self, now: SlotTime) {
         let table = self.states.table();
         let window_ms = self.longest_window_ms();
-        let rows = Slot::all().map(|slot| table.quarantine_slot(slot, window_ms, now));
+        let rows = Slot::all().map(|slot| table.quarantines().add_slot(slot, window_ms, now));
         let rows: Vec<_> = rows.collect();
         self.states.store().put_states(&rows).unwrap();
     }

@@ -16,10 +16,11 @@ use crate::config::AfterPowerLoss;
 use crate::policies::INLINE_POLICIES_LABEL;
 use crate::slots::{ApplyRejection, SlotSource};
 use crate::table::codec::quarantine_row;
+use crate::table::load;
 use crate::test_util::{
     ReplicaPair, apply_frames, install, lose_power, open, open_after, open_with, policies,
 };
-use crate::{CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted};
+use crate::{CheckMode, CheckResult, DegradedReason, Engine, NodeRole, OnEvicted};
 
 /// Restarts an engine that was not closed as if the machine had lost power.
 fn open_quarantined(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
@@ -81,7 +82,7 @@ async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart()
     }
     let longest_ms = 3_600_000_u64.next_power_of_two();
     let later = engine.now().plus_ms(longest_ms + MAX_LEASE_MS + 1);
-    assert_eq!(engine.table().quarantined_count(later, MAX_WINDOW_MS), 0);
+    assert_eq!(engine.table().quarantines().count(later, MAX_WINDOW_MS), 0);
 }
 
 #[tokio::test]
@@ -90,7 +91,8 @@ async fn a_longer_window_durably_extends_a_quarantine_that_has_not_ended() {
     let engine = open_with(dir.path(), &short_windows());
     engine
         .table()
-        .quarantine_slot(engine.slot_of("one"), 600_000, engine.now());
+        .quarantines()
+        .add_slot(engine.slot_of("one"), 600_000, engine.now());
     let denied = check_hourly(&engine, "one").unwrap_err();
     assert!(denied.retry_after_ms() > Some(3_000_000), "{denied:?}");
     drop(engine);
@@ -181,7 +183,12 @@ async fn an_operator_can_end_the_quarantine_of_a_lost_slot() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let lost_at = engine.now();
-    let rows = Slot::all().map(|slot| engine.table().quarantine_slot(slot, MAX_WINDOW_MS, lost_at));
+    let rows = Slot::all().map(|slot| {
+        engine
+            .table()
+            .quarantines()
+            .add_slot(slot, MAX_WINDOW_MS, lost_at)
+    });
     let rows: Vec<_> = rows.collect();
     engine.store().put_states(&rows).unwrap();
     // The hourly window was introduced after the loss, but no node can know that.
@@ -210,9 +217,13 @@ async fn a_slot_quarantine_that_a_longer_window_revives_is_reported() {
     let lost_at = engine.now();
     engine
         .table()
-        .quarantine_slot(engine.slot_of("key"), MAX_WINDOW_MS, lost_at);
+        .quarantines()
+        .add_slot(engine.slot_of("key"), MAX_WINDOW_MS, lost_at);
     let later = lost_at.plus_ms(60_000);
-    let quarantined = |window_ms| engine.table().quarantined_slots(later, window_ms);
+    let quarantined = |window_ms| {
+        let slots = engine.table().quarantines().slots(later, window_ms);
+        (slots.count, slots.longest_left_ms)
+    };
     assert_eq!(quarantined(1000), (0, 0));
     assert_eq!(quarantined(3_600_000), (1, 3_540_001 + MAX_LEASE_MS));
 }
@@ -267,12 +278,14 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
     };
     engine
         .table()
-        .quarantine(id_of(&engine, "key"), engine.now());
+        .quarantines()
+        .add_key(id_of(&engine, "key"), engine.now());
     assert_eq!(reset("api", "key"), ResponseBody::Refunded { permits: 0 });
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine
         .table()
-        .quarantine_slot(engine.slot_of("key"), MAX_WINDOW_MS, engine.now());
+        .quarantines()
+        .add_slot(engine.slot_of("key"), MAX_WINDOW_MS, engine.now());
     assert!(stays_denied(reset("api", "key")));
     let quarantined = engine.check_one("api", "key", 1).decision;
     assert!(quarantined.unwrap_err().is_counting_failure());
@@ -290,7 +303,7 @@ async fn a_replicated_commit_for_a_quarantined_key_is_rejected() {
     let (_, appended) = apply_frames(replica, owner, &[&frames[0]]);
     appended.await.unwrap();
     let id = id_of(replica, "key-0");
-    replica.table().quarantine(id, replica.now());
+    replica.table().quarantines().add_key(id, replica.now());
     let (rejected, _) = apply_frames(replica, owner, &[&frames[1]]);
     assert!(
         matches!(rejected[..], [(_, _, ApplyRejection::Unusable)]),
@@ -304,7 +317,7 @@ async fn wal_replay_does_not_restore_part_of_a_quarantined_key() {
     owner.check_one("api", "key", 1).decision.unwrap();
     owner.committer().flush().await.unwrap();
     let id = id_of(&owner, "key");
-    let quarantine = owner.table().quarantine(id, owner.now());
+    let quarantine = owner.table().quarantines().add_key(id, owner.now());
     let row = (id, quarantine_row(id, quarantine));
     owner.store().put_states(&[row]).unwrap();
     drop(owner);
@@ -317,15 +330,15 @@ fn quarantined_pair() -> ReplicaPair {
     let pair = ReplicaPair::new();
     let rows = Slot::all().filter_map(|slot| {
         let table = pair.owner.table();
-        table.quarantine_slot(slot, 600_000, SlotTime::ZERO);
-        table.mark_overrides_lost(slot)
+        table.quarantines().add_slot(slot, 600_000, SlotTime::ZERO);
+        table.quarantines().mark_overrides_lost(slot)
     });
     let rows: Vec<_> = rows.collect();
     pair.owner.store().put_states(&rows).unwrap();
     pair.replica.store().put_states(&rows).unwrap();
     for (id, row) in &rows {
         let table = pair.replica.table();
-        table.load_row(*id, row, SlotTime::ZERO).unwrap();
+        load::load_at_startup(table, *id, row, SlotTime::ZERO).unwrap();
     }
     pair
 }
@@ -353,7 +366,8 @@ fn left_ms(engine: &Engine) -> u64 {
     let slot = engine.slot_of("key");
     engine
         .table()
-        .slot_quarantine_left_ms(slot, MAX_WINDOW_MS, engine.now())
+        .quarantines()
+        .slot_left_ms(slot, MAX_WINDOW_MS, engine.now())
 }
 
 const DAY_MS: u64 = 86_400_000;
@@ -394,11 +408,13 @@ async fn the_end_of_a_quarantine_is_replicated_and_saved_before_it_is_forgotten(
         pair.owner.quarantine().update(pair.owner.now(), end);
         pair.owner
             .table()
-            .purge_expired_quarantines(pair.owner.now());
+            .quarantines()
+            .purge_expired(pair.owner.now());
         replicate(&pair).await;
         pair.replica
             .table()
-            .purge_expired_quarantines(pair.replica.now());
+            .quarantines()
+            .purge_expired(pair.replica.now());
         pair.restart(is_clean).await;
         promote_replica(&pair);
         assert_eq!(left_ms(&pair.replica), 0, "{is_clean}");

@@ -97,6 +97,7 @@ impl<C: CommitSource> Committer<C> {
             timings: CommitTimings::new(clock),
             disk: DiskMonitor::default(),
         });
+
         let store = Arc::downgrade(&shared.store);
         shared.fail_stop.on_trip(move |cause| {
             // Record the possible loss before any waiter fails, since that may lead to a restart.
@@ -112,6 +113,7 @@ impl<C: CommitSource> Committer<C> {
             }
             group.close();
         });
+
         let sync_thread = SyncThread::spawn(Arc::clone(&shared), sync_requests, sync_interval)?;
         Ok(Self {
             source,
@@ -197,6 +199,7 @@ impl<C: CommitSource> Committer<C> {
         self.shared.group.close();
         let sync_thread = self.sync_thread.lock().take();
         drop(sync_thread);
+
         leader.finish(last_commit?);
         let last_written = self.shared.sync()?;
         self.shared.put_watermark(last_written, true)
@@ -283,6 +286,7 @@ impl<C: CommitSource> Committer<C> {
     fn write_records(&self, buffer: &mut Vec<u8>) -> Result<u64, StoreError> {
         let timings = &self.shared.timings;
         let started = timings.now();
+
         let queued = self.replicated.take();
         for run in mergeable_runs(&queued) {
             let seq = self.source.reserve_seq();
@@ -295,6 +299,7 @@ impl<C: CommitSource> Committer<C> {
                 assigned.set(seq);
             }
         }
+
         record::begin(buffer);
         let commit = self.source.take_commit(buffer)?;
         if !commit.empty {
@@ -311,11 +316,13 @@ impl<C: CommitSource> Committer<C> {
         let previous = shared.last_written.load(Ordering::Relaxed);
         assert!(previous < seq, "record {seq} would follow {previous}");
         record::finish(record, seq, previous);
+
         let started = shared.timings.now();
         shared.disk.begin(DiskOp::Write, started);
         shared.store.append_commit(seq, record)?;
         let finished = shared.timings.record(TimedOp::Write, started);
         shared.disk.end(DiskOp::Write, finished);
+
         shared.last_written.store(seq, Ordering::Release);
         self.records_written.fetch_add(1, Ordering::Relaxed);
         self.bytes_written
@@ -348,10 +355,12 @@ impl JournalState {
     /// the sequence number of the last synced record.
     fn sync(&self) -> Result<u64, StorageFailed> {
         self.fail_stop.check()?;
-        // Both are read before the sync, so it covers them. `written` can be ahead of `committed`
-        // during a round, and the watermark must not get ahead of the syncs. But only `committed`
-        // is published as synced: a local change can share its sequence number with a replicated
-        // record and yet be written in the record after it.
+        // Both numbers are read before the sync, so the sync covers them. `written` can be ahead of
+        // `committed` during a round, and becomes the watermark, so it needs the sync too.
+        //
+        // But only `committed` is published as synced. Suppose that a local change waits for commit
+        // 7, and that a replicated record then takes that number. The change is written in record 8,
+        // so a sync of record 7 alone must not release it.
         let written = self.last_written.load(Ordering::Acquire);
         let committed = self.group.committed();
         if committed.max(written) > self.group.synced() {
@@ -418,6 +427,7 @@ impl SyncThread {
                 _ = ticks.tick() => true,
                 () = requests.notified() => false,
             };
+
             simulation::disk_latency().await;
             shared.disk.begin(DiskOp::Sync, shared.timings.now());
             let result = shared.sync().and_then(|synced| {

@@ -7,9 +7,7 @@
 //! DIR/set-aside/  a numbered directory for each `db` and `watermark` that were damaged or stale
 //! ```
 
-use std::fs::{
-    File, TryLockError, {self},
-};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -79,19 +77,20 @@ impl DataDir {
             Ok(metadata) if !metadata.is_dir() => return Ok(DirContent::NotADirectory),
             Ok(_) => {}
         }
+
         let mut names = list_dir(&self.root)?;
         if !names.iter().any(|name| name == "db") {
             names.retain(|name| !IGNORED_ENTRIES.contains(&name.as_str()));
             return Ok(names.pop().map_or(DirContent::Empty, DirContent::Foreign));
         }
+
         let names = list_dir(&self.db)?;
         let has_files = |extension| names.iter().any(|name| has_extension(name, extension));
-        Ok(if names.iter().any(|name| name == "CURRENT") {
-            if has_files("sst") {
-                DirContent::Database
-            } else {
-                DirContent::Uninitialized
-            }
+        let has_current = names.iter().any(|name| name == "CURRENT");
+        Ok(if has_current && has_files("sst") {
+            DirContent::Database
+        } else if has_current {
+            DirContent::Uninitialized
         } else if has_files("sst") || has_files("log") {
             DirContent::Incomplete("db/CURRENT")
         } else {
@@ -136,6 +135,7 @@ pub fn set_aside(path: &Path) -> Result<PathBuf, OpenError> {
     let Some(_lock) = DirLock::acquire(&dir).map_err(io_error)? else {
         return Err(OpenError::InUse { path: dir.root });
     };
+
     let mut names = vec!["db", "watermark"];
     names.retain(|name| path.join(name).exists());
     let parent = path.join(SET_ASIDE);
@@ -144,6 +144,7 @@ pub fn set_aside(path: &Path) -> Result<PathBuf, OpenError> {
     let Some(target) = targets.find(is_free) else {
         return Err(OpenError::TooManySetAside { path: parent });
     };
+
     let move_all = || {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700).recursive(true).create(&target)?;

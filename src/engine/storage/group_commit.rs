@@ -90,9 +90,11 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
                 tokio::task::yield_now().await;
             }
         }
+
         while let Some(leader) = self.lead_unless_committed(seq, &assist).await? {
             commit(leader)?;
         }
+
         if level == DurabilityLevel::Synced && self.synced() < seq {
             (self.request_sync)();
             return self.synced.wait(seq).await.map_err(|Closed| StorageFailed);
@@ -110,10 +112,8 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
     ) -> Result<(), StorageFailed> {
         // The first commit to finish may have started before this call. The second cannot have.
         for _ in 0..2 {
-            if let Some(leader) = self
-                .lead_unless_committed(self.committed() + 1, || {})
-                .await?
-            {
+            let next = self.committed() + 1;
+            if let Some(leader) = self.lead_unless_committed(next, || {}).await? {
                 return commit(leader);
             }
         }
@@ -141,6 +141,7 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
             if self.finished_rounds.is_closed() {
                 return Err(StorageFailed);
             }
+
             let round = finished + 1;
             let election = self.started_rounds.compare_exchange(
                 finished,
@@ -151,6 +152,7 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
             if election.is_ok() {
                 return Ok(Some(Leader { group: self, round }));
             }
+
             assist();
             // The next iteration handles `Closed`, after checking whether `seq` was committed.
             self.finished_rounds.wait(round).await.ok();

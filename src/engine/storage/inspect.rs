@@ -6,9 +6,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use super::data_dir::DataDir;
-use super::meta::{
-    NodeIdentity, {self},
-};
+use super::meta::{self, NodeIdentity};
 use super::open::OpenError;
 use super::recovery::{RecoveryReport, RecoverySink, recover};
 use super::rocks::{RocksStore, is_access_error};
@@ -83,6 +81,7 @@ pub(crate) fn verify(
         Err(error) if is_access_error(&error) => return Err(io_error(error.into())),
         result => result.ok().flatten(),
     };
+
     let database = RocksStore::open_read_only(&dir, watermark)
         .map(|(store, damage)| inspect_database(&store, damage, sink));
     match database {

@@ -1,7 +1,8 @@
 //! Durable storage: group commit, checkpoints, recovery and repair, on RocksDB.
 //!
 //! A store holds a *journal* of commit records, one *row* per key state, and a few named meta
-//! values. RocksDB's own write-ahead log (the WAL) makes writes to all three durable.
+//! values. RocksDB's own write-ahead log (the WAL) makes writes to all three durable. Outside this
+//! module the difference does not matter, and "the WAL" means the journal.
 //!
 //! 1. At start-up the data directory is opened ([`rocks`]), and [`recovery`] loads the rows and
 //!    replays the journal on top of them.

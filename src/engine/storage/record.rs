@@ -27,7 +27,8 @@ pub(super) fn finish(record: &mut [u8], seq: u64, previous: u64) {
 pub(super) fn parse(seq: u64, stored: &[u8]) -> Option<(u64, &[u8])> {
     let (stored_header, payload) = stored.split_first_chunk::<HEADER_BYTES>()?;
     let previous = u64::from_le_bytes(*stored_header.first_chunk()?);
-    (*stored_header == header(seq, previous) && previous < seq).then_some((previous, payload))
+    let is_valid = *stored_header == header(seq, previous) && previous < seq;
+    is_valid.then_some((previous, payload))
 }
 
 fn header(seq: u64, previous: u64) -> [u8; HEADER_BYTES] {

@@ -11,7 +11,7 @@
 
 use std::ops::RangeInclusive;
 
-use ratelimit_core::types::StateId;
+use ratelimit_core::types::{Slot, StateId};
 
 use super::record;
 use super::store::{ALL_IDS, ScanOutcome, Store, StoreError};
@@ -19,8 +19,24 @@ use super::store::{ALL_IDS, ScanOutcome, Store, StoreError};
 /// Up to this many bad rows are reported individually. Beyond that, all keys count as affected.
 pub(crate) const MAX_BAD_ROWS: usize = 4096;
 
-/// The ids strictly between two bounds. A bound of `None` is open-ended.
-type IdGap = (Option<StateId>, Option<StateId>);
+/// A range of unreadable rows: the ids strictly between two bounds. `None` is an open end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct IdGap {
+    pub(crate) after: Option<StateId>,
+    pub(crate) before: Option<StateId>,
+}
+
+impl IdGap {
+    fn contains(self, id: StateId) -> bool {
+        self.after.is_none_or(|after| after < id) && self.before.is_none_or(|before| id < before)
+    }
+
+    /// Whether the gap may have contained rows of `slot`.
+    pub(crate) fn touches(self, slot: Slot) -> bool {
+        self.after.is_none_or(|after| after.slot() <= slot)
+            && self.before.is_none_or(|before| slot <= before.slot())
+    }
+}
 
 /// Why a row or commit record cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,9 +114,10 @@ impl RowScan {
         })?;
         let unreadable = match outcome {
             ScanOutcome::Complete => None,
-            ScanOutcome::Damaged { after, before } => {
-                Some((after.or(before_first), before.or(after_last)))
-            }
+            ScanOutcome::Damaged { after, before } => Some(IdGap {
+                after: after.or(before_first),
+                before: before.or(after_last),
+            }),
         };
         Ok(Self {
             loaded,
@@ -142,7 +159,7 @@ pub(crate) struct RecoveryReport {
     pub(crate) records: u64,
     /// The states whose rows cannot be used; at most [`MAX_BAD_ROWS`].
     pub(crate) bad_rows: Vec<StateId>,
-    /// Rows strictly between these two ids may be missing. A bound of `None` is open-ended.
+    /// The range in which rows may be missing.
     pub(crate) unreadable: Option<IdGap>,
     /// The first reason found why acknowledged changes to any key may be missing.
     pub(crate) lost_commits: Option<CommitLoss>,
@@ -176,12 +193,14 @@ pub(crate) fn recover<S: Store + ?Sized>(
         unclean: !opened.created && watermark.is_none_or(|watermark| !watermark.clean),
         rebooted: watermark.is_some_and(|watermark| watermark.boot != opened.boot),
     };
+
     if opened.salvaged {
         report.record_loss(CommitLoss::LogDamaged);
     }
     if !opened.created && watermark.is_none() {
         report.record_loss(CommitLoss::NoWatermark);
     }
+
     report.load_rows(store, sink)?;
     let last = report.replay_journal(store, sink)?;
     let synced = watermark.map_or(0, |watermark| watermark.synced);
@@ -220,10 +239,10 @@ impl RecoveryReport {
             for (id, BadRecord { reason }) in scan.bad {
                 self.record_bad_row(id, &reason);
             }
-            if let Some((after, before)) = scan.unreadable {
+            if let Some(gap) = scan.unreadable {
                 // Merge into one range from the first damage to the last, as a single scan reports.
-                let after = self.unreadable.map_or(after, |(first, _)| first);
-                self.unreadable = Some((after, before));
+                let merged = self.unreadable.get_or_insert(gap);
+                merged.before = gap.before;
             }
         }
         Ok(())
@@ -239,9 +258,7 @@ impl RecoveryReport {
     }
 
     fn is_known_bad(&self, id: StateId) -> bool {
-        let contains_id =
-            |(after, before): IdGap| after < Some(id) && before.is_none_or(|before| id < before);
-        self.unreadable.is_some_and(contains_id) || self.bad_rows.contains(&id)
+        self.unreadable.is_some_and(|gap| gap.contains(id)) || self.bad_rows.contains(&id)
     }
 
     /// Replays the journal and returns the highest sequence number in it.
@@ -260,7 +277,12 @@ impl RecoveryReport {
             match replay_record(sink, seq, stored) {
                 Ok(previous) => {
                     self.records += 1;
-                    if last_seen.map_or(previous > floor, |last_seen| previous != last_seen) {
+                    let has_gap = match last_seen {
+                        Some(last_seen) => previous != last_seen,
+                        // The first record's predecessor must be one that a checkpoint has dropped.
+                        None => previous > floor,
+                    };
+                    if has_gap {
                         self.record_loss(CommitLoss::Gap {
                             missing: previous,
                             number: seq,
@@ -274,6 +296,7 @@ impl RecoveryReport {
             }
             last_seen = Some(seq);
         })?;
+
         if let Err((number, BadRecord { reason })) = sink.finish() {
             self.record_loss(CommitLoss::BadCommit { number, reason });
         }

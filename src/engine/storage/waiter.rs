@@ -129,6 +129,7 @@ impl<G: GenericMutex<WaitQueue>> Future for WaitFuture<'_, G> {
         let target = self.target;
         let mut outcome = waiter.outcome(target);
         if outcome.is_none() {
+            // Check again under the lock. A replaced waker is returned, to be dropped outside it.
             let _replaced_waker = waiter.queue.with(|queue| {
                 outcome = waiter.outcome(target);
                 if outcome.is_some() {
@@ -141,6 +142,7 @@ impl<G: GenericMutex<WaitQueue>> Future for WaitFuture<'_, G> {
                 queue.wakers.insert(key, cx.waker().clone())
             });
         }
+
         let Some(result) = outcome else {
             return Poll::Pending;
         };

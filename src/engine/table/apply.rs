@@ -11,9 +11,10 @@
 
 use std::collections::BTreeMap;
 
-use ratelimit_core::types::{Position, SlotTime, StateId};
+use ratelimit_core::types::{Position, Slot, SlotTime, StateId};
 
-use super::commit_record::{CommitEntry, SingleBucketUpdate, SlotGroup};
+use super::Table;
+use super::commit_record::{CommitEntry, SingleBucketUpdate, SlotGroup, SlotGroups};
 use super::evictor::Evictor;
 use super::load::{LoadedRow, TableLoadError};
 use super::row_store::RowStore;
@@ -53,7 +54,7 @@ enum DecodedGroup {
 }
 
 /// Applies replicated groups to followed slots.
-pub(super) struct ReplicaApplier<'a, S> {
+pub(crate) struct ReplicaApplier<'a, S> {
     stripes: &'a Stripes,
     evictor: &'a Evictor,
     store: &'a S,
@@ -62,16 +63,20 @@ pub(super) struct ReplicaApplier<'a, S> {
 }
 
 impl<'a, S: RowStore> ReplicaApplier<'a, S> {
-    pub(super) fn new(stripes: &'a Stripes, evictor: &'a Evictor, store: &'a S) -> Self {
+    pub(crate) fn new(table: &'a Table, store: &'a S) -> Self {
         Self {
-            stripes,
-            evictor,
+            stripes: table.stripes(),
+            evictor: table.evictor(),
             store,
             pins: LayoutPins::default(),
         }
     }
 
-    pub(super) fn apply_groups<'g, 'b>(
+    /// Applies replicated groups in order, and reports each one's outcome. A slot's groups must
+    /// come from one caller at a time. See the module for the ordering with the WAL.
+    ///
+    /// A group that fails changes nothing, and its slot needs a new snapshot to continue.
+    pub(crate) fn apply_groups<'g, 'b>(
         &mut self,
         groups: &'g [SlotGroup<'b>],
         mut report: impl FnMut(&'g SlotGroup<'b>, Result<GroupOutcome, TableLoadError>),
@@ -95,6 +100,7 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
                         self.apply_entries(group, own)
                     }
                     DecodedGroup::Invalid(error) => {
+                        // A group that would not have been applied anyway is no reason for a snapshot.
                         rejection(&self.stripes.lock(group.slot), group).ok_or(error)
                     }
                 };
@@ -104,12 +110,15 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
     }
 
     fn decode(&mut self, group: &SlotGroup<'_>, entries: &mut Vec<InternedEntry>) -> DecodedGroup {
+        // The fast path needs no lookup in the registry, so it applies only if the layout is the one
+        // that was pinned last.
         if let Some(update) = group.as_single_bucket()
             && let Some((layout, id)) = self.pins.last()
             && layout.specs() == [update.spec]
         {
             return DecodedGroup::SingleBucket(update, id);
         }
+
         let start = entries.len();
         let result = group.entries().try_for_each(|entry| {
             let entry = entry?;
@@ -141,8 +150,13 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
         for group in batch {
             self.stripes.prefetch_slot(group.slot);
         }
-        ids.clone().for_each(|id| self.stripes.prefetch_record(id));
-        ids.for_each(|id| self.stripes.prefetch_buckets(id));
+        for id in ids.clone() {
+            self.stripes.prefetch_record(id);
+        }
+        // A second pass, because the address of a key's buckets is in its record.
+        for id in ids {
+            self.stripes.prefetch_buckets(id);
+        }
     }
 
     fn apply_single_bucket(
@@ -159,6 +173,7 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
         if let Some(outcome) = rejection(&stripe, group) {
             return Ok(outcome);
         }
+
         let slots = stripe.slots_mut();
         slots.record_applied(group.slot, group.position, group.clock);
         stripe.apply_single_bucket(index, update, layout);
@@ -174,6 +189,7 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
         if let Some(outcome) = rejection(&stripe, group) {
             return Ok(outcome);
         }
+
         let mut all_entries = entries.iter().map(|(entry, _)| entry);
         if let Some(entry) = all_entries.find(|entry| !can_apply(&stripe, entry, group.clock)) {
             return Err(TableLoadError::Quarantined(entry.id));
@@ -183,27 +199,33 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
         // states may be evicted, so repeat until nothing is missing. Only this caller changes a
         // followed slot's states, so a fetched row cannot become stale.
         let mut fetched = BTreeMap::new();
-        let mut may_save = true;
+        let mut has_freed_capacity = false;
         loop {
-            let blocked = self.evict_for(&mut stripe, entries);
-            let blocked = blocked.filter(|_| std::mem::take(&mut may_save));
+            // Saving states to make room is tried once. After that, the table may overshoot.
+            let without_room = self
+                .evict_for(&mut stripe, entries)
+                .filter(|_| !has_freed_capacity);
             let missing = ids_to_fetch(&stripe, entries, &fetched);
-            if blocked.is_none() && missing.is_empty() {
+            if without_room.is_none() && missing.is_empty() {
                 break;
             }
+
             let now = stripe.slot_time(group.slot);
             drop(stripe);
-            if let Some(id) = blocked {
+            if let Some(id) = without_room {
                 self.store.free_capacity_for(id);
+                has_freed_capacity = true;
             }
             for id in missing {
                 fetched.insert(id, self.fetch(id, now)?);
             }
+
             stripe = self.stripes.lock(group.slot);
             if let Some(outcome) = rejection(&stripe, group) {
                 return Ok(outcome);
             }
         }
+
         let new_keys = entries
             .iter()
             .filter(|(entry, _)| entry.is_for_key() && !stripe.records().contains(entry.id));
@@ -211,6 +233,7 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
             return Ok(GroupOutcome::Full);
         }
 
+        // Nothing can fail from here on, so the group is applied as a whole.
         let slots = stripe.slots_mut();
         slots.record_applied(group.slot, group.position, group.clock);
         for (id, row) in fetched {
@@ -230,9 +253,11 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
     /// Evicts states in favour of the entries' new keys. Returns the first key for which that
     /// fails.
     fn evict_for(&self, stripe: &mut Stripe, entries: &[InternedEntry]) -> Option<StateId> {
-        let keys = entries.iter().filter(|(entry, _)| entry.is_for_key());
-        let mut ids = keys.map(|(entry, _)| entry.id);
-        ids.find(|&id| !stripe.records().contains(id) && !self.evictor.ensure_capacity(stripe, id))
+        entries
+            .iter()
+            .filter(|(entry, _)| entry.is_for_key())
+            .map(|(entry, _)| entry.id)
+            .find(|&id| !stripe.records().contains(id) && !self.evictor.ensure_capacity(stripe, id))
     }
 
     fn fetch(&mut self, id: StateId, now: SlotTime) -> Result<LoadedRow, TableLoadError> {
@@ -246,7 +271,7 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
     }
 }
 
-/// Returns the reason why `group` is not the next one of a followed slot, if it is not.
+/// Returns `None` if `group` is the next one of a followed slot, and otherwise why it is not.
 fn rejection(stripe: &Stripe, group: &SlotGroup<'_>) -> Option<GroupOutcome> {
     let position = stripe.slots().position(group.slot);
     if !stripe.slots().is_followed(group.slot) || position.epoch != group.position.epoch {
@@ -266,8 +291,9 @@ fn ids_to_fetch(
     entries: &[InternedEntry],
     fetched: &BTreeMap<StateId, LoadedRow>,
 ) -> Vec<StateId> {
-    let deltas = entries.iter().filter(|(entry, _)| !entry.is_full());
-    deltas
+    entries
+        .iter()
+        .filter(|(entry, _)| !entry.is_full())
         .map(|(entry, _)| entry.id)
         .filter(|&id| !stripe.records().contains(id) && stripe.has_evicted(id.slot()))
         .filter(|id| !fetched.contains_key(id))
@@ -276,8 +302,8 @@ fn ids_to_fetch(
 
 /// Whether applying `entry`, committed at slot time `time`, yields the key's complete state.
 ///
-/// For a quarantined key, that requires that the entry replaces the lost counts or that they have
-/// expired.
+/// A quarantined key has lost the counts that a delta builds on. Its state is complete only if the
+/// entry replaces those counts, or if they have expired.
 fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
     if !entry.is_for_key() {
         return true;
@@ -285,6 +311,7 @@ fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
     let Some(quarantine) = stripe.quarantine().get(entry.id) else {
         return true;
     };
+
     let is_newer_full_state = entry.is_full() && time > quarantine.since;
     // A reset may itself have discovered the loss, in the same millisecond.
     let is_reset = entry
@@ -298,8 +325,34 @@ fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
     is_newer_full_state || is_reset || is_superseded
 }
 
-/// Replays one group from the WAL. See [`super::Table::replay`].
-pub(super) fn replay_group(
+/// Replays the groups of a WAL record whose slots pass `filter`. Each slot's groups must be
+/// replayed in order; different slots may be replayed concurrently.
+///
+/// `fetch_row` reads the row of a state that did not fit in the table. If it cannot, it must
+/// arrange for the key to be quarantined.
+///
+/// # Errors
+/// Returns an error if anything could not be applied. Everything else has been, except for what
+/// follows the corruption within a malformed group or record.
+pub(crate) fn replay(
+    table: &Table,
+    groups: SlotGroups<'_>,
+    filter: impl Fn(Slot) -> bool,
+    mut fetch_row: impl FnMut(StateId) -> Option<Vec<u8>>,
+) -> Result<(), TableLoadError> {
+    let mut result = Ok(());
+    for group in groups {
+        let group = group?;
+        if filter(group.slot) {
+            let mut stripe = table.stripes().lock(group.slot);
+            let replayed = replay_group(&mut stripe, &group, &mut fetch_row);
+            result = result.and(replayed);
+        }
+    }
+    result
+}
+
+fn replay_group(
     stripe: &mut Stripe,
     group: &SlotGroup<'_>,
     mut fetch_row: impl FnMut(StateId) -> Option<Vec<u8>>,
@@ -335,12 +388,14 @@ pub(super) fn replay_group(
                 continue;
             }
         };
+
         // An incomplete state would overwrite the quarantine row at the next checkpoint.
         if !can_apply(stripe, &entry, group.clock) {
             continue;
         }
-        // Decoding errors can be ignored: loading the rows already found them, and quarantines the
-        // key.
+
+        // A delta builds on the key's row, which may not have fitted in the table. A row that cannot
+        // be decoded is ignored: loading the rows has found it already, and quarantines its key.
         if has_evicted
             && !entry.is_full()
             && !stripe.records().contains(entry.id)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ratelimit_core::types::{Slot, SlotTime};
 
+use super::Table;
 use super::codec::is_live_at;
 use super::row_store::RowStore;
 use super::stripes::{STRIPE_COUNT, Stripes, slots_in_stripe};
@@ -18,12 +19,13 @@ pub(crate) struct Census {
 }
 
 impl Census {
-    /// See [`super::Table::advance_census`].
-    pub(super) fn advance<S: RowStore>(
+    /// Continues counting over about `max_visits` keys. Once it is complete, returns the number of
+    /// keys by policy tag and starts over. Blocks on the store if keys are evicted.
+    pub(crate) fn advance<S: RowStore>(
         &mut self,
-        stripes: &Stripes,
-        store: &S,
+        table: &Table,
         node_now: SlotTime,
+        store: &S,
         max_visits: usize,
     ) -> Option<BTreeMap<u32, u64>> {
         let mut visits = 0;
@@ -31,7 +33,7 @@ impl Census {
             if visits >= max_visits {
                 return None;
             }
-            visits += self.count_stripe(stripes, store, node_now);
+            visits += self.count_stripe(table.stripes(), store, node_now);
             self.next_stripe += 1;
         }
         Some(std::mem::take(self).keys)
@@ -46,6 +48,7 @@ impl Census {
     ) -> usize {
         let mut stripe = stripes.lock_index(self.next_stripe);
         stripe.advance(node_now);
+
         for record in stripe.records().iter() {
             let slot = record.id.slot();
             if stripe.slots().is_served(slot) && stripe.expires_at(record) > stripe.slot_time(slot)
@@ -53,6 +56,7 @@ impl Census {
                 *self.keys.entry(record.id.policy_tag()).or_default() += 1;
             }
         }
+
         let mut visits = stripe.records().len();
         let partly_on_disk: Vec<Slot> = slots_in_stripe(self.next_stripe)
             .filter(|&slot| stripe.slots().is_served(slot) && stripe.has_evicted(slot))
@@ -74,6 +78,7 @@ impl Census {
         {
             after = Some(last);
             visits += page.len();
+
             let stripe = stripes.lock(slot);
             for (id, row) in &page {
                 if is_live_at(row, stripe.slot_time(slot)) && !stripe.records().contains(*id) {

@@ -2,11 +2,12 @@
 
 use ratelimit_core::types::StateId;
 
+use super::Table;
 use super::codec::Row;
 use super::evictor::EVICTION_SCAN_CELLS;
 use super::record_map::{StateFlags, StateRecord};
 use super::stripe::MAX_ROWS_PER_LOCK;
-use super::stripes::{STRIPE_COUNT, Stripes};
+use super::stripes::STRIPE_COUNT;
 
 /// Cells to save when one key needs capacity. More than an eviction scans, so that the next keys
 /// find a victim too.
@@ -23,13 +24,14 @@ pub(crate) struct CheckpointCursor {
 impl CheckpointCursor {
     /// Appends the next batch of unsaved rows. Returns `false` at the end of the table.
     ///
-    /// Rows come in id order, which makes inserting them into the store cheaper.
-    pub(super) fn collect_next(&mut self, stripes: &Stripes, rows: &mut Vec<Row>) -> bool {
+    /// Rows come in id order, which makes inserting them into the store cheaper. Their states
+    /// cannot be evicted until [`mark_saved`] is called.
+    pub(crate) fn collect_next(&mut self, table: &Table, rows: &mut Vec<Row>) -> bool {
         while self.pending.is_empty() {
             if self.next_stripe == STRIPE_COUNT {
                 return false;
             }
-            let mut stripe = stripes.lock_index(self.next_stripe);
+            let mut stripe = table.stripes().lock_index(self.next_stripe);
             self.pending = unsaved_ids(stripe.records().iter());
             let quarantines = stripe.quarantine_mut().take_unsaved();
             drop(stripe);
@@ -40,19 +42,27 @@ impl CheckpointCursor {
                 return true;
             }
         }
+
         let batch_start = self.pending.len().saturating_sub(MAX_ROWS_PER_LOCK);
         let batch = self.pending.drain(batch_start..).rev();
-        let mut stripe = stripes.lock_index(self.next_stripe - 1);
+        let mut stripe = table.stripes().lock_index(self.next_stripe - 1);
         rows.extend(batch.filter_map(|id| stripe.begin_saving(id)));
         true
     }
 }
 
-/// Appends the unsaved rows near the home cell of `id`.
-pub(super) fn collect_near(stripes: &Stripes, id: StateId, rows: &mut Vec<Row>) {
-    let mut stripe = stripes.lock(id.slot());
+/// Appends the unsaved rows of the states that could be evicted in favour of `id`.
+pub(crate) fn collect_near(table: &Table, id: StateId, rows: &mut Vec<Row>) {
+    let mut stripe = table.stripes().lock(id.slot());
     let ids = unsaved_ids(stripe.records().near(id, SAVE_NEAR_CELLS));
     rows.extend(ids.into_iter().filter_map(|id| stripe.begin_saving(id)));
+}
+
+/// Records that collected rows are now in the store.
+pub(crate) fn mark_saved(table: &Table, rows: &[Row]) {
+    for &(id, _) in rows {
+        table.stripes().lock(id.slot()).finish_saving(id);
+    }
 }
 
 fn unsaved_ids<'a>(records: impl Iterator<Item = &'a StateRecord>) -> Vec<StateId> {

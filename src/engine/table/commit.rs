@@ -14,9 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use crossbeam::utils::CachePadded;
-use ratelimit_core::types::{AtomicSlotSet, NodeId, Slot, SlotTime};
+use ratelimit_core::types::{AtomicSlotSet, Epoch, NodeId, Slot, SlotTime};
 
 use super::commit_record::{CommitHeader, GroupWriter, write_record};
+use super::query::UpdateError;
 use super::stripe::{DirtyKey, Stripe};
 use super::stripes::{STRIPE_COUNT, Stripes};
 use super::sync::{AtomicU64, Mutex};
@@ -37,8 +38,10 @@ pub struct TakenCommit {
     pub empty: bool,
 }
 
+/// Numbers the commits, and encodes their records.
 #[derive(Debug)]
-pub(super) struct CommitSequencer {
+pub struct CommitSequencer {
+    stripes: Stripes,
     node: NodeId,
     /// The sequence number of the commit that will include changes made now.
     open_seq: CachePadded<AtomicU64>,
@@ -49,8 +52,14 @@ pub(super) struct CommitSequencer {
 }
 
 impl CommitSequencer {
-    pub(super) fn new(node: NodeId, first_seq: u64, replicated_slots: Arc<AtomicSlotSet>) -> Self {
+    pub(super) fn new(
+        stripes: Stripes,
+        node: NodeId,
+        first_seq: u64,
+        replicated_slots: Arc<AtomicSlotSet>,
+    ) -> Self {
         Self {
+            stripes,
             node,
             open_seq: AtomicU64::new(first_seq).into(),
             encoding_seq: CachePadded::default(),
@@ -59,8 +68,9 @@ impl CommitSequencer {
         }
     }
 
-    pub(super) fn set_open_seq(&mut self, seq: u64) {
-        *self.open_seq = AtomicU64::new(seq);
+    /// Sets the sequence number of the first commit. Call this before any change is made.
+    pub(crate) fn set_open_seq(&self, seq: u64) {
+        self.open_seq.store(seq, SeqCst);
     }
 
     #[cfg(test)]
@@ -79,6 +89,7 @@ impl CommitSequencer {
     pub(super) fn register_change(&self, stripe: usize) -> u64 {
         let word = &self.ranges[stripe / STRIPES_PER_RANGE].dirty_stripes;
         let bit = 1 << (stripe % STRIPES_PER_RANGE);
+        // The bit is usually set already, and a load does not take the cache line from other cores.
         if word.load(SeqCst) & bit == 0 {
             word.fetch_or(bit, SeqCst);
         }
@@ -97,27 +108,40 @@ impl CommitSequencer {
         })
     }
 
+    /// Returns the commit that confirms what was read from `slot` since it was at `epoch`, or
+    /// `None` if the slot has no other replica. Fails if that epoch is no longer served.
+    pub(crate) fn confirm_epoch(
+        &self,
+        slot: Slot,
+        epoch: Epoch,
+    ) -> Result<Option<u64>, UpdateError> {
+        let mut stripe = self.stripes.lock(slot);
+        if !stripe.slots().is_served(slot) || stripe.slots().position(slot).epoch != epoch {
+            return Err(UpdateError::NotServed);
+        }
+        Ok(self.confirm(&mut stripe, slot))
+    }
+
     /// Opens the next commit, and returns the sequence number of the one that was open.
-    pub(super) fn allocate_seq(&self) -> u64 {
+    ///
+    /// A local change may already be waiting for that number. A caller that uses it for a record of
+    /// replicated groups must also call [`Self::take`] before it reports either record as appended.
+    pub(crate) fn allocate_seq(&self) -> u64 {
         self.open_seq.fetch_add(1, SeqCst)
     }
 
     /// Closes the open commit and appends its record to `out`. Calls must not overlap.
-    pub(super) fn take(
-        &self,
-        stripes: &Stripes,
-        stamp: SlotTime,
-        out: &mut Vec<u8>,
-    ) -> TakenCommit {
+    pub fn take(&self, stamp: SlotTime, out: &mut Vec<u8>) -> TakenCommit {
         let seq = self.allocate_seq();
         let owner = self.node;
         let mut empty = true;
         let other = self.encoding_seq.swap(seq, SeqCst);
         assert_eq!(other, 0, "commit {seq} overlaps another");
+
         write_record(out, CommitHeader { seq, stamp, owner }, |out| {
             for range in &self.ranges {
                 let mut buffer = range.buffer.lock();
-                range.encode(&mut buffer, stripes, seq);
+                range.encode(&mut buffer, &self.stripes, seq);
                 assert!(!buffer.is_encoding, "a thread panicked in commit {seq}");
                 empty &= buffer.groups.is_empty();
                 out.append(&mut buffer.groups);
@@ -129,14 +153,14 @@ impl CommitSequencer {
     }
 
     /// Encodes ranges for a call of [`Self::take`] on another thread, if there is one.
-    pub(super) fn assist(&self, stripes: &Stripes) {
+    pub(crate) fn assist(&self) {
         let seq = self.encoding_seq.load(SeqCst);
         if seq == 0 {
             return;
         }
         for range in self.ranges.iter().rev() {
             if let Some(mut buffer) = range.buffer.try_lock() {
-                range.encode(&mut buffer, stripes, seq);
+                range.encode(&mut buffer, &self.stripes, seq);
             }
         }
     }
@@ -179,7 +203,9 @@ impl StripeRange {
         if buffer.seq >= seq {
             return;
         }
-        (buffer.seq, buffer.is_encoding) = (seq, true);
+        buffer.seq = seq;
+        buffer.is_encoding = true;
+
         let mut writer = GroupWriter::new(&mut buffer.groups);
         let mut bits = self.dirty_stripes.swap(0, SeqCst);
         while bits != 0 {
@@ -189,6 +215,7 @@ impl StripeRange {
                 stripes.prefetch_record(id);
             });
             stripe.write_heartbeats(seq, &mut writer);
+            // Clear the lowest set bit.
             bits &= bits - 1;
         }
         writer.finish();
@@ -213,7 +240,7 @@ mod tests {
     fn a_commit_fails_if_a_helper_has_panicked() {
         let memory = Arc::new(TableMemory::new(STRIPE_COUNT));
         let stripes = Stripes::new(Arc::default(), memory, &Arc::default());
-        let commits = CommitSequencer::new(NodeId(1), 1, Arc::default());
+        let commits = CommitSequencer::new(stripes.clone(), NodeId(1), 1, Arc::default());
         // A dirty key in an absent slot cannot be encoded.
         let mut stripe = stripes.lock_index(0);
         let record = StateRecord::empty(StateId(7), LayoutId::EXTENDED);
@@ -225,6 +252,6 @@ mod tests {
         let range = &commits.ranges[0];
         let help = || range.encode(&mut range.buffer.lock(), &stripes, seq);
         catch_unwind(AssertUnwindSafe(help)).unwrap_err();
-        commits.take(&stripes, SlotTime::ZERO, &mut Vec::new());
+        commits.take(SlotTime::ZERO, &mut Vec::new());
     }
 }

@@ -80,6 +80,7 @@ impl<'a> GroupWriter<'a> {
         put_varint(self.out, position.epoch.counter);
         put_varint(self.out, position.index);
         put_varint(self.out, clock.as_ms());
+        // The group's length, which `close_group` fills in.
         self.out.extend_from_slice(&[0; 4]);
         self.open_group = Some((slot, self.out.len()));
     }
@@ -150,6 +151,7 @@ pub(crate) fn write_record(
     append_groups: impl FnOnce(&mut Vec<u8>),
 ) {
     let start = out.len();
+    // The checksum, which is filled in last.
     out.extend_from_slice(&[0; 4]);
     out.push(VERSION);
     out.extend_from_slice(&header.seq.to_le_bytes());
@@ -387,6 +389,7 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
     if id.slot() != slot {
         return Err(MalformedBytes);
     }
+
     if kind == QUARANTINE && id == StateId::first_in_slot(slot) {
         return Ok(CommitEntry {
             id,
@@ -394,6 +397,7 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
             state: DecodedState::default(),
         });
     }
+
     let mut state = read_body(reader)?;
     let kind = match kind {
         DELTA if state.extended.is_none() => EntryKind::Delta,

@@ -10,7 +10,9 @@ use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
 use super::commit::CommitSequencer;
 use super::evictor::Evictor;
 use super::prefetch::prefetch;
-use super::query::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, UpdateError};
+use super::query::{
+    AppliedUpdate, CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, UpdateError,
+};
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::{LayoutId, WindowLayout};
@@ -57,10 +59,30 @@ impl From<Unusable> for UpdateError {
     }
 }
 
+/// How much longer a key is quarantined, in slot time. Zero means that it is not.
+#[derive(Clone, Copy)]
+struct QuarantineLeft {
+    /// Because the key's own counts were lost.
+    key_ms: u64,
+    /// Because counts of any key in its slot were lost.
+    slot_ms: u64,
+}
+
+impl QuarantineLeft {
+    fn longest_ms(self) -> u64 {
+        self.key_ms.max(self.slot_ms)
+    }
+
+    fn is_active(self) -> bool {
+        self.longest_ms() > 0
+    }
+}
+
 /// The limits that apply to a key now, and what is needed to decide them.
 struct EffectiveLimits<'a> {
     /// The limits from the policy file: those of the query, or of the key's tier.
     policy_limits: &'a Limits,
+    /// The limits of the key's override, if it has its own. They take precedence.
     override_limits: Option<Box<Limits>>,
     context: Context<'a>,
 }
@@ -80,7 +102,7 @@ impl EffectiveLimits<'_> {
 }
 
 /// Exclusive access to one key in a served slot. The slot cannot be frozen while this exists.
-pub(super) struct LockedKey<'a> {
+pub(crate) struct LockedKey<'a> {
     stripe: StripeGuard<'a>,
     query: &'a KeyQuery<'a>,
     /// The slot's time.
@@ -147,11 +169,16 @@ impl<'a> LockedKey<'a> {
             addresses.into_iter().for_each(prefetch);
             return None;
         }
+
         let limits = self.query.limits;
         let context = self.now.into();
-        if record.layout != self.query.layout
-            || (!self.stripe.quarantine().is_empty()
-                && self.quarantines_left_ms(None, limits.as_slice(), &context) != [0, 0])
+        if record.layout != self.query.layout {
+            return None;
+        }
+        if !self.stripe.quarantine().is_empty()
+            && self
+                .quarantine_left(None, limits.as_slice(), &context)
+                .is_active()
         {
             return None;
         }
@@ -165,12 +192,14 @@ impl<'a> LockedKey<'a> {
         self.require_usable(found, &effective)?;
         self.follow_policy_change(found, &effective);
         let state = self.state(found, &effective);
-        let verdict = state.peek(effective.limits(), self.query.cost, effective.context);
-        let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
-        Ok(match self.blocked_ms(found) {
-            0 => self.decided_without_change(verdict),
-            blocked_ms => self.decided_without_change(verdict.blocked_for(blocked_ms)),
-        })
+        let mut verdict = state
+            .peek(effective.limits(), self.query.cost, effective.context)
+            .map_err(CheckOutcome::CostAboveLimit)?;
+        let blocked_ms = self.blocked_ms(found);
+        if blocked_ms > 0 {
+            verdict = verdict.blocked_for(blocked_ms);
+        }
+        Ok(self.decided_without_change(verdict))
     }
 
     /// Decides a check and, if it is granted, counts up to `wanted` further permits.
@@ -182,18 +211,27 @@ impl<'a> LockedKey<'a> {
         let CheckOutcome::Decided { verdict, .. } = outcome else {
             return Err(outcome);
         };
-        // A check without a cost may not have created the key's record.
-        let (true, 1.., Some(index)) = (verdict.granted, self.query.cost, self.find()?) else {
-            return Err(outcome);
-        };
-        // A retired counter may return with buckets that end before the lease. And with `block_for`,
-        // a denial that is due to unspent permits would block the key.
-        let extended = self.extended(Some(index));
-        if extended.is_some_and(|state| state.has_retired_counters(self.now))
-            || self.query.policy.block_for.is_some()
-        {
+        if !verdict.granted || self.query.cost == 0 {
+            // Nothing was counted, so there is no grant to extend.
             return Err(outcome);
         }
+        let Some(index) = self.find()? else {
+            return Err(outcome);
+        };
+
+        // A leased permit must be spent before its bucket ends. Suppose that an override has
+        // replaced a limit whose buckets are 10 ms wide with one whose buckets are 1 s wide. The old
+        // counter is retired: it keeps counting, and applies again when the override ends. A lease
+        // would last for the wide bucket, so the old counter would forget its permits too early.
+        let extended = self.extended(Some(index));
+        if extended.is_some_and(|state| state.has_retired_counters(self.now)) {
+            return Err(outcome);
+        }
+        // Permits that are leased and never spent can cause a denial, which must not block the key.
+        if self.query.policy.block_for.is_some() {
+            return Err(outcome);
+        }
+
         let effective = self.effective_limits(Some(index));
         let limits = effective.limits();
         let context = effective.context;
@@ -201,11 +239,13 @@ impl<'a> LockedKey<'a> {
         if terms.extra == 0 {
             return Err(outcome);
         }
-        let counted = self
+
+        let verdict = self
             .stripe
-            .modify(index, |state| state.check(limits, terms.extra, context));
-        let verdict = counted.ok().filter(|verdict| verdict.granted);
-        let verdict = verdict.expect("a lease takes no more than every limit has left");
+            .modify(index, |state| state.check(limits, terms.extra, context))
+            .ok()
+            .filter(|verdict| verdict.granted)
+            .expect("a lease takes no more than every limit has left");
         let commit_seq = self.record_change(index, StateFlags::NONE);
         Ok((self.decided(verdict, commit_seq), terms))
     }
@@ -218,6 +258,7 @@ impl<'a> LockedKey<'a> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let index = self.prepare_to_count(found, &effective)?;
+
         let now = self.now;
         let cost = self.query.cost;
         let repeated = self
@@ -227,6 +268,7 @@ impl<'a> LockedKey<'a> {
             let outcome = self.repeat_grant(index, &effective, entry.grant);
             return Ok((outcome, Some(entry.id)));
         }
+
         // With a concurrency limit, a full list means that the limit is reached: a denial, not an
         // error.
         if self.stripe.reservations(self.query.id).is_full(now)
@@ -234,14 +276,15 @@ impl<'a> LockedKey<'a> {
         {
             return Err(CheckOutcome::TooManyReservations);
         }
-        let verdict = self.count_if_allowed(index, effective.limits(), effective.context);
-        let verdict = verdict.map_err(CheckOutcome::CostAboveLimit)?;
+
+        let verdict = self
+            .count_if_allowed(index, effective.limits(), effective.context)
+            .map_err(CheckOutcome::CostAboveLimit)?;
         if !verdict.granted {
-            return Ok((
-                self.deny(index, verdict, effective.limits(), &effective.context),
-                None,
-            ));
+            let denial = self.deny(index, verdict, effective.limits(), &effective.context);
+            return Ok((denial, None));
         }
+
         let grant = Grant { at: now, cost };
         self.stripe
             .modify_with_reservations(index, |state, open| open.open(state, request, grant));
@@ -249,8 +292,10 @@ impl<'a> LockedKey<'a> {
         Ok((self.decided(verdict, commit_seq), Some(request.id)))
     }
 
-    /// Allows a repeated reservation without counting it again. It waits for a new commit, which
-    /// cannot become durable before the original's.
+    /// Allows a repeated reservation without counting it again.
+    ///
+    /// The original's commit may not be durable yet. So the repetition waits for a new commit,
+    /// which cannot become durable first.
     fn repeat_grant(
         &mut self,
         index: RecordIndex,
@@ -341,6 +386,7 @@ impl<'a> LockedKey<'a> {
         let Some(block) = Block::after_denial(&usage, self.query.cost, self.now, blocked_ms) else {
             return self.decided_without_change(verdict);
         };
+
         self.stripe
             .modify_extended(index, |state| state.set_block(block));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
@@ -365,9 +411,12 @@ impl<'a> LockedKey<'a> {
 
     /// Reports a verdict that has changed nothing, with the commit on which its truth depends.
     ///
-    /// Acknowledged counts deny a key on any owner, so a denial only waits until the slot's changes
-    /// are acknowledged. But a new owner may have counted more than this node knows, or settled the
-    /// key's reservations, so the other verdicts need a quorum's confirmation.
+    /// This node may have been replaced as the slot's owner without knowing it. A new owner has all
+    /// acknowledged counts, and would deny the key too. So a denial waits only until the slot's
+    /// changes are acknowledged.
+    ///
+    /// But the new owner may have counted more since, or settled the key's reservations. So a grant,
+    /// or any verdict on a key with open reservations, needs a quorum's confirmation.
     #[inline]
     fn decided_without_change(&mut self, verdict: Verdict) -> CheckOutcome {
         let id = self.query.id;
@@ -395,8 +444,8 @@ impl<'a> LockedKey<'a> {
 
     // Other changes
 
-    /// Returns the number of permits refunded or cleared, and the commit to wait for, if any.
-    pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
+    /// Applies a change other than a check.
+    pub(crate) fn update(&mut self, update: KeyUpdate) -> Result<AppliedUpdate, UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         self.follow_policy_change(found, &effective);
@@ -405,7 +454,7 @@ impl<'a> LockedKey<'a> {
         }
         match found {
             Some(index) => Ok(self.update_record(index, update, &effective)?),
-            None if matches!(update, KeyUpdate::Refund(_)) => Ok((0, None)),
+            None if matches!(update, KeyUpdate::Refund(_)) => Ok(AppliedUpdate::NO_CHANGE),
             None => Err(UnknownReservation.into()),
         }
     }
@@ -415,19 +464,19 @@ impl<'a> LockedKey<'a> {
         index: RecordIndex,
         update: KeyUpdate,
         effective: &EffectiveLimits<'_>,
-    ) -> Result<(u64, Option<u64>), UnknownReservation> {
+    ) -> Result<AppliedUpdate, UnknownReservation> {
         // An update names the inline limits of its grant, which later checks may have replaced.
-        // Going back to them could shorten the window and so erase counts.
-        let mut stored_limits = None;
-        if self.stripe.records()[index].layout != self.query.layout
-            && self.extended(Some(index)).is_none()
-        {
-            stored_limits = Some(
-                self.layout_of(index)
-                    .to_limits()
-                    .ok_or(UnknownReservation)?,
-            );
-        }
+        // Suppose that a grant under `10/s` is refunded after checks under `10/min`. Going back to
+        // `10/s` would erase those checks, so the refund uses the windows that the key has now.
+        let has_other_windows = self.stripe.records()[index].layout != self.query.layout
+            && self.extended(Some(index)).is_none();
+        let stored_limits = if has_other_windows {
+            let layout = self.layout_of(index);
+            Some(layout.to_limits().ok_or(UnknownReservation)?)
+        } else {
+            None
+        };
+
         let limits = stored_limits.as_ref().unwrap_or_else(|| effective.limits());
         let now = self.now;
         let context = effective.context;
@@ -447,9 +496,13 @@ impl<'a> LockedKey<'a> {
                 KeyUpdate::Renew(id) => open.renew(id, now),
                 KeyUpdate::Reset => unreachable!("a reset needs no record"),
             })?;
-        Ok(match update {
-            KeyUpdate::Refund(_) if refunded == 0 && !changed_block => (0, None),
-            _ => (refunded, self.record_rewrite(index)),
+
+        if matches!(update, KeyUpdate::Refund(_)) && refunded == 0 && !changed_block {
+            return Ok(AppliedUpdate::NO_CHANGE);
+        }
+        Ok(AppliedUpdate {
+            permits: refunded,
+            commit_seq: self.record_rewrite(index),
         })
     }
 
@@ -457,7 +510,7 @@ impl<'a> LockedKey<'a> {
         &mut self,
         found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
-    ) -> (u64, Option<u64>) {
+    ) -> AppliedUpdate {
         let now = self.now;
         let was_quarantined = self.stripe.quarantine_mut().remove(self.query.id);
         let index = match found {
@@ -465,43 +518,56 @@ impl<'a> LockedKey<'a> {
             // The reset must be journaled and replicated, and overwrite the quarantine row. Such
             // keys are too rare to matter for the table's capacity.
             None if was_quarantined => self.insert(effective),
-            None => return (0, None),
+            None => return AppliedUpdate::NO_CHANGE,
         };
-        let lost_ms = effective.limits().longest_window_ms() + 1;
-        let lost_until = now.plus_ms(if was_quarantined { lost_ms } else { 0 });
+
+        // The reset marker must also outlast the grants that were lost, which the state does not show.
+        let lost_until = if was_quarantined {
+            now.plus_ms(effective.limits().longest_window_ms() + 1)
+        } else {
+            now
+        };
         let layout = self.layout_of(index);
         let cleared = self.stripe.modify_with_reservations(index, |state, open| {
             let cleared = state.live_permits(&layout, &effective.context);
             open.reset(state, &layout, now, lost_until);
             cleared
         });
-        (cleared, self.record_rewrite(index))
+        AppliedUpdate {
+            permits: cleared,
+            commit_seq: self.record_rewrite(index),
+        }
     }
 
-    /// See [`super::Table::set_usage`].
-    pub(super) fn set_usage(&mut self, used: &[Option<u64>]) -> Result<Option<u64>, UpdateError> {
+    /// Replaces the usage of the limits that have a value in `used`, and ends their quarantine.
+    /// Returns the commit to wait for, if the change is journaled.
+    pub(crate) fn set_usage(&mut self, used: &[Option<u64>]) -> Result<Option<u64>, UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let limits = effective.limits().as_slice();
         if used.len() != limits.len() || limits.is_empty() {
-            let limits = limits.len();
-            return Err(UpdateError::LimitCount { limits });
+            return Err(UpdateError::LimitCount {
+                limits: limits.len(),
+            });
         }
         if effective.lacks_wall_time() {
             return Err(UpdateError::UntrustedClock);
         }
+
+        // Validate every value before anything changes.
         let mut changes = Vec::new();
         for (position, (&limit, &value)) in limits.iter().zip(used).enumerate() {
-            let [own_ms, slot_ms] = self.quarantines_left_ms(None, &[limit], &effective.context);
+            let quarantine = self.quarantine_left(None, &[limit], &effective.context);
             match value {
                 Some(_) if Limits::from(limit).needs_reservation() => {
                     return Err(UpdateError::ConcurrencyUsage);
                 }
-                Some(used) => changes.push((position, used, own_ms.max(slot_ms))),
+                Some(used) => changes.push((position, used, quarantine.longest_ms())),
                 // The key's own quarantine is one row, so it can end only for all limits.
-                None if own_ms > 0 => {
-                    let retry_after_ms = own_ms;
-                    return Err(UpdateError::Quarantined { retry_after_ms });
+                None if quarantine.key_ms > 0 => {
+                    return Err(UpdateError::Quarantined {
+                        retry_after_ms: quarantine.key_ms,
+                    });
                 }
                 None => {}
             }
@@ -523,21 +589,25 @@ impl<'a> LockedKey<'a> {
 
     /// Replaces or removes the key's override. Returns the commit to wait for. There is one even if
     /// nothing changes, because an earlier attempt may not be durable yet.
-    pub(super) fn set_override(
+    pub(crate) fn set_override(
         &mut self,
         entry: Option<&OverrideEntry>,
     ) -> Result<Option<u64>, UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
+
         // Writing the state would overwrite the key's quarantine row, and so end the quarantine.
         if self.stripe.quarantine().contains(self.query.id) {
             let limits = effective.limits().as_slice();
-            let [retry_after_ms, _] = self.quarantines_left_ms(found, limits, &effective.context);
+            let retry_after_ms = self
+                .quarantine_left(found, limits, &effective.context)
+                .key_ms;
             if retry_after_ms > 0 {
                 return Err(UpdateError::Quarantined { retry_after_ms });
             }
             self.stripe.quarantine_mut().remove(self.query.id);
         }
+
         let index = match found {
             Some(index) => index,
             None => self.try_insert(&effective)?,
@@ -554,17 +624,17 @@ impl<'a> LockedKey<'a> {
     // Reads
 
     /// The key's limits. They include its override only if its state is in memory.
-    pub(super) fn limits(&self) -> Limits {
+    pub(crate) fn limits(&self) -> Limits {
         let found = self.stripe.records().find(self.query.id);
         self.effective_limits(found).limits().clone()
     }
 
-    pub(super) fn key_override(&self) -> Result<Option<OverrideEntry>, UpdateError> {
+    pub(crate) fn key_override(&self) -> Result<Option<OverrideEntry>, UpdateError> {
         let state = self.extended(self.find()?);
         Ok(state.and_then(|state| state.override_entry(self.now)))
     }
 
-    pub(super) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
+    pub(crate) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         self.require_usable(found, &effective)?;
@@ -572,14 +642,13 @@ impl<'a> LockedKey<'a> {
         Ok(key_usage(&self.state(found, &effective), &effective))
     }
 
-    pub(super) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
+    pub(crate) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         self.follow_policy_change(found, &effective);
         let state = self.state(found, &effective);
         let limits = effective.limits();
-        let [own_ms, slot_ms] =
-            self.quarantines_left_ms(found, limits.as_slice(), &effective.context);
+        let quarantine = self.quarantine_left(found, limits.as_slice(), &effective.context);
         let reservations = self.stripe.reservations(self.query.id);
         Ok(KeyDetails {
             at: self.now,
@@ -588,8 +657,8 @@ impl<'a> LockedKey<'a> {
             reservations: reservations.open_at(self.now).copied().collect(),
             key_override: self.key_override()?,
             blocked_ms: self.blocked_ms(found),
-            quarantine_ms: own_ms.max(slot_ms),
-            slot_quarantine_ms: slot_ms,
+            quarantine_ms: quarantine.longest_ms(),
+            slot_quarantine_ms: quarantine.slot_ms,
         })
     }
 
@@ -650,6 +719,7 @@ impl<'a> LockedKey<'a> {
             }
             None => {}
         }
+
         if effective.limits().needs_wall_time() {
             // Read under the lock. A reading from before it could be so old that its period has
             // ended and been forgotten, and would start again from zero.
@@ -674,15 +744,18 @@ impl<'a> LockedKey<'a> {
     ) -> Result<RecordIndex, CheckOutcome> {
         self.require_counted(found, effective)?;
         self.require_usable(found, effective)?;
+
         // A request that can never be granted must neither allocate a record nor convert one.
         if let Err(error) = CostAboveLimit::check(effective.limits(), self.query.cost) {
             self.stripe.count_decision(false);
             return Err(CheckOutcome::CostAboveLimit(error));
         }
+
         if let Some(index) = found {
             self.adopt(index, effective);
             return Ok(index);
         }
+
         // Capacity first: a check that finds the table full is repeated, and must be admitted once.
         if !self
             .evictor
@@ -705,6 +778,7 @@ impl<'a> LockedKey<'a> {
         if effective.limits().is_counted() {
             return Ok(());
         }
+
         if let Some(index) = found {
             self.stripe.mark_recent(index);
         }
@@ -723,6 +797,7 @@ impl<'a> LockedKey<'a> {
             };
             return Err(CheckOutcome::Unlimited { commit_seq });
         }
+
         let state = self.extended(found);
         let expires_in_ms = state.and_then(|state| state.override_left_ms(self.now));
         Err(CheckOutcome::Blocked { expires_in_ms })
@@ -741,41 +816,49 @@ impl<'a> LockedKey<'a> {
         if self.stripe.quarantine().is_empty() || !effective.limits().is_counted() {
             return Ok(());
         }
+
         let limits = effective.limits().as_slice();
-        let [own_ms, slot_ms] = self.quarantines_left_ms(found, limits, &effective.context);
-        if own_ms == 0 {
+        let quarantine = self.quarantine_left(found, limits, &effective.context);
+        if quarantine.key_ms == 0 {
             self.stripe.quarantine_mut().remove(self.query.id);
         }
-        match own_ms.max(slot_ms) {
+        match quarantine.longest_ms() {
             0 => Ok(()),
             retry_after_ms => Err(Unusable::Quarantined { retry_after_ms }),
         }
     }
 
     /// The time left of the key's own quarantine and of its slot's, under `limits`.
-    fn quarantines_left_ms(
+    fn quarantine_left(
         &self,
         found: Option<RecordIndex>,
         limits: &[Limit],
         context: &Context<'_>,
-    ) -> [u64; 2] {
-        let id = self.query.id;
+    ) -> QuarantineLeft {
         let policy = self.query.policy;
         let state = self.extended(found);
-        [id, StateId::first_in_slot(id.slot())].map(|id| {
+        let left_ms = |id| {
             let Some(quarantine) = self.stripe.quarantine().get(id) else {
                 return 0;
             };
-            let is_exempt = |limit| state.is_some_and(|it| it.is_exempt(limit, quarantine.since));
-            let lost = limits.iter().filter(|&&limit| !is_exempt(limit));
-            let left_ms = lost.map(|&limit| quarantine.left_for(limit, policy, context));
-            left_ms.max().unwrap_or(0)
-        })
+            let is_exempt =
+                |limit| state.is_some_and(|state| state.is_exempt(limit, quarantine.since));
+            limits
+                .iter()
+                .filter(|&&limit| !is_exempt(limit))
+                .map(|&limit| quarantine.left_for(limit, policy, context))
+                .max()
+                .unwrap_or(0)
+        };
+        QuarantineLeft {
+            key_ms: left_ms(self.query.id),
+            slot_ms: left_ms(StateId::first_in_slot(self.query.id.slot())),
+        }
     }
 
     // Converting the key to its limits
 
-    /// A copy of the key's state under its limits, unless it already has those.
+    /// The key's state under its effective limits. If that takes a conversion, this converts a copy.
     fn state(
         &self,
         found: Option<RecordIndex>,
@@ -798,7 +881,9 @@ impl<'a> LockedKey<'a> {
         found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
     ) {
-        if let Some(index) = found.filter(|_| !self.query.is_inline) {
+        if let Some(index) = found
+            && !self.query.is_inline
+        {
             self.adopt(index, effective);
         }
     }
@@ -848,9 +933,9 @@ impl<'a> LockedKey<'a> {
             });
         self.stripe
             .modify_with_reservations(index, |_, open| open.extend_reset_marker(limits));
-        // The WAL needs the full state before any delta with the new bucket width. It needs it even
-        // if nothing is granted, because the counts may now be live for longer; no response waits
-        // for that commit.
+        // The WAL needs the full state before any delta with the new bucket width. The state is
+        // committed even if nothing is granted, because its counts may now be live for longer. No
+        // response waits for that commit.
         self.record_rewrite(index);
     }
 

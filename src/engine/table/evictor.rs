@@ -32,8 +32,10 @@ pub struct TableCapacity {
     pub(crate) can_evict: bool,
 }
 
+/// Removes states from the table.
 #[derive(Debug)]
-pub(super) struct Evictor {
+pub struct Evictor {
+    stripes: Stripes,
     capacity: TableCapacity,
     memory: Arc<TableMemory>,
     /// Whether any evicted state may still be live.
@@ -45,8 +47,13 @@ pub(super) struct Evictor {
 }
 
 impl Evictor {
-    pub(super) const fn new(capacity: TableCapacity, memory: Arc<TableMemory>) -> Self {
+    pub(super) const fn new(
+        stripes: Stripes,
+        capacity: TableCapacity,
+        memory: Arc<TableMemory>,
+    ) -> Self {
         Self {
+            stripes,
             capacity,
             memory,
             has_evicted: AtomicBool::new(false),
@@ -55,7 +62,7 @@ impl Evictor {
         }
     }
 
-    pub(super) const fn capacity(&self) -> TableCapacity {
+    pub const fn capacity(&self) -> TableCapacity {
         self.capacity
     }
 
@@ -81,8 +88,9 @@ impl Evictor {
                 || self.memory.bytes() > ceiling(self.capacity.max_bytes))
     }
 
-    /// See [`super::Table::may_need_store`].
-    pub(super) fn may_need_store(&self) -> bool {
+    /// Whether applying replicated groups may block on the store, to read evicted states or to save
+    /// some.
+    pub fn may_need_store(&self) -> bool {
         self.capacity.can_evict
             && (self.has_evicted.load(Ordering::Relaxed)
                 || self.memory.keys() >= target(self.capacity.max_keys)
@@ -108,7 +116,7 @@ impl Evictor {
     }
 
     /// Picks a state near `id`: an expired one, else one not used recently, else any evictable one.
-    pub(super) fn find_victim(&self, stripe: &mut Stripe, id: StateId) -> Option<StateId> {
+    fn find_victim(&self, stripe: &mut Stripe, id: StateId) -> Option<StateId> {
         let candidates = || stripe.records().near(id, EVICTION_SCAN_CELLS);
         let victim = candidates()
             .find(|record| self.can_drop(stripe, record))
@@ -119,34 +127,60 @@ impl Evictor {
         victim
     }
 
+    /// Whether a state could be evicted right now in favour of `id`.
+    pub(crate) fn can_evict_near(&self, id: StateId) -> bool {
+        let mut stripe = self.stripes.lock(id.slot());
+        self.find_victim(&mut stripe, id).is_some()
+    }
+
+    pub(crate) fn is_over_memory_limit(&self) -> bool {
+        self.memory.bytes() > self.capacity.max_bytes
+    }
+
+    /// Evicts every state that can be evicted. Returns the number of live ones.
+    #[cfg(test)]
+    pub(crate) fn evict_all(&self, now: SlotTime) -> u64 {
+        let before = self.evictions();
+        for mut stripe in self.stripes.lock_each() {
+            self.evict_from(&mut stripe, usize::MAX, false, now);
+        }
+        self.evictions() - before
+    }
+
     /// Drops expired states, and returns how many.
     ///
     /// Stripes are scanned in chunks to keep lock hold times short. A removal can shift a record
     /// into a chunk that was already scanned; the next sweep finds it.
-    pub(super) fn sweep(&self, stripes: &Stripes, now: SlotTime) -> u64 {
+    pub(crate) fn sweep(&self, now: SlotTime) -> u64 {
         let mut dropped = 0;
         for chunk in 0.. {
-            let per_stripe = stripes
-                .lock_each()
-                .filter_map(|mut stripe| self.sweep_chunk(&mut stripe, chunk, now));
-            let Some(count) = per_stripe.reduce(|a, b| a + b) else {
+            let mut has_chunk = false;
+            for mut stripe in self.stripes.lock_each() {
+                if let Some(count) = self.sweep_chunk(&mut stripe, chunk, now) {
+                    dropped += count;
+                    has_chunk = true;
+                }
+            }
+            if !has_chunk {
                 break;
-            };
-            dropped += count;
+            }
         }
+
         if dropped > 0 {
-            for mut stripe in stripes.lock_each() {
+            for mut stripe in self.stripes.lock_each() {
                 stripe.shrink_if_sparse();
             }
         }
-        self.refresh_has_evicted(stripes);
+        self.refresh_has_evicted();
         dropped
     }
 
     /// Returns `None` if the stripe has no such chunk.
     fn sweep_chunk(&self, stripe: &mut Stripe, chunk: usize, now: SlotTime) -> Option<u64> {
         stripe.advance(now);
-        let expired: Vec<StateId> = (stripe.records().chunk(chunk, SWEEP_CHUNK_CELLS)?)
+        let expired: Vec<StateId> = stripe
+            .records()
+            .chunk(chunk, SWEEP_CHUNK_CELLS)?
             .filter(|record| self.can_drop(stripe, record))
             .map(|record| record.id)
             .collect();
@@ -156,9 +190,9 @@ impl Evictor {
         Some(expired.len() as u64)
     }
 
-    fn refresh_has_evicted(&self, stripes: &Stripes) {
+    fn refresh_has_evicted(&self) {
         let any_evicted = || {
-            stripes
+            self.stripes
                 .lock_each()
                 .any(|stripe| slots_in_stripe(stripe.index()).any(|slot| stripe.has_evicted(slot)))
         };
@@ -171,7 +205,7 @@ impl Evictor {
 
     /// Evicts until a sixteenth of the capacity is free or no state is evictable. Recently used
     /// states are spared in the first of two passes.
-    pub(super) fn evict_to_target(&self, stripes: &Stripes, now: SlotTime) {
+    pub(crate) fn evict_to_target(&self, now: SlotTime) {
         let first = self.next_stripe.load(Ordering::Relaxed);
         for spare_recent in [true, false] {
             for index in (first..STRIPE_COUNT).chain(0..first) {
@@ -181,23 +215,25 @@ impl Evictor {
                     self.next_stripe.store(index, Ordering::Relaxed);
                     return;
                 }
-                let quota = keys
-                    .div_ceil(STRIPE_COUNT as u64)
-                    .min(excess.max(keys / 16));
-                let quota = usize::try_from(quota).unwrap_or(usize::MAX).max(1);
-                self.evict_from(&mut stripes.lock_index(index), quota, spare_recent, now);
+
+                // If only the bytes are above their target, there is no excess of keys to go by.
+                let wanted = excess.max(keys / 16);
+                let keys_per_stripe = keys.div_ceil(STRIPE_COUNT as u64);
+                let quota = usize::try_from(wanted.min(keys_per_stripe))
+                    .unwrap_or(usize::MAX)
+                    .max(1);
+                self.evict_from(
+                    &mut self.stripes.lock_index(index),
+                    quota,
+                    spare_recent,
+                    now,
+                );
             }
         }
     }
 
     /// Removes up to `quota` states from one stripe, and releases the memory of their cells.
-    pub(super) fn evict_from(
-        &self,
-        stripe: &mut Stripe,
-        quota: usize,
-        spare_recent: bool,
-        now: SlotTime,
-    ) {
+    fn evict_from(&self, stripe: &mut Stripe, quota: usize, spare_recent: bool, now: SlotTime) {
         stripe.advance(now);
         let victims: Vec<StateId> = stripe
             .records()
@@ -207,6 +243,7 @@ impl Evictor {
             .map(|record| record.id)
             .take(quota)
             .collect();
+
         for &victim in &victims {
             self.evict(stripe, victim);
         }

@@ -12,8 +12,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
+use ratelimit_core::types::{Slot, SlotSet, StateId};
 
+use super::Table;
 use super::codec::{Row, is_live_at};
 use super::row_store::RowStore;
 use super::staging::{MAX_CHUNK_BYTES, SlotDigest};
@@ -61,12 +62,13 @@ impl FuzzySnapshot {
     }
 
     /// Appends the next chunk. Returns `false`, appending nothing, at the end.
-    pub(super) fn next_chunk<S: RowStore>(
+    pub fn next_chunk<S: RowStore>(
         &mut self,
-        stripes: &Stripes,
+        table: &Table,
         store: &S,
         rows: &mut Vec<Row>,
     ) -> Result<bool, S::Error> {
+        let stripes = table.stripes();
         let initial_len = rows.len();
         while rows.len() == initial_len {
             self.stage = match self.stage {
@@ -93,14 +95,23 @@ impl FuzzySnapshot {
     }
 
     fn scan_stripe(&mut self, stripe: &Stripe) -> SnapshotStage {
-        let slots = slots_in_stripe(stripe.index());
-        self.with_evicted
-            .extend(slots.filter(|&slot| self.slots.contains(slot) && stripe.has_evicted(slot)));
-        let ids = stripe.records().iter().map(|record| record.id);
-        self.pending = ids.filter(|id| self.slots.contains(id.slot())).collect();
-        let pending = self.pending.iter();
-        self.in_memory
-            .extend(pending.filter(|id| self.with_evicted.contains(id.slot())));
+        for slot in slots_in_stripe(stripe.index()) {
+            if self.slots.contains(slot) && stripe.has_evicted(slot) {
+                self.with_evicted.insert(slot);
+            }
+        }
+
+        self.pending = stripe
+            .records()
+            .iter()
+            .map(|record| record.id)
+            .filter(|id| self.slots.contains(id.slot()))
+            .collect();
+        for &id in &self.pending {
+            if self.with_evicted.contains(id.slot()) {
+                self.in_memory.insert(id);
+            }
+        }
         SnapshotStage::InMemory {
             next_stripe: stripe.index() + 1,
         }

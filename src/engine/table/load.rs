@@ -2,6 +2,7 @@
 
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
+use super::Table;
 use super::codec::{CodecError, Row, decode_row};
 use super::evictor::Evictor;
 use super::manifest::InstalledSlot;
@@ -26,7 +27,7 @@ pub(crate) enum TableLoadError {
     Unreadable(StateId),
 }
 
-/// The result of [`super::Table::reload_state`].
+/// The result of [`reload_evicted`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReloadOutcome {
     /// Retry the query.
@@ -113,14 +114,16 @@ impl LoadedState {
     }
 }
 
-/// See [`super::Table::load_row`].
-pub(super) fn load_at_startup(
-    stripe: &mut Stripe,
-    evictor: &Evictor,
+/// Loads a stored row, unless it has expired or its slot is not local. If the table is full,
+/// the state stays in the store until its key is used.
+pub(crate) fn load_at_startup(
+    table: &Table,
     id: StateId,
     row: &[u8],
     node_now: SlotTime,
 ) -> Result<(), TableLoadError> {
+    let evictor = table.evictor();
+    let stripe = &mut *table.stripes().lock(id.slot());
     if !stripe.slots().contains(id.slot()) {
         return Ok(());
     }
@@ -137,15 +140,19 @@ pub(super) fn load_at_startup(
     Ok(())
 }
 
-/// See [`super::Table::reload_state`].
-pub(super) fn reload_evicted(
-    stripes: &Stripes,
-    evictor: &Evictor,
+/// Loads an evicted state after [`super::CheckOutcome::NotLoaded`]. `row` is `None` if the store
+/// has none.
+///
+/// The row is ignored if the state is in memory by now. It is also ignored if the stripe has evicted
+/// anything since `generation` was returned, because the row could then be stale.
+pub(crate) fn reload_evicted(
+    table: &Table,
     id: StateId,
     row: Option<&[u8]>,
     generation: u64,
     node_now: SlotTime,
 ) -> Result<ReloadOutcome, TableLoadError> {
+    let stripes = table.stripes();
     // Returns the slot's time if the row is still needed and cannot be stale.
     let time_if_wanted = |stripe: &mut Stripe| {
         let now = stripe.served_time(id.slot(), node_now)?;
@@ -155,6 +162,7 @@ pub(super) fn reload_evicted(
     let Some(now) = time_if_wanted(&mut stripes.lock(id.slot())) else {
         return Ok(ReloadOutcome::Retry);
     };
+
     // Decode without the lock, since a long row would block the stripe's other keys.
     let mut pins = LayoutPins::default();
     let loaded = row.map(|row| LoadedRow::decode(id, row, now, stripes.layouts(), &mut pins));
@@ -167,7 +175,8 @@ pub(super) fn reload_evicted(
     let Some(LoadedRow::Live(state)) = loaded.transpose()? else {
         return Ok(ReloadOutcome::Absent);
     };
-    if !evictor.ensure_capacity(&mut stripe, id) {
+
+    if !table.evictor().ensure_capacity(&mut stripe, id) {
         return Ok(ReloadOutcome::TableFull);
     }
     state.insert_into(&mut stripe);
@@ -188,7 +197,7 @@ pub(crate) struct PreparedSlot {
 
 impl PreparedSlot {
     /// Decodes the rows that belong to `slot`.
-    pub(super) fn decode(
+    pub(crate) fn decode(
         slot: Slot,
         rows: &[Row],
         layouts: &LayoutRegistry,

@@ -1,6 +1,6 @@
 //! The in-memory table of all key states on a node, and their disk and wire formats.
 //!
-//! [`Table`] is the entry point. Keys are spread over 256 lock stripes by the top bits of their
+//! [`Table`] owns the parts. Keys are spread over 256 lock stripes by the top bits of their
 //! hash, so each slot lies within one stripe.
 //!
 //! | module | responsibility |
@@ -9,8 +9,8 @@
 //! | [`overrides`] | lists the overrides of a slot |
 //! | [`commit`] | commit sequence numbers; collects changed keys into a commit record |
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
-//! | [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
-//! | [`quarantine`] | keys and slots that get no grants because their counts were lost |
+//! | [`slots`], [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
+//! | [`quarantines`], [`quarantine_map`] | keys and slots that get no grants because their counts were lost |
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
 //! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
 //! | [`checkpoint`], [`load`] | rows written to and read from the store |
@@ -25,16 +25,16 @@
 //! reverse.
 //!
 //! **Serving.** Whether a slot is served is checked under its stripe's lock, so nothing is granted
-//! in a slot after [`Table::freeze`] returns. A slot is served at most once per installation: it
+//! in a slot after [`slots::Slots::freeze`] returns. A slot is served at most once per installation: it
 //! must be installed again after a freeze or a restart.
 //!
 //! **Time.** Callers pass the node's clock, and the table converts it to the slot's. Each stripe
 //! remembers the latest time it has seen and never uses an earlier one, so a caller may read the
 //! clock once for a whole batch, before taking any lock.
 
-mod apply;
+pub(crate) mod apply;
 mod census;
-mod checkpoint;
+pub(crate) mod checkpoint;
 pub mod codec;
 mod commit;
 pub mod commit_record;
@@ -43,18 +43,20 @@ mod evictor;
 mod fuzzy_snapshot;
 mod key_budget;
 mod key_table;
-mod load;
+pub(crate) mod load;
 pub(crate) mod manifest;
 mod memory;
-mod overrides;
+pub(crate) mod overrides;
 pub(crate) mod positions;
 mod prefetch;
-mod quarantine;
+mod quarantine_map;
+mod quarantines;
 mod query;
 mod record_map;
 mod row_store;
 pub(crate) mod slot_clocks;
 mod slot_states;
+mod slots;
 pub mod staging;
 mod stripe;
 mod stripes;
@@ -63,10 +65,11 @@ mod sync;
 mod tests;
 pub(crate) mod top_keys;
 
-pub(crate) use apply::GroupOutcome;
+pub(crate) use apply::{GroupOutcome, ReplicaApplier};
 pub(crate) use census::Census;
 pub(crate) use checkpoint::CheckpointCursor;
 pub(crate) use commit::TakenCommit;
+pub(crate) use decide::LockedKey;
 pub(crate) use evictor::TableCapacity;
 pub use fuzzy_snapshot::FuzzySnapshot;
 pub(crate) use key_budget::KeyBudget;

@@ -1,8 +1,7 @@
 //! The log positions and clocks of all slots, as stored by a checkpoint.
 //!
 //! Commit records contain the same information, but a checkpoint truncates the WAL, so it stores
-//! this
-//! first. Recovery uses whichever is further ahead.
+//! the positions first. Recovery uses whichever is further ahead.
 //!
 //! ```text
 //! positions = version 1 (1), then runs of slots with the same epoch, in slot order, to the end

@@ -15,7 +15,8 @@ use crate::algorithm::{CostAboveLimit, LimitUsage, Verdict};
 pub struct KeyQuery<'a> {
     pub id: StateId,
     pub(crate) policy: &'a Policy,
-    /// The limits that `policy` has for the key. They apply unless it has a stored override.
+    /// The limits that `policy` has for the key: those of a file override, or else its default.
+    /// They apply unless an override is stored with the key.
     pub(crate) limits: &'a Limits,
     /// The layout of `limits`, or [`LayoutId::EXTENDED`] if they have none.
     pub(crate) layout: LayoutId,
@@ -63,7 +64,7 @@ pub enum CheckOutcome {
     Quarantined {
         retry_after_ms: u64,
     },
-    /// The state may have been evicted. Pass its row to [`super::Table::reload_state`] and retry.
+    /// The state may have been evicted. Pass its row to [`super::load::reload_evicted`] and retry.
     NotLoaded {
         /// The stripe's eviction generation.
         evictions: u64,
@@ -92,6 +93,22 @@ pub(crate) enum KeyUpdate {
     Renew(ReservationId),
     /// Clears the key's counts, reservations and quarantine. Keeps its override.
     Reset,
+}
+
+/// The result of a [`KeyUpdate`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AppliedUpdate {
+    /// The number of permits refunded or cleared.
+    pub(crate) permits: u64,
+    /// The commit to wait for, unless nothing has changed or the change is not journaled.
+    pub(crate) commit_seq: Option<u64>,
+}
+
+impl AppliedUpdate {
+    pub(super) const NO_CHANGE: Self = Self {
+        permits: 0,
+        commit_seq: None,
+    };
 }
 
 /// Why a key could not be updated or read.

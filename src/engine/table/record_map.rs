@@ -201,6 +201,7 @@ impl RecordMap {
         let RecordIndex(mut hole) = self.find(id)?;
         let removed = self.cells[hole].take();
         self.len -= 1;
+
         let mut cell = self.next(hole);
         while let Some(id) = self.id_at(cell) {
             // Shift the record back into the hole, unless that would put it before its home.
@@ -238,6 +239,7 @@ impl RecordMap {
             free = self.next(free);
         }
         self.cells[free] = Some(record);
+
         if self.id_at(home).is_some_and(|id| self.home(id) != home) {
             self.cells.swap(home, free);
             return RecordIndex(home);
@@ -314,7 +316,8 @@ impl IndexMut<RecordIndex> for RecordMap {
     reason = "the result is below `capacity`"
 )]
 pub(super) const fn home_cell(id: StateId, capacity: usize) -> usize {
-    ((id.0 as u64 as u128 * capacity as u128) >> 64) as usize
+    let low_bits = id.0 as u64;
+    ((low_bits as u128 * capacity as u128) >> 64) as usize
 }
 
 #[cfg(test)]

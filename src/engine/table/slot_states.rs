@@ -299,7 +299,8 @@ impl SlotStates {
 
     /// The commit with the slot's latest journaled change in this epoch.
     pub(super) fn last_change(&self, slot: Slot) -> Option<u64> {
-        Some(self.gates[index(slot)].last_change).filter(|&seq| seq > 0)
+        let seq = self.gates[index(slot)].last_change;
+        (seq > 0).then_some(seq)
     }
 
     pub(super) const fn set_last_change(&mut self, slot: Slot, seq: u64) {
@@ -354,7 +355,8 @@ impl SlotStates {
             && log.position.epoch == position.epoch
             && let WalProgress::UpTo(index) = &mut log.wal
         {
-            *index = position.index.min(log.position.index).max(*index);
+            let journaled = position.index.min(log.position.index);
+            *index = journaled.max(*index);
         }
     }
 

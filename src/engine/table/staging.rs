@@ -67,17 +67,20 @@ impl StagedSnapshot {
         if id.slot() != slot {
             return Err(StagingError::WrongSlot { slot, id });
         }
+
         let corrupt = |source| StagingError::Corrupt { id, source };
         if row.len() > MAX_ROW_BYTES {
             return Err(corrupt(CodecError::Malformed));
         }
         decode_row(id, &row).map_err(corrupt)?;
+
         let replaced_bytes = self.rows.get(&id).map_or(0, Vec::len);
         let bytes = self.bytes - replaced_bytes + row.len();
         let max_bytes = self.max_bytes;
         if bytes > max_bytes {
             return Err(StagingError::TooLarge { slot, max_bytes });
         }
+
         self.bytes = bytes;
         self.digest.add(id, &row);
         self.rows.insert(id, row);

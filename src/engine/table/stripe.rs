@@ -8,7 +8,7 @@ use ratelimit_core::types::{Slot, SlotTime, StateId};
 use super::codec::{Row, decode_row, encode_row, is_live_at};
 use super::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
 use super::memory::TableMemory;
-use super::quarantine::QuarantineMap;
+use super::quarantine_map::QuarantineMap;
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
 use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
@@ -133,9 +133,14 @@ impl Stripe {
         self.unsaved
     }
 
-    /// The numbers of granted and denied checks since the start.
-    pub(super) const fn decision_counts(&self) -> (u64, u64) {
-        (self.grants, self.denials)
+    /// The number of granted checks since the start.
+    pub(super) const fn grants(&self) -> u64 {
+        self.grants
+    }
+
+    /// The number of denied checks since the start.
+    pub(super) const fn denials(&self) -> u64 {
+        self.denials
     }
 
     #[inline]
@@ -349,6 +354,7 @@ impl Stripe {
             prefetch(dirty.id);
         }
 
+        // Most keys have the same layout, and looking one up takes the registry's lock.
         let mut layout_id = None;
         let mut layout = WindowLayout::default();
         for DirtyKey { id, since } in scratch.drain(..) {
@@ -368,11 +374,14 @@ impl Stripe {
                 }
                 continue;
             };
+
             open_group(writer);
             if layout_id != Some(record.layout) {
-                (layout_id, layout) = (Some(record.layout), self.layouts.get(record.layout));
+                layout_id = Some(record.layout);
+                layout = self.layouts.get(record.layout);
             }
-            if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) || layout.is_empty() {
+            let is_extended = layout.is_empty();
+            if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) || is_extended {
                 let time = self.slots.time(slot, self.node_time);
                 match self.reservations.get_mut(&id) {
                     None => writer.write_full(id, &record.state, &layout, &NO_RESERVATIONS),
@@ -384,6 +393,7 @@ impl Stripe {
             } else {
                 writer.write_delta(id, &record.state, &layout, since);
             }
+
             let committed = StateFlags::DIRTY | StateFlags::NEEDS_FULL_COMMIT;
             record.flags.remove(committed);
         }
@@ -396,14 +406,17 @@ impl Stripe {
             self.quarantine.replace_slot(entry.id.slot(), quarantine);
             return;
         }
+
         self.quarantine.remove(entry.id);
         let now = self.slot_time(entry.id.slot());
         let index = self.records.find(entry.id).unwrap_or_else(|| {
             self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
         });
+
         if entry.kind == EntryKind::Delta {
             self.prepare_for_delta(index, layout);
         } else {
+            // Start from a state without buckets, which the merge below then fills.
             let extended = entry.state.extended.take();
             if let Some(state) = &extended {
                 self.layouts
@@ -420,6 +433,7 @@ impl Stripe {
             });
             self.track_override(index);
         }
+
         self.modify(index, |state| {
             for (list, &spec) in entry.state.layout.specs().iter().enumerate() {
                 state.merge(list, spec, entry.state.buckets.list(list), now);
@@ -557,11 +571,8 @@ impl Stripe {
     /// Must follow every change that can give a record an override, or take it away.
     fn track_override(&mut self, index: RecordIndex) {
         let record = &self.records[index];
-        if record
-            .state
-            .extended()
-            .is_some_and(ExtendedState::stores_override)
-        {
+        let extended = record.state.extended();
+        if extended.is_some_and(ExtendedState::stores_override) {
             self.overridden.insert(record.id);
         } else {
             self.overridden.remove(&record.id);

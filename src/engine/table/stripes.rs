@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam::utils::CachePadded;
-use ratelimit_core::types::{SLOT_COUNT, Slot, SlotArray, SlotSet, StateId};
+use ratelimit_core::types::{SLOT_COUNT, Slot, SlotSet, StateId};
 
 use super::memory::TableMemory;
 use super::prefetch::prefetch;
@@ -19,11 +19,12 @@ pub(super) const STRIPE_COUNT: usize = SLOT_COUNT as usize / SLOTS_PER_STRIPE;
 
 pub(super) type StripeGuard<'a> = MutexGuard<'a, Stripe>;
 
-#[derive(Debug)]
-pub(super) struct Stripes {
-    locks: Box<[CachePadded<Mutex<Stripe>>]>,
-    /// For prefetching; see [`super::slot_states::SlotStates::log_address`].
-    log_addresses: SlotArray<usize>,
+/// A handle to all stripes. Clones share them.
+#[derive(Debug, Clone)]
+pub(crate) struct Stripes {
+    locks: Arc<[CachePadded<Mutex<Stripe>>]>,
+    /// By slot, for prefetching; see [`super::slot_states::SlotStates::log_address`].
+    log_addresses: Arc<[usize]>,
     layouts: Arc<LayoutRegistry>,
     memory: Arc<TableMemory>,
 }
@@ -39,7 +40,7 @@ impl Stripes {
             .collect();
         let log_address = |slot| stripes[stripe_of(slot)].slots().log_address(slot);
         Self {
-            log_addresses: SlotArray::from_fn(log_address),
+            log_addresses: Slot::all().map(log_address).collect(),
             locks: stripes.into_iter().map(|s| Mutex::new(s).into()).collect(),
             layouts,
             memory,
@@ -68,13 +69,13 @@ impl Stripes {
 
     /// Prefetches the home cell of `id`, where about 70 % of records are.
     #[inline]
-    pub(super) fn prefetch_home(&self, id: StateId) {
+    pub(crate) fn prefetch_home(&self, id: StateId) {
         self.memory.prefetch_cells(stripe_of(id.slot()), id, 0..1);
     }
 
     /// Prefetches the home cell of `id` and the next one.
     #[inline]
-    pub(super) fn prefetch_record(&self, id: StateId) {
+    pub(crate) fn prefetch_record(&self, id: StateId) {
         self.memory.prefetch_cells(stripe_of(id.slot()), id, 0..2);
     }
 
@@ -97,7 +98,7 @@ impl Stripes {
     #[inline]
     pub(super) fn prefetch_slot(&self, slot: Slot) {
         prefetch(std::ptr::from_ref(&self.locks[stripe_of(slot)]).addr());
-        prefetch(self.log_addresses[slot]);
+        prefetch(self.log_addresses[slot.index()]);
     }
 }
 

@@ -81,6 +81,7 @@ impl TopKeys {
             entry.samples = 0;
             entry.denials = 0;
         }
+
         entry.count += weight;
         entry.samples += 1;
         entry.denials += weight * u64::from(sample.denied);

@@ -35,7 +35,7 @@ async fn with_evicted_overrides(dir: &Path) -> Arc<Engine> {
     }
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
-    assert_eq!(engine.table().evict_all(engine.now()), 2);
+    assert_eq!(engine.table().evictor().evict_all(engine.now()), 2);
     engine
 }
 
@@ -63,10 +63,7 @@ async fn every_reader_of_a_corrupt_row_marks_its_slot_as_damaged() {
         },
         |engine, slot| {
             let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));
-            let exported =
-                engine
-                    .table()
-                    .export_fuzzy(&mut snapshot, engine.states(), &mut Vec::new());
+            let exported = snapshot.next_chunk(engine.table(), engine.states(), &mut Vec::new());
             assert!(exported.is_err());
         },
     ];
@@ -81,7 +78,7 @@ async fn every_reader_of_a_corrupt_row_marks_its_slot_as_damaged() {
         // Without a peer, the slot restarts from its other rows and raises the alert.
         serve(&engine, 2, &SlotSource::Lost);
         assert!(!engine.states().damaged().contains(slot));
-        assert!(engine.table().has_lost_overrides(slot));
+        assert!(engine.table().quarantines().has_lost_overrides(slot));
     }
 }
 

@@ -43,7 +43,7 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
     }
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
-    assert!(engine.table().evict_all(engine.now()) > 0);
+    assert!(engine.table().evictor().evict_all(engine.now()) > 0);
     let keys: Vec<String> = (0..40).map(|n| format!("key-{n}")).collect();
     let grants = engine.table().counters().grants;
     assert_eq!(count_deferred(&engine, &keys), keys.len());
@@ -62,7 +62,7 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
         0,
         "the keys are back in memory"
     );
-    assert!(engine.table().evict_all(engine.now()) > 0);
+    assert!(engine.table().evictor().evict_all(engine.now()) > 0);
     let (done, _) = engine.execute(&reset, OnEvicted::Load).unwrap();
     assert!(matches!(done, ResponseBody::Refunded { .. }), "{done:?}");
     // Most new keys are known to be absent without a read.
@@ -83,7 +83,7 @@ async fn a_failed_read_loses_no_counts() {
     }
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
-    assert_eq!(engine.table().evict_all(engine.now()), 2);
+    assert_eq!(engine.table().evictor().evict_all(engine.now()), 2);
     let current = engine.policies().current();
     let rows = || {
         ["api", "open"].map(|policy| {
@@ -125,23 +125,18 @@ async fn a_failed_read_during_a_hand_off_quarantines_no_key() {
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
-    assert_eq!(table.evict_all(engine.now()), 1);
+    assert_eq!(table.evictor().evict_all(engine.now()), 1);
     engine.slots().freeze(&slots).await.unwrap();
 
     store.fail_read(1);
     let mut snapshot = FuzzySnapshot::new(slots.clone());
     let mut rows = Vec::new();
-    table
-        .export_fuzzy(&mut snapshot, stored, &mut rows)
-        .unwrap_err();
+    snapshot.next_chunk(table, stored, &mut rows).unwrap_err();
     // The transfer starts over.
     let mut snapshot = FuzzySnapshot::new(slots);
-    while table
-        .export_fuzzy(&mut snapshot, stored, &mut rows)
-        .unwrap()
-    {}
+    while snapshot.next_chunk(table, stored, &mut rows).unwrap() {}
     assert_eq!(rows.len(), 1);
-    assert_eq!(table.quarantined_count(engine.now(), 3_600_000), 0);
+    assert_eq!(table.quarantines().count(engine.now(), 3_600_000), 0);
 }
 
 #[tokio::test]

@@ -24,8 +24,12 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
         }
         // Use an empty slot, because advancing the clock would expire its keys.
         let table = &pair.replica.table();
-        let empty_slot = all().find(|slot| table.position(*slot).index == 0).unwrap();
-        table.advance_replica_clock(empty_slot, pair.epoch, SlotTime::from_ms(99_000_000));
+        let empty_slot = all()
+            .find(|slot| table.slots().position(*slot).index == 0)
+            .unwrap();
+        table
+            .slots()
+            .advance_replica_clock(empty_slot, pair.epoch, SlotTime::from_ms(99_000_000));
         let before = pair.positions();
         assert!(before.iter().any(|(at, _)| at.index == 3));
         assert!(
@@ -43,7 +47,7 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
             if clean || slot != empty_slot {
                 assert_eq!(after.1, before.1, "{checkpoints} {clean} {slot}");
             }
-            assert!(!pair.replica.table().is_followed(slot));
+            assert!(!pair.replica.table().slots().is_followed(slot));
         }
         let keys = pair.replica.table().counters().keys;
         assert_eq!(keys, 40);
@@ -70,13 +74,13 @@ async fn the_owners_position_survives_a_checkpoint() {
         pair.owner.committer().flush().await.unwrap();
     }
     let slot = pair.owner.slot_of("one");
-    assert_eq!(pair.owner.table().position(slot).index, 3);
+    assert_eq!(pair.owner.table().slots().position(slot).index, 3);
     pair.owner.states().checkpoint().unwrap();
     pair.owner.close().await.unwrap();
     let ReplicaPair { dirs, owner, .. } = pair;
     drop(owner);
     let owner = open(dirs[0].path(), NodeRole::Bootstrap);
-    let at = owner.table().position(slot);
+    let at = owner.table().slots().position(slot);
     assert_eq!((at.epoch, at.index), (pair_epoch(&owner), 3));
 }
 
@@ -103,7 +107,7 @@ async fn only_the_next_group_is_applied_despite_duplicates_gaps_and_wrong_owners
     assert_eq!(rejected, [(slot, at(3), gap)]);
     let seq = appended.await.unwrap();
     assert_eq!(
-        replica.table().durable_positions(u64::MAX)[slot.index()].position,
+        replica.table().slots().durable_positions(u64::MAX)[slot.index()].position,
         at(1)
     );
     let (rejected, appended) = apply_frames(replica, owner, &[&frames[0]]);
@@ -123,7 +127,7 @@ async fn only_the_next_group_is_applied_despite_duplicates_gaps_and_wrong_owners
         .await
         .unwrap();
     assert!(replica.committer().synced() >= seq);
-    assert_eq!(replica.table().position(slot), at(2));
+    assert_eq!(replica.table().slots().position(slot), at(2));
 }
 
 #[tokio::test]
@@ -134,7 +138,7 @@ async fn a_duplicate_group_is_acknowledged_only_once_the_original_is_appended() 
     let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
     drop(appended);
     let written = || {
-        pair.replica.table().durable_positions(u64::MAX)[slot.index()]
+        pair.replica.table().slots().durable_positions(u64::MAX)[slot.index()]
             .position
             .index
     };
@@ -158,7 +162,7 @@ async fn only_up_to_date_slots_adopt_a_new_epoch_and_do_so_durably() {
         node: NodeId(123),
     };
     let clock = SlotTime::from_ms(4_000_000);
-    let at = pair.replica.table().position(first);
+    let at = pair.replica.table().slots().position(first);
     let wrong = Position {
         index: at.index + 7,
         ..at
@@ -178,9 +182,9 @@ async fn only_up_to_date_slots_adopt_a_new_epoch_and_do_so_durably() {
     let acceptor_states = pair.replica.store().acceptor_states().unwrap();
     pair.restart(false).await;
     let table = &pair.replica.table();
-    assert_eq!(table.position(first), start);
-    assert_eq!(table.slot_now(first, pair.replica.now()), clock);
-    assert_ne!(table.position(second).epoch, next);
+    assert_eq!(table.slots().position(first), start);
+    assert_eq!(table.slots().time(first, pair.replica.now()), clock);
+    assert_ne!(table.slots().position(second).epoch, next);
     assert_eq!(table.counters().keys, keys, "no counts were lost");
     assert_eq!(
         pair.replica.store().acceptor_states().unwrap(),
@@ -201,10 +205,8 @@ async fn an_installed_snapshot_continues_from_its_position_after_a_restart() {
     let mut snapshot = FuzzySnapshot::new([slot].into_iter().collect());
     let mut rows = Vec::new();
     let stored = pair.owner.slots().stored_rows();
-    while pair
-        .owner
-        .table()
-        .export_fuzzy(&mut snapshot, stored, &mut rows)
+    while snapshot
+        .next_chunk(pair.owner.table(), stored, &mut rows)
         .unwrap()
     {}
     let installation = Installation {
@@ -220,17 +222,18 @@ async fn an_installed_snapshot_continues_from_its_position_after_a_restart() {
         .unwrap();
     pair.restart(false).await;
     // The first commit is both in the WAL and in the snapshot.
-    let at = pair.replica.table().position(slot);
+    let at = pair.replica.table().slots().position(slot);
     assert_eq!((at.epoch, at.index), (pair.epoch, 2));
     assert_eq!(
         pair.replica
             .table()
-            .slot_now(slot, pair.replica.now())
+            .slots()
+            .time(slot, pair.replica.now())
             .as_ms(),
         1234
     );
     pair.replica.slots().follow(&[(slot, pair.epoch)]).unwrap();
     let (rejected, _) = apply_frames(&pair.replica, owner, &[&frames[1], &pair.grant(0..1)]);
     assert!(rejected.is_empty());
-    assert_eq!(pair.replica.table().position(slot).index, 3);
+    assert_eq!(pair.replica.table().slots().position(slot).index, 3);
 }

@@ -170,7 +170,7 @@ async fn usage_reports_every_limit_of_a_key_even_if_it_was_evicted() {
     );
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
-    assert_eq!(engine.table().evict_all(engine.now()), 1);
+    assert_eq!(engine.table().evictor().evict_all(engine.now()), 1);
     assert_eq!(
         summary(),
         [(3, 3_600_000, 5, 0, true), (9, 86_400_000, 5, 4, true)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ratelimit_core::policy::{Durability, MAX_LEASE_MS};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
+use ratelimit_core::types::{Epoch, Slot, SlotSet, SlotTime, StateId};
 
 use crate::config::AfterPowerLoss;
 use crate::slots::{Installation, SlotSource};
@@ -141,14 +141,14 @@ async fn counts_move_with_their_slots_and_survive_restarts() {
         drop(new);
         let new = open(new_dir.path(), durability);
         install_and_serve(&new, 12, |slot| {
-            (SlotSource::Local, new.table().slot_now(slot, new.now()))
+            (SlotSource::Local, new.table().slots().time(slot, new.now()))
         });
         assert!(check_all(&new).iter().all(|result| *result == Ok(false)));
 
         old.close().await.unwrap();
         drop(old);
         let old = open(old_dir.path(), durability);
-        assert!(old.table().local_slots().is_empty());
+        assert!(old.table().slots().local().is_empty());
         assert!(
             check_all(&old)
                 .iter()
@@ -170,7 +170,7 @@ async fn a_lost_slot_denies_its_keys() {
     install_and_serve(&engine, 8, |slot| {
         (
             SlotSource::Local,
-            engine.table().slot_now(slot, engine.now()),
+            engine.table().slots().time(slot, engine.now()),
         )
     });
     assert!(check_all(&engine).iter().all(|result| *result == Ok(false)));
@@ -184,7 +184,7 @@ async fn the_alert_about_lost_slots_outlasts_their_quarantine_a_restart_and_a_ha
     install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
     let later = engine.now().plus_ms(1 + MAX_LEASE_MS);
     engine.quarantine().end_older_than(0, later).await.unwrap();
-    engine.table().purge_expired_quarantines(later);
+    engine.table().quarantines().purge_expired(later);
     drop(engine);
     let engine = open(dir.path(), Durability::Process);
     assert_eq!(engine.status().lost_slots, 0, "only owners report a slot");
@@ -265,9 +265,14 @@ async fn a_standalone_engine_serves_all_slots_under_increasing_epochs() {
     let mut before = 0;
     for start in 0..4 {
         let engine = open(dir.path(), Durability::Process);
-        assert!(Slot::all().all(|slot| engine.table().is_served(slot)));
+        assert!(Slot::all().all(|slot| engine.table().slots().is_served(slot)));
         assert_eq!(engine.stored_acceptor_states, []);
-        let counter = engine.table().position(Slot::new(3).unwrap()).epoch.counter;
+        let counter = engine
+            .table()
+            .slots()
+            .position(Slot::new(3).unwrap())
+            .epoch
+            .counter;
         assert!(counter > before);
         before = counter;
         assert_eq!(check_all(&engine)[0], Ok(start < 3));

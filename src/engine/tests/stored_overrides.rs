@@ -179,7 +179,7 @@ async fn pages_list_each_override_once_whether_or_not_it_is_in_memory() {
         if index == 200 {
             engine.committer().flush().await.unwrap();
             engine.states().checkpoint().unwrap();
-            assert_eq!(engine.table().evict_all(engine.now()), 201);
+            assert_eq!(engine.table().evictor().evict_all(engine.now()), 201);
         }
     }
     assert_eq!(list(&engine), keys);

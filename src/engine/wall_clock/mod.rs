@@ -14,9 +14,7 @@ use ratelimit_core::types::NodeId;
 
 pub use self::trust::ClockReport;
 use self::trust::{ClockTrust, has_stepped};
-use super::clock::{
-    ClockReading, {self},
-};
+use super::clock::{self, ClockReading};
 use crate::algorithm::{WallClock, WallTime};
 
 /// The published baseline while the clock is [`ClockHealth::Skewed`].
@@ -84,12 +82,9 @@ impl WallClockMonitor {
     /// The report to send to `peer`. `None` if `clock.max_error` is `"off"`, so that this node
     /// does not vote on other clocks.
     pub fn report_for(&self, peer: NodeId) -> Option<ClockReport> {
-        let report = || {
-            self.trust
-                .lock()
-                .report_for(peer, clock::wall_and_boot_now())
-        };
-        self.max_error_ms.is_some().then(report)
+        self.max_error_ms?;
+        let trust = self.trust.lock();
+        Some(trust.report_for(peer, clock::wall_and_boot_now()))
     }
 
     pub fn on_report(&self, peer: NodeId, report: ClockReport) {
@@ -176,7 +171,8 @@ impl HealthLog {
         }
         match health.problem() {
             Some(problem) if !is_needed => {
-                let is_first = !std::mem::replace(&mut self.has_warned, true);
+                let is_first = !self.has_warned;
+                self.has_warned = true;
                 is_first.then_some(LogEntry::Warning(problem))
             }
             problem => {

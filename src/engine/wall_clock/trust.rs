@@ -68,10 +68,15 @@ impl PeerClock {
         let difference_ms = self.report.offset_ms.saturating_sub(offset_ms);
         let min_ahead_ms = difference_ms.saturating_sub(self.lag_ms);
         let max_ahead_ms = difference_ms.saturating_add(peer_lag_ms);
-        let min_skew_ms = min_ahead_ms.max(max_ahead_ms.saturating_neg());
-        Some(if min_skew_ms.max(0).unsigned_abs() > tolerance_ms {
+
+        // The skew is at least the distance of that range from zero. For example, a peer that is
+        // between 30 and 50 ms behind is off by at least 30 ms.
+        let min_behind_ms = max_ahead_ms.saturating_neg();
+        let min_skew_ms = min_ahead_ms.max(min_behind_ms).max(0).unsigned_abs();
+        let round_trip_ms = self.lag_ms.saturating_add(peer_lag_ms);
+        Some(if min_skew_ms > tolerance_ms {
             Vote::Disagrees
-        } else if self.lag_ms.saturating_add(peer_lag_ms) <= MAX_ROUND_TRIP_MS {
+        } else if round_trip_ms <= MAX_ROUND_TRIP_MS {
             Vote::Agrees
         } else {
             Vote::Inconclusive
@@ -155,13 +160,16 @@ impl ClockTrust {
     pub(super) fn evaluate(&mut self, now: ClockReading) -> ClockHealth {
         let offset_ms = now.offset_ms();
         let now_s = now.boot_ms / 1000;
-        let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.evaluated_at_s, now_s));
+        let elapsed_s = now_s.saturating_sub(self.evaluated_at_s);
+        self.evaluated_at_s = now_s;
+
         let vote = |peer: &PeerClock| peer.vote(offset_ms, tolerance_ms(self.max_error_ms));
         let votes: Vec<_> = self.connected.values().filter_map(vote).collect();
         let count = |wanted| votes.iter().filter(|&&vote| vote == wanted).count();
         let agreeing = count(Vote::Agrees);
         let disagreeing = count(Vote::Disagrees);
         let cluster_size = self.peer_count.max(votes.len()) + 1;
+        // This node agrees with itself.
         let has_majority = agreeing + 1 > cluster_size / 2;
 
         if has_majority && agreeing > 0 {
@@ -176,6 +184,7 @@ impl ClockTrust {
                 self.baseline_ms.saturating_add_unsigned(drift_ms),
             );
         }
+
         if has_majority {
             self.is_skewed = false;
         } else if disagreeing > votes.len() / 2 {

@@ -97,6 +97,7 @@ impl CompactBuckets {
         let Some(permits) = small_permits(permits) else {
             return false;
         };
+
         if widths == 0 {
             let Some(sum) = self.cells[0].permits.checked_add(permits) else {
                 return false;
@@ -104,7 +105,10 @@ impl CompactBuckets {
             self.overwrite(0, sum);
             return true;
         }
-        if let (Ok(steps), Ok(width_ms)) = (u8::try_from(widths), u32::try_from(width_ms)) {
+
+        if let Ok(steps) = u8::try_from(widths)
+            && let Ok(width_ms) = u32::try_from(width_ms)
+        {
             // A single bucket lies on any grid.
             if self.len == 1 {
                 self.step_ms = width_ms;
@@ -173,12 +177,16 @@ impl CompactBuckets {
 
     /// Converts `gap_ms` to steps, refining the grid first if the step does not divide it. Returns
     /// `None` if that takes more than 255 steps.
+    ///
+    /// For example, a gap of 30 ms turns a grid of 20 ms into one of 10 ms, which doubles the
+    /// position of every cell. The gap is then 3 steps.
     fn fit_grid(&mut self, gap_ms: u64) -> Option<u8> {
         let gap_ms = u32::try_from(gap_ms).ok()?;
         let step_ms = gcd(gap_ms, self.step_ms);
         let steps = u8::try_from(gap_ms / step_ms).ok()?;
         if step_ms != self.step_ms {
             let factor = u8::try_from(self.step_ms / step_ms).ok()?;
+            // The oldest bucket must stay within 255 steps of the newest.
             self.age(self.oldest()).checked_mul(factor)?;
             for cell in &mut self.cells {
                 cell.step = cell.step.wrapping_mul(factor);

@@ -79,14 +79,20 @@ impl HeapBuckets {
     pub(super) fn set(&mut self, list: usize, bucket: Bucket) {
         let range = self.range(list);
         // Search backwards: nearly every update is to the newest bucket.
-        let newest_first = self.list(list).iter().rev();
-        let index = range.end - newest_first.take_while(|b| b.start >= bucket.start).count();
+        let not_older = self
+            .list(list)
+            .iter()
+            .rev()
+            .take_while(|other| other.start >= bucket.start)
+            .count();
+        let index = range.end - not_older;
         let exists = index < range.end && self.buffer[index].start == bucket.start;
         let previous = if exists {
             self.buffer[index].permits
         } else {
             0
         };
+
         match (exists, bucket.permits) {
             (true, 0) => self.remove(list, index..index + 1),
             (true, _) => self.buffer[index] = bucket,

@@ -45,7 +45,9 @@ impl InlineBuckets {
         };
         for (list, buckets) in lists.into_iter().enumerate() {
             for &bucket in buckets {
-                inline.try_set(list, bucket).then_some(())?;
+                if !inline.try_set(list, bucket) {
+                    return None;
+                }
             }
         }
         Some(inline)
@@ -76,9 +78,12 @@ impl InlineBuckets {
         let index = self.lower_bound(list, bucket.start);
         let exists = index < end && self.bucket_at(index).start == bucket.start;
         if bucket.permits == 0 {
-            self.remove(list, index..index + usize::from(exists));
+            if exists {
+                self.remove(list, index..index + 1);
+            }
             return true;
         }
+
         let Some(cell) = self.encode(bucket) else {
             return false;
         };

@@ -127,6 +127,7 @@ impl BucketLists {
             *self = Self::Compact(compact);
             return;
         }
+
         let updated = match self {
             Self::Compact(compact) => list == 0 && compact.try_set(bucket),
             Self::Inline(inline) => inline.try_set(list, bucket),

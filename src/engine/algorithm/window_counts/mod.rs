@@ -8,9 +8,7 @@ use ratelimit_core::types::{Grant, SlotTime};
 use super::buckets::{BucketLists, CompactBuckets};
 use super::layout::{WindowLayout, WindowSpec};
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
-use super::window::{
-    Bucket, {self},
-};
+use super::window::{self, Bucket};
 
 /// The sliding-window buckets of one key, with one list per limit.
 ///
@@ -52,9 +50,10 @@ impl WindowCounts {
         cost: u64,
         now: SlotTime,
     ) -> Option<Verdict> {
-        let (&[limit], Some(buckets)) = (limits.as_slice(), self.lists.as_compact_mut()) else {
+        let &[limit] = limits.as_slice() else {
             return None;
         };
+        let buckets = self.lists.as_compact_mut()?;
         // Just after a change of window, the newest bucket may not have begun yet.
         if cost == 0 || buckets.newest_start() > now {
             return None;
@@ -66,6 +65,7 @@ impl WindowCounts {
         let widths = window::widths_between(limit, buckets.newest_start(), now);
         let start = buckets.newest_start().plus_ms(widths * limit.bucket_ms());
         if !buckets.try_drop_before(oldest) {
+            // Every bucket has expired, so start again with this grant's.
             *buckets = CompactBuckets::new(Bucket {
                 start,
                 permits: cost,
@@ -96,14 +96,18 @@ impl WindowCounts {
         if !verdict.granted || cost == 0 {
             return Ok(verdict);
         }
+
         self.count(limits, cost, now);
         verdict.remaining -= cost;
+
         for (list, &limit) in limits.as_slice().iter().enumerate() {
             assert!(
                 self.used(list, limit, now) <= limit.permits(),
                 "a grant exceeded the limit {limit}"
             );
-            if (limit.permits(), limit.window_ms()) == (verdict.limit, verdict.window_ms) {
+            let is_deciding_limit =
+                limit.permits() == verdict.limit && limit.window_ms() == verdict.window_ms;
+            if is_deciding_limit {
                 verdict.reset_after_ms = self.reset_after_ms(list, limit, now);
             }
         }
@@ -211,9 +215,9 @@ impl WindowCounts {
         let max_used = usage.max().unwrap_or(0);
         let mut max_refunded = 0;
         for (list, limit) in limits {
-            // All limits count the same grants, so what a longer window counts and this one does
-            // not has already expired here. The refunded grant may be part of that; refund only the
-            // rest.
+            // All limits count the same grants. If the longest window counts 10 permits and this one
+            // 7, then 3 have already expired here. The refunded grant may include those, so a refund
+            // of 5 returns only 2.
             let already_expired = max_used - self.used(list, limit, now);
             let refundable = permits.saturating_sub(already_expired);
             let oldest = window::oldest_live_start(limit, now);

@@ -89,6 +89,8 @@ impl Origins {
             {
                 message = format!("{message} (`{key}` is set by {name})");
             }
+
+            // A flag or variable sets a whole array, so `cluster.join.0` is found as `cluster.join`.
             let without_index = problem.key.trim_end_matches(|c: char| c.is_ascii_digit());
             let name = self.overrides.get(without_index.trim_end_matches('.'));
             if name.is_none()
@@ -115,6 +117,7 @@ pub(super) fn check_cluster_values(cluster: &ClusterConfig) -> Vec<SettingProble
     for (index, seed) in cluster.join.iter().enumerate().take(MAX_SEEDS) {
         problems.extend(check_address(&format!("cluster.join.{index}"), seed));
     }
+
     if let Some(address) = &cluster.advertise {
         problems.extend(check_address("cluster.advertise", address));
         if ip_and_port(address).is_some_and(|address| address.ip().is_unspecified()) {
@@ -123,6 +126,7 @@ pub(super) fn check_cluster_values(cluster: &ClusterConfig) -> Vec<SettingProble
             problems.push(SettingProblem::error("cluster.advertise", message).hint(hint));
         }
     }
+
     if !(1..=MAX_WEIGHT).contains(&cluster.weight) {
         let message = format!("`weight` must be from 1 to {MAX_WEIGHT}");
         problems.push(SettingProblem::error("cluster.weight", message));
@@ -161,6 +165,7 @@ pub(super) fn check_join(
     advertised: Option<&str>,
 ) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
+    // `None` for a host name, which is not resolved here.
     let loopback = |address: &str| ip_and_port(address).map(is_loopback);
     let has_own_port =
         |seed: &String| parse_host_port(seed).is_some_and(|(_, port)| port == listen.port());
@@ -205,9 +210,12 @@ pub(super) fn is_loopback(address: SocketAddr) -> bool {
 /// Returns whether a node has stored data in `data_dir`. Certificates do not count, and neither
 /// does the database without SST files that an interrupted first start leaves behind.
 pub(super) fn has_data(data_dir: &Path) -> bool {
-    let entries = data_dir.join("db").read_dir();
-    let mut files = entries.into_iter().flatten().flatten();
-    files.any(|file| file.path().extension().is_some_and(|ext| ext == "sst"))
+    let Ok(entries) = data_dir.join("db").read_dir() else {
+        return false;
+    };
+    entries
+        .flatten()
+        .any(|file| file.path().extension().is_some_and(|ext| ext == "sst"))
 }
 
 pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
@@ -230,12 +238,14 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
                     access to your proxies";
         problems.push(SettingProblem::warning("http.listen", message).hint(hint));
     }
+
     if http.probe_listen.is_some_and(|at| at.port() != 0) && http.probe_listen == http.listen {
         let message = "`probe_listen` is the same address as `listen`";
         let hint = "choose another port, or remove it to serve everything on one";
         let problem = SettingProblem::error("http.probe_listen", message).hint(hint);
         problems.push(problem.conflicts_with("http.listen"));
     }
+
     for (index, token) in http.tokens.iter().enumerate() {
         if token.policies.as_ref().is_some_and(Vec::is_empty) {
             let key = format!("http.tokens.{index}");

@@ -39,6 +39,7 @@ impl<'a> Environment<'a> {
             if !name.starts_with(PREFIX) {
                 continue;
             }
+
             let key = keys().find(|key| variable_name(key) == name);
             if key.is_none() && name != CONFIG_VARIABLE {
                 errors.push(unknown_variable(&name));
@@ -48,7 +49,9 @@ impl<'a> Environment<'a> {
                 (_, None) => errors.push(error(&name, "the value is not valid UTF-8", None)),
                 (None, Some(path)) => environment.config_file = Some(Path::new(path)),
                 (Some(key), Some(text)) => match parse_value(&key, text) {
-                    Ok(value) => drop(environment.values.insert(key, value)),
+                    Ok(value) => {
+                        environment.values.insert(key, value);
+                    }
                     Err(reason) => {
                         let message = format!("invalid value for `{key}`: {reason}");
                         errors.push(error(&name, &message, None));
@@ -103,6 +106,7 @@ fn keys() -> impl Iterator<Item = String> {
             _ => format!("{table}.{key}"),
         })
     });
+    // The top level also lists the names of the tables, which are not values.
     dotted.filter(|key| TABLES.iter().all(|(table, _)| table != key))
 }
 
@@ -115,20 +119,27 @@ fn parse_value<'a>(key: &str, text: &'a str) -> Result<DeValue<'a>, String> {
         deserialize(root).map(|_| value)
     };
     let string = |text: &'a str| DeValue::String(text.into());
-    check(string(text)).or_else(
-        |reason| match DeValue::parse(text).map(Spanned::into_inner) {
-            Ok(array @ DeValue::Array(_)) => check(array),
-            Ok(scalar @ (DeValue::Integer(_) | DeValue::Boolean(_))) => {
-                check(scalar).map_err(|_| reason)
-            }
-            _ => {
-                let items = text.split(',').map(str::trim);
-                let items = items.filter(|item| !item.is_empty());
-                let list = items.map(|item| unspanned(string(item))).collect();
-                check(DeValue::Array(list)).map_err(|_| reason)
-            }
-        },
-    )
+    // Unless the text is a TOML array, the error for the plain string is the most helpful one.
+    let reason = match check(string(text)) {
+        Ok(value) => return Ok(value),
+        Err(reason) => reason,
+    };
+
+    match DeValue::parse(text).map(Spanned::into_inner) {
+        Ok(array @ DeValue::Array(_)) => check(array),
+        Ok(scalar @ (DeValue::Integer(_) | DeValue::Boolean(_))) => {
+            check(scalar).map_err(|_| reason)
+        }
+        _ => {
+            let list = text
+                .split(',')
+                .map(str::trim)
+                .filter(|item| !item.is_empty())
+                .map(|item| unspanned(string(item)))
+                .collect();
+            check(DeValue::Array(list)).map_err(|_| reason)
+        }
+    }
 }
 
 fn insert<'a>(table: &mut DeTable<'a>, dotted_key: &str, value: DeValue<'a>) {
@@ -173,6 +184,7 @@ fn unknown_variable(name: &str) -> Diagnostic {
     let closest = suffixes()
         .find(|suffix| suffix.ends_with(&without_table))
         .or_else(|| suggest::closest(given, suffixes()));
+
     let hint = match closest {
         Some(suffix) => format!("did you mean `{PREFIX}{suffix}`?"),
         None => format!(

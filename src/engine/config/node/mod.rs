@@ -143,9 +143,8 @@ impl NodeConfig {
         Self::load_with_env(overrides, &[])
     }
 
-    /// Reads the file named by `overrides.config` or `RATELIMITD_CONFIG`, if any, applies the
-    /// `RATELIMITD_*` entries of `variables` and then the other overrides, and validates the
-    /// result.
+    /// Reads the file named by `flags.config` or `RATELIMITD_CONFIG`, if any. Applies the
+    /// `RATELIMITD_*` entries of `variables` and then the other flags, and validates the result.
     ///
     /// # Errors
     /// Returns [`ConfigError`] if the file is unreadable, a variable is unknown, or the settings
@@ -161,6 +160,7 @@ impl NodeConfig {
             (None, Some(path)) => (environment::read_config_file(path)?, path.parent()),
             (None, None) => (SourceFile::new("", ""), None),
         };
+
         // The file must be valid on its own.
         let (_, mut origins) = parse(&source)?;
         let mut config = environment.overlay(&source)?;
@@ -170,6 +170,7 @@ impl NodeConfig {
         if let Some(base) = base {
             config.resolve_paths(base, &environment);
         }
+
         config.apply(overrides, &mut origins);
         let diagnostics = origins.diagnose(config.problems());
         Validated::new(config, diagnostics)
@@ -280,7 +281,8 @@ impl NodeConfig {
         let mut problems = Vec::new();
         if self.create {
             let message = "`create` and `join` cannot be used together";
-            let hint = "--create is for a single node; for a cluster, pass only --join, and run `ratelimitctl cluster init` once";
+            let hint = "--create is for a single node; for a cluster, pass only --join, and run \
+                        `ratelimitctl cluster init` once";
             let problem = SettingProblem::error("cluster.join", message).hint(hint);
             problems.push(problem.conflicts_with("create"));
         }
@@ -308,6 +310,7 @@ impl NodeConfig {
         if certs.read_dir().is_ok_and(|mut dir| dir.next().is_some()) {
             return None;
         }
+
         let certs = certs.display();
         let message = format!(
             "`listen` ({listen}) is not a loopback address, but there are no certificates in {certs}"
@@ -365,7 +368,8 @@ impl<'de> Deserialize<'de> for AfterPowerLoss {
 /// Runs the checks that do not depend on the machine, and returns the warnings.
 pub(super) fn validate(source: &SourceFile) -> Result<Vec<Diagnostic>, ConfigError> {
     let (config, origins) = parse(source)?;
-    Ok(Validated::new((), origins.diagnose(config.check_frontends()))?.warnings)
+    let diagnostics = origins.diagnose(config.check_frontends());
+    Ok(Validated::new((), diagnostics)?.warnings)
 }
 
 /// Deserializes a `node.toml` and checks each value on its own. Paths are left unresolved.
@@ -380,6 +384,7 @@ fn parse(source: &SourceFile) -> Result<(NodeConfig, Origins), ConfigError> {
             reporter.error(&value.span(), format!("`{name}` must be a table"), None);
         }
     }
+
     let result = serde_ignored::deserialize(toml::de::Deserializer::from(root.clone()), |path| {
         report_unknown_key(&mut reporter, root.get_ref(), &path);
     });
@@ -396,12 +401,11 @@ fn parse(source: &SourceFile) -> Result<(NodeConfig, Origins), ConfigError> {
         }
         NodeConfig::default()
     });
+
     let config = reporter.finish(config)?.value;
     let origins = Origins::from_file(source.clone(), spans);
-    Validated::new(
-        (),
-        origins.diagnose(checks::check_cluster_values(&config.cluster)),
-    )?;
+    let diagnostics = origins.diagnose(checks::check_cluster_values(&config.cluster));
+    let config = Validated::new(config, diagnostics)?.value;
     Ok((config, origins))
 }
 

@@ -9,9 +9,7 @@ use bytesize::{GIB, KIB, MIB, TIB};
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT, TokenRole};
 use serde::{Deserialize, Deserializer};
 
-use super::values::{
-    DAY, HOUR, MINUTE, SECOND, {self},
-};
+use super::values::{self, DAY, HOUR, MINUTE, SECOND};
 use crate::config::LogFormat;
 
 const MAX_PASSWORD_BYTES: usize = 512;
@@ -193,7 +191,7 @@ pub struct LogConfig {
     /// `"human"` or `"json"`. Default: `"human"`.
     #[serde(deserialize_with = "values::log_format")]
     pub format: LogFormat,
-    /// A level, or filter directives such as `"info,distributed_rate_limiter::storage=debug"`.
+    /// A level, or filter directives such as `"info,ratelimit_engine::storage=debug"`.
     /// `RUST_LOG` takes precedence. Default: `"info"`.
     #[serde(deserialize_with = "values::log_level")]
     pub level: String,

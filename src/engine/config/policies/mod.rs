@@ -1,4 +1,4 @@
-//! `limits.toml`: the policies, their overrides, and the rules for Envoy descriptors.
+//! `limits.toml`: the policies, their file overrides, and the rules for Envoy descriptors.
 //!
 //! The sample `config/limits.toml` documents every key. The file is read without serde, so that
 //! all errors are reported at once.

@@ -1,4 +1,4 @@
-//! The keys that an override applies to.
+//! The keys that a file override applies to.
 
 use ratelimit_core::policy::address::{AddressRange, Ipv6Prefix, looks_like_ipv6};
 

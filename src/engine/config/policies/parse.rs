@@ -94,7 +94,7 @@ struct PolicyParser<'a> {
     reporter: Reporter<'a>,
     /// Includes invalid policies, so that rules which refer to them cause no further errors.
     policy_names: BTreeSet<&'a str>,
-    /// The policies with a concurrency limit, also in a tier or an override.
+    /// The policies with a concurrency limit, also in a tier or a file override.
     concurrency_policies: BTreeSet<&'a str>,
     ipv6_prefix: Ipv6Prefix,
 }
@@ -114,10 +114,11 @@ impl<'a> PolicyParser<'a> {
             let bounds = Ipv6Prefix::MIN.bits().into()..=Ipv6Prefix::MAX.bits().into();
             let bits = field.integer(&mut self.reporter, bounds);
             let prefix = bits.and_then(|bits| Ipv6Prefix::new(bits.try_into().ok()?));
-            // After an error, the prefix that causes no further ones in overrides.
+            // After an error, use the longest prefix, so that no file override fails because of it.
             self.ipv6_prefix = prefix.unwrap_or(Ipv6Prefix::MAX);
         }
         set.ipv6_prefix = self.ipv6_prefix;
+
         if let Some(policies) = self.subtable(root, "policy") {
             self.add_policies(&policies, &mut set);
         }
@@ -140,7 +141,10 @@ impl<'a> PolicyParser<'a> {
             if let Some(table) = field.table(&mut self.reporter, policies)
                 && let Some(policy) = self.policy(&table)
             {
-                if (policy.all_limits()).any(|limits| limits.contains(LimitKind::Concurrency)) {
+                if policy
+                    .all_limits()
+                    .any(|limits| limits.contains(LimitKind::Concurrency))
+                {
                     self.concurrency_policies.insert(name);
                 }
                 set.policies.insert(name.to_owned(), policy);
@@ -171,6 +175,7 @@ impl<'a> PolicyParser<'a> {
             field.one_of(&mut self.reporter, &variants, Durability::as_str)
         });
         let shadow = self.flag(table, "shadow");
+
         let timezone = table
             .get("timezone")
             .and_then(|field| self.timezone(&field));
@@ -180,11 +185,15 @@ impl<'a> PolicyParser<'a> {
         let max_keys = table
             .get("max_keys")
             .and_then(|field| field.integer(&mut self.reporter, 1..=MAX_KEYS));
-        let tiers = self.subtable(table, "tier");
-        let tiers = tiers.map_or_else(BTreeMap::new, |table| self.tiers(&table));
-        let overrides = self.subtable(table, "override");
-        let overrides = overrides.map_or_else(BTreeMap::new, |table| self.overrides(&table));
 
+        let tiers = self
+            .subtable(table, "tier")
+            .map_or_else(BTreeMap::new, |table| self.tiers(&table));
+        let overrides = self
+            .subtable(table, "override")
+            .map_or_else(BTreeMap::new, |table| self.overrides(&table));
+
+        // Invalid limits end the policy only here, so that its other errors are reported too.
         let mut policy = Policy::new(limits?);
         policy.on_failure = on_failure.unwrap_or_default();
         policy.durability = durability.unwrap_or_default();
@@ -235,14 +244,18 @@ impl<'a> PolicyParser<'a> {
             Ok(zone) => return Some(zone),
             Err(error) => error,
         };
+
+        // Suggest `America/New_York` for "new york", or else a name with a similar spelling.
         let names = TimeZone::names();
         let city = format!("/{}", text.to_lowercase().replace(' ', "_"));
-        let hint = match names
+        let zone_of_city = names
             .iter()
-            .find(|name| name.to_lowercase().ends_with(&city))
-        {
+            .find(|name| name.to_lowercase().ends_with(&city));
+        let hint = match zone_of_city {
             Some(name) => Some(format!("did you mean `{name}`?")),
-            None => (self.reporter).did_you_mean(text, names.iter().map(String::as_str)),
+            None => self
+                .reporter
+                .did_you_mean(text, names.iter().map(String::as_str)),
         };
         self.reporter.error(&field.span, error, hint.as_deref());
         None
@@ -287,7 +300,8 @@ impl<'a> PolicyParser<'a> {
             if let Some(hint) = mistake_hint {
                 let expected = "a limit or an array of limits";
                 field.wrong_type(&mut self.reporter, expected, Some(&hint));
-            } else if let (Some(target), Some(limits)) = (target, self.limits(&field))
+            } else if let Some(limits) = self.limits(&field)
+                && let Some(target) = target
                 && overrides.insert(target, limits).is_some()
             {
                 let message = "an earlier override is for the same addresses";
@@ -306,6 +320,7 @@ impl<'a> PolicyParser<'a> {
         if let [only] = elements.as_slice() {
             return self.limits_in_string(only, "an array of strings");
         }
+
         let limits: Vec<Limit> = elements
             .iter()
             .filter_map(|element| self.parse_limit(element, "an array of strings"))
@@ -353,6 +368,8 @@ impl<'a> PolicyParser<'a> {
             Ok(limit) => return Some(limit),
             Err(error) => error,
         };
+
+        // `part` is the piece of the text to underline, or empty for all of it.
         let (part, hint) = match &error {
             LimitError::Permits { text }
             | LimitError::Window { text }
@@ -360,7 +377,8 @@ impl<'a> PolicyParser<'a> {
             | LimitError::Burst { text }
             | LimitError::NotAlone { text } => (text.as_str(), None),
             LimitError::Unit { text } | LimitError::CalendarPeriod { text } => {
-                let periods = CalendarPeriod::ALL.map(|it| format!("calendar-{}", it.as_str()));
+                let periods =
+                    CalendarPeriod::ALL.map(|period| format!("calendar-{}", period.as_str()));
                 let units = UNITS.iter().map(|&(name, _)| name);
                 let known = units.chain(periods.iter().map(String::as_str));
                 (text.as_str(), self.reporter.did_you_mean(text, known))
@@ -375,6 +393,7 @@ impl<'a> PolicyParser<'a> {
             | LimitError::Refill { .. }
             | LimitError::Concurrency { .. } => ("", None),
         };
+
         let message = if part.is_empty() || part == text {
             error.to_string()
         } else {
@@ -414,13 +433,19 @@ impl<'a> PolicyParser<'a> {
             let expected = "an array of tables ([[envoy.rule]])";
             field.tables(&mut self.reporter, domain, expected)
         });
-        let names = tables.iter().filter_map(|t| t.get("name")?.value.as_str());
-        let names: BTreeSet<&str> = names.collect();
+        let names: BTreeSet<&str> = tables
+            .iter()
+            .filter_map(|table| table.get("name")?.value.as_str())
+            .collect();
+
         let mut rules = Vec::new();
         let mut spans = Vec::new();
         let mut seen = BTreeSet::new();
         for table in &tables {
-            let (Some(rule), Some(field)) = (self.rule(table, &names), table.get("match")) else {
+            let Some(rule) = self.rule(table, &names) else {
+                continue;
+            };
+            let Some(field) = table.get("match") else {
                 continue;
             };
             if !seen.insert(rule.entries.clone()) {
@@ -431,6 +456,7 @@ impl<'a> PolicyParser<'a> {
             rules.push(rule);
             spans.push(field.span);
         }
+
         let rules = DomainRules::new(headers.unwrap_or(HeaderStyle::None), rules);
         for (rule, span) in rules.rules().iter().zip(&spans) {
             if let Some(earlier) = rules.hiding_wildcard(rule) {
@@ -448,11 +474,14 @@ impl<'a> PolicyParser<'a> {
         table.deny_unknown_keys(&mut self.reporter, RULE_KEYS, &others);
         let entries = self.rule_entries(table);
         let action = self.rule_action(table);
-        let name = table.get("name");
-        let name = name.and_then(|field| field.non_empty_string(&mut self.reporter));
-        let replaces = table.get("replaces");
-        let replaces = replaces.map_or_else(Vec::new, |field| self.replaces(&field, name, names));
+        let name = table
+            .get("name")
+            .and_then(|field| field.non_empty_string(&mut self.reporter));
+        let replaces = table
+            .get("replaces")
+            .map_or_else(Vec::new, |field| self.replaces(&field, name, names));
         let allow_refunds = self.flag(table, "allow_refunds");
+
         let entries = entries?;
         let mut action = action?;
         match (&mut action, table.get("key")) {

@@ -1,4 +1,4 @@
-//! Patterns that select the keys of an override.
+//! Patterns that select the keys of a file override.
 
 use std::fmt;
 

@@ -98,9 +98,12 @@ impl<'a> TomlTable<'a> {
             |value: &DeValue<'_>| value.get("limit").is_some() || value.get("limits").is_some();
         let first = field.value.as_table().and_then(|table| table.iter().next());
         let name = match (field.key, first) {
+            // `[policies]`, either empty or with a limit of its own.
             ("policies", None) => "NAME",
             ("policies", Some(_)) if has_limit(field.value) => "NAME",
+            // `[api]`, without the `policy.` in front.
             (name, _) if has_limit(field.value) => name,
+            // `[policies.api]`, or a misspelling such as `[polcy.api]`.
             (key, Some((name, value))) if key == "policies" || has_limit(value.get_ref()) => {
                 name.get_ref().as_ref()
             }

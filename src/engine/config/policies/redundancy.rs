@@ -9,6 +9,8 @@ use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit};
 pub(super) fn redundant_limits(limits: &[Limit]) -> Vec<(usize, usize)> {
     let implied_by = |index: usize| {
         (0..limits.len()).find(|&other| {
+            // Of two limits that imply each other, only the earlier counts. This also rules out
+            // `other == index`.
             let is_candidate = other < index || !implies(limits[index], limits[other]);
             is_candidate && implies(limits[other], limits[index])
         })

@@ -1,8 +1,6 @@
 //! Writes a [`PolicySet`] as a `limits.toml`.
 
-use std::fmt::{
-    Display, Formatter, {self},
-};
+use std::fmt::{self, Display, Formatter};
 
 use ratelimit_core::policy::descriptors::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
 use ratelimit_core::policy::{Limits, Policy, PolicySet, TimeZone};

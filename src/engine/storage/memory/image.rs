@@ -31,18 +31,17 @@ impl Image {
     pub(super) fn apply(&mut self, write: Write) {
         match write {
             Write::Meta(values) => self.meta.extend(values),
-            Write::Commit(seq, record) => drop(self.journal.insert(seq, record)),
+            Write::Commit(seq, record) => {
+                self.journal.insert(seq, record);
+            }
             Write::States(rows) => self.states.extend(rows),
             Write::Install(slots) => slots.into_iter().for_each(|slot| self.install(slot)),
             Write::DropSlots(slots, manifest) => {
                 self.states.retain(|id, _| !slots.contains(id.slot()));
-                let manifests = slots.iter().map(|slot| {
-                    (
-                        meta::slot_name(meta::MANIFEST_PREFIX, slot),
-                        manifest.clone(),
-                    )
-                });
-                self.meta.extend(manifests);
+                for slot in slots.iter() {
+                    let name = meta::slot_name(meta::MANIFEST_PREFIX, slot);
+                    self.meta.insert(name, manifest.clone());
+                }
             }
             Write::DropJournal(through) => {
                 self.floor = self.floor.max(through);
@@ -53,12 +52,11 @@ impl Image {
 
     fn install(&mut self, install: SlotInstall) {
         let slot = install.slot;
-        let values = [
-            (meta::ACCEPTOR_PREFIX, install.acceptor_state),
-            (meta::MANIFEST_PREFIX, install.manifest),
-        ];
-        let values = values.map(|(prefix, value)| (meta::slot_name(prefix, slot), value));
-        self.meta.extend(values);
+        let name = |prefix| meta::slot_name(prefix, slot);
+        self.meta
+            .insert(name(meta::ACCEPTOR_PREFIX), install.acceptor_state);
+        self.meta
+            .insert(name(meta::MANIFEST_PREFIX), install.manifest);
         if let Some(rows) = install.rows {
             self.states.retain(|id, _| id.slot() != slot);
             self.states.extend(rows);

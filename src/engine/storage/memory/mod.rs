@@ -263,8 +263,9 @@ impl MemoryStore {
         prefix: &str,
         values: &[(Slot, Vec<u8>)],
     ) -> Result<(), StoreError> {
-        let named = values.iter();
-        let named = named.map(|(slot, value)| (meta::slot_name(prefix, *slot), value.clone()));
+        let named = values
+            .iter()
+            .map(|(slot, value)| (meta::slot_name(prefix, *slot), value.clone()));
         self.write(StoreOp::PutMeta, Write::Meta(named.collect()))
     }
 

@@ -1,9 +1,7 @@
 //! Reads and writes on an open RocksDB database: meta values, the journal, rows, slots and repair.
 
 use std::io;
-use std::mem::{
-    ManuallyDrop, {self},
-};
+use std::mem::{self, ManuallyDrop};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +19,7 @@ use rocksdb::{
 use super::error::{
     bad_key_length, from_io, from_meta_read, from_rocksdb, is_access_error, meta_unreadable,
 };
-use super::options::{
-    JOURNAL, META, STATE, WRITE_BUFFER_BYTES, {self},
-};
+use super::options::{self, JOURNAL, META, STATE, WRITE_BUFFER_BYTES};
 use super::scan::scan;
 use crate::storage::data_dir::DirLock;
 use crate::storage::meta;
@@ -164,8 +160,10 @@ impl Database {
     // Meta values
 
     pub(super) fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        let stored = self.db.get_cf(self.family(META)?, name);
-        let stored = stored.map_err(|error| from_meta_read(name, error))?;
+        let stored = self
+            .db
+            .get_cf(self.family(META)?, name)
+            .map_err(|error| from_meta_read(name, error))?;
         stored
             .map(|stored| meta::verify_checksum(name, &stored).ok_or_else(|| meta_unreadable(name)))
             .transpose()
@@ -246,6 +244,7 @@ impl Database {
         if through <= floor {
             return Ok(());
         }
+
         let journal = self.family(JOURNAL)?;
         let mut batch = WriteBatch::default();
         // Range deletions must not overlap. For each fragment of a range RocksDB stores all the
@@ -254,12 +253,14 @@ impl Database {
         let end = through.saturating_add(1);
         batch.delete_range_cf(journal, start.to_be_bytes(), end.to_be_bytes());
         self.batch_meta(&mut batch, meta::JOURNAL_FLOOR, &through.to_le_bytes())?;
+
         // The sync also covers the rows that replace the records. It must come before the files are
         // deleted, because a power loss would not bring those back.
         self.write_synced(batch, StoreOp::DropJournal)?;
         self.db
             .delete_file_in_range_cf(journal, 0_u64.to_be_bytes(), through.to_be_bytes())
             .map_err(from_rocksdb(StoreOp::DropJournal))?;
+
         // If the dropped records occupy a lot of memory, free it and their part of the WAL.
         if self.property(journal, CUR_SIZE_ALL_MEM_TABLES)? >= WRITE_BUFFER_BYTES as u64 {
             self.start_journal_flush(StoreOp::DropJournal)?;
@@ -302,6 +303,7 @@ impl Database {
         if bytes < MIN_COMPACTION_BYTES {
             return Ok(());
         }
+
         let is_flushing = self.start_journal_flush(StoreOp::Compact)?;
         self.compact_states()?;
         self.wait_for_flushes()?;
@@ -387,6 +389,7 @@ impl Database {
         let mut iter = self.db.raw_iterator_cf_opt(self.family(STATE)?, options);
         let start = after.unwrap_or_else(|| StateId::first_in_slot(slot));
         iter.seek(start.to_bytes());
+
         let mut rows = Vec::new();
         let mut bytes = 0;
         while let Some((key, row)) = iter.item() {
@@ -526,10 +529,8 @@ impl Database {
     /// later start assumes that counts were lost, until a new watermark is written.
     pub(super) fn finish_repair(&mut self) -> Result<bool, StoreError> {
         let mut copy_was_intact = true;
-        if self
-            .meta(meta::REPAIR_FLAG)?
-            .is_some_and(|flag| flag == [1])
-        {
+        let flag = self.meta(meta::REPAIR_FLAG)?;
+        if flag.is_some_and(|flag| flag == [1]) {
             self.drop_family(STATE)?;
             self.create_family(STATE, options::states(Arc::clone(&self.slot_clocks)))?;
             let outcome = self.copy_rows(REPAIR_COPY, STATE, &mut |_| Vec::new())?;
@@ -562,6 +563,7 @@ impl Database {
         let to = self.family(to)?;
         let mut without_wal = WriteOptions::default();
         without_wal.disable_wal(true);
+
         let mut batch = WriteBatch::default();
         let mut write_error = None;
         let outcome = scan(&self.db, from, .., parse_state_id, &mut |id, row| {
@@ -575,6 +577,7 @@ impl Database {
         if let Some(error) = write_error {
             return Err(from_rocksdb(StoreOp::Repair)(error));
         }
+
         for (id, row) in replacements(outcome) {
             batch.put_cf(to, id.to_bytes(), row);
         }

@@ -9,9 +9,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{
-    JoinHandle, {self},
-};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, Sender, after, bounded};
@@ -81,6 +79,7 @@ fn spawn(requested: Arc<AtomicBool>, flush: impl Fn() + Send + 'static) -> Optio
 
 fn run(wakeups: &Receiver<()>, requested: &AtomicBool, flush: impl Fn()) {
     while wakeups.recv().is_ok() {
+        // Wait out the delay, and absorb the requests that arrive meanwhile.
         let due = after(FLUSH_DELAY);
         loop {
             select! {

@@ -30,9 +30,7 @@ use self::error::meta_unreadable;
 use self::flusher::MetaFlusher;
 pub(super) use self::open::open_database;
 use super::data_dir::{DataDir, DirContent, DirLock};
-use super::meta::{
-    FORMAT_VERSION, NodeIdentity, {self},
-};
+use super::meta::{self, FORMAT_VERSION, NodeIdentity};
 use super::open::{OpenError, StoreOptions};
 use super::store::{
     BoxError, DiskUsage, OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store,
@@ -63,6 +61,7 @@ impl RocksStore {
         let Some(lock) = DirLock::acquire(&dir).map_err(io_error)? else {
             return Err(OpenError::InUse { path: path.clone() });
         };
+
         let (mut watermark_file, watermark) =
             WatermarkFile::open(&dir.watermark).map_err(io_error)?;
         if create {
@@ -71,6 +70,7 @@ impl RocksStore {
             watermark_file.put(uninitialized).map_err(io_error)?;
             dir.sync().map_err(io_error)?;
         }
+
         let clocks = &options.slot_clocks;
         let (db, salvaged) = open_database(&dir, clocks, create, &mut watermark_file)?;
         let database = Database::new(db, watermark_file, lock, Arc::clone(clocks));
@@ -80,6 +80,7 @@ impl RocksStore {
             boot: options.boot,
             salvaged,
         };
+
         let mut store = Self::new(database, open_state, options.new_identity);
         store.initialize_or_check_format(options)?;
         store
@@ -137,10 +138,12 @@ impl RocksStore {
             && (opened.created || opened.watermark.is_some_and(Watermark::is_uninitialized))
             && self.with(Database::is_empty).map_err(store_error)?;
         if !is_new {
-            let format = self.required_meta(meta::FORMAT, meta::decode_u32);
-            let format = format.map_err(store_error)?;
+            let format = self
+                .required_meta(meta::FORMAT, meta::decode_u32)
+                .map_err(store_error)?;
             return check_format(&options.path, format);
         }
+
         if !options.create {
             let path = options.path.clone();
             return Err(OpenError::Empty { path });
@@ -389,6 +392,7 @@ impl Store for RocksStore {
             // Write nothing more. `Drop` decides whether RocksDB can be closed safely.
             return Err(error);
         }
+
         let result = self.with(|db| {
             db.sync()?;
             if needs_flush {

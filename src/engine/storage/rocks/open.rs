@@ -3,9 +3,7 @@
 //! Commit records found in the WAL stay there. By default RocksDB would flush them to SST files
 //! first, which adds half a second to a start and needs up to 128 MiB of free disk space.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,12 +12,8 @@ use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{DB, ErrorKind, InfoLogger, LogLevel, WriteBufferManager};
 
 use super::error::is_access_error;
-use super::options::{
-    JOURNAL, META, STATE, WRITE_BUFFER_BYTES, WalRecovery, {self},
-};
-use super::wal_repair::{
-    is_wal, wal_files, {self},
-};
+use super::options::{self, JOURNAL, META, STATE, WRITE_BUFFER_BYTES, WalRecovery};
+use super::wal_repair::{self, is_wal, wal_files};
 use crate::storage::data_dir::{DataDir, list_dir};
 use crate::storage::open::OpenError;
 use crate::storage::store::{BoxError, DiskUsage};
@@ -55,6 +49,7 @@ pub(crate) fn open_database(
         sync_wal_files(&wal_files, watermark).map_err(io_error)?;
         wal_repair::repair_headers(&dir.db).map_err(io_error)?;
     }
+
     let (db, salvaged) = match open_writable(dir, clocks, create, WalRecovery::Strict) {
         Ok(db) => (db, false),
         Err(damage) if damage.kind() == ErrorKind::Corruption && !is_access_error(&damage) => {
@@ -66,11 +61,13 @@ pub(crate) fn open_database(
                     (db, true)
                 }
                 Err(error @ OpenError::Full { .. }) => return Err(error),
+                // The first error says more about the damage.
                 Err(_) => return Err(db_error(damage)),
             }
         }
         Err(error) => return Err(db_error(error)),
     };
+
     flush_after_recovery(&db, wal_files.len()).map_err(db_error)?;
     Ok((db, salvaged))
 }
@@ -121,8 +118,8 @@ fn sync_wal_files(paths: &[PathBuf], watermark: &mut WatermarkFile) -> io::Resul
 
 /// Restores the normal memtable size, and flushes what was recovered from the WAL.
 ///
-/// Only a large journal is left unflushed. If an old WAL file is truncated later, missing commit
-/// records are detected because each names its predecessor, whereas missing rows would not be.
+/// Only a large journal is left unflushed. If an old WAL file is truncated later, recovery notices
+/// missing commit records, because each names its predecessor. It would not notice missing rows.
 fn flush_after_recovery(db: &DB, wal_file_count: usize) -> Result<(), rocksdb::Error> {
     let buffer_size = WRITE_BUFFER_BYTES.to_string();
     for name in [META, JOURNAL, STATE] {
@@ -168,6 +165,7 @@ fn try_open_read_only(dir: &DataDir) -> Result<(DB, Option<rocksdb::Error>), Box
     {
         return Ok((db, None));
     }
+
     // Apply the same repairs as a real start, but to temporary copies of the WAL files.
     let copies = tempfile::tempdir()?;
     for path in wal_files(&dir.db)? {
@@ -181,6 +179,7 @@ fn try_open_read_only(dir: &DataDir) -> Result<(DB, Option<rocksdb::Error>), Box
             wal_repair::apply_patches(&copy, patches)?;
         }
     }
+
     let damage = match open_with_wal_dir(dir, copies.path(), WalRecovery::Strict) {
         Ok(db) => return Ok((db, None)),
         Err(damage) => damage,

@@ -62,6 +62,7 @@ pub(super) fn scan<K: Copy + Ord + Send>(
             .name("read-ahead".to_owned())
             .spawn_scoped(scope, read_ahead)
             .map_err(from_io(StoreOp::Read))?;
+
         for RowChunk { bytes, rows } in chunks {
             let mut start = 0;
             for (key, end) in rows {
@@ -131,8 +132,10 @@ fn read_range<K: Copy + Ord>(
             forward.next();
         }
         if forward.status().is_err() {
-            let before = None;
-            return Ok(ScanOutcome::Damaged { after, before });
+            return Ok(ScanOutcome::Damaged {
+                after,
+                before: None,
+            });
         }
     }
     Ok(if is_damaged {

@@ -19,12 +19,8 @@
 //!    [`skip_damaged_records`] gives each frame of a damaged record a type that RocksDB ignores.
 
 use std::collections::BTreeMap;
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    Read, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -158,6 +154,7 @@ fn patch_block_headers(block: &[u8], block_offset: u64, patches: &mut Vec<Patch>
             // Preallocated space. RocksDB skips the rest of the block too.
             return;
         }
+
         let plain_type = plain_type_for(frame_type);
         let rest = &block[offset + HEADER_BYTES..];
         if usize::from(length) > rest.len() {
@@ -195,6 +192,7 @@ fn damaged_frames(wal: &[u8]) -> Vec<Range<usize>> {
                 damaged.append(&mut fragments);
                 break;
             }
+
             let frame_type = header[TYPE_OFFSET];
             let end = payload_start + usize::from(payload_length(header));
             if end > block_end || frame_header(frame_type, &wal[payload_start..end]) != header {
@@ -202,7 +200,9 @@ fn damaged_frames(wal: &[u8]) -> Vec<Range<usize>> {
                 damaged.push(offset..block_end);
                 break;
             }
+
             let frame = offset..end;
+            // A record that starts while another is unfinished leaves that one incomplete.
             match frame_type {
                 FULL => damaged.append(&mut fragments),
                 FIRST => {

@@ -12,7 +12,7 @@ use super::fixtures::{
 };
 use crate::storage::inspect;
 use crate::storage::open::OpenError;
-use crate::storage::recovery::{CommitLoss, RecoveryReport, recover};
+use crate::storage::recovery::{CommitLoss, IdGap, RecoveryReport, recover};
 use crate::storage::rocks::RocksStore;
 use crate::storage::store::Store;
 
@@ -51,7 +51,7 @@ fn start(dir: &Path, case: &str) -> StartOutcome {
     for (id, row) in &expected.rows {
         let is_reported = recovery.bad_rows.contains(id)
             || recovery.lost_commits.is_some()
-            || recovery.unreadable.is_some_and(|(after, before)| {
+            || recovery.unreadable.is_some_and(|IdGap { after, before }| {
                 after.is_none_or(|after| after < *id) && before.is_none_or(|before| *id < before)
             });
         let loaded = loaded.rows.get(id);
@@ -142,7 +142,11 @@ fn a_flipped_byte_in_a_row_loses_only_its_block_and_is_reported() {
     let StartOutcome::Recovered(recovery, loaded) = start(dir.path(), "row") else {
         panic!("recovery failed");
     };
-    let (Some(after), Some(before)) = recovery.unreadable.unwrap() else {
+    let IdGap {
+        after: Some(after),
+        before: Some(before),
+    } = recovery.unreadable.unwrap()
+    else {
         panic!("expected a bounded range: {recovery:?}");
     };
     assert!(after < damaged && damaged < before);

@@ -13,7 +13,7 @@ use super::fixtures::{
     with_extension,
 };
 use crate::storage::recovery::{
-    BadRecord, CommitLoss, RecoveryReport, RecoverySink, RowScan, recover,
+    BadRecord, CommitLoss, IdGap, RecoveryReport, RecoverySink, RowScan, recover,
 };
 use crate::storage::rocks::RocksStore;
 use crate::storage::store::{ScanOutcome, StateRow, Store, StoreError};
@@ -100,7 +100,11 @@ impl RecoverySink for Halves {
 fn splitting_the_scan_anywhere_loses_the_same_rows_and_does_not_widen_the_report() {
     let (_dir, store, readable) = damaged();
     let unsplit = recover(&store, &mut Loaded::default()).unwrap();
-    let (Some(first), Some(last)) = unsplit.unreadable.unwrap() else {
+    let IdGap {
+        after: Some(first),
+        before: Some(last),
+    } = unsplit.unreadable.unwrap()
+    else {
         panic!("expected a bounded range: {unsplit:?}");
     };
     for row in (0..ROWS).step_by(10) {
@@ -108,7 +112,11 @@ fn splitting_the_scan_anywhere_loses_the_same_rows_and_does_not_widen_the_report
         let recovery = recover(&store, &mut halves).unwrap();
         assert_eq!(halves.0, readable, "{row}");
         assert_eq!(recovery.rows, unsplit.rows, "{row}");
-        let (Some(after), Some(before)) = recovery.unreadable.unwrap() else {
+        let IdGap {
+            after: Some(after),
+            before: Some(before),
+        } = recovery.unreadable.unwrap()
+        else {
             panic!("expected a bounded range: {row}: {recovery:?}");
         };
         assert!(first <= after && before <= last, "{row}: {recovery:?}");

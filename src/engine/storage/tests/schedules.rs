@@ -140,7 +140,7 @@ impl Harness {
 
     fn commit(&self, leader: Leader<'_, ShuttleMutex<WaitQueue>>) -> Result<(), StorageFailed> {
         let mut record = Vec::new();
-        let taken = self.table.take_commit(NOW, &mut record);
+        let taken = self.table.commits().take(NOW, &mut record);
         self.next_seq.store(taken.seq + 1, Ordering::SeqCst);
         if self
             .first_failing_commit
@@ -171,7 +171,7 @@ impl Harness {
 
     async fn wait_durable(&self, seq: u64, level: DurabilityLevel) -> Result<(), StorageFailed> {
         let commit = |leader| self.commit(leader);
-        let assist = || self.table.assist_commit();
+        let assist = || self.table.commits().assist();
         self.group.wait_durable(seq, level, commit, assist).await
     }
 
@@ -246,8 +246,8 @@ fn table() -> Table {
         node: NodeId(1),
     };
     for slot in SLOTS.map(|number| Slot::new(number).unwrap()) {
-        table.load_without_manifest(slot);
-        table.serve_standalone(slot, epoch);
+        table.slots().load_without_manifest(slot);
+        table.slots().serve_standalone(slot, epoch);
     }
     table
 }

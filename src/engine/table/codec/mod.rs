@@ -172,6 +172,7 @@ pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
     if version != ROW_VERSION && version != QUARANTINE_VERSION {
         return Err(CodecError::Version(version));
     }
+
     let _expires_at_ms = reader.u64()?;
     let mut decoded = DecodedState::default();
     if version == QUARANTINE_VERSION {
@@ -257,8 +258,14 @@ fn put_entries<'a>(
     put_varint(out, entries.len() as u64);
     for entry in entries {
         out.extend_from_slice(&entry.id.0.to_le_bytes());
-        let shared = if entry.shared { SHARED } else { 0 };
-        out.push(shared | entry.idempotency_key.map_or(0, |_| HAS_KEY));
+        let mut flags = 0;
+        if entry.shared {
+            flags |= SHARED;
+        }
+        if entry.idempotency_key.is_some() {
+            flags |= HAS_KEY;
+        }
+        out.push(flags);
         if let Some(key) = entry.idempotency_key {
             out.extend_from_slice(&key.to_le_bytes());
         }
@@ -280,6 +287,7 @@ pub(super) fn read_body(reader: &mut ByteReader<'_>) -> Result<DecodedState, Mal
     if limit_count > MAX_LIMITS {
         return Err(MalformedBytes);
     }
+
     let mut specs = [WindowSpec::default(); MAX_LIMITS];
     let mut buckets = DecodedBuckets::default();
     for (list, spec) in specs[..limit_count].iter_mut().enumerate() {
@@ -291,9 +299,10 @@ pub(super) fn read_body(reader: &mut ByteReader<'_>) -> Result<DecodedState, Mal
         let mut previous_start = None;
         for _ in 0..count {
             let bucket = read_bucket(reader, *spec)?;
-            if previous_start.replace(bucket.start) >= Some(bucket.start) {
+            if previous_start.is_some_and(|previous| previous >= bucket.start) {
                 return Err(MalformedBytes);
             }
+            previous_start = Some(bucket.start);
             buckets.push(list, bucket);
         }
     }
@@ -305,7 +314,9 @@ pub(super) fn read_body(reader: &mut ByteReader<'_>) -> Result<DecodedState, Mal
 }
 
 pub(super) fn read_spec(reader: &mut ByteReader<'_>) -> Result<WindowSpec, MalformedBytes> {
-    WindowSpec::new(reader.varint()?, reader.varint()?).ok_or(MalformedBytes)
+    let window_ms = reader.varint()?;
+    let bucket_ms = reader.varint()?;
+    WindowSpec::new(window_ms, bucket_ms).ok_or(MalformedBytes)
 }
 
 pub(super) fn read_bucket(
@@ -365,9 +376,14 @@ fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, Mal
     if flags & !(SHARED | HAS_KEY) != 0 {
         return Err(MalformedBytes);
     }
+    let idempotency_key = if flags & HAS_KEY == 0 {
+        None
+    } else {
+        Some(reader.u64()?)
+    };
     Ok(ReservationEntry {
         id,
-        idempotency_key: (flags & HAS_KEY != 0).then(|| reader.u64()).transpose()?,
+        idempotency_key,
         shared: flags & SHARED != 0,
         grant: Grant {
             at: SlotTime::from_ms(reader.varint()?),

@@ -3,6 +3,7 @@
 use ratelimit_core::types::{Grant, ReservationId, SlotTime, SplitMix64, StateId};
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
+use crate::table::query::AppliedUpdate;
 use crate::table::stripes::{STRIPE_COUNT, stripe_of};
 use crate::table::{CheckOutcome, KeyQuery, KeyUpdate, ReservationRequest, TableCapacity};
 
@@ -42,10 +43,10 @@ fn sweeping_a_large_stripe_in_chunks_drops_all_expired_states() {
         &mut node,
         (0..KEYS).map(|key| StateId(random_id(key).0 >> 8)),
     );
-    assert_eq!(node.table.sweep(ms(900)), 0);
-    let swept = node.table.sweep(ms(5000));
+    assert_eq!(node.table.evictor().sweep(ms(900)), 0);
+    let swept = node.table.evictor().sweep(ms(5000));
     assert!(swept > KEYS * 9 / 10, "{swept}");
-    while node.table.sweep(ms(5000)) > 0 {}
+    while node.table.evictor().sweep(ms(5000)) > 0 {}
     assert_eq!(node.table.counters().keys, 0);
 }
 
@@ -55,7 +56,7 @@ fn eviction_rotates_through_the_stripes() {
     grant_and_save(&mut node, (0..MANY_KEYS).map(random_id));
     let mut unused_ids = (MANY_KEYS..).map(random_id);
     let mut evict_and_refill = || {
-        node.table.evict_to_target(SlotTime::ZERO);
+        node.table.evictor().evict_to_target(SlotTime::ZERO);
         let free = usize::try_from(MANY_KEYS - node.table.counters().keys).unwrap();
         let added: Vec<StateId> = unused_ids.by_ref().take(free).collect();
         grant_and_save(&mut node, added.iter().copied());
@@ -86,7 +87,7 @@ fn reaching_the_memory_target_evicts_few_keys_even_if_many_are_busy() {
         stripe.clear_all_recent();
     }
     grant_and_save(&mut node, (0..MANY_KEYS / 2).map(random_id));
-    node.table.evict_to_target(SlotTime::ZERO);
+    node.table.evictor().evict_to_target(SlotTime::ZERO);
     let counters = node.table.counters();
     assert!(counters.bytes <= max_bytes - max_bytes / 16);
     assert!(
@@ -100,16 +101,16 @@ fn reaching_the_memory_target_evicts_few_keys_even_if_many_are_busy() {
 fn the_store_may_be_needed_while_evicted_states_are_live_or_the_table_is_nearly_full() {
     let mut node = node_with(UNLIMITED);
     grant_and_save(&mut node, (0..100).map(random_id));
-    assert!(!node.table.may_need_store());
-    assert_eq!(node.table.evict_all(SlotTime::ZERO), 100);
-    node.table.sweep(ms(900));
-    assert!(node.table.may_need_store());
-    node.table.sweep(ms(5000));
-    assert!(!node.table.may_need_store());
+    assert!(!node.table.evictor().may_need_store());
+    assert_eq!(node.table.evictor().evict_all(SlotTime::ZERO), 100);
+    node.table.evictor().sweep(ms(900));
+    assert!(node.table.evictor().may_need_store());
+    node.table.evictor().sweep(ms(5000));
+    assert!(!node.table.evictor().may_need_store());
 
     let mut nearly_full = node_with(capacity(100));
     grant_and_save(&mut nearly_full, (0..95).map(random_id));
-    assert!(nearly_full.table.may_need_store());
+    assert!(nearly_full.table.evictor().may_need_store());
 }
 
 #[test]
@@ -147,6 +148,14 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
     let at = ms(5);
     node.table.check(at, &query);
     let refund = KeyUpdate::Refund(Grant { at, cost: 1 });
-    assert_eq!(node.table.update(at, &query, refund), Ok((1, None)));
-    assert_eq!(node.table.sweep(at.plus_ms(5000)), 1);
+    assert_eq!(
+        node.table
+            .lock_key(at, &query)
+            .and_then(|mut key| key.update(refund)),
+        Ok(AppliedUpdate {
+            permits: 1,
+            commit_seq: None
+        })
+    );
+    assert_eq!(node.table.evictor().sweep(at.plus_ms(5000)), 1);
 }

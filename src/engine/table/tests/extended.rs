@@ -9,7 +9,8 @@ use super::harness::{
     OWNER, SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, state_id,
 };
 use crate::table::{
-    CheckOutcome, GroupOutcome, KeyUpdate, ReservationRequest, Table, UpdateError, commit_record,
+    CheckOutcome, GroupOutcome, KeyUpdate, ReplicaApplier, ReservationRequest, UpdateError,
+    commit_record, overrides,
 };
 
 const KEY: u8 = 2;
@@ -31,9 +32,7 @@ fn try_set(node: &mut TestNode, key: u8, value: Option<KeyOverride>) -> Result<(
         key: key.to_string(),
         value,
     });
-    let set = node.command(key, |table, now, query| {
-        table.set_override(now, query, entry.as_ref())
-    });
+    let set = node.command(key, |key| key.set_override(entry.as_ref()));
     set.map(|commit| assert!(commit.is_some()))
 }
 
@@ -42,18 +41,18 @@ fn set(node: &mut TestNode, value: impl Into<Option<KeyOverride>>) {
 }
 
 fn get(node: &mut TestNode) -> Option<KeyOverride> {
-    let entry = node.command(KEY, Table::key_override).unwrap();
+    let entry = node.command(KEY, |key| key.key_override()).unwrap();
     entry.map(|entry| entry.value)
 }
 
 fn set_usage(node: &mut TestNode, used: &[Option<u64>]) -> Result<(), UpdateError> {
-    let set = node.command(KEY, |table, now, query| table.set_usage(now, query, used));
+    let set = node.command(KEY, |key| key.set_usage(used));
     set.map(drop)
 }
 
 /// The usage and the permits of each limit.
 fn usage(node: &mut TestNode) -> Vec<(u64, u64)> {
-    let usage = node.command(KEY, Table::usage).unwrap().limits;
+    let usage = node.command(KEY, |key| key.usage()).unwrap().limits;
     usage
         .iter()
         .map(|it| (it.used, it.limit.permits()))
@@ -129,7 +128,7 @@ fn an_override_lasts_until_it_expires_however_idle_its_key_is() {
     node.checkpoint();
 
     node.now = ms(HOUR - 1);
-    assert_eq!(node.table.sweep(node.now), 0);
+    assert_eq!(node.table.evictor().sweep(node.now), 0);
     let expires_in_ms = Some(1);
     assert_eq!(node.check(KEY, 1), CheckOutcome::Blocked { expires_in_ms });
     assert_eq!(get(&mut node), Some(block(1)));
@@ -137,7 +136,7 @@ fn an_override_lasts_until_it_expires_however_idle_its_key_is() {
     assert_eq!((usage(&mut node), get(&mut node)), (vec![(0, 5)], None));
     node.commit();
     node.checkpoint();
-    assert_eq!(node.table.sweep(ms(1000 * DAY)), 1);
+    assert_eq!(node.table.evictor().sweep(ms(1000 * DAY)), 1);
 }
 
 #[test]
@@ -220,7 +219,7 @@ fn node_with_block_for(text: &str) -> TestNode {
 }
 
 fn is_blocked(node: &mut TestNode) -> bool {
-    node.command(KEY, Table::inspect).unwrap().blocked_ms > 0
+    node.command(KEY, |key| key.inspect()).unwrap().blocked_ms > 0
 }
 
 fn refund(node: &mut TestNode, at_ms: u64, cost: u64) {
@@ -412,9 +411,15 @@ fn an_untrusted_wall_clock_affects_only_calendar_quotas() {
 /// Quarantines `KEY` alone, and with its whole slot.
 const LOSSES: [fn(&TestNode); 2] = [
     |node| {
-        node.table.quarantine(state_id(KEY), node.now);
+        node.table.quarantines().add_key(state_id(KEY), node.now);
     },
-    |node| drop(node.table.quarantine_slot(SLOTS[0], 40 * DAY, node.now)),
+    |node| {
+        drop(
+            node.table
+                .quarantines()
+                .add_slot(SLOTS[0], 40 * DAY, node.now),
+        )
+    },
 ];
 
 #[test]
@@ -480,7 +485,7 @@ fn setting_the_usage_ends_only_the_quarantine_of_those_limits() {
 #[test]
 fn a_limit_that_an_override_adds_stays_quarantined_after_the_usage_was_set() {
     let mut node = new_node("5/day");
-    node.table.quarantine_slot(SLOTS[0], DAY, node.now);
+    node.table.quarantines().add_slot(SLOTS[0], DAY, node.now);
     node.now = ms(5000);
     set_usage(&mut node, &[Some(0)]).unwrap();
     set(&mut node, own("100/calendar-month"));
@@ -551,7 +556,7 @@ fn an_extended_state_survives_a_disturbance_after_any_commit() {
         TestNode::checkpoint,
         |node| {
             node.checkpoint();
-            assert_eq!(node.table.evict_all(node.now), 1);
+            assert_eq!(node.table.evictor().evict_all(node.now), 1);
         },
         // A crash before the WAL is truncated: older entries are replayed onto a newer row.
         |node| {
@@ -578,22 +583,20 @@ fn an_extended_state_survives_a_disturbance_after_any_commit() {
 #[test]
 fn a_replica_reaches_the_owners_extended_state_even_if_it_evicts_it() {
     let slot = SLOTS[0];
-    let start = new_node("1/s").table.position(slot);
+    let start = new_node("1/s").table.slots().position(slot);
     let owner = busy_node(|_, _| {});
     let mut replica = TestNode::new(NodeId(2), owner.limits.clone(), capacity(100));
-    let installed = replica.table.manifest(start, start, ms(0), ms(0));
+    let installed = replica.table.slots().manifest(start, start, ms(0), ms(0));
     replica.install(slot, &[], installed);
-    replica.table.follow(slot, start.epoch).unwrap();
+    replica.table.slots().follow(slot, start.epoch).unwrap();
     for record in owner.history.values() {
         let (_, groups) = commit_record::parse(record).unwrap();
         let groups = commit_record::collect_groups(groups).unwrap();
-        replica
-            .table
-            .apply_groups(&groups, &replica.disk, |_, outcome| {
-                assert_eq!(outcome, Ok(GroupOutcome::Applied));
-            });
+        ReplicaApplier::new(&replica.table, &replica.disk).apply_groups(&groups, |_, outcome| {
+            assert_eq!(outcome, Ok(GroupOutcome::Applied));
+        });
         replica.checkpoint();
-        assert_eq!(replica.table.evict_all(replica.now), 1);
+        assert_eq!(replica.table.evictor().evict_all(replica.now), 1);
     }
     assert_eq!(replica.current_rows(slot), owner.current_rows(slot));
 }
@@ -604,7 +607,7 @@ fn a_hand_off_carries_extended_states_from_memory_and_from_the_store() {
         let mut old = busy_node(|_, _| {});
         if evict {
             old.checkpoint();
-            assert_eq!(old.table.evict_all(old.now), 1);
+            assert_eq!(old.table.evictor().evict_all(old.now), 1);
         }
         let (rows, clock) = old.snapshot(SLOTS[0]);
         let mut new = TestNode::new(OWNER, old.limits.clone(), capacity(100));
@@ -626,7 +629,7 @@ fn a_listing_prefers_memory_to_the_store() {
     node.check(12, 1);
     node.commit();
     node.checkpoint();
-    assert_eq!(node.table.evict_all(node.now), 7);
+    assert_eq!(node.table.evictor().evict_all(node.now), 7);
     node.now = ms(1);
     for (key, value) in [(4, None), (6, Some(own("2/s"))), (14, Some(own("3/s")))] {
         try_set(&mut node, key, value).unwrap();
@@ -635,12 +638,12 @@ fn a_listing_prefers_memory_to_the_store() {
     let expected = [(2, "1/s"), (6, "2/s"), (8, "1/s"), (14, "3/s")];
     let expected = expected.map(|(key, text)| (state_id(key), own(text)));
     for (first, skipped) in [(StateId::first_in_slot(SLOTS[0]), 0), (state_id(8), 2)] {
-        let listed = node.table.list_overrides(node.now, first, &node.disk);
+        let listed = overrides::list(&node.table, node.now, first, &node.disk);
         let listed = listed.unwrap().unwrap().into_iter();
         let listed: Vec<_> = listed.map(|(id, entry)| (id, entry.value)).collect();
         assert_eq!(listed, expected[skipped..]);
     }
     node.drop_slot(SLOTS[0]);
-    let listed = node.table.list_overrides(node.now, state_id(2), &node.disk);
+    let listed = overrides::list(&node.table, node.now, state_id(2), &node.disk);
     assert_eq!(listed, Ok(None));
 }

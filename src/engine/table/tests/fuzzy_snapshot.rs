@@ -27,9 +27,9 @@ impl SnapshotReceiver {
     /// Returns `false` at the end of the snapshot.
     fn receive_chunk(&mut self, owner: &TestNode) -> bool {
         let previous_len = self.rows.len();
-        let exported = owner
-            .table
-            .export_fuzzy(&mut self.snapshot, &owner.disk, &mut self.rows);
+        let exported = self
+            .snapshot
+            .next_chunk(&owner.table, &owner.disk, &mut self.rows);
         assert_eq!(exported, Ok(self.rows.len() > previous_len));
         exported.unwrap()
     }
@@ -81,7 +81,7 @@ proptest! {
         }
         // Two at once, which must not disturb each other.
         let mut receivers = [SnapshotReceiver::new(), SnapshotReceiver::new()];
-        let first_seq = owner.table.open_commit_seq();
+        let first_seq = owner.table.commits().open_seq();
         for action in during {
             match action {
                 Some(step) => apply(&mut owner, step),

@@ -90,7 +90,8 @@ impl TwoNodes {
         let owner = self.owners[slot.index()];
         let now = self.nodes[owner]
             .table
-            .slot_now(slot, self.nodes[owner].now);
+            .slots()
+            .time(slot, self.nodes[owner].now);
         let (first_us, first) =
             *self.first_readings[slot.index()].get_or_insert((self.real_us, now));
         assert!(now >= first, "the slot clock went backwards");
@@ -128,7 +129,7 @@ impl TwoNodes {
     fn hand_off(&mut self, slot: Slot, abort: bool) {
         let from = self.owners[slot.index()];
         let source = &mut self.nodes[from];
-        source.table.freeze(&slot_set(&[slot]), source.now);
+        source.table.slots().freeze(&slot_set(&[slot]), source.now);
         source.commit();
         let (rows, clock) = source.snapshot(slot);
         self.advance(333);
@@ -144,22 +145,22 @@ impl TwoNodes {
 
     fn restart(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        let epochs = SLOTS.map(|slot| node.table.position(slot).epoch);
+        let epochs = SLOTS.map(|slot| node.table.slots().position(slot).epoch);
         node.commit();
         node.restart_from_manifests();
         for (slot, epoch) in SLOTS.into_iter().zip(epochs) {
             let node = &self.nodes[index];
             assert_eq!(
-                node.table.has_slot(slot),
+                node.table.slots().contains(slot),
                 self.owners[slot.index()] == index
             );
-            if node.table.has_slot(slot) {
-                assert_eq!(node.table.position(slot).epoch, epoch);
+            if node.table.slots().contains(slot) {
+                assert_eq!(node.table.slots().position(slot).epoch, epoch);
                 assert!(
-                    node.table.serve(slot, epoch).is_err(),
+                    node.table.slots().serve(slot, epoch).is_err(),
                     "served an epoch from before the restart"
                 );
-                let clock = node.table.slot_now(slot, node.now);
+                let clock = node.table.slots().time(slot, node.now);
                 self.reelect(index, slot, clock);
             }
         }
@@ -171,12 +172,13 @@ impl TwoNodes {
         let node = &mut self.nodes[index];
         let installed =
             node.table
+                .slots()
                 .manifest_for_local_state(slot, start_of(epoch), 0, clock, node.now);
         node.disk
             .manifests
             .insert(slot, SlotManifest::Installed(installed));
-        node.table.install_local_state(slot, &installed);
-        node.table.serve(slot, epoch).unwrap();
+        node.table.slots().install_local_state(slot, &installed);
+        node.table.slots().serve(slot, epoch).unwrap();
     }
 }
 
@@ -215,8 +217,8 @@ proptest! {
             if let Some(from) = owner {
                 let table = &nodes[from].table;
                 let now = node_time(from, real_us);
-                table.freeze(&slot_set(&[slot]), now);
-                let previous = std::mem::replace(&mut clock, table.slot_now(slot, now));
+                table.slots().freeze(&slot_set(&[slot]), now);
+                let previous = std::mem::replace(&mut clock, table.slots().time(slot, now));
                 prop_assert!(clock >= previous);
                 prop_assert!(clock.as_ms() * 1000 <= real_us, "{clock} after {real_us} us");
             }

@@ -14,8 +14,9 @@ use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::StagedSnapshot;
 use crate::table::{
-    CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUpdate, ReloadOutcome,
-    ReservationRequest, RowStore, Table, TableCapacity, UpdateError, commit_record,
+    CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUpdate, LockedKey, PreparedSlot,
+    ReloadOutcome, ReservationRequest, RowStore, Table, TableCapacity, UpdateError, apply,
+    checkpoint, commit_record, load,
 };
 
 pub(super) const OWNER: NodeId = NodeId(1);
@@ -206,8 +207,8 @@ impl TestNode {
 
     fn serve_all(&self, epoch: Epoch) {
         for slot in Slot::all() {
-            self.table.load_without_manifest(slot);
-            self.table.serve_standalone(slot, epoch);
+            self.table.slots().load_without_manifest(slot);
+            self.table.slots().serve_standalone(slot, epoch);
         }
     }
 
@@ -217,7 +218,7 @@ impl TestNode {
 
     pub(super) fn commit(&mut self) {
         let mut record = Vec::new();
-        let commit = self.table.take_commit(self.now, &mut record);
+        let commit = self.table.commits().take(self.now, &mut record);
         if !commit.empty {
             self.history.insert(commit.seq, record.clone());
             self.disk.wal.insert(commit.seq, record);
@@ -225,21 +226,21 @@ impl TestNode {
     }
 
     pub(super) fn checkpoint(&mut self) {
-        let open_seq = self.table.open_commit_seq();
+        let open_seq = self.table.commits().open_seq();
         let mut cursor = CheckpointCursor::default();
         let mut rows = Vec::new();
-        while self.table.collect_unsaved(&mut cursor, &mut rows) {
+        while cursor.collect_next(&self.table, &mut rows) {
             assert!(rows.is_sorted_by_key(|(id, _)| *id));
             self.disk.rows.extend(rows.iter().cloned());
-            self.table.mark_saved(&rows);
+            checkpoint::mark_saved(&self.table, &rows);
             rows.clear();
         }
         self.disk.wal.retain(|&seq, _| seq >= open_seq);
     }
 
     pub(super) fn sweep_and_evict(&self) {
-        self.table.sweep(self.now);
-        self.table.evict_to_target(self.now);
+        self.table.evictor().sweep(self.now);
+        self.table.evictor().evict_to_target(self.now);
     }
 
     /// Crashes and recovers a [`Self::standalone`] node.
@@ -256,52 +257,57 @@ impl TestNode {
             if let SlotManifest::Installed(installed) =
                 SlotManifest::decode(&manifest.encode()).unwrap()
             {
-                self.table.load_manifest(slot, &installed);
+                self.table.slots().load_manifest(slot, &installed);
             }
         }
         self.recover();
     }
 
     fn discard_table(&mut self) {
-        let next_seq = self.table.open_commit_seq() + 1;
-        self.table = Table::new(self.table.capacity(), next_seq, self.id, Arc::default());
+        let next_seq = self.table.commits().open_seq() + 1;
+        self.table = Table::new(
+            self.table.evictor().capacity(),
+            next_seq,
+            self.id,
+            Arc::default(),
+        );
         self.table.set_wall_clock(self.wall_clock.clone());
     }
 
     fn recover(&self) {
         for (&id, row) in &self.disk.rows {
-            self.table.load_row(id, row, self.now).unwrap();
+            load::load_at_startup(&self.table, id, row, self.now).unwrap();
         }
         for record in self.disk.wal.values() {
             let (_, groups) = commit_record::parse(record).unwrap();
             let fetch_row = |id| self.disk.rows.get(&id).cloned();
-            self.table.replay(groups, |_| true, fetch_row).unwrap();
+            apply::replay(&self.table, groups, |_| true, fetch_row).unwrap();
         }
     }
 
     /// Installs those of `rows` that belong to `slot`.
     pub(super) fn install(&mut self, slot: Slot, rows: &[Row], installed: InstalledSlot) {
-        let prepared = self.table.prepare_install(slot, rows).unwrap();
+        let prepared = PreparedSlot::decode(slot, rows, &self.table.layouts).unwrap();
         self.disk.rows.retain(|id, _| id.slot() != slot);
         let in_slot = rows.iter().filter(|(id, _)| id.slot() == slot);
         self.disk.rows.extend(in_slot.cloned());
         self.disk
             .manifests
             .insert(slot, SlotManifest::Installed(installed));
-        self.table.install(prepared, &installed);
+        self.table.slots().install(prepared, &installed);
     }
 
     /// Installs a slot at the start of `epoch` with its clock at `clock`, and serves it.
     pub(super) fn take_over(&mut self, slot: Slot, epoch: Epoch, rows: &[Row], clock: SlotTime) {
         let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), clock, self.now);
         self.install(slot, rows, installed);
-        self.table.serve(slot, epoch).unwrap();
+        self.table.slots().serve(slot, epoch).unwrap();
     }
 
     pub(super) fn drop_slot(&mut self, slot: Slot) {
         self.disk.rows.retain(|id, _| id.slot() != slot);
         self.disk.manifests.insert(slot, SlotManifest::Dropped);
-        self.table.drop_slot(slot);
+        self.table.slots().remove(slot);
     }
 
     pub(super) fn is_in_memory(&self, id: StateId) -> bool {
@@ -312,16 +318,15 @@ impl TestNode {
     pub(super) fn snapshot(&self, slot: Slot) -> (Vec<Row>, SlotTime) {
         let mut snapshot = FuzzySnapshot::new(slot_set(&[slot]));
         let mut rows = Vec::new();
-        while self
-            .table
-            .export_fuzzy(&mut snapshot, &self.disk, &mut rows)
+        while snapshot
+            .next_chunk(&self.table, &self.disk, &mut rows)
             .unwrap()
         {}
         let mut staged = StagedSnapshot::new(slot, 1 << 20);
         for (id, row) in rows {
             staged.insert(id, row).unwrap();
         }
-        let clock = self.table.slot_now(slot, self.now);
+        let clock = self.table.slots().time(slot, self.now);
         (staged.finish(clock, snapshot.digest(slot)).unwrap(), clock)
     }
 
@@ -360,19 +365,22 @@ impl TestNode {
 
     /// Returns the number of permits refunded.
     pub(super) fn update(&mut self, key: u8, update: KeyUpdate) -> Result<u64, UpdateError> {
-        let result = self.command(key, |table, now, query| table.update(now, query, update));
-        result.map(|(refunded, _)| refunded)
+        let result = self.command(key, |key| key.update(update));
+        result.map(|applied| applied.permits)
     }
 
     /// Runs an operation other than a check, loading the key if necessary.
     pub(super) fn command<T>(
         &mut self,
         key: u8,
-        operation: impl Fn(&Table, SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
+        operation: impl Fn(&mut LockedKey<'_>) -> Result<T, UpdateError>,
     ) -> Result<T, UpdateError> {
         let mut result = None;
         self.with_retries(key, 0, |table, now, query| {
-            match *result.insert(operation(table, now, query)) {
+            let attempt = table
+                .lock_key(now, query)
+                .and_then(|mut key| operation(&mut key));
+            match *result.insert(attempt) {
                 Err(UpdateError::NotLoaded { evictions }) => CheckOutcome::NotLoaded { evictions },
                 Err(UpdateError::Full) => CheckOutcome::Full,
                 // Any outcome that ends the retries.
@@ -402,10 +410,8 @@ impl TestNode {
                 CheckOutcome::Full => true,
                 CheckOutcome::NotLoaded { evictions } => {
                     let row = self.disk.rows.get(&id).map(Vec::as_slice);
-                    let reloaded = self
-                        .table
-                        .reload_state(id, row, evictions, self.now)
-                        .unwrap();
+                    let reloaded =
+                        load::reload_evicted(&self.table, id, row, evictions, self.now).unwrap();
                     if reloaded == ReloadOutcome::Absent {
                         query.absent_at = Some(evictions);
                     }

@@ -9,7 +9,7 @@ use crate::algorithm::KeyState;
 use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use crate::algorithm::reservation::Reservations;
 use crate::table::codec::encode_row;
-use crate::table::{KeyQuery, ReloadOutcome};
+use crate::table::{KeyQuery, ReloadOutcome, load};
 
 fn layout(window_ms: u64) -> WindowLayout {
     WindowLayout::from_limits(&limits(&format!("5/{window_ms}ms")))
@@ -31,7 +31,7 @@ fn the_id_of_an_evicted_state_is_kept_for_one_window() {
     node.commit();
     node.checkpoint();
     let table = &node.table;
-    assert_eq!(table.evict_all(SlotTime::ZERO), 1);
+    assert_eq!(table.evictor().evict_all(SlotTime::ZERO), 1);
     let available = fill(&table.layouts, 10_000);
     for (now_ms, freed) in [(0, 0), (999, 0), (1000, 1)] {
         table.release_unused_layouts(ms(now_ms));
@@ -54,7 +54,7 @@ fn ids_of_unused_layouts_are_released() {
     assert_eq!(fill(20_000), available);
     assert_eq!(table.layouts.get(query.layout), layout(1000));
 
-    assert_eq!(table.sweep(ms(5000)), 1);
+    assert_eq!(table.evictor().sweep(ms(5000)), 1);
     table.release_unused_layouts(SlotTime::ZERO);
     assert_eq!(fill(30_000), available + 1);
 }
@@ -85,9 +85,9 @@ fn an_expired_row_does_not_register_its_layout() {
     let id = state_id(1);
     let now = ms(1001);
     let row = encode_row(id, &state, &layout(1000), &Reservations::new());
-    assert_eq!(table.load_row(id, &row, now), Ok(()));
+    assert_eq!(load::load_at_startup(&table, id, &row, now), Ok(()));
     assert_eq!(
-        table.reload_state(id, Some(&row), 0, now),
+        load::reload_evicted(&table, id, Some(&row), 0, now),
         Ok(ReloadOutcome::Absent)
     );
     let first_id = LayoutRegistry::default().intern(layout(7));

@@ -98,7 +98,7 @@ impl Model {
 }
 
 fn slot_time(node: &TestNode, key: u8) -> SlotTime {
-    node.table.slot_now(state_id(key).slot(), node.now)
+    node.table.slots().time(state_id(key).slot(), node.now)
 }
 
 #[track_caller]
@@ -141,7 +141,7 @@ proptest! {
                 Step::Wait(ms) => node.now = node.now.plus_ms(ms),
                 Step::Commit => node.commit(),
                 Step::Checkpoint => node.checkpoint(),
-                Step::Sweep => drop(node.table.sweep(node.now)),
+                Step::Sweep => drop(node.table.evictor().sweep(node.now)),
                 Step::Restart => {
                     node.commit();
                     node.restart();

@@ -47,7 +47,7 @@ fn replaying_a_commit_from_before_a_window_change_lowers_no_count() {
 fn a_state_loaded_from_its_row_after_a_window_change_is_committed_in_full() {
     let evict = |node: &mut TestNode| {
         node.commit();
-        assert_eq!(node.table.evict_all(node.now), 1);
+        assert_eq!(node.table.evictor().evict_all(node.now), 1);
     };
     for unload in [evict, TestNode::restart] {
         let mut node = node_with("1000/10min");
@@ -135,7 +135,7 @@ fn a_reset_ends_the_keys_quarantine_across_restarts() {
         let mut node = node_with("100/min");
         let lost_at = ms(400);
         for id in [2, 4].map(state_id) {
-            let quarantine = node.table.quarantine(id, lost_at);
+            let quarantine = node.table.quarantines().add_key(id, lost_at);
             node.disk.rows.insert(id, quarantine_row(id, quarantine));
         }
         node.now = lost_at.plus_ms(delay_ms);

@@ -16,8 +16,8 @@ use crate::algorithm::window::Bucket;
 use crate::table::codec::{Row, decode_row, quarantine_row};
 use crate::table::commit_record::{SlotGroup, split_groups};
 use crate::table::{
-    CheckOutcome, FuzzySnapshot, GroupOutcome, KeyUpdate, ReservationRequest, RowStore, Table,
-    TableLoadError, commit_record,
+    CheckOutcome, FuzzySnapshot, GroupOutcome, KeyUpdate, ReplicaApplier, ReservationRequest,
+    RowStore, Table, TableLoadError, commit_record,
 };
 
 const SLOT: Slot = SLOTS[0];
@@ -106,7 +106,7 @@ impl TestOwner {
     }
 
     fn position(&self, slot: Slot) -> Position {
-        self.node.table.position(slot)
+        self.node.table.slots().position(slot)
     }
 
     /// An empty replica that follows both slots from their current positions.
@@ -125,7 +125,7 @@ impl TestOwner {
             assert_eq!(live(replica), live(&self.node), "key {key}");
         }
         for slot in SLOTS {
-            assert_eq!(replica.table.position(slot), self.position(slot));
+            assert_eq!(replica.table.slots().position(slot), self.position(slot));
         }
     }
 }
@@ -137,9 +137,12 @@ fn follow_from(
     rows: &[Row],
     clock: SlotTime,
 ) {
-    let installed = replica.table.manifest(position, position, clock, ms(1));
+    let installed = replica
+        .table
+        .slots()
+        .manifest(position, position, clock, ms(1));
     replica.install(slot, rows, installed);
-    replica.table.follow(slot, position.epoch).unwrap();
+    replica.table.slots().follow(slot, position.epoch).unwrap();
 }
 
 /// A key's unexpired buckets and reservations, and its reset marker.
@@ -172,7 +175,7 @@ fn apply_once(
     store: &impl RowStore,
 ) -> Result<GroupOutcome, TableLoadError> {
     let mut result = None;
-    table.apply_groups(&[group], store, |_, outcome| result = Some(outcome));
+    ReplicaApplier::new(table, store).apply_groups(&[group], |_, outcome| result = Some(outcome));
     result.unwrap()
 }
 
@@ -184,7 +187,7 @@ fn apply(replica: &mut TestNode, raw: &[u8]) -> GroupOutcome {
             return outcome;
         }
         replica.checkpoint();
-        replica.table.evict_to_target(replica.now);
+        replica.table.evictor().evict_to_target(replica.now);
     }
     panic!("the replica's table stayed full")
 }
@@ -205,7 +208,7 @@ proptest! {
         for (index, maintenance) in deliveries.into_iter().filter(|_| !groups.is_empty()) {
             let raw = index.get(&groups);
             let SlotGroup { slot, position, .. } = group(raw);
-            let before = replica.table.position(slot);
+            let before = replica.table.slots().position(slot);
             let (expected, after) = if position.index <= before.index {
                 (GroupOutcome::Duplicate, before)
             } else if position.index == before.index + 1 {
@@ -214,11 +217,11 @@ proptest! {
                 (GroupOutcome::Gap { position: before }, before)
             };
             prop_assert_eq!(apply(&mut replica, raw), expected);
-            prop_assert_eq!(replica.table.position(slot), after);
+            prop_assert_eq!(replica.table.slots().position(slot), after);
             match maintenance {
                 0 => replica.checkpoint(),
-                1 => replica.table.evict_to_target(replica.now),
-                2 => drop(replica.table.sweep(replica.now)),
+                1 => replica.table.evictor().evict_to_target(replica.now),
+                2 => drop(replica.table.evictor().sweep(replica.now)),
                 _ => {}
             }
         }
@@ -246,7 +249,7 @@ proptest! {
         let mut snapshot = FuzzySnapshot::new(slot_set(&SLOTS));
         let mut rows = Vec::new();
         let mut during = during.into_iter();
-        while owner.node.table.export_fuzzy(&mut snapshot, &owner.node.disk, &mut rows).unwrap() {
+        while snapshot.next_chunk(&owner.node.table, &owner.node.disk, &mut rows).unwrap() {
             for (step, export_next_chunk) in during.by_ref() {
                 owner.apply(step);
                 if export_next_chunk {
@@ -280,9 +283,9 @@ proptest! {
         raw.truncate(cut.index(raw.len()));
         raw.extend(garbage);
         for group in split_groups(OWNER, &raw).flatten() {
-            let before = replica.table.position(group.slot);
+            let before = replica.table.slots().position(group.slot);
             let result = apply_once(&replica.table, group, &replica.disk);
-            let advanced = replica.table.position(group.slot) != before;
+            let advanced = replica.table.slots().position(group.slot) != before;
             prop_assert_eq!(advanced, result == Ok(GroupOutcome::Applied));
         }
     }
@@ -300,7 +303,7 @@ fn a_patch_is_applied_to_the_reservations_of_an_evicted_state() {
             GroupOutcome::Applied
         );
         replica.checkpoint();
-        assert_eq!(replica.table.evict_all(replica.now), 1);
+        assert_eq!(replica.table.evictor().evict_all(replica.now), 1);
     }
     assert_eq!(live_state(&replica, state_id(2), owner.node.now).1.len(), 4);
     owner.assert_replicated(&replica);
@@ -314,30 +317,33 @@ fn a_slot_that_is_served_frozen_or_at_another_epoch_rejects_groups() {
     let raw = owner.grant(2, 3);
     let not_following = |position| GroupOutcome::NotFollowing { position };
 
-    replica.table.freeze(&slot_set(&[SLOT]), SlotTime::ZERO);
-    assert!(!replica.table.is_followed(SLOT));
+    replica
+        .table
+        .slots()
+        .freeze(&slot_set(&[SLOT]), SlotTime::ZERO);
+    assert!(!replica.table.slots().is_followed(SLOT));
     assert_eq!(apply(&mut replica, &raw), not_following(position));
 
-    replica.table.follow(SLOT, position.epoch).unwrap();
-    assert!(replica.table.is_followed(SLOT));
+    replica.table.slots().follow(SLOT, position.epoch).unwrap();
+    assert!(replica.table.slots().is_followed(SLOT));
     let from_other_owner = split_groups(NodeId(7), &raw).next().unwrap().unwrap();
     let result = apply_once(&replica.table, from_other_owner, &replica.disk);
     assert_eq!(result, Ok(not_following(position)));
-    assert!(replica.table.follow(SLOT, epoch(2)).is_err());
-    assert!(replica.table.serve(SLOT, position.epoch).is_err());
+    assert!(replica.table.slots().follow(SLOT, epoch(2)).is_err());
+    assert!(replica.table.slots().serve(SLOT, position.epoch).is_err());
 
-    replica.table.drop_slot(SLOT);
+    replica.table.slots().remove(SLOT);
     assert_eq!(
         apply(&mut replica, &raw),
         not_following(Position::default())
     );
-    assert!(replica.table.follow(SLOT, epoch(1)).is_err());
+    assert!(replica.table.slots().follow(SLOT, epoch(1)).is_err());
 
     let position = owner.position(SLOT);
-    let follow_self = owner.node.table.follow(SLOT, position.epoch);
+    let follow_self = owner.node.table.slots().follow(SLOT, position.epoch);
     assert!(follow_self.is_err());
     assert_eq!(apply(&mut owner.node, &raw), not_following(position));
-    assert!(owner.node.table.is_served(SLOT));
+    assert!(owner.node.table.slots().is_served(SLOT));
 }
 
 #[test]
@@ -349,28 +355,39 @@ fn a_replicas_clock_shows_the_latest_time_reported_in_its_epoch() {
     let much_later = ms(1_000_000);
     let clocks = || {
         (
-            table.slot_now(SLOT, much_later),
+            table.slots().time(SLOT, much_later),
             table.clocks().lower_bound(SLOT),
         )
     };
     assert_eq!(clocks(), (start, Some(start)), "the clock must not run");
 
-    table.advance_replica_clock(SLOT, epoch(2), start.plus_ms(70));
+    table
+        .slots()
+        .advance_replica_clock(SLOT, epoch(2), start.plus_ms(70));
     assert_eq!(clocks().0, start, "another epoch must be ignored");
-    table.advance_replica_clock(SLOT, epoch(1), start.plus_ms(50));
-    table.advance_replica_clock(SLOT, epoch(1), start.plus_ms(20));
+    table
+        .slots()
+        .advance_replica_clock(SLOT, epoch(1), start.plus_ms(50));
+    table
+        .slots()
+        .advance_replica_clock(SLOT, epoch(1), start.plus_ms(20));
     assert_eq!(clocks(), (start.plus_ms(50), Some(start.plus_ms(50))));
 
     owner.apply(Step::Wait(80));
     let result = apply_once(table, group(&owner.grant(2, 3)), &replica.disk);
     assert_eq!(result, Ok(GroupOutcome::Applied));
     let owner_time = start.plus_ms(79);
-    assert_eq!(owner.node.table.slot_now(SLOT, owner.node.now), owner_time);
+    assert_eq!(
+        owner.node.table.slots().time(SLOT, owner.node.now),
+        owner_time
+    );
     assert_eq!(clocks(), (owner_time, Some(owner_time)));
 
-    table.freeze(&slot_set(&[SLOT]), much_later);
+    table.slots().freeze(&slot_set(&[SLOT]), much_later);
     assert_eq!(clocks(), (owner_time, None));
-    table.advance_replica_clock(SLOT, epoch(1), start.plus_ms(900));
+    table
+        .slots()
+        .advance_replica_clock(SLOT, epoch(1), start.plus_ms(900));
     assert_eq!(clocks().0, owner_time, "a frozen slot must ignore reports");
 }
 
@@ -389,10 +406,13 @@ fn a_replica_expires_buckets_and_states_by_the_owners_clock() {
         assert!(record.state.buckets_since(0, SlotTime::ZERO).count() <= 62);
     }
     replica.checkpoint();
-    assert_eq!(replica.table.sweep(SlotTime::ZERO), 0);
+    assert_eq!(replica.table.evictor().sweep(SlotTime::ZERO), 0);
     let later = owner.node.now.plus_ms(2000);
-    replica.table.advance_replica_clock(SLOT, epoch(1), later);
-    assert_eq!(replica.table.sweep(SlotTime::ZERO), 1);
+    replica
+        .table
+        .slots()
+        .advance_replica_clock(SLOT, epoch(1), later);
+    assert_eq!(replica.table.evictor().sweep(SlotTime::ZERO), 1);
     assert_eq!(replica.table.counters().keys, 0);
 }
 
@@ -401,7 +421,7 @@ fn adopting_an_epoch_requires_the_exact_position_to_be_durable() {
     let mut owner = TestOwner::new(100);
     let replica = owner.new_replica(100);
     let table = &replica.table;
-    let before = table.position(SLOT);
+    let before = table.slots().position(SLOT);
     apply_once(table, group(&owner.grant(2, 3)), &replica.disk).unwrap();
     let current = owner.position(SLOT);
     let next_epoch = epoch(9);
@@ -412,7 +432,9 @@ fn adopting_an_epoch_requires_the_exact_position_to_be_durable() {
             position,
             clock,
         };
-        table.try_adopt_epoch(expected, next_epoch, ms(77), u64::MAX)
+        table
+            .slots()
+            .try_adopt_epoch(expected, next_epoch, ms(77), u64::MAX)
     };
 
     assert_eq!(try_adopt(before), None);
@@ -421,22 +443,28 @@ fn adopting_an_epoch_requires_the_exact_position_to_be_durable() {
         None,
         "the last commit is not in the WAL"
     );
-    assert!(table.is_followed(SLOT));
-    assert_eq!(table.durable_positions(u64::MAX)[0].position, before);
+    assert!(table.slots().is_followed(SLOT));
+    assert_eq!(
+        table.slots().durable_positions(u64::MAX)[0].position,
+        before
+    );
 
-    table.mark_journaled(SLOT, current);
-    assert_eq!(table.durable_positions(u64::MAX)[0].position, current);
+    table.slots().mark_journaled(SLOT, current);
+    assert_eq!(
+        table.slots().durable_positions(u64::MAX)[0].position,
+        current
+    );
     let installed = try_adopt(current).unwrap();
     assert_eq!(
         (installed.position, installed.clock),
         (start_of(next_epoch), clock)
     );
     assert_eq!(installed.replay_after, before, "the rest is in the WAL");
-    assert!(!table.is_followed(SLOT), "no commit may slip in");
+    assert!(!table.slots().is_followed(SLOT), "no commit may slip in");
 
-    table.install_local_state(SLOT, &installed);
-    assert_eq!(table.slot_now(SLOT, ms(9999)), clock);
-    table.follow(SLOT, next_epoch).unwrap();
+    table.slots().install_local_state(SLOT, &installed);
+    assert_eq!(table.slots().time(SLOT, ms(9999)), clock);
+    table.slots().follow(SLOT, next_epoch).unwrap();
     let live = |node| live_state(node, state_id(2), owner.node.now);
     assert_eq!(live(&replica), live(&owner.node));
 }
@@ -472,11 +500,9 @@ fn a_full_replica_does_not_evict_busy_keys() {
         let [first_busy, second_busy, new] = [2, 18, new_key].map(|key| owner.grant(key, 1));
         // Within one call, the second group takes the single-bucket path.
         let groups = [group(&first_busy), group(&second_busy)];
-        replica
-            .table
-            .apply_groups(&groups, &replica.disk, |_, result| {
-                assert_eq!(result, Ok(GroupOutcome::Applied));
-            });
+        ReplicaApplier::new(&replica.table, &replica.disk).apply_groups(&groups, |_, result| {
+            assert_eq!(result, Ok(GroupOutcome::Applied));
+        });
         replica.checkpoint();
         assert_eq!(apply(&mut replica, &new), GroupOutcome::Applied);
         replica.checkpoint();
@@ -506,7 +532,7 @@ fn an_unreadable_row_is_not_treated_as_an_empty_state() {
     let mut owner = TestOwner::new(100);
     let replica = owner.new_replica(100);
     let raw = owner.grant(2, 3);
-    let before = replica.table.position(SLOT);
+    let before = replica.table.slots().position(SLOT);
     let mut stripe = replica.table.stripes().lock(SLOT);
     stripe
         .slots_mut()
@@ -515,7 +541,7 @@ fn an_unreadable_row_is_not_treated_as_an_empty_state() {
 
     let result = apply_once(&replica.table, group(&raw), &FailingStore);
     assert_eq!(result, Err(TableLoadError::Unreadable(state_id(2))));
-    assert_eq!(replica.table.position(SLOT), before);
+    assert_eq!(replica.table.slots().position(SLOT), before);
     assert_eq!(replica.table.counters().keys, 0);
 }
 
@@ -525,15 +551,15 @@ fn a_reset_ends_the_keys_quarantine_on_replicas() {
     let mut replica = owner.new_replica(100);
     let id = state_id(2);
     let now = owner.node.now;
-    let row = quarantine_row(id, owner.node.table.quarantine(id, now));
+    let row = quarantine_row(id, owner.node.table.quarantines().add_key(id, now));
     follow_from(&mut replica, SLOT, owner.position(SLOT), &[(id, row)], now);
-    assert_eq!(replica.table.quarantined_count(now, 1000), 1);
+    assert_eq!(replica.table.quarantines().count(now, 1000), 1);
 
     owner.apply(Step::Reset { key: 2 });
     assert_eq!(
         apply(&mut replica, &owner.take_groups()[0]),
         GroupOutcome::Applied
     );
-    assert_eq!(replica.table.quarantined_count(now, 1000), 0);
+    assert_eq!(replica.table.quarantines().count(now, 1000), 0);
     owner.assert_replicated(&replica);
 }

@@ -191,7 +191,7 @@ proptest! {
                 }
                 Action::Checkpoint { truncate: true } => node.checkpoint(),
                 Action::Checkpoint { truncate: false } => save_rows(&mut node),
-                Action::Evict => drop(node.table.evict_all(node.now)),
+                Action::Evict => drop(node.table.evictor().evict_all(node.now)),
                 Action::Crash => {
                     node.restart();
                     model = Ledger::read(&mut node);
@@ -310,13 +310,19 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
             let replay = KeyUpdate::Settle(ReservationId(7), 0);
             assert!(
                 table
-                    .update(ms(1), &inline(table, short, 0), replay)
+                    .lock_key(ms(1), &inline(table, short, 0))
+                    .and_then(|mut key| key.update(replay))
                     .is_err()
             );
         },
         |table, short| {
             let renew = KeyUpdate::Renew(ReservationId(1));
-            assert!(table.update(ms(1), &inline(table, short, 0), renew).is_ok());
+            assert!(
+                table
+                    .lock_key(ms(1), &inline(table, short, 0))
+                    .and_then(|mut key| key.update(renew))
+                    .is_ok()
+            );
         },
         |table, short| assert!(is_granted(table.check(ms(1), &inline(table, short, 0)))),
         |table, short| assert!(!is_granted(table.check(ms(1), &inline(table, short, 6)))),
@@ -335,8 +341,11 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
         node.now = ms(1);
         node.commit();
         node.checkpoint();
-        assert_eq!(node.table.sweep(ms(60_000)), 0, "request {index}");
-        let usage = node.table.usage(ms(60_000), &inline(&node.table, &long, 0));
+        assert_eq!(node.table.evictor().sweep(ms(60_000)), 0, "request {index}");
+        let usage = node
+            .table
+            .lock_key(ms(60_000), &inline(&node.table, &long, 0))
+            .and_then(|mut key| key.usage());
         assert_eq!(usage.unwrap().limits[0].used, 3, "request {index}");
     }
 }

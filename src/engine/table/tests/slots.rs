@@ -11,7 +11,7 @@ use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{KeyState, Quarantine};
 use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{
-    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, UpdateError, commit_record,
+    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, UpdateError, commit_record, load,
 };
 
 /// The slot of the even keys.
@@ -31,8 +31,11 @@ fn has_quarantines(node: &TestNode) -> bool {
 #[test]
 fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
     let mut node = new_node();
-    node.table.freeze(&slot_set(&[SLOT]), START);
-    assert_eq!(SLOTS.map(|slot| node.table.is_served(slot)), [false, true]);
+    node.table.slots().freeze(&slot_set(&[SLOT]), START);
+    assert_eq!(
+        SLOTS.map(|slot| node.table.slots().is_served(slot)),
+        [false, true]
+    );
 
     let request = ReservationRequest {
         id: ReservationId(1),
@@ -48,19 +51,21 @@ fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
     );
     let query = query(&node.table, &node.limits, state_id(2));
     assert_eq!(
-        node.table.inspect(START, &query),
+        node.table
+            .lock_key(START, &query)
+            .and_then(|mut key| key.inspect()),
         Err(UpdateError::NotServed)
     );
 
     node.now = START.plus_ms(1000);
     assert_eq!(
-        node.table.slot_now(SLOT, node.now),
+        node.table.slots().time(SLOT, node.now),
         START,
         "the clock must stop"
     );
     assert!(is_granted(node.check(1, 1)));
     assert!(
-        node.table.serve(SLOT, epoch(1)).is_err(),
+        node.table.slots().serve(SLOT, epoch(1)).is_err(),
         "a frozen epoch must not resume"
     );
 }
@@ -71,8 +76,8 @@ fn a_dropped_slot_leaves_nothing_behind() {
     for key in 0..20 {
         node.check(key, 1);
     }
-    node.table.quarantine(state_id(22), START);
-    node.table.drop_slot(SLOT);
+    node.table.quarantines().add_key(state_id(22), START);
+    node.table.slots().remove(SLOT);
 
     let odd_keys: Vec<StateId> = (1..20).step_by(2).map(state_id).collect();
     assert!(odd_keys.iter().all(|&id| node.is_in_memory(id)));
@@ -80,10 +85,10 @@ fn a_dropped_slot_leaves_nothing_behind() {
     assert!(!has_quarantines(&node));
     let mut record = Vec::new();
     let mut committed = Vec::new();
-    node.table.take_commit(START, &mut record);
+    node.table.commits().take(START, &mut record);
     commit_record::for_each_entry(&record, |entry| committed.push(entry.id)).unwrap();
     assert_eq!(committed, odd_keys);
-    assert_eq!(node.table.position(SLOT), Position::default());
+    assert_eq!(node.table.slots().position(SLOT), Position::default());
 }
 
 #[test]
@@ -92,13 +97,17 @@ fn a_quarantine_is_purged_only_after_the_longest_possible_window() {
     let node = new_node();
     let table = &node.table;
     let hour_later = START.plus_ms(HOUR_MS + MAX_LEASE_MS);
-    table.quarantine_slot(SLOT, MAX_WINDOW_MS, START);
-    table.quarantine(state_id(1), START);
-    assert_eq!(table.quarantined_count(hour_later, HOUR_MS), 2);
-    assert_eq!(table.quarantined_count(hour_later.plus_ms(1), HOUR_MS), 0);
-    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS));
-    assert_eq!(table.quarantined_count(hour_later, MAX_WINDOW_MS), 2);
-    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS + 1));
+    table.quarantines().add_slot(SLOT, MAX_WINDOW_MS, START);
+    table.quarantines().add_key(state_id(1), START);
+    assert_eq!(table.quarantines().count(hour_later, HOUR_MS), 2);
+    assert_eq!(table.quarantines().count(hour_later.plus_ms(1), HOUR_MS), 0);
+    table
+        .quarantines()
+        .purge_expired(START.plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS));
+    assert_eq!(table.quarantines().count(hour_later, MAX_WINDOW_MS), 2);
+    table
+        .quarantines()
+        .purge_expired(START.plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS + 1));
     assert!(!has_quarantines(&node));
 }
 
@@ -110,11 +119,15 @@ fn a_quarantine_keeps_only_its_own_keys_off_the_fast_path_and_only_while_it_last
         node.table.check_fast_path(node.now, &query).is_some()
     };
     assert!(is_granted(node.check(0, 1)));
-    node.table.quarantine(state_id(4), START);
-    node.table.quarantine_slot(SLOTS[1], MAX_WINDOW_MS, START);
+    node.table.quarantines().add_key(state_id(4), START);
+    node.table
+        .quarantines()
+        .add_slot(SLOTS[1], MAX_WINDOW_MS, START);
     assert!(takes_fast_path(&node, 0));
 
-    node.table.quarantine_slot(SLOT, MAX_WINDOW_MS, START);
+    node.table
+        .quarantines()
+        .add_slot(SLOT, MAX_WINDOW_MS, START);
     assert!(!takes_fast_path(&node, 0));
     node.now = START.plus_ms(1001 + MAX_LEASE_MS);
     assert!(takes_fast_path(&node, 0));
@@ -123,8 +136,10 @@ fn a_quarantine_keeps_only_its_own_keys_off_the_fast_path_and_only_while_it_last
 #[test]
 fn an_earlier_quarantine_does_not_shorten_a_later_one() {
     let mut node = new_node();
-    node.table.quarantine_slot(SLOT, MAX_WINDOW_MS, ms(1000));
-    node.table.quarantine_slot(SLOT, 1, ms(10));
+    node.table
+        .quarantines()
+        .add_slot(SLOT, MAX_WINDOW_MS, ms(1000));
+    node.table.quarantines().add_slot(SLOT, 1, ms(10));
     node.now = ms(1012);
     let outcome = node.check(0, 1);
     assert!(
@@ -137,7 +152,7 @@ fn an_earlier_quarantine_does_not_shorten_a_later_one() {
 fn partial_counts_of_a_quarantined_key_are_never_saved() {
     let mut node = new_node();
     node.check(4, 1);
-    node.table.quarantine(state_id(4), START);
+    node.table.quarantines().add_key(state_id(4), START);
     node.checkpoint();
     assert!(node.disk.rows.is_empty());
     assert_eq!(node.table.counters().keys, 0);
@@ -148,8 +163,8 @@ fn a_quarantine_moves_with_its_slot_and_ends_by_the_slot_clock() {
     let mut source = new_node();
     source.check(2, 1);
     source.check(4, 1);
-    source.table.quarantine(state_id(4), START);
-    source.table.freeze(&slot_set(&[SLOT]), START);
+    source.table.quarantines().add_key(state_id(4), START);
+    source.table.slots().freeze(&slot_set(&[SLOT]), START);
     let (rows, clock) = source.snapshot(SLOT);
     assert_eq!((rows.len(), clock), (2, START));
 
@@ -204,9 +219,7 @@ fn a_row_read_before_its_slot_was_reinstalled_is_not_loaded() {
     };
 
     node.take_over(SLOT, epoch(9), &[], START);
-    let reloaded = node
-        .table
-        .reload_state(id, Some(&stale_row), evictions, START);
+    let reloaded = load::reload_evicted(&node.table, id, Some(&stale_row), evictions, START);
     assert_eq!(reloaded, Ok(ReloadOutcome::Retry));
     let outcome = node.table.check(START, &query(&node.table, &limits, id));
     assert!(matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.remaining == 4));
