@@ -329,9 +329,10 @@ mod tests {
 
         let policies = engine.policies().current();
         let query = engine
+            .resolver()
             .key_query(policies.named("api").unwrap(), "key", 0)
             .unwrap();
-        let runner = &engine.commands;
+        let runner = engine.executor().commands;
         let broken = || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_| panic!("a bug"));
         catch_unwind(AssertUnwindSafe(broken)).unwrap_err();
         assert_eq!(check(&engine, 0..1), [Err(WireError::StorageFailed)]);

@@ -19,6 +19,7 @@ use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::reservation::MAX_RESERVATIONS;
 use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use crate::storage::store::StoreOp;
+use crate::table::top_keys::KeySample;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
@@ -625,4 +626,32 @@ fn from_verdict(
         }),
         barrier,
     }
+}
+
+/// Whether a check was denied by its counts or a block, or would have been without shadow mode.
+#[inline]
+pub(crate) fn is_denial(pending: &PendingDecision) -> bool {
+    match &pending.decision {
+        Ok(decision) => {
+            (!decision.allowed || decision.shadow_denied) && decision.source != WireSource::Degraded
+        }
+        Err(error) => matches!(error, WireError::CostAboveLimit { .. }),
+    }
+}
+
+/// Describes a check for the hot-key tracker, unless it failed or was deferred.
+#[inline]
+pub(crate) fn key_sample<'a>(
+    key: &'a str,
+    check: &ResolvedCheck<'a>,
+    pending: &PendingDecision,
+) -> Option<KeySample<'a>> {
+    let denied = is_denial(pending);
+    (denied || pending.decision.is_ok()).then_some(KeySample {
+        id: check.query.id,
+        policy: &check.policy.name,
+        policy_hash: check.policy.hash,
+        key,
+        denied,
+    })
 }

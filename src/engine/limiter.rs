@@ -351,7 +351,7 @@ impl Limiter {
         &self,
         command: &RequestBody<'_>,
     ) -> Result<(ResponseBody, Option<CommitBarrier>), Error> {
-        let executed = self.engine.execute(command, OnEvicted::Load);
+        let executed = self.engine.executor().execute(command, OnEvicted::Load);
         let (response, barrier) = executed.ok_or(WireError::Unavailable)?;
         Ok((response.into_result()?, barrier))
     }

@@ -17,6 +17,7 @@ use super::{
     StoredSlotState,
 };
 use crate::config::AfterPowerLoss;
+use crate::engine::NO_CLUSTER;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::memory::MemoryStore;
 use crate::storage::watermark::{BootId, Watermark, WatermarkFile};
@@ -48,7 +49,7 @@ pub fn open_engine(
 ) -> Result<Arc<Engine>, EngineError> {
     let hooks = ClusterHooks {
         decode_slot_state,
-        ..super::NO_CLUSTER
+        ..NO_CLUSTER
     };
     let store = super::open_store(options)?;
     let (engine, _) = Engine::open_in_cluster(store, options, policies, &hooks)?;
@@ -61,7 +62,7 @@ pub fn open_on(store: &Arc<MemoryStore>, policies: &PolicySet) -> Arc<Engine> {
     let mut opened = super::startup::open_store(&options).unwrap();
     opened.store = Arc::<MemoryStore>::clone(store);
     opened.info.persistent = true;
-    Engine::open_in_cluster(opened, &options, policies, &super::NO_CLUSTER)
+    Engine::open_in_cluster(opened, &options, policies, &NO_CLUSTER)
         .unwrap()
         .0
 }

@@ -56,7 +56,9 @@ fn check(engine: &Engine, target: PolicyKey<'_>) -> WireDecision {
 }
 
 fn reset(engine: &Engine, target: &PolicyKey<'_>) -> u64 {
-    let cleared = engine.update(target, KeyUpdate::Reset, OnEvicted::Load);
+    let cleared = engine
+        .executor()
+        .update(target, KeyUpdate::Reset, OnEvicted::Load);
     cleared.unwrap().0
 }
 
@@ -121,7 +123,7 @@ async fn changing_the_limits_keeps_the_usage() {
             expected,
             "{limits:?}"
         );
-        engine.inline.clear();
+        engine.resolver().inline().clear();
     }
 }
 
@@ -224,7 +226,11 @@ async fn a_batch_of_different_inline_policies_updates_the_counters_once() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let decision = engine.check_one("api", "key", 1).decision;
-    let resolve = |name| engine.find_policy(&native(name, &[(1, MINUTE)]).policy);
+    let resolve = |name| {
+        engine
+            .resolver()
+            .find_policy(&native(name, &[(1, MINUTE)]).policy)
+    };
     let inline = ["one", "two", "three"].map(|name| resolve(name).unwrap());
     let allowed = || engine.policies().metrics()[0].allowed;
     let mut batch = CounterBatch::default();
@@ -240,7 +246,11 @@ async fn a_batch_of_different_inline_policies_updates_the_counters_once() {
 async fn different_limits_under_one_name_are_cached_side_by_side_until_they_are_disabled() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
-    let resolve = |permits| engine.find_policy(&native("own", &[(permits, MINUTE)]).policy);
+    let resolve = |permits| {
+        engine
+            .resolver()
+            .find_policy(&native("own", &[(permits, MINUTE)]).policy)
+    };
     let first = [5, 7].map(|permits| (permits, resolve(permits).unwrap()));
     for (permits, policy) in &first {
         assert!(Arc::ptr_eq(policy, &resolve(*permits).unwrap()));

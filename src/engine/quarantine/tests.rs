@@ -92,7 +92,7 @@ async fn a_longer_window_durably_extends_a_quarantine_that_has_not_ended() {
     engine
         .table()
         .quarantines()
-        .add_slot(engine.slot_of("one"), 600_000, engine.now());
+        .add_slot(engine.resolver().slot_of("one"), 600_000, engine.now());
     let denied = check_hourly(&engine, "one").unwrap_err();
     assert!(denied.retry_after_ms() > Some(3_000_000), "{denied:?}");
     drop(engine);
@@ -114,7 +114,7 @@ async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_p
     while engine.now() <= started.plus_ms(1 + MAX_LEASE_MS) {
         thread::sleep(Duration::from_millis(1));
     }
-    assert!(engine.quarantine().covers(engine.slot_of("key")));
+    assert!(engine.quarantine().covers(engine.resolver().slot_of("key")));
     let decision = engine.check_one("short", "key", 1).decision.unwrap();
     assert_eq!(
         (decision.allowed, decision.source),
@@ -134,7 +134,7 @@ async fn growing_inline_windows_cause_only_a_few_writes() {
             name: "own",
             limits: vec![RawLimit::window(1, minutes * 60_000)],
         };
-        engine.find_policy(&policy).unwrap();
+        engine.resolver().find_policy(&policy).unwrap();
         engine.quarantine().longest_window_ms()
     };
     let mut stored: Vec<u64> = (1..=1000).map(use_inline).collect();
@@ -218,7 +218,7 @@ async fn a_slot_quarantine_that_a_longer_window_revives_is_reported() {
     engine
         .table()
         .quarantines()
-        .add_slot(engine.slot_of("key"), MAX_WINDOW_MS, lost_at);
+        .add_slot(engine.resolver().slot_of("key"), MAX_WINDOW_MS, lost_at);
     let later = lost_at.plus_ms(60_000);
     let quarantined = |window_ms| {
         let slots = engine.table().quarantines().slots(later, window_ms);
@@ -267,7 +267,7 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
     let reset = |policy, key| {
         let target = PolicyKey::named(policy, key);
         let body = RequestBody::Reset { target };
-        engine.execute(&body, OnEvicted::Load).unwrap().0
+        engine.executor().execute(&body, OnEvicted::Load).unwrap().0
     };
     let stays_denied = |response: ResponseBody| {
         let ResponseBody::Failed(WireError::CommandRefused { reason }) = response else {
@@ -282,10 +282,11 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
         .add_key(id_of(&engine, "key"), engine.now());
     assert_eq!(reset("api", "key"), ResponseBody::Refunded { permits: 0 });
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
-    engine
-        .table()
-        .quarantines()
-        .add_slot(engine.slot_of("key"), MAX_WINDOW_MS, engine.now());
+    engine.table().quarantines().add_slot(
+        engine.resolver().slot_of("key"),
+        MAX_WINDOW_MS,
+        engine.now(),
+    );
     assert!(stays_denied(reset("api", "key")));
     let quarantined = engine.check_one("api", "key", 1).decision;
     assert!(quarantined.unwrap_err().is_counting_failure());
@@ -363,7 +364,7 @@ fn promote_replica(pair: &ReplicaPair) {
 
 /// The time until the quarantine of some slot ends even for the longest window.
 fn left_ms(engine: &Engine) -> u64 {
-    let slot = engine.slot_of("key");
+    let slot = engine.resolver().slot_of("key");
     engine
         .table()
         .quarantines()

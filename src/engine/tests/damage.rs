@@ -31,7 +31,7 @@ async fn with_evicted_overrides(dir: &Path) -> Arc<Engine> {
             target: PolicyKey::named("api", key),
             value: Some(KeyOverride::limits(limits)),
         };
-        engine.execute(&body, OnEvicted::Load).unwrap();
+        engine.executor().execute(&body, OnEvicted::Load).unwrap();
     }
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
@@ -59,7 +59,7 @@ async fn every_reader_of_a_corrupt_row_marks_its_slot_as_damaged() {
         |engine, slot| {
             let cursor = StateId::first_in_slot(slot).0;
             let list = RequestBody::ListOverrides { cursor };
-            assert!(engine.execute(&list, OnEvicted::Load).is_none());
+            assert!(engine.executor().execute(&list, OnEvicted::Load).is_none());
         },
         |engine, slot| {
             let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));

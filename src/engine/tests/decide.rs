@@ -132,14 +132,17 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
         id: 1,
         idempotency_key: None,
     };
-    let (rejected, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
+    let (rejected, _) = engine
+        .executor()
+        .execute(&reserve, OnEvicted::Load)
+        .unwrap();
     let expected = WireError::CostAboveLimit { cost: 4, limit: 3 };
     assert_eq!(rejected, ResponseBody::Failed(expected));
     let cancel = RequestBody::Cancel {
         target,
         reservation: 7,
     };
-    let (unknown, _) = engine.execute(&cancel, OnEvicted::Load).unwrap();
+    let (unknown, _) = engine.executor().execute(&cancel, OnEvicted::Load).unwrap();
     assert_eq!(unknown, ResponseBody::Failed(WireError::UnknownReservation));
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));

@@ -55,7 +55,12 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
     let reset = RequestBody::Reset {
         target: PolicyKey::named("api", "key-7"),
     };
-    assert!(engine.execute(&reset, OnEvicted::Defer).is_none());
+    assert!(
+        engine
+            .executor()
+            .execute(&reset, OnEvicted::Defer)
+            .is_none()
+    );
     assert!(check_all(&engine).iter().all(|result| *result == Ok(false)));
     assert_eq!(
         count_deferred(&engine, &keys),
@@ -63,7 +68,7 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
         "the keys are back in memory"
     );
     assert!(engine.table().evictor().evict_all(engine.now()) > 0);
-    let (done, _) = engine.execute(&reset, OnEvicted::Load).unwrap();
+    let (done, _) = engine.executor().execute(&reset, OnEvicted::Load).unwrap();
     assert!(matches!(done, ResponseBody::Refunded { .. }), "{done:?}");
     // Most new keys are known to be absent without a read.
     let fresh: Vec<String> = (0..400).map(|n| format!("fresh-{n}")).collect();
@@ -106,7 +111,10 @@ async fn a_failed_read_loses_no_counts() {
         id: 1,
         idempotency_key: None,
     };
-    let (rejected, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
+    let (rejected, _) = engine
+        .executor()
+        .execute(&reserve, OnEvicted::Load)
+        .unwrap();
     assert_eq!(rejected, ResponseBody::Failed(WireError::StorageFailed));
     assert_eq!(rows(), before);
     for policy in ["api", "open"] {
@@ -121,7 +129,7 @@ async fn a_failed_read_during_a_hand_off_quarantines_no_key() {
     let engine = open_on(&store, &policies(Durability::Process));
     let table = engine.table();
     let stored = engine.slots().stored_rows();
-    let slots: SlotSet = iter::once(engine.slot_of("key")).collect();
+    let slots: SlotSet = iter::once(engine.resolver().slot_of("key")).collect();
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
@@ -189,7 +197,10 @@ async fn a_full_table_accepts_reservations_for_new_keys() {
             id: 1,
             idempotency_key: None,
         };
-        let (reserved, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
+        let (reserved, _) = engine
+            .executor()
+            .execute(&reserve, OnEvicted::Load)
+            .unwrap();
         assert!(
             matches!(reserved, ResponseBody::Reserved { .. }),
             "{key}: {reserved:?}"

@@ -73,7 +73,7 @@ async fn the_owners_position_survives_a_checkpoint() {
         );
         pair.owner.committer().flush().await.unwrap();
     }
-    let slot = pair.owner.slot_of("one");
+    let slot = pair.owner.resolver().slot_of("one");
     assert_eq!(pair.owner.table().slots().position(slot).index, 3);
     pair.owner.states().checkpoint().unwrap();
     pair.owner.close().await.unwrap();
@@ -95,7 +95,7 @@ fn pair_epoch(owner: &Engine) -> Epoch {
 async fn only_the_next_group_is_applied_despite_duplicates_gaps_and_wrong_owners() {
     let pair = ReplicaPair::new();
     let frames = [(); 3].map(|()| pair.grant(0..1));
-    let slot = pair.owner.slot_of("key-0");
+    let slot = pair.owner.resolver().slot_of("key-0");
     let owner = pair.epoch.node;
     let replica = &pair.replica;
     let (rejected, appended) = apply_frames(replica, owner, &[&frames[0], &frames[0], &frames[2]]);
@@ -134,7 +134,7 @@ async fn only_the_next_group_is_applied_despite_duplicates_gaps_and_wrong_owners
 async fn a_duplicate_group_is_acknowledged_only_once_the_original_is_appended() {
     let pair = ReplicaPair::new();
     let frame = pair.grant(0..1);
-    let slot = pair.owner.slot_of("key-0");
+    let slot = pair.owner.resolver().slot_of("key-0");
     let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
     drop(appended);
     let written = || {
@@ -155,7 +155,7 @@ async fn only_up_to_date_slots_adopt_a_new_epoch_and_do_so_durably() {
     let frame = pair.grant(0..40);
     let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
     appended.await.unwrap();
-    let first = pair.owner.slot_of("key-0");
+    let first = pair.owner.resolver().slot_of("key-0");
     let second = Slot::new(4000).unwrap();
     let next = Epoch {
         counter: 9,
@@ -197,7 +197,7 @@ async fn only_up_to_date_slots_adopt_a_new_epoch_and_do_so_durably() {
 async fn an_installed_snapshot_continues_from_its_position_after_a_restart() {
     let mut pair = ReplicaPair::new();
     let frames = [(); 2].map(|()| pair.grant(0..1));
-    let slot = pair.owner.slot_of("key-0");
+    let slot = pair.owner.resolver().slot_of("key-0");
     let owner = pair.epoch.node;
     let (_, appended) = apply_frames(&pair.replica, owner, &[&frames[0]]);
     appended.await.unwrap();

@@ -182,7 +182,7 @@ fn unlimited_and_blocked_keys_store_nothing() {
             id: 1,
             idempotency_key: None,
         };
-        let response = engine.execute(&reserve, OnEvicted::Defer);
+        let response = engine.executor().execute(&reserve, OnEvicted::Defer);
         let Some((
             ResponseBody::Reserved {
                 decision,
@@ -201,7 +201,9 @@ fn unlimited_and_blocked_keys_store_nothing() {
             (inspection.blocked, inspection.limits.len()),
             (!expected, 0)
         );
-        let response = engine.execute(&RequestBody::Usage { target }, OnEvicted::Defer);
+        let response = engine
+            .executor()
+            .execute(&RequestBody::Usage { target }, OnEvicted::Defer);
         let Some((ResponseBody::Usage(usage), None)) = response else {
             panic!("{response:?}");
         };

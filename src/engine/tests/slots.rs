@@ -119,7 +119,7 @@ async fn counts_move_with_their_slots_and_survive_restarts() {
         drop(new);
 
         let new = open(new_dir.path(), durability);
-        assert_eq!(new.stored_acceptor_states.len(), Slot::all().len());
+        assert_eq!(new.stored_acceptor_states().len(), Slot::all().len());
         assert!(
             check_all(&new)
                 .iter()
@@ -253,7 +253,7 @@ async fn complete_slots_are_served_by_a_node_that_lost_its_own_counts() {
         (state, received.clock)
     });
     for (n, allowed) in check_all(&new).into_iter().enumerate() {
-        let slot = new.slot_of(&format!("key-{n}"));
+        let slot = new.resolver().slot_of(&format!("key-{n}"));
         assert_eq!(allowed, Ok(is_moved(slot)), "slot {slot}");
     }
     assert_eq!(new.status().lost_slots, 0, "a power loss takes no override");
@@ -266,7 +266,7 @@ async fn a_standalone_engine_serves_all_slots_under_increasing_epochs() {
     for start in 0..4 {
         let engine = open(dir.path(), Durability::Process);
         assert!(Slot::all().all(|slot| engine.table().slots().is_served(slot)));
-        assert_eq!(engine.stored_acceptor_states, []);
+        assert_eq!(engine.stored_acceptor_states(), []);
         let counter = engine
             .table()
             .slots()

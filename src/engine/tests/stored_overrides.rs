@@ -35,7 +35,7 @@ fn own(limits: &str) -> KeyOverride {
 }
 
 fn execute(engine: &Engine, body: &RequestBody<'_>) -> Result<Option<CommitBarrier>, WireError> {
-    match engine.execute(body, OnEvicted::Load).unwrap() {
+    match engine.executor().execute(body, OnEvicted::Load).unwrap() {
         (ResponseBody::Failed(error), _) => Err(error),
         (_, barrier) => Ok(barrier),
     }
@@ -48,7 +48,7 @@ fn set(engine: &Engine, key: &str, value: Option<KeyOverride>) -> CommitBarrier 
 }
 
 fn read(engine: &Engine, body: &RequestBody<'_>) -> (Vec<OverrideEntry>, Option<u128>) {
-    match engine.execute(body, OnEvicted::Load) {
+    match engine.executor().execute(body, OnEvicted::Load) {
         Some((ResponseBody::Overrides { entries, next }, None)) => (entries, next),
         other => panic!("{other:?}"),
     }
@@ -171,7 +171,7 @@ async fn pages_list_each_override_once_whether_or_not_it_is_in_memory() {
     // Long keys in few slots, so that pages also end in the middle of a slot.
     let padding = "x".repeat(ratelimit_core::types::MAX_KEY_BYTES - 10);
     let keys = (0..).map(|n| format!("{n:08}{padding}"));
-    let keys = keys.filter(|key| engine.slot_of(key).number() < 64);
+    let keys = keys.filter(|key| engine.resolver().slot_of(key).number() < 64);
     let mut keys: Vec<_> = keys.take((100 << 10) / padding.len()).collect();
     keys.extend((0..400).map(|n| format!("key-{n:03}")));
     for (index, key) in keys.iter().enumerate() {
@@ -187,7 +187,7 @@ async fn pages_list_each_override_once_whether_or_not_it_is_in_memory() {
         assert_eq!(engine.check_one("api", key, 1).decision.unwrap().limit, 9);
     }
     let scan = RequestBody::ListOverrides { cursor: 0 };
-    assert!(engine.execute(&scan, OnEvicted::Defer).is_none());
+    assert!(engine.executor().execute(&scan, OnEvicted::Defer).is_none());
 }
 
 #[tokio::test]
@@ -251,7 +251,10 @@ async fn a_concurrency_limit_needs_a_reservation_within_max_ttl() {
     };
     assert_invalid(execute(&engine, &reserve(60_001)), "max_ttl of 60000 ms");
     execute(&engine, &reserve(60_000)).unwrap();
-    assert_eq!(engine.usage(&TARGET, OnEvicted::Load).unwrap()[0].used, 1);
+    assert_eq!(
+        engine.executor().usage(&TARGET, OnEvicted::Load).unwrap()[0].used,
+        1
+    );
 }
 
 #[tokio::test]

@@ -1,0 +1,552 @@
+//! [`Engine`]: composes the parts of one node's limiter, and decides checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
+use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{DurabilityLevel, Slot, SlotTime};
+
+use crate::algorithm::slot_to_real_ms;
+use crate::commands::CommandRunner;
+use crate::decide::{Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
+use crate::disk_space::DiskSpaceMonitor;
+use crate::error::EngineError;
+use crate::executor::Executor;
+use crate::hot_keys::HotKeyTracker;
+use crate::incomplete::{self, IncompleteSlots};
+use crate::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
+use crate::policies::{self, ActivePolicy, PolicyCache, PolicyRegistry};
+use crate::quarantine::{self, QuarantineManager};
+use crate::quorum::{CommitQuorum, NoReplicas};
+use crate::resolver::Resolver;
+use crate::response::{
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OUTAGE_RETRY_MS,
+    PendingDecision,
+};
+use crate::slots::SlotManager;
+use crate::startup::{
+    self, ClusterHooks, EngineOptions, NodeInfo, NodeRole, OpenedStore, open_store,
+};
+use crate::state_store::StateStore;
+use crate::storage::committer::Committer;
+use crate::storage::fail_stop::{FailStop, StorageFailed};
+use crate::storage::store::Store;
+use crate::table::Table;
+use crate::wal_source::WalSource;
+use crate::wall_clock::WallClockMonitor;
+use crate::{clock_stamp, status};
+
+/// The hooks of an engine that is not part of a cluster.
+pub(crate) const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
+    new_quorum: |_, _| NoReplicas::default(),
+    decode_slot_state: |_, _, _| None,
+};
+
+/// One node's rate limiter. Shared by all workers.
+pub struct Engine {
+    info: NodeInfo,
+    resolver: Resolver,
+    decider: Decider,
+    commands: CommandRunner,
+    slots: SlotManager,
+    states: Arc<StateStore>,
+    quarantine: Arc<QuarantineManager>,
+    wall_clock: Arc<WallClockMonitor>,
+    quorum: Arc<dyn CommitQuorum>,
+    counters: Arc<EngineCounters>,
+    hot_keys: HotKeyTracker,
+    disk_space: DiskSpaceMonitor,
+    stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
+    incomplete_slots: IncompleteSlots,
+}
+
+impl Engine {
+    /// Opens an engine that has no other replicas.
+    pub(crate) fn open(
+        options: &EngineOptions,
+        policies: &PolicySet,
+    ) -> Result<Arc<Self>, EngineError> {
+        let store = open_store(options)?;
+        let (engine, _) = Self::open_in_cluster(store, options, policies, &NO_CLUSTER)?;
+        Ok(engine)
+    }
+
+    /// Recovers the data directory and activates `policies`. Also returns the quorum that `hooks`
+    /// created.
+    ///
+    /// A [`NodeRole::Standalone`] engine serves all slots immediately. Any other serves none until
+    /// consensus has decided who owns them.
+    pub fn open_in_cluster<Q: CommitQuorum>(
+        opened: OpenedStore,
+        options: &EngineOptions,
+        policies: &PolicySet,
+        hooks: &ClusterHooks<Q>,
+    ) -> Result<(Arc<Self>, Arc<Q>), EngineError> {
+        let window_ms = policies::longest_window_ms(policies);
+        let is_clock_unconfirmed = clock_stamp::needs_confirmation(&*opened.store)?;
+        let recovered = startup::recover_node(opened, options, window_ms, hooks)?;
+        let quorum: Arc<dyn CommitQuorum> = Arc::<Q>::clone(&recovered.quorum);
+        let states = Arc::new(recovered.states);
+        let quarantine = QuarantineManager::load(Arc::clone(&states), Arc::clone(&quorum))?;
+        let quarantine = Arc::new(quarantine);
+        let counters = Arc::new(EngineCounters::default());
+
+        let wall_clock = Arc::new(WallClockMonitor::new(options.max_clock_error));
+        if is_clock_unconfirmed {
+            wall_clock.await_peers();
+            states.put_meta(clock_stamp::UNCONFIRMED_KEY, &[1])?;
+        }
+        states
+            .table()
+            .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
+
+        let decider = Decider::new(&states, &quorum, &counters);
+        let engine = Self {
+            resolver: Resolver::new(&recovered.info, &states.table().layouts, &quarantine),
+            info: recovered.info,
+            commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),
+            decider,
+            hot_keys: HotKeyTracker::new(states.now()),
+            disk_space: DiskSpaceMonitor::default(),
+            slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
+            states,
+            quarantine,
+            wall_clock,
+            quorum,
+            counters,
+            stored_acceptor_states: recovered.acceptor_states,
+            incomplete_slots: recovered.incomplete_slots,
+        };
+
+        engine.activate_policies(policies)?;
+        if let NodeRole::Standalone = options.role {
+            let info = &engine.info;
+            engine.slots.serve_standalone(info.node, info.boot_counter);
+            // An embedded limiter has no way to show or clear the alert. The repair has logged it.
+            engine.quarantine.clear_alert();
+        }
+        Ok((Arc::new(engine), recovered.quorum))
+    }
+
+    /// Commits, checkpoints and syncs everything, and marks the store as cleanly closed.
+    pub async fn close(&self) -> Result<(), WireError> {
+        let closed = self.states.close().await;
+        closed.map_err(|_| WireError::StorageFailed)
+    }
+
+    /// Decides `requests` independently of each other and appends one decision per request.
+    ///
+    /// Returns the indices, in ascending order, of the deferred requests: those whose slot is not
+    /// served here, and with [`OnEvicted::Defer`] those that need disk I/O. Nothing was counted for
+    /// them and their decisions are placeholders.
+    pub fn check_batch(
+        &self,
+        requests: &[CheckRequest<'_>],
+        mode: CheckMode,
+        on_evicted: OnEvicted,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        let inline_policies = self.resolver.inline_policies(requests);
+        let mut inline_policies = inline_policies.iter();
+        let snapshot = self.resolver.policies().current();
+        let mut named_policies = PolicyCache::new(&snapshot);
+        let checks: Vec<_> = requests
+            .iter()
+            .map(|request| {
+                let policy = match &request.target.policy {
+                    PolicyRef::Named(name) => named_policies.get(name)?,
+                    PolicyRef::Inline { .. } => match inline_policies.next() {
+                        Some(policy) => policy.as_deref().map_err(WireError::clone)?,
+                        None => unreachable!("every inline request has an entry"),
+                    },
+                };
+                let query = self
+                    .resolver
+                    .key_query(policy, request.target.key, request.cost)?;
+                Ok(ResolvedCheck { query, policy })
+            })
+            .collect();
+
+        let context = self.decider.context(mode, on_evicted);
+        let start = decisions.len();
+        let deferred = self.decider.decide_batch(&checks, &context, decisions);
+
+        if mode == CheckMode::Consume {
+            let decisions = &decisions[start..];
+            record_policy_metrics(&checks, decisions, &deferred);
+            let denials = (0..decisions.len()).filter(|&index| is_denial(&decisions[index]));
+            let describe = |index: usize| {
+                let check = checks[index].as_ref().ok()?;
+                key_sample(requests[index].target.key, check, &decisions[index])
+            };
+            self.hot_keys
+                .record(decisions.len(), denials, context.now(), describe);
+        }
+        deferred
+    }
+
+    /// Decides one request, blocking on the disk if its key was evicted. Unlike
+    /// [`Engine::check_batch`] it does not allocate, and does not update the per-policy metrics.
+    pub fn check_single(&self, request: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
+        let decide = |policy: &ActivePolicy| {
+            let query = self
+                .resolver
+                .key_query(policy, request.target.key, request.cost)?;
+            self.table().stripes().prefetch_record(query.id);
+            let context = self.decider.context(mode, OnEvicted::Load);
+            let check = ResolvedCheck { query, policy };
+            let decision = self.decider.decide(&check, &context);
+            Ok(decision.unwrap_or(PendingDecision::PLACEHOLDER))
+        };
+        // Not `find_policy`: cloning the `Arc` would make all threads contend on its count.
+        let decision = match &request.target.policy {
+            PolicyRef::Named(name) => self
+                .resolver
+                .policies()
+                .current()
+                .named(name)
+                .and_then(|p| decide(p)),
+            inline @ PolicyRef::Inline { .. } => {
+                self.resolver.find_policy(inline).and_then(|p| decide(&p))
+            }
+        };
+        decision.unwrap_or_else(|error| self.decider.reject(error))
+    }
+
+    /// Answers `request` according to its policy's `on_failure`, because the key's owner is
+    /// unreachable.
+    pub fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
+        let policy = self.resolver.find_policy(&request.target.policy)?;
+        let key = self.resolver.ipv6_prefix().group(request.target.key);
+        let limits = &policy.limits_for(&key).limits;
+        if let Some(pending) = self.decider.decide_by_policy_alone(&policy, limits) {
+            CounterBatch::default().record(&policy.counters, &pending.decision);
+            return pending.decision;
+        }
+        policy.counters.record_degraded_check();
+        let reason = DegradedReason::OwnerUnreachable;
+        let pending = self
+            .decider
+            .degraded(&policy, limits, reason, OUTAGE_RETRY_MS);
+        pending.decision
+    }
+
+    /// [`GrantTracker::wait_durable`], without the allocation.
+    pub async fn wait_durable(
+        &self,
+        barriers: &[CommitBarrier],
+        quorum_timeout: Option<Duration>,
+    ) -> bool {
+        let latest = barriers.iter().map(|barrier| barrier.commit).max();
+        let strongest = barriers.iter().map(|barrier| barrier.durability).max();
+        let Some((commit, durability)) = latest.zip(strongest) else {
+            return true;
+        };
+
+        // Registered before the commit is taken, so that the replicas sync in parallel with this
+        // node.
+        let needs_sync = self.quorum.is_active() && durability == Durability::Fsync;
+        let _sync_waiter = needs_sync.then(|| self.quorum.sync_waiters().register());
+        let written = self.committer().wait_durable(commit, durability).await;
+        if written.is_err() {
+            return false;
+        }
+        if !self.quorum.is_active() {
+            return true;
+        }
+
+        let replicated = self.quorum.wait_replicated(barriers);
+        match quorum_timeout {
+            Some(timeout) => tokio::time::timeout(timeout, replicated).await == Ok(true),
+            None => replicated.await,
+        }
+    }
+
+    /// Executes the requests that are not checks or peeks.
+    pub fn executor(&self) -> Executor<'_> {
+        Executor {
+            resolver: &self.resolver,
+            decider: &self.decider,
+            commands: &self.commands,
+            table: self.table(),
+            counters: &self.counters,
+            hot_keys: &self.hot_keys,
+        }
+    }
+
+    /// Returns the buckets and reservations of one key. Blocks if the key was evicted.
+    pub fn inspect(&self, target: &PolicyKey<'_>) -> Result<KeyInspection, WireError> {
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let mut query = self.resolver.key_query(&policy, target.key, 0)?;
+        let key = self.resolver.ipv6_prefix().group(target.key);
+        loop {
+            let now = self.now();
+            let inspected = self
+                .table()
+                .lock_key(now, &query)
+                .and_then(|mut key| key.inspect());
+            match inspected {
+                Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
+                Err(error) => {
+                    self.commands
+                        .prepare_retry(error, &mut query, now, OnEvicted::Load)?;
+                }
+            }
+        }
+    }
+
+    /// Replaces the configured policies. On error the old ones stay active.
+    pub fn activate_policies(&self, set: &PolicySet) -> Result<(), EngineError> {
+        if let Some(policy) = set.find_unreachable_override() {
+            let message = format!(
+                "an override of policy `{policy}` can never match, because IPv6 addresses are \
+                 grouped by /{}; use a range that is no narrower",
+                set.ipv6_prefix
+            );
+            return Err(EngineError::Policies(message.into()));
+        }
+
+        let longest_ms = policies::longest_window_ms(set);
+        self.quarantine.record_window(longest_ms)?;
+        self.resolver.activate(set);
+
+        let mut limits = set.policies.values().flat_map(Policy::all_limits);
+        let has_quota = limits.any(|limits| limits.contains(LimitKind::CalendarQuota));
+        self.wall_clock.set_needed(has_quota);
+
+        let quarantined = self.table().quarantines().slots(self.now(), longest_ms);
+        if quarantined.count > 0 {
+            tracing::warn!(
+                slots = quarantined.count,
+                remaining_s = slot_to_real_ms(quarantined.longest_left_ms).div_ceil(1000),
+                "slots lost their counts: since then, each of their keys is quarantined {}; if all \
+                 of these were shorter at the time, `ratelimitctl cluster end-quarantine` ends \
+                 this sooner",
+                quarantine::DURATION
+            );
+        }
+        Ok(())
+    }
+
+    /// Frees the layouts that no key and no configured policy uses. May scan the whole table.
+    pub(crate) fn release_unused_layouts(&self) {
+        self.resolver.inline().clear();
+        self.table().release_unused_layouts(self.now());
+    }
+
+    /// Whether `slot` is served here. Only a hint: the table checks again under the stripe lock.
+    pub fn serves(&self, slot: Slot) -> bool {
+        self.table().slots().is_served(slot)
+    }
+
+    /// The node's slot clock. Each slot's own clock is this plus the slot's offset.
+    pub fn now(&self) -> SlotTime {
+        self.states.now()
+    }
+
+    /// Sets the number of other members, and stores whether there are any for the next start.
+    pub fn set_peer_count(&self, count: usize) -> Result<(), StorageFailed> {
+        self.wall_clock.set_peer_count(count);
+        let has_peers = count > 0;
+        if clock_stamp::has_peers(&**self.store()).is_ok_and(|stored| stored == has_peers) {
+            return Ok(());
+        }
+        self.put_meta(clock_stamp::HAS_PEERS_KEY, &[u8::from(has_peers)])
+    }
+
+    /// Writes and syncs a metadata value. A failure trips the fail-stop latch.
+    pub fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StorageFailed> {
+        self.states.put_meta(name, value)
+    }
+
+    /// The acceptor states found at startup, in slot order. Empty for a new data directory.
+    pub fn stored_acceptor_states(&self) -> &[(Slot, Vec<u8>)] {
+        &self.stored_acceptor_states
+    }
+
+    /// Replicated slots whose local copy may have lost commits (R5). The caller must record this in
+    /// their acceptor states, synced, before anything else, and then call
+    /// [`Engine::clear_incomplete_slots`].
+    pub const fn incomplete_slots(&self) -> &IncompleteSlots {
+        &self.incomplete_slots
+    }
+
+    /// Removes the stored list of incomplete slots, once their acceptor states record the loss.
+    pub fn clear_incomplete_slots(&self) -> Result<(), StorageFailed> {
+        self.fail_stop().check()?;
+        self.put_meta(incomplete::META_KEY, &[])
+    }
+
+    /// The engine's part of the node status; the cluster's fields have their default values. Visits
+    /// every policy.
+    pub fn status(&self) -> NodeStatus {
+        status::node_status(
+            &self.info,
+            &self.states,
+            &self.resolver.policies().current(),
+            &self.quarantine,
+            self.wall_clock.health(),
+            &self.disk_space,
+            &self.counters,
+        )
+    }
+
+    /// All configured policies, sorted by name.
+    pub fn policy_summaries(&self) -> Vec<PolicySummary> {
+        let snapshot = self.resolver.policies().current();
+        snapshot.all().map(|p| status::policy_summary(p)).collect()
+    }
+
+    pub fn hot_keys(&self) -> HotKeys {
+        let mut report = self.hot_keys.report(self.now());
+        // A sample has whichever address of its group was seen.
+        for hot in report.requested.iter_mut().chain(&mut report.denied) {
+            hot.key = self.resolver.ipv6_prefix().group(&hot.key).into_owned();
+        }
+        report
+    }
+
+    pub fn commit_latencies(&self) -> CommitLatencies {
+        let timings = self.committer().timings();
+        CommitLatencies {
+            total: timings.commits(),
+            writes: timings.writes(),
+            syncs: timings.syncs(),
+        }
+    }
+
+    pub const fn info(&self) -> &NodeInfo {
+        &self.info
+    }
+
+    pub const fn resolver(&self) -> &Resolver {
+        &self.resolver
+    }
+
+    pub const fn policies(&self) -> &PolicyRegistry {
+        self.resolver.policies()
+    }
+
+    pub const fn slots(&self) -> &SlotManager {
+        &self.slots
+    }
+
+    pub fn quarantine(&self) -> &QuarantineManager {
+        &self.quarantine
+    }
+
+    pub fn wall_clock(&self) -> &WallClockMonitor {
+        &self.wall_clock
+    }
+
+    pub const fn disk_space(&self) -> &DiskSpaceMonitor {
+        &self.disk_space
+    }
+
+    pub fn counters(&self) -> &EngineCounters {
+        &self.counters
+    }
+
+    pub fn table(&self) -> &Table {
+        self.states.table()
+    }
+
+    pub fn store(&self) -> &Arc<dyn Store> {
+        self.states.store()
+    }
+
+    pub fn committer(&self) -> &Committer<WalSource> {
+        self.states.committer()
+    }
+
+    pub fn fail_stop(&self) -> &Arc<FailStop> {
+        self.states.fail_stop()
+    }
+
+    pub fn states(&self) -> &StateStore {
+        &self.states
+    }
+
+    /// Consumes `cost` permits of `key` under a named policy.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn check_one(&self, policy: &str, key: &str, cost: u64) -> PendingDecision {
+        self.check_single(&CheckRequest::named(policy, key, cost), CheckMode::Consume)
+    }
+
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn quorum(&self) -> Arc<dyn CommitQuorum> {
+        Arc::clone(&self.quorum)
+    }
+
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn state_id(&self, policy: &ActivePolicy, key: &str) -> ratelimit_core::types::StateId {
+        self.resolver
+            .policies()
+            .hasher()
+            .key(key)
+            .state_id(policy.hash)
+    }
+}
+
+impl GrantTracker for Engine {
+    fn wait_durable<'a>(
+        &'a self,
+        barriers: &'a [CommitBarrier],
+        quorum_timeout: Option<Duration>,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(Self::wait_durable(self, barriers, quorum_timeout))
+    }
+
+    fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus {
+        let committer = self.committer();
+        let written = match barrier.level() {
+            DurabilityLevel::Appended => committer.committed(),
+            DurabilityLevel::Synced => committer.synced(),
+        };
+        let status = if written >= barrier.commit {
+            self.quorum.status(barrier)
+        } else {
+            CommitStatus::Pending
+        };
+        if status == CommitStatus::Pending && committer.has_stopped() {
+            return CommitStatus::StorageFailed;
+        }
+        status
+    }
+
+    fn record_replaced_grant(&self, failed_open: bool) {
+        if failed_open {
+            self.counters.record_degraded();
+        } else {
+            self.counters.record_errors(1);
+        }
+    }
+}
+
+impl std::fmt::Debug for Engine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Engine")
+            .field("info", &self.info)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Counts the decisions of a batch, except the deferred ones, in their policies' metrics.
+fn record_policy_metrics(
+    checks: &[Result<ResolvedCheck<'_>, WireError>],
+    decisions: &[PendingDecision],
+    deferred: &[usize],
+) {
+    let mut deferred = deferred.iter().peekable();
+    let mut batch = CounterBatch::default();
+    for (index, (check, pending)) in checks.iter().zip(decisions).enumerate() {
+        let is_deferred = deferred.next_if_eq(&&index).is_some();
+        if !is_deferred && let Ok(check) = check {
+            batch.record(&check.policy.counters, &pending.decision);
+        }
+    }
+}

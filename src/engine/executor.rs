@@ -1,0 +1,444 @@
+//! Executes commands: every request about a key that is not a plain check or peek.
+
+use ratelimit_core::policy::{KeyOverride, Limits, MAX_RESERVATION_TTL, OverrideEntry, Policy};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
+use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
+
+use crate::algorithm::{LimitUsage, to_real_ms};
+use crate::commands::{CommandRunner, NotExecuted};
+use crate::decide::{Claim, Claimed, Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
+use crate::hot_keys::HotKeyTracker;
+use crate::metrics::{CounterBatch, EngineCounters};
+use crate::policies::ActivePolicy;
+use crate::resolver::Resolver;
+use crate::response::{CheckMode, CommitBarrier, PendingDecision};
+use crate::table::{KeyUpdate, ReservationRequest, Table};
+
+/// A response, and the commit that must be durable before it is sent.
+type PendingResponse = (ResponseBody, Option<CommitBarrier>);
+
+/// Resolves a command's policy and key, passes it on, and builds its response.
+///
+/// Reservations and leases include a check, so they go to the [`Decider`]. Everything else goes to
+/// the [`CommandRunner`].
+#[derive(Debug)]
+pub struct Executor<'a> {
+    pub(crate) resolver: &'a Resolver,
+    pub(crate) decider: &'a Decider,
+    pub(crate) commands: &'a CommandRunner,
+    pub(crate) table: &'a Table,
+    pub(crate) counters: &'a EngineCounters,
+    pub(crate) hot_keys: &'a HotKeyTracker,
+}
+
+impl Executor<'_> {
+    /// Executes a [command](RequestBody::command_target). Returns `None` if it was
+    /// [deferred](NotExecuted::Deferred).
+    ///
+    /// An answer that was read from the slot without changing it, such as "unknown reservation",
+    /// gets a barrier too: it is true only if this node still owns the slot.
+    pub fn execute(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Option<PendingResponse> {
+        let slot = match body {
+            RequestBody::ListOverrides { cursor } => Some(StateId(*cursor).slot()),
+            _ => body
+                .command_target()
+                .map(|target| self.resolver.slot_of(target.key)),
+        };
+        let Some(slot) = slot.filter(|&slot| self.table.replicated_slots.contains(slot)) else {
+            return self.execute_unconfirmed(body, on_evicted);
+        };
+
+        let epoch = self.table.slots().position(slot).epoch;
+        let (response, barrier) = self.execute_unconfirmed(body, on_evicted)?;
+        let depends_on_slot = matches!(
+            response,
+            ResponseBody::Refunded { .. }
+                | ResponseBody::Usage(_)
+                | ResponseBody::Overrides { .. }
+                | ResponseBody::Failed(
+                    WireError::UnknownReservation | WireError::TooManyReservations { .. }
+                )
+        );
+
+        if barrier.is_some() || !depends_on_slot {
+            return Some((response, barrier));
+        }
+        // If the slot has moved meanwhile, the command is deferred. It has changed nothing.
+        let commit_seq = self.table.commits().confirm_epoch(slot, epoch).ok()?;
+        let barrier = commit_seq.map(|seq| CommitBarrier::confirmation(seq, slot));
+        Some((response, barrier))
+    }
+
+    fn execute_unconfirmed(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Option<PendingResponse> {
+        let apply = |target, update| {
+            let (_, barrier) = self.update(target, update, on_evicted)?;
+            Ok((ResponseBody::Done, barrier))
+        };
+        let refund = |target, update| {
+            let (permits, barrier) = self.update(target, update, on_evicted)?;
+            Ok((ResponseBody::Refunded { permits }, barrier))
+        };
+        let result = match body {
+            RequestBody::Refund {
+                target,
+                at_ms,
+                cost,
+            } => {
+                let grant = Grant {
+                    at: SlotTime::from_ms(*at_ms),
+                    cost: *cost,
+                };
+                refund(target, KeyUpdate::Refund(grant))
+            }
+            RequestBody::Reserve {
+                check,
+                ttl_ms,
+                id,
+                idempotency_key,
+            } => {
+                let request = ReservationRequest {
+                    id: ReservationId(*id),
+                    idempotency_key: *idempotency_key,
+                    ttl_ms: *ttl_ms,
+                };
+                self.reserve(check, request, on_evicted)
+            }
+            RequestBody::Lease { check, want } => self.lease(check, *want, on_evicted),
+            RequestBody::Settle {
+                target,
+                reservation,
+                actual,
+            } => apply(
+                target,
+                KeyUpdate::Settle(ReservationId(*reservation), *actual),
+            ),
+            RequestBody::Cancel {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Settle(ReservationId(*reservation), 0)),
+            RequestBody::Rollback {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Rollback(ReservationId(*reservation))),
+            RequestBody::Renew {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Renew(ReservationId(*reservation))),
+            RequestBody::Reset { target } => refund(target, KeyUpdate::Reset),
+            RequestBody::Usage { target } => self
+                .usage(target, on_evicted)
+                .map(|usage| (ResponseBody::Usage(usage), None)),
+            RequestBody::SetUsage { target, used } => self
+                .set_usage(target, used, on_evicted)
+                .map(|barrier| (ResponseBody::Done, barrier)),
+            RequestBody::SetOverride { target, value } => self
+                .set_override(target, value.as_ref(), on_evicted)
+                .map(|barrier| (ResponseBody::Done, barrier)),
+            RequestBody::GetOverride { target } => {
+                self.key_override(target, on_evicted).map(|entry| {
+                    let page = ResponseBody::Overrides {
+                        entries: Vec::from_iter(entry),
+                        next: None,
+                    };
+                    (page, None)
+                })
+            }
+            RequestBody::ListOverrides { cursor } => self
+                .commands
+                .list_overrides(StateId(*cursor), on_evicted)
+                .map(|page| (page, None)),
+            RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
+                let reason = "the request is not a command".into();
+                Err(WireError::Malformed { reason }.into())
+            }
+        };
+
+        match result {
+            Ok((response, barrier)) => {
+                observe_leases(body, &response);
+                Some((response, barrier))
+            }
+            Err(NotExecuted::Deferred) => None,
+            Err(NotExecuted::Rejected(error)) => {
+                // Only checks count as errors: settling an expired reservation, say, is routine.
+                if body.claimed_check().is_some() {
+                    self.counters.record_errors(1);
+                }
+                Some((ResponseBody::Failed(error), None))
+            }
+        }
+    }
+
+    /// Decides `request` like a check. If permits were counted, also opens a reservation for them
+    /// and returns its ID. See [`RequestBody::Reserve`] for repeated requests.
+    fn reserve(
+        &self,
+        request: &CheckRequest<'_>,
+        reservation: ReservationRequest,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |policy| {
+            let ttl_ms = validate_ttl(&policy.policy, reservation.ttl_ms)?;
+            Ok(Claim::Reservation(ReservationRequest {
+                ttl_ms,
+                ..reservation
+            }))
+        })?;
+        let response = match pending.decision {
+            Ok(decision) => ResponseBody::Reserved {
+                decision,
+                reservation: claimed.reservation.map(|id| id.0),
+            },
+            Err(error) => ResponseBody::Failed(error),
+        };
+        Ok((response, pending.barrier))
+    }
+
+    /// See [`RequestBody::Lease`].
+    fn lease(
+        &self,
+        request: &CheckRequest<'_>,
+        want: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let claim = Claim::Lease(want.saturating_sub(request.cost));
+        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |_| Ok(claim))?;
+        let response = match pending.decision {
+            Ok(decision) => ResponseBody::Leased {
+                decision,
+                extra: claimed.lease.extra,
+                valid_for_ms: claimed.lease.valid_for_ms,
+            },
+            Err(error) => ResponseBody::Failed(error),
+        };
+        Ok((response, pending.barrier))
+    }
+
+    fn decide_with_claim(
+        &self,
+        request: &CheckRequest<'_>,
+        on_evicted: OnEvicted,
+        claim: impl FnOnce(&ActivePolicy) -> Result<Claim, WireError>,
+    ) -> Result<(PendingDecision, Claimed), NotExecuted> {
+        // Before the policy lookup, because the owner may know policies that this node does not.
+        if !self
+            .table
+            .slots()
+            .is_served(self.resolver.slot_of(request.target.key))
+        {
+            return Err(NotExecuted::Deferred);
+        }
+
+        let policy = &*self.resolver.find_policy(&request.target.policy)?;
+        let query = self
+            .resolver
+            .key_query(policy, request.target.key, request.cost)?;
+        let context = self
+            .decider
+            .context(CheckMode::Consume, on_evicted)
+            .with_claim(claim(policy)?);
+        let check = ResolvedCheck { query, policy };
+        let pending = self
+            .decider
+            .decide(&check, &context)
+            .ok_or(NotExecuted::Deferred)?;
+
+        CounterBatch::default().record(&policy.counters, &pending.decision);
+        // The tracker takes batches, so this is a batch of one check with the index 0.
+        let denials = is_denial(&pending).then_some(0).into_iter();
+        let describe = |_| key_sample(request.target.key, &check, &pending);
+        self.hot_keys.record(1, denials, context.now(), describe);
+        Ok((pending, context.claimed()))
+    }
+
+    /// Applies a change other than a check. Returns the number of permits refunded or cleared,
+    /// and the commit to wait for.
+    pub(crate) fn update(
+        &self,
+        target: &PolicyKey<'_>,
+        update: KeyUpdate,
+        on_evicted: OnEvicted,
+    ) -> Result<(u64, Option<CommitBarrier>), NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        if update == KeyUpdate::Reset && !policy.policy.fails_open() {
+            self.commands.check_reset_allowed(query, on_evicted)?;
+        }
+
+        let applied = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.update(update))?;
+
+        if let KeyUpdate::Settle(..) = update {
+            simulation::observe(&simulation::SettlementEvent { state: query.id });
+        }
+        let barrier = applied
+            .commit_seq
+            .map(|seq| policy.barrier(seq, query.id.slot()));
+        Ok((applied.permits, barrier))
+    }
+
+    /// See [`RequestBody::SetUsage`].
+    fn set_usage(
+        &self,
+        target: &PolicyKey<'_>,
+        used: &[Option<u64>],
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let barrier = self.commands.set_usage(query, used, on_evicted)?;
+        policy.counters.record_usage_set();
+        Ok(barrier)
+    }
+
+    /// See [`RequestBody::SetOverride`].
+    fn set_override(
+        &self,
+        target: &PolicyKey<'_>,
+        value: Option<&KeyOverride>,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        self.check_available(target)?;
+        let name = configured_name(&target.policy)?;
+        let policy = match self.resolver.find_policy(&target.policy) {
+            // Overrides outlive their policy. Any policy of the same name will do to delete one.
+            Err(_) if value.is_none() => {
+                self.resolver
+                    .policies()
+                    .new_inline(name, Limits::UNLIMITED, &self.table.layouts)
+            }
+            found => found?,
+        };
+
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let entry = value.map(|value| OverrideEntry {
+            policy: policy.name.clone(),
+            key: self.resolver.ipv6_prefix().group(target.key).into_owned(),
+            value: value.clone(),
+        });
+        let barrier = self
+            .commands
+            .set_override(query, entry.as_ref(), on_evicted)?;
+        policy.counters.record_override_change(value.is_some());
+        Ok(barrier)
+    }
+
+    /// See [`RequestBody::GetOverride`].
+    fn key_override(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<OverrideEntry>, NotExecuted> {
+        self.check_available(target)?;
+        configured_name(&target.policy)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        self.commands
+            .with_loaded_key(query, on_evicted, |key| key.key_override())
+    }
+
+    /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
+    /// zeros if it is blocked. Fails if its counts are unavailable.
+    pub(crate) fn usage(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<Vec<WireUsage>, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let usage = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.usage())?;
+        if usage.is_blocked {
+            return Ok(vec![WireUsage::default()]);
+        }
+        let to_wire = |usage: LimitUsage| WireUsage {
+            kind: usage.limit.kind(),
+            limit: usage.limit.permits(),
+            window_ms: usage.limit.window_ms(),
+            used: usage.used,
+            remaining: usage.limit.permits().saturating_sub(usage.used),
+            reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
+        };
+        Ok(usage.limits.into_iter().map(to_wire).collect())
+    }
+
+    fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
+        self.commands
+            .check_slot_available(self.resolver.slot_of(target.key))
+    }
+}
+
+/// The name of a policy that can have overrides. Fails for an inline policy.
+fn configured_name<'a>(policy: &PolicyRef<'a>) -> Result<&'a str, WireError> {
+    let PolicyRef::Named(name) = policy else {
+        let reason = "an inline policy cannot have overrides; send the key's own limits instead";
+        return Err(WireError::InvalidArgument {
+            reason: reason.to_owned(),
+        });
+    };
+    Ok(name)
+}
+
+/// Returns the time to live that a reservation gets. Clients know that it is capped at
+/// [`MAX_RESERVATION_TTL`], but not the policy's `max_ttl`, so exceeding that is an error.
+fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
+    let ttl_ms = ttl_ms.clamp(1, MAX_RESERVATION_TTL.as_secs() * 1000);
+    match policy.max_ttl.map(|max| max.as_millis()) {
+        Some(max_ms) if u128::from(ttl_ms) > max_ms => Err(WireError::InvalidArgument {
+            reason: format!(
+                "a time to live of {ttl_ms} ms exceeds the policy's max_ttl of {max_ms} ms; ask \
+                 for a shorter one and renew it"
+            ),
+        }),
+        _ => Ok(ttl_ms),
+    }
+}
+
+/// Shows the simulator a command that has leased or refunded permits.
+fn observe_leases(request: &RequestBody<'_>, response: &ResponseBody) {
+    if !simulation::is_active() {
+        return;
+    }
+    let change = match (request, response) {
+        (RequestBody::Refund { cost, .. }, _) => LeaseChange::Refunded(*cost),
+        (
+            _,
+            &ResponseBody::Leased {
+                decision,
+                extra: extra @ 1..,
+                valid_for_ms,
+            },
+        ) => LeaseChange::Granted {
+            extra,
+            remaining: decision.remaining,
+            valid_for_ms,
+        },
+        _ => return,
+    };
+    if let Some(target) = request.command_target()
+        && let PolicyRef::Named(policy) = target.policy
+    {
+        simulation::observe(&LeaseEvent {
+            policy: policy.to_owned(),
+            key: target.key.to_owned(),
+            change,
+        });
+    }
+}
