@@ -122,8 +122,8 @@ impl CommandRunner {
         on_evicted: OnEvicted,
     ) -> Result<(), NotExecuted> {
         match (error, on_evicted) {
-            (UpdateError::NotLoaded { evictions }, OnEvicted::Load) => {
-                let loaded = self.states.load_evicted(query.id, evictions, now);
+            (UpdateError::NotLoaded { generation }, OnEvicted::Load) => {
+                let loaded = self.states.load_evicted(query.id, generation, now);
                 if loaded == Err(StateUnavailable::Damaged) {
                     return Err(NotExecuted::Deferred);
                 }

@@ -399,8 +399,10 @@ impl Decider {
             return Ok(self.retry_without_io(outcome, query, context));
         }
         for _ in 0..MAX_LOAD_ATTEMPTS {
-            if let CheckOutcome::NotLoaded { evictions } = outcome {
-                query.absent_at = self.states.load_evicted(query.id, evictions, context.now)?;
+            if let CheckOutcome::NotLoaded { generation } = outcome {
+                query.absent_at = self
+                    .states
+                    .load_evicted(query.id, generation, context.now)?;
             } else if outcome == CheckOutcome::Full {
                 self.states.try_free_capacity_for(query.id)?;
             } else {
@@ -417,7 +419,7 @@ impl Decider {
         mut query: KeyQuery<'_>,
         context: &DecisionContext,
     ) -> Option<CheckOutcome> {
-        let CheckOutcome::NotLoaded { evictions } = outcome else {
+        let CheckOutcome::NotLoaded { generation } = outcome else {
             // The table is full. Without a disk to evict to, deferring would not help.
             return (!self.states.is_persistent()).then_some(outcome);
         };
@@ -427,7 +429,7 @@ impl Decider {
         {
             return None;
         }
-        query.absent_at = Some(evictions);
+        query.absent_at = Some(generation);
         let outcome = self.query_table(&query, context);
         (!needs_disk(outcome)).then_some(outcome)
     }

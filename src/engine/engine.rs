@@ -303,7 +303,7 @@ impl Engine {
     pub fn activate_policies(&self, set: &PolicySet) -> Result<(), EngineError> {
         if let Some(policy) = set.find_unreachable_override() {
             let message = format!(
-                "an override of policy `{policy}` can never match, because IPv6 addresses are \
+                "a file override of policy `{policy}` can never match, because IPv6 addresses are \
                  grouped by /{}; use a range that is no narrower",
                 set.ipv6_prefix
             );

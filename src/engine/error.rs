@@ -15,8 +15,8 @@ pub enum EngineError {
     /// The data directory was opened, but a read or write failed.
     #[error("cannot read or write the data directory")]
     Storage(#[source] Box<dyn Error + Send + Sync>),
-    /// The policies use more distinct combinations of windows than a node supports, or have an
-    /// override for addresses that can never match.
+    /// The policies use more distinct combinations of windows than a node supports, or have a
+    /// file override for addresses that can never match.
     #[error("cannot activate the policies")]
     Policies(#[source] Box<dyn Error + Send + Sync>),
     /// An embedded limiter was given the data directory of a cluster node, whose slots may have

@@ -18,7 +18,7 @@ use super::state_store::StateStore;
 use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
-use crate::storage::store::{SlotInstall, StoreError, StoreOp};
+use crate::storage::store::{SlotWrite, StoreError, StoreOp};
 use crate::table::codec::{Row, quarantine_row};
 use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
@@ -67,7 +67,7 @@ pub enum ApplyRejection {
 }
 
 /// An installation that has been decoded but has not taken effect yet.
-struct PendingInstall {
+struct DecodedInstallation {
     slot: Slot,
     /// `None` if the table already holds the state.
     prepared: Option<PreparedSlot>,
@@ -158,7 +158,7 @@ impl SlotManager {
         epoch: Epoch,
         now: SlotTime,
         installation: Installation,
-    ) -> Result<(SlotInstall, PendingInstall), StorageFailed> {
+    ) -> Result<(SlotWrite, DecodedInstallation), StorageFailed> {
         let Installation {
             slot,
             index,
@@ -198,13 +198,13 @@ impl SlotManager {
             Some(_) if !self.states.is_persistent() => Some(Vec::new()),
             rows => rows,
         };
-        let write = SlotInstall {
+        let write = SlotWrite {
             slot,
             acceptor_state,
             manifest: SlotManifest::Installed(manifest).encode(),
             rows: rows_to_write,
         };
-        let pending = PendingInstall {
+        let pending = DecodedInstallation {
             slot,
             prepared,
             manifest,

@@ -197,19 +197,19 @@ impl StateStore {
     /// Loads an evicted state into the table, or only frees capacity for it if the table is full.
     /// In an embedded limiter, a corrupt row quarantines its key. Blocks.
     ///
-    /// Returns the `absent_at` for the retried query: `Some(evictions)` if the store has no usable
+    /// Returns the `absent_at` for the retried query: `Some(generation)` if the store has no usable
     /// row.
     pub(crate) fn load_evicted(
         &self,
         id: StateId,
-        evictions: u64,
+        generation: u64,
         now: SlotTime,
     ) -> Result<Option<u64>, StateUnavailable> {
         let corruption = match self.row(id) {
             Ok(row) => {
-                match load::reload_evicted(&self.table, id, row.as_deref(), evictions, now) {
+                match load::reload_evicted(&self.table, id, row.as_deref(), generation, now) {
                     Ok(ReloadOutcome::Retry) => return Ok(None),
-                    Ok(ReloadOutcome::Absent) => return Ok(Some(evictions)),
+                    Ok(ReloadOutcome::Absent) => return Ok(Some(generation)),
                     Ok(ReloadOutcome::TableFull) => {
                         return self.try_free_capacity_for(id).map(|()| None);
                     }
@@ -251,7 +251,7 @@ impl StateStore {
         };
         let source = self.committer.source();
         self.row_writer().save(source, quarantine).ok();
-        Ok(Some(evictions))
+        Ok(Some(generation))
     }
 
     fn log_read_error(&self, id: StateId, error: &StoreError) {

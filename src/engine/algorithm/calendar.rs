@@ -22,7 +22,7 @@ use ratelimit_core::policy::CalendarPeriod;
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
-use super::context::{CalendarTime, Context};
+use super::context::{CalendarTime, LimitContext};
 use super::counter::Counter;
 
 /// A smaller difference between two clocks may be due to rounding.
@@ -75,7 +75,7 @@ impl CalendarQuota {
     }
 
     /// Returns the state with the periods that a grant would now be counted in.
-    fn advanced(mut self, context: &Context<'_>) -> Self {
+    fn advanced(mut self, context: &LimitContext<'_>) -> Self {
         let Some(time) = context.calendar else {
             let is_live = context.now < self.ended_at;
             return if is_live { self } else { Self::new(self.unit) };
@@ -147,7 +147,7 @@ impl CalendarQuota {
     }
 
     /// The time until `period` has certainly ended.
-    fn ms_until_end(&self, period: Period, context: &Context<'_>) -> u64 {
+    fn ms_until_end(&self, period: Period, context: &LimitContext<'_>) -> u64 {
         match context.calendar {
             Some(time) => period.end_ms.saturating_sub(time.wall.earliest_ms()),
             None => self.ended_at.ms_since(context.now),
@@ -156,25 +156,25 @@ impl CalendarQuota {
 }
 
 impl Counter for CalendarQuota {
-    fn used(&self, context: &Context<'_>) -> u64 {
+    fn used(&self, context: &LimitContext<'_>) -> u64 {
         let periods = self.advanced(context).periods();
         periods.map(|period| period.used).max().unwrap_or(0)
     }
 
-    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
+    fn wait_ms(&self, max_used: u64, context: &LimitContext<'_>) -> u64 {
         let periods = self.advanced(context).periods();
         let last_full = periods.filter(|period| period.used > max_used).last();
         last_full.map_or(0, |period| self.ms_until_end(period, context))
     }
 
     /// The time until the period ends, even if nothing was used in it.
-    fn reset_after_ms(&self, context: &Context<'_>) -> u64 {
+    fn reset_after_ms(&self, context: &LimitContext<'_>) -> u64 {
         let state = self.advanced(context);
         let previous = state.previous.filter(|_| state.current.used == 0);
         self.ms_until_end(previous.unwrap_or(state.current), context)
     }
 
-    fn count(&mut self, cost: u64, context: &Context<'_>) {
+    fn count(&mut self, cost: u64, context: &LimitContext<'_>) {
         *self = self.advanced(context);
         for period in self.periods_mut() {
             period.used = period.used.saturating_add(cost);
@@ -193,7 +193,7 @@ impl Counter for CalendarQuota {
         self.ended_at = self.ended_at.max(context.now.plus_ms(keep_ms));
     }
 
-    fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
+    fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64 {
         let mut state = self.advanced(context);
         let mut max_refunded = 0;
         for period in state

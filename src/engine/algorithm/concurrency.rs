@@ -13,7 +13,7 @@
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
-use super::context::Context;
+use super::context::LimitContext;
 use super::counter::Counter;
 
 /// The longest retry hint. A holder usually finishes long before its reservation would expire.
@@ -23,16 +23,16 @@ const MAX_WAIT_MS: u64 = 1000;
 pub(super) struct Concurrency;
 
 impl Counter for Concurrency {
-    fn used(&self, context: &Context<'_>) -> u64 {
+    fn used(&self, context: &LimitContext<'_>) -> u64 {
         context.open.count
     }
 
     /// Only a hint, since it is not known when a holder will finish.
-    fn wait_ms(&self, _max_used: u64, context: &Context<'_>) -> u64 {
+    fn wait_ms(&self, _max_used: u64, context: &LimitContext<'_>) -> u64 {
         MAX_WAIT_MS.min(context.open.first_expiry.ms_since(context.now))
     }
 
-    fn reset_after_ms(&self, context: &Context<'_>) -> u64 {
+    fn reset_after_ms(&self, context: &LimitContext<'_>) -> u64 {
         context.open.last_expiry.ms_since(context.now)
     }
 
@@ -40,9 +40,9 @@ impl Counter for Concurrency {
         1
     }
 
-    fn count(&mut self, _cost: u64, _context: &Context<'_>) {}
+    fn count(&mut self, _cost: u64, _context: &LimitContext<'_>) {}
 
-    fn refund(&mut self, _grant: Grant, _context: &Context<'_>) -> u64 {
+    fn refund(&mut self, _grant: Grant, _context: &LimitContext<'_>) -> u64 {
         0
     }
 

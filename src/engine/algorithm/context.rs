@@ -8,7 +8,7 @@ use ratelimit_core::types::SlotTime;
 /// The circumstances of one operation on a key. A [`SlotTime`] converts into a context that
 /// suffices for sliding windows and token buckets.
 #[derive(Debug, Clone, Copy)]
-pub struct Context<'a> {
+pub struct LimitContext<'a> {
     pub(crate) now: SlotTime,
     /// Required to decide a calendar quota. Without it, a quota stays in its stored period.
     pub(crate) calendar: Option<CalendarTime<'a>>,
@@ -16,7 +16,7 @@ pub struct Context<'a> {
     pub(crate) open: OpenReservations,
 }
 
-impl<'a> Context<'a> {
+impl<'a> LimitContext<'a> {
     /// Creates a context for calendar quotas, in which it is exactly `unix_ms` by the wall clock.
     pub const fn with_wall_time(now: SlotTime, unix_ms: u64, zone: &'a TimeZone) -> Self {
         let wall = WallTime {
@@ -36,7 +36,7 @@ impl<'a> Context<'a> {
     }
 }
 
-impl From<SlotTime> for Context<'_> {
+impl From<SlotTime> for LimitContext<'_> {
     #[inline]
     fn from(now: SlotTime) -> Self {
         Self {

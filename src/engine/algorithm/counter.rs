@@ -3,7 +3,7 @@
 use ratelimit_core::policy::Limit;
 use ratelimit_core::types::{Grant, SlotTime};
 
-use super::context::Context;
+use super::context::LimitContext;
 use super::verdict::Verdict;
 
 /// One key's usage of one limit.
@@ -13,13 +13,13 @@ use super::verdict::Verdict;
 pub(super) trait Counter {
     /// The permits in use. They exceed the limit if that was lowered, or if a reservation was
     /// settled above its estimate.
-    fn used(&self, context: &Context<'_>) -> u64;
+    fn used(&self, context: &LimitContext<'_>) -> u64;
 
     /// The time until at most `max_used` permits are in use, if nothing more is counted.
-    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64;
+    fn wait_ms(&self, max_used: u64, context: &LimitContext<'_>) -> u64;
 
     /// The time until the whole limit is available again.
-    fn reset_after_ms(&self, context: &Context<'_>) -> u64 {
+    fn reset_after_ms(&self, context: &LimitContext<'_>) -> u64 {
         self.expires_at().ms_since(context.now)
     }
 
@@ -29,22 +29,22 @@ pub(super) trait Counter {
     }
 
     /// Counts a request, even beyond the limit.
-    fn count(&mut self, cost: u64, context: &Context<'_>);
+    fn count(&mut self, cost: u64, context: &LimitContext<'_>);
 
     /// Counts what a reservation has cost beyond its estimate.
-    fn count_overrun(&mut self, cost: u64, context: &Context<'_>) {
+    fn count_overrun(&mut self, cost: u64, context: &LimitContext<'_>) {
         self.count(cost, context);
     }
 
     /// Takes back what is still counted of `grant`, and returns how many permits that is. A grant
     /// time of [`SlotTime::MAX`] means "unknown".
-    fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64;
+    fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64;
 
     /// The time from which the counter is as good as new, and may be forgotten.
     fn expires_at(&self) -> SlotTime;
 
     /// Decides a request under `limit` alone, without counting it.
-    fn peek(&self, limit: Limit, cost: u64, context: &Context<'_>) -> Verdict {
+    fn peek(&self, limit: Limit, cost: u64, context: &LimitContext<'_>) -> Verdict {
         let demand = self.demand(cost);
         let permits = limit.permits();
         let remaining = permits.saturating_sub(self.used(context));

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::block::Block;
 use super::calendar::CalendarQuota;
 use super::concurrency::Concurrency;
-use super::context::Context;
+use super::context::LimitContext;
 use super::counter::Counter;
 use super::layout::{WindowLayout, WindowSpec};
 use super::token_bucket::TokenBucket;
@@ -115,7 +115,7 @@ impl ExtendedState {
     }
 
     /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
-    pub(super) fn adopt(&mut self, limits: &Limits, context: &Context<'_>) {
+    pub(super) fn adopt(&mut self, limits: &Limits, context: &LimitContext<'_>) {
         if self.matches(limits) {
             return;
         }
@@ -185,7 +185,7 @@ impl ExtendedState {
         &mut self,
         limits: &Limits,
         cost: u64,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) -> Result<Verdict, CostAboveLimit> {
         let (index, mut verdict) = self.strictest(limits, cost, context)?;
         if verdict.granted {
@@ -204,7 +204,7 @@ impl ExtendedState {
         &self,
         limits: &Limits,
         cost: u64,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) -> Result<Verdict, CostAboveLimit> {
         let (_, verdict) = self.strictest(limits, cost, context)?;
         Ok(verdict)
@@ -215,7 +215,7 @@ impl ExtendedState {
         &self,
         limits: &Limits,
         cost: u64,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) -> Result<(usize, Verdict), CostAboveLimit> {
         CostAboveLimit::check(limits, cost)?;
         let verdicts = self
@@ -229,7 +229,7 @@ impl ExtendedState {
         Ok(strictest.expect("there is at least one limit"))
     }
 
-    pub(super) fn usage(&self, limits: &Limits, context: &Context<'_>) -> Vec<LimitUsage> {
+    pub(super) fn usage(&self, limits: &Limits, context: &LimitContext<'_>) -> Vec<LimitUsage> {
         let usage = |(counter, &limit): (&AnyCounter, _)| LimitUsage {
             limit,
             used: counter.get().used(context),
@@ -247,7 +247,7 @@ impl ExtendedState {
     // Changes to the counts, under whichever limits the state was last used with.
 
     /// Counts what a reservation has cost beyond its estimate.
-    pub(super) fn count_overrun(&mut self, limits: &Limits, cost: u64, context: &Context<'_>) {
+    pub(super) fn count_overrun(&mut self, limits: &Limits, cost: u64, context: &LimitContext<'_>) {
         if self.matches(limits) {
             self.record_bursts(limits);
         }
@@ -273,8 +273,8 @@ impl ExtendedState {
     fn count(
         &mut self,
         cost: u64,
-        context: &Context<'_>,
-        add: impl Fn(&mut dyn Counter, u64, &Context<'_>),
+        context: &LimitContext<'_>,
+        add: impl Fn(&mut dyn Counter, u64, &LimitContext<'_>),
     ) {
         if cost == 0 {
             return;
@@ -289,7 +289,7 @@ impl ExtendedState {
     }
 
     /// Returns the most permits refunded under any limit.
-    pub(super) fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
+    pub(super) fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64 {
         let is_time_known = grant.at != SlotTime::MAX;
         let max_used = self.max_used(context);
         let mut refunded = 0;
@@ -313,7 +313,7 @@ impl ExtendedState {
     }
 
     /// The most permits that any limit still counts, other than a concurrency limit.
-    pub(super) fn max_used(&self, context: &Context<'_>) -> u64 {
+    pub(super) fn max_used(&self, context: &LimitContext<'_>) -> u64 {
         self.counters
             .iter()
             .filter(|counter| counter.spec() != CounterSpec::Concurrency)
@@ -332,7 +332,7 @@ impl ExtendedState {
     }
 
     /// Replaces the usage of the limit with this index.
-    pub(crate) fn set_used(&mut self, index: usize, used: u64, context: &Context<'_>) {
+    pub(crate) fn set_used(&mut self, index: usize, used: u64, context: &LimitContext<'_>) {
         let counter = &mut self.counters[index];
         *counter = AnyCounter::new(counter.spec());
         if used > 0 {
@@ -358,7 +358,7 @@ impl ExtendedState {
     pub(crate) fn is_exempt(&self, limit: Limit, lost_at: SlotTime) -> bool {
         self.exemptions
             .iter()
-            .any(|it| it.at > lost_at && it.spec == limit.into())
+            .any(|exemption| exemption.at > lost_at && exemption.spec == limit.into())
     }
 
     /// When an admin last set the usage of the key while it was quarantined.
@@ -634,7 +634,7 @@ impl AnyCounter {
         &mut self,
         sources: impl Iterator<Item = &'a Self>,
         permits: u64,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) {
         let new = self.spec();
         let sources = sources.filter(|source| source.spec() != CounterSpec::Concurrency);

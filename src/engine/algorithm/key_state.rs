@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS};
 use ratelimit_core::types::{Grant, SlotTime};
 
-use super::context::Context;
+use super::context::LimitContext;
 use super::extended::ExtendedState;
 use super::layout::{WindowLayout, WindowSpec};
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
@@ -63,7 +63,7 @@ impl KeyState {
         &mut self,
         limits: &Limits,
         cost: u64,
-        context: impl Into<Context<'a>>,
+        context: impl Into<LimitContext<'a>>,
     ) -> Result<Verdict, CostAboveLimit> {
         let context = context.into();
         match &mut self.0 {
@@ -79,7 +79,7 @@ impl KeyState {
         &mut self,
         limits: &Limits,
         cost: u64,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) -> Result<Verdict, CostAboveLimit> {
         let state = self.extend(&WindowLayout::default());
         state.adopt(limits, context);
@@ -94,7 +94,7 @@ impl KeyState {
         &self,
         limits: &Limits,
         cost: u64,
-        context: impl Into<Context<'a>>,
+        context: impl Into<LimitContext<'a>>,
     ) -> Result<Verdict, CostAboveLimit> {
         let context = &context.into();
         match &self.0 {
@@ -106,7 +106,7 @@ impl KeyState {
     }
 
     /// Returns the usage of each limit.
-    pub(crate) fn usage(&self, limits: &Limits, context: &Context<'_>) -> Vec<LimitUsage> {
+    pub(crate) fn usage(&self, limits: &Limits, context: &LimitContext<'_>) -> Vec<LimitUsage> {
         match &self.0 {
             Repr::Windows(counts) if limits.is_windows_only() => counts.usage(limits, context.now),
             _ => self.matching(limits, context).usage(limits, context),
@@ -114,7 +114,11 @@ impl KeyState {
     }
 
     /// Returns the live buckets of each limit. Only sliding windows have any.
-    pub(crate) fn live_buckets(&self, limits: &Limits, context: &Context<'_>) -> Vec<Vec<Bucket>> {
+    pub(crate) fn live_buckets(
+        &self,
+        limits: &Limits,
+        context: &LimitContext<'_>,
+    ) -> Vec<Vec<Bucket>> {
         let buckets = |index| match &self.0 {
             Repr::Windows(counts) if limits.is_windows_only() => counts.buckets(index).collect(),
             _ => self.matching(limits, context).buckets(index),
@@ -126,7 +130,7 @@ impl KeyState {
     }
 
     /// The extended state, with a counter for each of `limits`.
-    fn matching(&self, limits: &Limits, context: &Context<'_>) -> Cow<'_, ExtendedState> {
+    fn matching(&self, limits: &Limits, context: &LimitContext<'_>) -> Cow<'_, ExtendedState> {
         let mut state = self.extended().map_or_else(Cow::default, Cow::Borrowed);
         if !state.matches(limits) {
             state.to_mut().adopt(limits, context);
@@ -139,7 +143,7 @@ impl KeyState {
         &mut self,
         limits: &Limits,
         cost: u64,
-        context: impl Into<Context<'a>>,
+        context: impl Into<LimitContext<'a>>,
     ) {
         let context = context.into();
         match &mut self.0 {
@@ -156,7 +160,7 @@ impl KeyState {
         &mut self,
         limits: &Limits,
         grant: Grant,
-        context: impl Into<Context<'a>>,
+        context: impl Into<LimitContext<'a>>,
     ) -> u64 {
         let context = context.into();
         match &mut self.0 {
@@ -203,7 +207,7 @@ impl KeyState {
     // In the methods below, `layout` and `from` are the layout that the state was counted under.
 
     /// The most permits that any limit still counts.
-    pub(crate) fn live_permits(&self, layout: &WindowLayout, context: &Context<'_>) -> u64 {
+    pub(crate) fn live_permits(&self, layout: &WindowLayout, context: &LimitContext<'_>) -> u64 {
         match &self.0 {
             Repr::Windows(counts) => counts.live_permits(layout, context.now),
             Repr::Extended(state) => state.max_used(context),
@@ -250,7 +254,7 @@ impl KeyState {
         &mut self,
         from: &WindowLayout,
         limits: &Limits,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) {
         self.extend(from).adopt(limits, context);
     }
@@ -271,7 +275,12 @@ impl KeyState {
 
     /// Carries the usage over to `limits`, which must be counted. The state ends up compact, with
     /// the layout of `limits`, unless it needs the extended form.
-    pub(crate) fn adopt(&mut self, from: &WindowLayout, limits: &Limits, context: &Context<'_>) {
+    pub(crate) fn adopt(
+        &mut self,
+        from: &WindowLayout,
+        limits: &Limits,
+        context: &LimitContext<'_>,
+    ) {
         let to = WindowLayout::from_limits(limits);
         if limits.is_windows_only() && self.extended().is_none() {
             return self.change_layout(from, &to, context.now);

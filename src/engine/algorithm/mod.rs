@@ -41,7 +41,7 @@ pub(crate) mod window;
 mod window_counts;
 
 pub(crate) use block::Block;
-pub use context::Context;
+pub use context::LimitContext;
 pub(crate) use context::{CalendarTime, WallClock, WallTime};
 pub(crate) use extended::ExtendedState;
 pub use key_state::KeyState;

@@ -6,7 +6,7 @@ use ratelimit_core::policy::{
 use ratelimit_core::types::SlotTime;
 
 use super::calendar;
-use super::context::Context;
+use super::context::LimitContext;
 
 /// A loss of counts. An affected key may already have used its whole limit, so it gets no grants
 /// until everything that it can have been granted before the loss has lapsed.
@@ -69,7 +69,7 @@ impl Quarantine {
     /// The time left, or 0, under one limit of `policy`. Depending on the limit's type, a
     /// quarantine lasts one window plus the longest lease, the time to refill an empty bucket, the
     /// rest of the calendar period, or the longest time to live.
-    pub(crate) fn left_for(self, limit: Limit, policy: &Policy, context: &Context<'_>) -> u64 {
+    pub(crate) fn left_for(self, limit: Limit, policy: &Policy, context: &LimitContext<'_>) -> u64 {
         let window_ms = match (limit.algorithm(), &context.calendar) {
             (Algorithm::SlidingWindow, _) => return self.left_ms(limit.window_ms(), context.now),
             (Algorithm::TokenBucket(_), _) => limit.window_ms(),

@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ratelimit_core::policy::{Limit, Limits, MAX_CONCURRENT};
 use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
-use super::context::{Context, OpenReservations};
+use super::context::{LimitContext, OpenReservations};
 use super::key_state::KeyState;
 use super::layout::WindowLayout;
 
@@ -242,7 +242,7 @@ impl Reservations {
         limits: &Limits,
         id: ReservationId,
         actual: u64,
-        context: Context<'_>,
+        context: LimitContext<'_>,
     ) -> Result<(), UnknownReservation> {
         let estimate = self.get(id, context.now)?.grant;
         self.remove(id);
@@ -264,7 +264,7 @@ impl Reservations {
         state: &mut KeyState,
         limits: &Limits,
         id: ReservationId,
-        context: Context<'_>,
+        context: LimitContext<'_>,
     ) -> Result<(), UnknownReservation> {
         let entry = self.get(id, context.now)?;
         if entry.shared {

@@ -19,7 +19,7 @@ use ratelimit_core::policy::{MAX_WINDOW_MS, RefillRate};
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
-use super::context::Context;
+use super::context::LimitContext;
 use super::counter::Counter;
 use super::low_water::LowWaterMarks;
 
@@ -126,18 +126,18 @@ impl TokenBucket {
 }
 
 impl Counter for TokenBucket {
-    fn used(&self, context: &Context<'_>) -> u64 {
+    fn used(&self, context: &LimitContext<'_>) -> u64 {
         div_ceil(self.ticks_until_full(context.now), self.ticks_per_permit())
     }
 
-    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
+    fn wait_ms(&self, max_used: u64, context: &LimitContext<'_>) -> u64 {
         let excess = self
             .ticks_until_full(context.now)
             .saturating_sub(self.ticks_for(max_used));
         div_ceil(excess, self.ticks_per_ms())
     }
 
-    fn count(&mut self, cost: u64, &Context { now, .. }: &Context<'_>) {
+    fn count(&mut self, cost: u64, &LimitContext { now, .. }: &LimitContext<'_>) {
         self.marks.record_usage(self.ticks_until_full(now));
         if self.ticks_until_full(now) == 0 {
             self.full_at = self.ticks_at(now);
@@ -151,7 +151,7 @@ impl Counter for TokenBucket {
         }
     }
 
-    fn count_overrun(&mut self, cost: u64, context: &Context<'_>) {
+    fn count_overrun(&mut self, cost: u64, context: &LimitContext<'_>) {
         let max_debt = self.ticks_for(self.burst.saturating_mul(MAX_DEBT_REFILLS));
         // The usage can be higher already, if the burst has been lowered.
         let most = max_debt.max(self.ticks_until_full(context.now));
@@ -160,7 +160,7 @@ impl Counter for TokenBucket {
     }
 
     /// A grant of unknown time is taken to have just been made.
-    fn refund(&mut self, grant: Grant, &Context { now, .. }: &Context<'_>) -> u64 {
+    fn refund(&mut self, grant: Grant, &LimitContext { now, .. }: &LimitContext<'_>) -> u64 {
         let usage = self.ticks_until_full(now);
         let wanted = self.ticks_for(grant.cost).min(usage);
         self.marks.record_usage(usage);

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use super::buckets::Bucket;
 use super::buckets::BucketLists;
-use super::context::Context;
+use super::context::LimitContext;
 use super::counter::Counter;
 use super::layout::WindowSpec;
 
@@ -50,22 +50,22 @@ impl SlidingWindow {
 }
 
 impl Counter for SlidingWindow {
-    fn used(&self, context: &Context<'_>) -> u64 {
+    fn used(&self, context: &LimitContext<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
         self.lists.sum_since(0, oldest)
     }
 
-    fn wait_ms(&self, max_used: u64, context: &Context<'_>) -> u64 {
+    fn wait_ms(&self, max_used: u64, context: &LimitContext<'_>) -> u64 {
         let excess = self.used(context).saturating_sub(max_used);
         retry_after_ms(self.spec, self.buckets(), excess, context.now)
     }
 
-    fn count(&mut self, cost: u64, &Context { now, .. }: &Context<'_>) {
+    fn count(&mut self, cost: u64, &LimitContext { now, .. }: &LimitContext<'_>) {
         self.lists.drop_before(0, self.spec.oldest_live_start(now));
         self.lists.add(0, bucket_start(self.spec, now), cost);
     }
 
-    fn refund(&mut self, grant: Grant, context: &Context<'_>) -> u64 {
+    fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
         if grant.at == SlotTime::MAX {
             return self.lists.subtract_oldest(0, oldest, grant.cost);

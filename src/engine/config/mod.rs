@@ -18,7 +18,7 @@ pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validate
 pub use log::{LogError, LogFormat, parse_level};
 // Public only for `ratelimitd` and `ratelimitctl`.
 #[doc(hidden)]
-pub use node::NodeOverrides;
+pub use node::NodeFlags;
 pub use node::{
     AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, Password,
     PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig,
@@ -26,18 +26,8 @@ pub use node::{
 pub use policies::{PolicyFile, render_policies};
 pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};
 #[doc(hidden)]
-pub use units::UnitError;
+pub use units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
 #[doc(hidden)]
-pub use units::format_bytes;
-#[doc(hidden)]
-pub use units::format_duration;
-#[doc(hidden)]
-pub use units::parse_bytes;
-#[doc(hidden)]
-pub use units::parse_duration;
-#[doc(hidden)]
-pub use validate::ConfigFileKind;
-#[doc(hidden)]
-pub use validate::validate;
+pub use validate::{ConfigFileKind, validate};
 #[doc(hidden)]
 pub use watch::PolicyFileWatcher;

@@ -48,8 +48,8 @@ thread_local! {
 #[derive(Debug)]
 pub(crate) struct HotKeyTracker {
     started: SlotTime,
-    requested: Mutex<Window>,
-    denied: Mutex<Window>,
+    requested: Mutex<RecentSketches>,
+    denied: Mutex<RecentSketches>,
 }
 
 impl HotKeyTracker {
@@ -76,17 +76,17 @@ impl HotKeyTracker {
         SAMPLER.with_borrow_mut(|sampler| {
             sampler.sample_checks(len, |index| {
                 if let Some(check) = describe(index)
-                    && let Some(mut window) = self.requested.try_lock()
+                    && let Some(mut sketches) = self.requested.try_lock()
                 {
                     // The checks of all policies share one sketch.
-                    window.record(period, 0, &check, CHECK_INTERVAL);
+                    sketches.record(period, 0, &check, CHECK_INTERVAL);
                 }
             });
             for denial in denials.filter_map(&describe) {
                 if let Some(weight) = sampler.sample_denial(&denial, elapsed_ms / 1000)
-                    && let Some(mut window) = self.denied.try_lock_for(MAX_LOCK_WAIT)
+                    && let Some(mut sketches) = self.denied.try_lock_for(MAX_LOCK_WAIT)
                 {
-                    window.record(period, denial.policy_hash, &denial, weight);
+                    sketches.record(period, denial.policy_hash, &denial, weight);
                 }
             }
         });
@@ -105,12 +105,12 @@ impl HotKeyTracker {
 }
 
 /// Sums each key over the periods from `first_period` on, and omits those sampled by chance.
-fn read_keys(window: &Mutex<Window>, first_period: u64) -> Vec<HotKey> {
-    let ids: Vec<_> = window.lock().sketch_ids(first_period).collect();
+fn read_keys(sketches: &Mutex<RecentSketches>, first_period: u64) -> Vec<HotKey> {
+    let ids: Vec<_> = sketches.lock().sketch_ids(first_period).collect();
     let mut by_id: BTreeMap<u128, (HotKey, u64)> = BTreeMap::new();
     for (period, group) in ids {
         // Locked once per sketch, so that checks need not wait for the whole report.
-        let entries = window.lock().heaviest(period, group);
+        let entries = sketches.lock().heaviest(period, group);
         for entry in entries {
             let (hot, samples) = by_id.entry(entry.id).or_default();
             hot.checks += entry.weight();
@@ -132,9 +132,9 @@ fn read_keys(window: &Mutex<Window>, first_period: u64) -> Vec<HotKey> {
 /// The sketches of the latest periods, by the period's number and then by group. The group of a
 /// denial is its policy's hash.
 #[derive(Debug, Default)]
-struct Window(BTreeMap<u64, BTreeMap<u64, TopKeys>>);
+struct RecentSketches(BTreeMap<u64, BTreeMap<u64, TopKeys>>);
 
-impl Window {
+impl RecentSketches {
     #[inline(never)]
     fn record(&mut self, period: u64, group: u64, sample: &KeySample<'_>, weight: u64) {
         self.0.retain(|&other, _| other + PERIODS > period);

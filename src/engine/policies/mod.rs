@@ -104,10 +104,10 @@ impl ActivePolicy {
         if self.exact.is_empty() && self.ranges.is_empty() && self.prefixes.is_empty() {
             return &self.default_limits;
         }
-        self.override_for(key).unwrap_or(&self.default_limits)
+        self.file_override_for(key).unwrap_or(&self.default_limits)
     }
 
-    fn override_for(&self, key: &str) -> Option<&ResolvedLimits> {
+    fn file_override_for(&self, key: &str) -> Option<&ResolvedLimits> {
         self.exact
             .get(key)
             .or_else(|| longest_range(&self.ranges, key))

@@ -10,7 +10,7 @@ use ratelimit_core::types::{Slot, SlotSet};
 
 use super::checkpoint::{CHUNK_ROWS, CheckpointSource, CheckpointStats, POSITIONS_KEY};
 use super::fail_stop::{FailStop, StorageFailed};
-use super::store::{SlotInstall, StateRow, Store, StoreError};
+use super::store::{SlotWrite, StateRow, Store, StoreError};
 
 /// Serializes the writers of rows.
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl RowWriter<'_> {
     /// Installs `slots` (see [`Store::install`]) and calls `update_table`.
     pub(crate) fn install(
         &self,
-        slots: &[SlotInstall],
+        slots: &[SlotWrite],
         update_table: impl FnOnce(),
     ) -> Result<(), StorageFailed> {
         self.write_then(|store| store.install(slots), update_table)

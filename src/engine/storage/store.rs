@@ -107,7 +107,7 @@ pub trait Store: Send + Sync + 'static {
     /// [`StoreError::MetaUnreadable`] names the first damaged one.
     fn acceptor_states(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError>;
 
-    /// Reads all [slot manifests](SlotInstall::manifest), in slot order.
+    /// Reads all [slot manifests](SlotWrite::manifest), in slot order.
     ///
     /// # Errors
     /// [`StoreError::MetaUnreadable`] names the first damaged one.
@@ -120,7 +120,7 @@ pub trait Store: Send + Sync + 'static {
     /// with all earlier writes.
     ///
     /// Must not overlap with a checkpoint's write; see [`super::row_writer`].
-    fn install(&self, slots: &[SlotInstall]) -> Result<(), StoreError>;
+    fn install(&self, slots: &[SlotWrite]) -> Result<(), StoreError>;
 
     /// Deletes all rows of `slots`, sets their manifests to `manifest`, and syncs. Their acceptor
     /// states remain.
@@ -207,7 +207,7 @@ impl DiskUsage {
 
 /// Everything that is written when a slot's state is installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SlotInstall {
+pub struct SlotWrite {
     pub slot: Slot,
     /// The slot's Paxos acceptor state, encoded by the consensus module.
     pub acceptor_state: Vec<u8>,
@@ -217,7 +217,7 @@ pub struct SlotInstall {
     pub(crate) rows: Option<Vec<StateRow>>,
 }
 
-impl SlotInstall {
+impl SlotWrite {
     fn bytes(&self) -> usize {
         let rows = self.rows.iter().flatten();
         let row_bytes: usize = rows.map(|(_, row)| size_of::<StateId>() + row.len()).sum();
@@ -229,7 +229,7 @@ impl SlotInstall {
 const MAX_INSTALL_BATCH_BYTES: usize = 4 << 20;
 
 /// Splits `slots` into batches of up to [`MAX_INSTALL_BATCH_BYTES`], never within a slot.
-pub(super) fn install_batches(slots: &[SlotInstall]) -> impl Iterator<Item = &[SlotInstall]> {
+pub(super) fn install_batches(slots: &[SlotWrite]) -> impl Iterator<Item = &[SlotWrite]> {
     let mut batch_bytes = 0;
     slots.chunk_by(move |previous, next| {
         batch_bytes += previous.bytes();

@@ -18,8 +18,8 @@ use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
 use crate::algorithm::{
-    Block, CalendarTime, Context, CostAboveLimit, ExtendedState, KeyState, LeaseTerms, Verdict,
-    WallClock,
+    Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, LeaseTerms, LimitContext,
+    Verdict, WallClock,
 };
 
 static EMPTY_STATE: KeyState = KeyState::new();
@@ -28,7 +28,7 @@ static EMPTY_STATE: KeyState = KeyState::new();
 enum Unusable {
     /// The state is not in memory, but may be in the store.
     NotLoaded {
-        evictions: u64,
+        generation: u64,
     },
     Quarantined {
         retry_after_ms: u64,
@@ -40,7 +40,7 @@ enum Unusable {
 impl From<Unusable> for CheckOutcome {
     fn from(cause: Unusable) -> Self {
         match cause {
-            Unusable::NotLoaded { evictions } => Self::NotLoaded { evictions },
+            Unusable::NotLoaded { generation } => Self::NotLoaded { generation },
             Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
             Unusable::UntrustedClock => Self::UntrustedClock,
             Unusable::Full => Self::Full,
@@ -51,7 +51,7 @@ impl From<Unusable> for CheckOutcome {
 impl From<Unusable> for UpdateError {
     fn from(cause: Unusable) -> Self {
         match cause {
-            Unusable::NotLoaded { evictions } => Self::NotLoaded { evictions },
+            Unusable::NotLoaded { generation } => Self::NotLoaded { generation },
             Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
             Unusable::UntrustedClock => Self::UntrustedClock,
             Unusable::Full => Self::Full,
@@ -84,7 +84,7 @@ struct EffectiveLimits<'a> {
     policy_limits: &'a Limits,
     /// The limits of the key's override, if it has its own. They take precedence.
     override_limits: Option<Box<Limits>>,
-    context: Context<'a>,
+    context: LimitContext<'a>,
 }
 
 impl EffectiveLimits<'_> {
@@ -322,7 +322,7 @@ impl<'a> LockedKey<'a> {
         &mut self,
         index: RecordIndex,
         limits: &Limits,
-        context: Context<'_>,
+        context: LimitContext<'_>,
     ) -> CheckOutcome {
         match self.count_if_allowed(index, limits, context) {
             Ok(verdict) if self.query.cost == 0 => self.decided_without_change(verdict),
@@ -340,7 +340,7 @@ impl<'a> LockedKey<'a> {
         &mut self,
         index: RecordIndex,
         limits: &Limits,
-        context: Context<'_>,
+        context: LimitContext<'_>,
     ) -> Result<Verdict, CostAboveLimit> {
         let cost = self.query.cost;
         let blocked_ms = self.blocked_ms(Some(index));
@@ -362,7 +362,7 @@ impl<'a> LockedKey<'a> {
         index: RecordIndex,
         verdict: Verdict,
         limits: &Limits,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) -> CheckOutcome {
         match self.query.policy.block_for {
             Some(duration) if self.blocked_ms(Some(index)) == 0 => {
@@ -378,7 +378,7 @@ impl<'a> LockedKey<'a> {
         index: RecordIndex,
         verdict: Verdict,
         limits: &Limits,
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
         duration: Duration,
     ) -> CheckOutcome {
         let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -670,10 +670,10 @@ impl<'a> LockedKey<'a> {
         if let Some(index) = self.stripe.records().find(self.query.id) {
             return Ok(Some(index));
         }
-        let evictions = self.stripe.eviction_generation();
-        let known_absent = self.query.absent_at == Some(evictions);
+        let generation = self.stripe.eviction_generation();
+        let known_absent = self.query.absent_at == Some(generation);
         if self.stripe.has_evicted(self.query.id.slot()) && !known_absent {
-            return Err(Unusable::NotLoaded { evictions });
+            return Err(Unusable::NotLoaded { generation });
         }
         Ok(None)
     }
@@ -833,7 +833,7 @@ impl<'a> LockedKey<'a> {
         &self,
         found: Option<RecordIndex>,
         limits: &[Limit],
-        context: &Context<'_>,
+        context: &LimitContext<'_>,
     ) -> QuarantineLeft {
         let policy = self.query.policy;
         let state = self.extended(found);

@@ -67,7 +67,7 @@ pub enum CheckOutcome {
     /// The state may have been evicted. Pass its row to [`super::load::reload_evicted`] and retry.
     NotLoaded {
         /// The stripe's eviction generation.
-        evictions: u64,
+        generation: u64,
     },
     /// The key is new, the table is full, and nothing can be evicted right now.
     Full,
@@ -116,7 +116,7 @@ impl AppliedUpdate {
 pub(crate) enum UpdateError {
     /// See [`CheckOutcome::NotLoaded`].
     #[error("the state must be read from the store first")]
-    NotLoaded { evictions: u64 },
+    NotLoaded { generation: u64 },
     #[error("the key's slot is not served by this node")]
     NotServed,
     /// See [`CheckOutcome::Quarantined`].

@@ -12,7 +12,7 @@ use ratelimit_core::types::{ByteReader, Grant, ReservationId, SlotTime};
 
 use super::layout::WindowLayout;
 use super::reservation::{ReservationRequest, Reservations};
-use super::{CalendarTime, Context, ExtendedState, KeyState, Verdict, WallTime};
+use super::{CalendarTime, ExtendedState, KeyState, LimitContext, Verdict, WallTime};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -33,13 +33,13 @@ struct Clocks {
 
 impl Clocks {
     /// Like the table, provides the wall time only to limits that need it.
-    fn context(&self, limits: &Limits, open: &Reservations) -> Context<'_> {
+    fn context(&self, limits: &Limits, open: &Reservations) -> LimitContext<'_> {
         let calendar = CalendarTime {
             wall: self.wall,
             zone: &self.zone,
             reset_day: self.reset_day,
         };
-        Context {
+        LimitContext {
             now: self.now,
             calendar: limits
                 .contains(LimitKind::CalendarQuota)

@@ -63,7 +63,7 @@ pub(super) struct Origins {
     /// By dotted key. Array elements are keyed by index, as in `cluster.join.0`.
     spans: BTreeMap<String, Span>,
     /// The name of the flag or variable, by dotted key.
-    overrides: BTreeMap<String, String>,
+    set_by: BTreeMap<String, String>,
 }
 
 impl Origins {
@@ -71,13 +71,13 @@ impl Origins {
         Self {
             source: Some(source),
             spans,
-            overrides: BTreeMap::new(),
+            set_by: BTreeMap::new(),
         }
     }
 
     /// Records that the flag or variable `name` has overridden `key`.
-    pub(super) fn set_override(&mut self, key: &str, name: &str) {
-        self.overrides.insert(key.to_owned(), name.to_owned());
+    pub(super) fn record_set_by(&mut self, key: &str, name: &str) {
+        self.set_by.insert(key.to_owned(), name.to_owned());
     }
 
     pub(super) fn diagnose(&self, problems: Vec<SettingProblem>) -> Vec<Diagnostic> {
@@ -85,14 +85,14 @@ impl Origins {
             let mut message = problem.message;
             let hint = problem.hint.as_deref();
             if let Some(key) = problem.other_key
-                && let Some(name) = self.overrides.get(key)
+                && let Some(name) = self.set_by.get(key)
             {
                 message = format!("{message} (`{key}` is set by {name})");
             }
 
             // A flag or variable sets a whole array, so `cluster.join.0` is found as `cluster.join`.
             let without_index = problem.key.trim_end_matches(|c: char| c.is_ascii_digit());
-            let name = self.overrides.get(without_index.trim_end_matches('.'));
+            let name = self.set_by.get(without_index.trim_end_matches('.'));
             if name.is_none()
                 && let Some(source) = &self.source
                 && let Some(span) = self.spans.get(&problem.key)

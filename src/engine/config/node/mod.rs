@@ -6,7 +6,7 @@
 
 mod checks;
 mod environment;
-mod overrides;
+mod flags;
 mod sections;
 #[cfg(test)]
 mod tests;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use checks::{Origins, SettingProblem};
 use environment::Environment;
-pub use overrides::NodeOverrides;
+pub use flags::NodeFlags;
 pub use sections::{
     ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
     ServerConfig, StorageConfig, TableConfig, TokenConfig,
@@ -139,8 +139,8 @@ impl NodeConfig {
     /// # Errors
     /// Returns [`ConfigError`] if the file is unreadable or the settings are invalid.
     #[doc(hidden)]
-    pub fn load(overrides: NodeOverrides) -> Result<Validated<Self>, ConfigError> {
-        Self::load_with_env(overrides, &[])
+    pub fn load(flags: NodeFlags) -> Result<Validated<Self>, ConfigError> {
+        Self::load_with_env(flags, &[])
     }
 
     /// Reads the file named by `flags.config` or `RATELIMITD_CONFIG`, if any. Applies the
@@ -151,11 +151,11 @@ impl NodeConfig {
     /// are invalid.
     #[doc(hidden)]
     pub fn load_with_env(
-        overrides: NodeOverrides,
+        flags: NodeFlags,
         variables: &[(OsString, OsString)],
     ) -> Result<Validated<Self>, ConfigError> {
         let environment = Environment::parse(variables)?;
-        let (source, base) = match (&overrides.config, environment.config_file()) {
+        let (source, base) = match (&flags.config, environment.config_file()) {
             (Some(path), _) => (SourceFile::read(path)?, path.parent()),
             (None, Some(path)) => (environment::read_config_file(path)?, path.parent()),
             (None, None) => (SourceFile::new("", ""), None),
@@ -165,13 +165,13 @@ impl NodeConfig {
         let (_, mut origins) = parse(&source)?;
         let mut config = environment.overlay(&source)?;
         for key in environment.keys() {
-            origins.set_override(key, &environment::variable_name(key));
+            origins.record_set_by(key, &environment::variable_name(key));
         }
         if let Some(base) = base {
             config.resolve_paths(base, &environment);
         }
 
-        config.apply(overrides, &mut origins);
+        config.apply(flags, &mut origins);
         let diagnostics = origins.diagnose(config.problems());
         Validated::new(config, diagnostics)
     }
@@ -224,14 +224,14 @@ impl NodeConfig {
         }
     }
 
-    fn apply(&mut self, flags: NodeOverrides, origins: &mut Origins) {
+    fn apply(&mut self, flags: NodeFlags, origins: &mut Origins) {
         /// Overrides the setting at a dotted path if the flag was given.
         macro_rules! set {
             ($first:ident $(. $rest:ident)?, $flag:literal, $value:expr) => {
                 if let Some(value) = $value {
                     self.$first $(. $rest)? = value.into();
                     let key = concat!(stringify!($first) $(, ".", stringify!($rest))?);
-                    origins.set_override(key, $flag);
+                    origins.record_set_by(key, $flag);
                 }
             };
         }

@@ -11,13 +11,13 @@ use crate::config::LogFormat;
 use crate::config::diagnostic::summarize;
 
 /// Writes a `node.toml` and returns overrides that point to it.
-fn write_config(text: &str) -> (TempDir, NodeOverrides) {
+fn write_config(text: &str) -> (TempDir, NodeFlags) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     fs::write(&path, text).unwrap();
-    let overrides = NodeOverrides {
+    let overrides = NodeFlags {
         config: Some(path),
-        ..NodeOverrides::default()
+        ..NodeFlags::default()
     };
     (dir, overrides)
 }
@@ -33,7 +33,7 @@ fn file_diagnostics(text: &str) -> Vec<String> {
 
 /// Loads flags against a data directory that has certificates and either data or only the remains
 /// of an interrupted first start.
-fn flag_diagnostics(has_data: bool, set: impl FnOnce(&mut NodeOverrides)) -> Vec<String> {
+fn flag_diagnostics(has_data: bool, set: impl FnOnce(&mut NodeFlags)) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     let sst = has_data.then_some("db/000009.sst");
     for file in ["certs/ca.pem", "db/CURRENT"].into_iter().chain(sst) {
@@ -41,9 +41,9 @@ fn flag_diagnostics(has_data: bool, set: impl FnOnce(&mut NodeOverrides)) -> Vec
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "").unwrap();
     }
-    let mut overrides = NodeOverrides {
+    let mut overrides = NodeFlags {
         data_dir: Some(dir.path().to_owned()),
-        ..NodeOverrides::default()
+        ..NodeFlags::default()
     };
     set(&mut overrides);
     summarize(NodeConfig::load(overrides))
@@ -60,7 +60,7 @@ fn assert_prefixes(diagnostics: &[String], prefixes: &[&str]) {
 
 #[test]
 fn without_a_file_or_flags_everything_is_default() {
-    let loaded = NodeConfig::load(NodeOverrides::default()).unwrap();
+    let loaded = NodeConfig::load(NodeFlags::default()).unwrap();
     assert_eq!(loaded.value, NodeConfig::default());
     assert_eq!(loaded.warnings, []);
 }
@@ -367,9 +367,9 @@ fn flags_are_checked_like_keys() {
 
 #[test]
 fn a_missing_file_is_named_in_the_error() {
-    let overrides = NodeOverrides {
+    let overrides = NodeFlags {
         config: Some("no/such/node.toml".into()),
-        ..NodeOverrides::default()
+        ..NodeFlags::default()
     };
     let error = NodeConfig::load(overrides).unwrap_err();
     assert_eq!(
@@ -381,7 +381,7 @@ fn a_missing_file_is_named_in_the_error() {
 
 #[test]
 fn create_and_join_conflict_only_on_the_first_start() {
-    let both = |flags: &mut NodeOverrides| {
+    let both = |flags: &mut NodeFlags| {
         flags.create = true;
         flags.join = Some(vec!["127.0.0.1:7401".into()]);
     };
@@ -659,7 +659,7 @@ fn diagnostics_never_contain_passwords_or_tokens() {
 }
 
 fn load_env(
-    overrides: NodeOverrides,
+    overrides: NodeFlags,
     variables: &[(&str, &str)],
 ) -> Result<Validated<NodeConfig>, ConfigError> {
     let variables = variables
@@ -669,7 +669,7 @@ fn load_env(
 }
 
 fn env_diagnostics(variables: &[(&str, &str)]) -> Vec<String> {
-    summarize(load_env(NodeOverrides::default(), variables))
+    summarize(load_env(NodeFlags::default(), variables))
 }
 
 /// Translates a table of `source` into variables, as the manual describes.
@@ -716,7 +716,7 @@ fn a_variable_can_set_every_key() {
     // The sample has every key, and `EVERY_KEY` has values other than the defaults.
     for source in [uncommented_sample(), SourceFile::new("f", EVERY_KEY)] {
         let variables = to_variables("RATELIMITD", source.parse().0.get_ref(), &source);
-        let loaded = NodeConfig::load_with_env(NodeOverrides::default(), &variables);
+        let loaded = NodeConfig::load_with_env(NodeFlags::default(), &variables);
         assert_eq!(loaded.unwrap().value, parse(&source).unwrap().0);
     }
 }
@@ -740,9 +740,9 @@ fn a_variable_overrides_the_file_and_a_flag_overrides_both() {
         ),
         ("RATELIMIT_WORKERS", "not ours"),
     ];
-    let mut flags = NodeOverrides {
+    let mut flags = NodeFlags {
         workers: Some(3),
-        ..NodeOverrides::default()
+        ..NodeFlags::default()
     };
     let config = load_env(flags.clone(), &variables).unwrap().value;
     assert_eq!(config.workers, 3);
@@ -773,9 +773,7 @@ fn the_key_determines_the_type_of_a_variable() {
             "header:x-api-key, client-address",
         ),
     ];
-    let config = load_env(NodeOverrides::default(), &variables)
-        .unwrap()
-        .value;
+    let config = load_env(NodeFlags::default(), &variables).unwrap().value;
     assert_eq!(config.cluster.zone, "1");
     assert_eq!(config.resp.password.unwrap().expose_secret(), "[\"a\", 1]");
     assert_eq!(config.log.level, "info,quinn=warn");
@@ -787,9 +785,7 @@ fn the_key_determines_the_type_of_a_variable() {
         ("['a:1', 'b:2']", &["a:1", "b:2"]),
     ] {
         let variables = [("RATELIMITD_CLUSTER_JOIN", text)];
-        let config = load_env(NodeOverrides::default(), &variables)
-            .unwrap()
-            .value;
+        let config = load_env(NodeFlags::default(), &variables).unwrap().value;
         assert_eq!(config.cluster.join, expected, "{text}");
     }
 }
@@ -864,7 +860,7 @@ fn errors_about_variables_never_contain_passwords_or_tokens() {
         ("RATELIMITD_HTTP_TOKENS", "['1234567']"),
         ("RATELIMITD_HTTP_TOKENS", "[{ token = '1234567' }]"),
     ] {
-        let error = load_env(NodeOverrides::default(), &[variable]).unwrap_err();
+        let error = load_env(NodeFlags::default(), &[variable]).unwrap_err();
         let output = format!("{error} {error:?}");
         assert!(output.starts_with(variable.0), "{output}");
         assert!(!output.contains("1234567"), "{output}");
@@ -880,10 +876,7 @@ fn invalid_utf8_is_an_error_only_in_our_variables() {
         (invalid("RATELIMITD_"), "1".into()),
     ];
     assert_prefixes(
-        &summarize(NodeConfig::load_with_env(
-            NodeOverrides::default(),
-            &variables,
-        )),
+        &summarize(NodeConfig::load_with_env(NodeFlags::default(), &variables)),
         &[
             "RATELIMITD_DATA_DIR: error: the value is not valid UTF-8",
             "RATELIMITD_\u{fffd}: error: unknown environment variable",

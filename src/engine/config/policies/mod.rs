@@ -3,7 +3,7 @@
 //! The sample `config/limits.toml` documents every key. The file is read without serde, so that
 //! all errors are reported at once.
 
-mod overrides;
+mod file_overrides;
 mod parse;
 mod pattern;
 mod reader;

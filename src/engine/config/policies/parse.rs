@@ -17,7 +17,7 @@ use ratelimit_core::policy::{
 use ratelimit_core::types::HeaderStyle;
 use toml::de::DeValue;
 
-use super::overrides::OverrideTarget;
+use super::file_overrides::FileOverrideTarget;
 use super::reader::{TomlField, TomlTable};
 use super::redundancy::redundant_limits;
 use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
@@ -189,9 +189,9 @@ impl<'a> PolicyParser<'a> {
         let tiers = self
             .subtable(table, "tier")
             .map_or_else(BTreeMap::new, |table| self.tiers(&table));
-        let overrides = self
+        let file_overrides = self
             .subtable(table, "override")
-            .map_or_else(BTreeMap::new, |table| self.overrides(&table));
+            .map_or_else(BTreeMap::new, |table| self.file_overrides(&table));
 
         // Invalid limits end the policy only here, so that its other errors are reported too.
         let mut policy = Policy::new(limits?);
@@ -203,11 +203,11 @@ impl<'a> PolicyParser<'a> {
         policy.max_ttl = max_ttl;
         policy.max_keys = max_keys.map(|max| max as u64);
         policy.tiers = tiers;
-        for (target, limits) in overrides {
+        for (target, limits) in file_overrides {
             match target {
-                OverrideTarget::Key(key) => policy.exact.insert(key, limits),
-                OverrideTarget::Range(range) => policy.ranges.insert(range, limits),
-                OverrideTarget::Prefix(prefix) => policy.prefixes.insert(prefix, limits),
+                FileOverrideTarget::Key(key) => policy.exact.insert(key, limits),
+                FileOverrideTarget::Range(range) => policy.ranges.insert(range, limits),
+                FileOverrideTarget::Prefix(prefix) => policy.prefixes.insert(prefix, limits),
             };
         }
         Some(policy)
@@ -282,14 +282,14 @@ impl<'a> PolicyParser<'a> {
         tiers
     }
 
-    fn overrides(&mut self, table: &TomlTable<'a>) -> BTreeMap<OverrideTarget, Limits> {
-        let mut overrides = BTreeMap::new();
+    fn file_overrides(&mut self, table: &TomlTable<'a>) -> BTreeMap<FileOverrideTarget, Limits> {
+        let mut file_overrides = BTreeMap::new();
         for (key, mut field) in table.entries() {
             let text = field.key;
             // Diagnostics are logged, so they must not mention the rate limit key.
             field.key = "override";
             let target =
-                OverrideTarget::read(text, self.ipv6_prefix, &key.span(), &mut self.reporter);
+                FileOverrideTarget::read(text, self.ipv6_prefix, &key.span(), &mut self.reporter);
             let mistake_hint = match field.value {
                 DeValue::Integer(_) | DeValue::Boolean(_) if TOP_LEVEL_KEYS.contains(&text) => {
                     Some(format!("`{text}` belongs at the top level"))
@@ -302,14 +302,14 @@ impl<'a> PolicyParser<'a> {
                 field.wrong_type(&mut self.reporter, expected, Some(&hint));
             } else if let Some(limits) = self.limits(&field)
                 && let Some(target) = target
-                && overrides.insert(target, limits).is_some()
+                && file_overrides.insert(target, limits).is_some()
             {
-                let message = "an earlier override is for the same addresses";
+                let message = "an earlier file override is for the same addresses";
                 let hint = "remove one of the two";
                 self.reporter.error(&key.span(), message, Some(hint));
             }
         }
-        overrides
+        file_overrides
     }
 
     /// Reads a string of limits, or an array with one limit per element.
@@ -569,7 +569,8 @@ impl<'a> PolicyParser<'a> {
                 "policy `{name}` has a concurrency limit, which needs reservations, but Envoy \
                  only checks"
             );
-            let hint = "use a policy with no concurrency limit, also in its tiers and overrides";
+            let hint =
+                "use a policy with no concurrency limit, also in its tiers and file overrides";
             self.reporter.error(&field.span, message, Some(hint));
         }
         Some(name)

@@ -213,8 +213,8 @@ fn reports_invalid_names_and_overrides() {
     ]);
     let overrides = |lines: &str| format!("[policy.a]\nlimit = \"1/s\"\n[policy.a.override]\n{lines}");
     assert_diagnostics(&overrides("\"\" = \"1/s\"\n\"*\" = \"2/s\"\nx = 3\ny = \"1/sek\""), &[
-        "4:1: error: invalid override: the pattern is empty",
-        "5:1: error: invalid override: `*` matches every key; change the policy's own limits instead",
+        "4:1: error: invalid file override: the pattern is empty",
+        "5:1: error: invalid file override: `*` matches every key; change the policy's own limits instead",
         "6:5: error: `override` must be a limit or an array of limits, not an integer | add quotes",
         "7:8: error: invalid limit `1/sek`: ... | did you mean `sec`?",
     ]);
@@ -226,7 +226,7 @@ fn reports_invalid_names_and_overrides() {
         "4:1: warning: a `*` inside a pattern matches only a literal `*` | only a final `*` is a wildcard",
     ]);
     assert_diagnostics(&overrides(&format!("{} = \"1/s\"", "k".repeat(257))), &[
-        "4:1: error: invalid override: the pattern is 257 bytes long; the maximum is 256",
+        "4:1: error: invalid file override: the pattern is 257 bytes long; the maximum is 256",
     ]);
 }
 
@@ -339,11 +339,11 @@ fn overrides_of_addresses_are_canonical() {
 fn reports_overrides_of_addresses_that_cannot_match() {
     let overrides = |lines: &str| format!("[policy.a]\nlimit = \"1/s\"\n[policy.a.override]\n{lines}");
     for (key, expected) in [
-        ("172.16.0.1/12", "error: invalid override: the address has bits set beyond its first 12..."),
-        ("172.16/12", "error: invalid override: not an address range..."),
-        ("10.0.0.0/33", "error: invalid override: not an address range..."),
-        ("2001:db8::1", "error: invalid override: it can never match...or raise `ipv6_prefix`"),
-        ("2001:db8::/80", "error: invalid override: it can never match...or raise `ipv6_prefix`"),
+        ("172.16.0.1/12", "error: invalid file override: the address has bits set beyond its first 12..."),
+        ("172.16/12", "error: invalid file override: not an address range..."),
+        ("10.0.0.0/33", "error: invalid file override: not an address range..."),
+        ("2001:db8::1", "error: invalid file override: it can never match...or raise `ipv6_prefix`"),
+        ("2001:db8::/80", "error: invalid file override: it can never match...or raise `ipv6_prefix`"),
         ("ip:10.0.0.0/8", "warning: a range after other text..."),
         ("2001:0db8:*", "warning: a prefix is compared with..."),
     ] {
@@ -351,7 +351,7 @@ fn reports_overrides_of_addresses_that_cannot_match() {
     }
     assert_diagnostics(&overrides("'2001:db8::/64' = '2/s'\n'login|2001:db8::/64' = '2/s'\n'::1' = '2/s'"), &[]);
     assert_diagnostics(&overrides("'10.0.0.1' = '2/s'\n'10.0.0.1/32' = '3/s'"), &[
-        "5:1: error: an earlier override is for the same addresses...",
+        "5:1: error: an earlier file override is for the same addresses...",
     ]);
     assert_diagnostics(&overrides("a = 'unlimted'\nb = ['1/s', 'blocked']"), &[
         "4:5: error: `unlimted` is not a limit... | did you mean `unlimited`?",

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use ratelimit_core::types::{Slot, SlotSet, StateId};
 
 use crate::storage::meta;
-use crate::storage::store::{SlotInstall, StateRow};
+use crate::storage::store::{SlotWrite, StateRow};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Image {
@@ -22,7 +22,7 @@ pub(super) enum Write {
     Meta(Vec<(String, Vec<u8>)>),
     Commit(u64, Vec<u8>),
     States(Vec<StateRow>),
-    Install(Vec<SlotInstall>),
+    Install(Vec<SlotWrite>),
     DropSlots(Box<SlotSet>, Vec<u8>),
     DropJournal(u64),
 }
@@ -50,7 +50,7 @@ impl Image {
         }
     }
 
-    fn install(&mut self, install: SlotInstall) {
+    fn install(&mut self, install: SlotWrite) {
         let slot = install.slot;
         let name = |prefix| meta::slot_name(prefix, slot);
         self.meta

@@ -22,7 +22,7 @@ use ratelimit_core::types::{Slot, SlotSet, StateId};
 
 use super::meta;
 use super::store::{
-    OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store, StoreError, StoreOp,
+    OpenState, ReplacementRows, ScanOutcome, SlotWrite, StateRow, Store, StoreError, StoreOp,
     install_batches,
 };
 use super::watermark::{BootId, Watermark};
@@ -351,7 +351,7 @@ impl Store for MemoryStore {
         self.put_slot_values(meta::MANIFEST_PREFIX, manifests)
     }
 
-    fn install(&self, slots: &[SlotInstall]) -> Result<(), StoreError> {
+    fn install(&self, slots: &[SlotWrite]) -> Result<(), StoreError> {
         for slots in install_batches(slots) {
             self.write(StoreOp::ReplaceSlots, Write::Install(slots.to_vec()))?;
         }

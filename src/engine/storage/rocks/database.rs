@@ -25,7 +25,7 @@ use crate::storage::data_dir::DirLock;
 use crate::storage::meta;
 use crate::storage::meta::{FORMAT_VERSION, NodeIdentity};
 use crate::storage::store::{
-    DiskUsage, ReplacementRows, ScanOutcome, SlotInstall, StateRow, StoreError, StoreOp,
+    DiskUsage, ReplacementRows, ScanOutcome, SlotWrite, StateRow, StoreError, StoreOp,
     install_batches,
 };
 use crate::storage::watermark::WatermarkFile;
@@ -446,7 +446,7 @@ impl Database {
     ///
     /// Everything about one slot goes into one batch, which is a single WAL record and so is atomic
     /// in a crash. The range deletion precedes the new rows, so it hides only the old ones.
-    pub(crate) fn write_slots(&self, slots: &[SlotInstall]) -> Result<(), StoreError> {
+    pub(crate) fn write_slots(&self, slots: &[SlotWrite]) -> Result<(), StoreError> {
         let states = self.family(STATE)?;
         for installs in install_batches(slots) {
             let mut batch = WriteBatch::default();

@@ -33,7 +33,7 @@ use super::data_dir::{DataDir, DirContent, DirLock};
 use super::meta::{self, FORMAT_VERSION, NodeIdentity};
 use super::open::{OpenError, StoreOptions};
 use super::store::{
-    BoxError, DiskUsage, OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store,
+    BoxError, DiskUsage, OpenState, ReplacementRows, ScanOutcome, SlotWrite, StateRow, Store,
     StoreError,
 };
 use super::watermark::{Watermark, WatermarkFile};
@@ -314,7 +314,7 @@ impl Store for RocksStore {
         })
     }
 
-    fn install(&self, slots: &[SlotInstall]) -> Result<(), StoreError> {
+    fn install(&self, slots: &[SlotWrite]) -> Result<(), StoreError> {
         self.write_slot_meta(|db| {
             db.write_slots(slots)?;
             db.sync()

@@ -12,7 +12,7 @@ use super::conformance::{
 use super::fixtures::copy;
 use crate::storage::memory::MemoryStore;
 use crate::storage::rocks::RocksStore;
-use crate::storage::store::{SlotInstall, StateRow, Store, StoreError, install_batches};
+use crate::storage::store::{SlotWrite, StateRow, Store, StoreError, install_batches};
 
 pub(super) fn slot(number: u16) -> Slot {
     Slot::new(number).unwrap()
@@ -31,8 +31,8 @@ pub(super) fn row(slot_number: u16, n: u8, byte: u8) -> StateRow {
     )
 }
 
-pub(super) fn install_of(slot_number: u16, byte: u8, rows: Option<Vec<StateRow>>) -> SlotInstall {
-    SlotInstall {
+pub(super) fn install_of(slot_number: u16, byte: u8, rows: Option<Vec<StateRow>>) -> SlotWrite {
+    SlotWrite {
         slot: slot(slot_number),
         acceptor_state: vec![byte; 3],
         manifest: vec![byte; 2],
@@ -197,7 +197,7 @@ test_every_store!(
 const SLOTS: u16 = 10;
 
 /// Slots of about a megabyte each, so that a few fit into each batch.
-fn large(byte: u8) -> Vec<SlotInstall> {
+fn large(byte: u8) -> Vec<SlotWrite> {
     let rows = |slot_number| {
         (1..=byte + 3).map(move |n| (row(slot_number, n, byte).0, vec![byte; 300_000]))
     };
@@ -207,7 +207,7 @@ fn large(byte: u8) -> Vec<SlotInstall> {
 }
 
 /// How many slots match `new`. Asserts that all others match `old`.
-fn count_new(store: &impl Store, old: &[SlotInstall], new: &[SlotInstall]) -> usize {
+fn count_new(store: &impl Store, old: &[SlotWrite], new: &[SlotWrite]) -> usize {
     let acceptor_states = store.acceptor_states().unwrap();
     let manifests = store.slot_manifests().unwrap();
     let rows = states(store);
@@ -217,7 +217,7 @@ fn count_new(store: &impl Store, old: &[SlotInstall], new: &[SlotInstall]) -> us
         .map(|(acceptor_state, manifest)| {
             assert_eq!(acceptor_state.0, manifest.0);
             let rows = rows.iter().filter(|(id, _)| id.slot() == acceptor_state.0);
-            SlotInstall {
+            SlotWrite {
                 slot: acceptor_state.0,
                 acceptor_state: acceptor_state.1,
                 manifest: manifest.1,

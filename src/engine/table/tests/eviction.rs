@@ -24,8 +24,8 @@ fn grant_and_save(node: &mut TestNode, ids: impl Iterator<Item = StateId>) {
     for id in ids {
         let mut query = query(&node.table, &node.limits, id);
         let mut outcome = node.table.check(SlotTime::ZERO, &query);
-        if let CheckOutcome::NotLoaded { evictions } = outcome {
-            query.absent_at = Some(evictions);
+        if let CheckOutcome::NotLoaded { generation } = outcome {
+            query.absent_at = Some(generation);
             outcome = node.table.check(SlotTime::ZERO, &query);
         }
         assert!(is_granted(outcome), "{outcome:?}");

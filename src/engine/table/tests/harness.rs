@@ -381,7 +381,9 @@ impl TestNode {
                 .lock_key(now, query)
                 .and_then(|mut key| operation(&mut key));
             match *result.insert(attempt) {
-                Err(UpdateError::NotLoaded { evictions }) => CheckOutcome::NotLoaded { evictions },
+                Err(UpdateError::NotLoaded { generation }) => {
+                    CheckOutcome::NotLoaded { generation }
+                }
                 Err(UpdateError::Full) => CheckOutcome::Full,
                 // Any outcome that ends the retries.
                 _ => CheckOutcome::NotServed,
@@ -408,12 +410,12 @@ impl TestNode {
         for _ in 0..4 {
             let is_full = match operation(&self.table, self.now, &query) {
                 CheckOutcome::Full => true,
-                CheckOutcome::NotLoaded { evictions } => {
+                CheckOutcome::NotLoaded { generation } => {
                     let row = self.disk.rows.get(&id).map(Vec::as_slice);
                     let reloaded =
-                        load::reload_evicted(&self.table, id, row, evictions, self.now).unwrap();
+                        load::reload_evicted(&self.table, id, row, generation, self.now).unwrap();
                     if reloaded == ReloadOutcome::Absent {
-                        query.absent_at = Some(evictions);
+                        query.absent_at = Some(generation);
                     }
                     reloaded == ReloadOutcome::TableFull
                 }

@@ -214,12 +214,12 @@ fn a_row_read_before_its_slot_was_reinstalled_is_not_loaded() {
     stripe.slots_mut().record_evicted(SLOT, START.plus_ms(9000));
     drop(stripe);
     let outcome = node.table.check(START, &query(&node.table, &limits, id));
-    let CheckOutcome::NotLoaded { evictions } = outcome else {
+    let CheckOutcome::NotLoaded { generation } = outcome else {
         panic!("{outcome:?}")
     };
 
     node.take_over(SLOT, epoch(9), &[], START);
-    let reloaded = load::reload_evicted(&node.table, id, Some(&stale_row), evictions, START);
+    let reloaded = load::reload_evicted(&node.table, id, Some(&stale_row), generation, START);
     assert_eq!(reloaded, Ok(ReloadOutcome::Retry));
     let outcome = node.table.check(START, &query(&node.table, &limits, id));
     assert!(matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.remaining == 4));

@@ -7,13 +7,13 @@ use crate::config::source::{Reporter, Span};
 
 /// The left side of an entry in `[policy.NAME.override]`, in canonical form.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum OverrideTarget {
+pub(super) enum FileOverrideTarget {
     Key(String),
     Range(AddressRange),
     Prefix(String),
 }
 
-impl OverrideTarget {
+impl FileOverrideTarget {
     /// Parses `text`, and reports at `span` if it is invalid or unlikely to match what it means to.
     /// Diagnostics are logged, so they do not quote the text.
     pub(super) fn read(
@@ -23,7 +23,9 @@ impl OverrideTarget {
         reporter: &mut Reporter<'_>,
     ) -> Option<Self> {
         let target = Self::parse(text, ipv6_prefix)
-            .inspect_err(|error| reporter.error(span, format!("invalid override: {error}"), None))
+            .inspect_err(|error| {
+                reporter.error(span, format!("invalid file override: {error}"), None)
+            })
             .ok()?;
         if let Some((message, hint)) = target.likely_mistake(ipv6_prefix) {
             reporter.warn(span, message, Some(hint));

@@ -9,7 +9,7 @@ use crate::config::LogFormat;
 
 /// Command-line flags that override the keys of `node.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-pub struct NodeOverrides {
+pub struct NodeFlags {
     /// Read settings from this node.toml
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
