@@ -170,6 +170,10 @@ impl CommandRunner {
         {
             return Ok(());
         }
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method's path is not generic over the key's lifetime"
+        )]
         let key = self.with_loaded_key(query, on_evicted, |key| key.inspect())?;
         if key.slot_quarantine_ms == 0 {
             return Ok(());

@@ -362,6 +362,10 @@ impl Executor<'_> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method's path is not generic over the key's lifetime"
+        )]
         let usage = self
             .commands
             .with_loaded_key(query, on_evicted, |key| key.usage())?;

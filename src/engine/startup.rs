@@ -93,6 +93,7 @@ pub struct NodeInfo {
 }
 
 /// A store that has been opened but not recovered yet.
+#[derive(Debug)]
 pub struct OpenedStore {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) info: NodeInfo,

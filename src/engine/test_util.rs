@@ -1,5 +1,7 @@
 //! Engine fixtures, shared with the cluster's tests.
 
+#![allow(clippy::unwrap_used, clippy::new_without_default, reason = "test code")]
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
@@ -183,6 +185,7 @@ pub fn apply_frames<'e>(
 
 /// An owner of all slots and a replica that follows them. Tests pass commits between the two by
 /// hand.
+#[derive(Debug)]
 pub struct ReplicaPair {
     pub dirs: [tempfile::TempDir; 2],
     pub owner: Arc<Engine>,

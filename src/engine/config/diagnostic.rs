@@ -208,6 +208,8 @@ impl ConfigError {
     }
 
     /// Drops all source lines, so that the error is safe to log.
+    #[doc(hidden)]
+    #[must_use]
     pub fn without_excerpts(mut self) -> Self {
         if let Self::Invalid { diagnostics, .. } = &mut self {
             diagnostics.iter_mut().for_each(Diagnostic::remove_excerpt);

@@ -206,7 +206,10 @@ impl QuarantineManager {
         let window_ms = self.longest_window_ms();
         let rows = Slot::all().map(|slot| table.quarantines().add_slot(slot, window_ms, now));
         let rows: Vec<_> = rows.collect();
-        self.states.store().put_states(&rows).unwrap();
+        self.states
+            .store()
+            .put_states(&rows)
+            .expect("the store works");
     }
 }
 

@@ -20,6 +20,7 @@ pub(crate) struct RowLock(Mutex<()>);
 ///
 /// All methods block. When one fails, either the fail-stop latch has tripped or the store is
 /// closed. An `update_table` callback is not called in that case.
+#[derive(Debug)]
 pub struct RowWriter<'a> {
     pub(crate) store: &'a dyn Store,
     pub(crate) lock: &'a RowLock,

@@ -37,7 +37,7 @@ pub(crate) const ALL_IDS: RangeInclusive<StateId> = StateId(0)..=StateId(u128::M
 /// Stores commit records, rows and meta values.
 ///
 /// All methods block. Callbacks are never invoked under one of the table's locks.
-pub trait Store: Send + Sync + 'static {
+pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// The condition in which the store was found when it was opened.
     fn open_state(&self) -> OpenState;
 

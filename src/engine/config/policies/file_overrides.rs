@@ -24,7 +24,7 @@ impl FileOverrideTarget {
     ) -> Option<Self> {
         let target = Self::parse(text, ipv6_prefix)
             .inspect_err(|error| {
-                reporter.error(span, format!("invalid file override: {error}"), None)
+                reporter.error(span, format!("invalid file override: {error}"), None);
             })
             .ok()?;
         if let Some((message, hint)) = target.likely_mistake(ipv6_prefix) {

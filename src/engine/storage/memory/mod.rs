@@ -36,10 +36,6 @@ pub struct MemoryStore {
 
 /// The points at which the simulator can crash a node that is using its disk.
 #[derive(Debug, Clone, Copy)]
-#[expect(
-    dead_code,
-    reason = "the simulator names points by their `Debug` output"
-)]
 pub enum DiskAccess {
     /// Before a write.
     Write(StoreOp),
@@ -91,6 +87,12 @@ impl InjectedFault {
             return Err(StoreError::Failed { operation, source });
         }
         Ok(())
+    }
+}
+
+impl Default for MemoryStore {
+    fn default() -> Self {
+        Self::new()
     }
 }
 

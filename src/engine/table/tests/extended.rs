@@ -1,5 +1,10 @@
 //! Keys with overrides, blocks, and limits other than sliding windows.
 
+#![expect(
+    clippy::redundant_closure_for_method_calls,
+    reason = "the method's path is not generic over the key's lifetime"
+)]
+
 use std::time::Duration;
 
 use ratelimit_core::policy::{KeyOverride, MAX_LEASE_MS, OverrideEntry};
