@@ -169,7 +169,7 @@ impl World {
                         target.as_slice().first() == Some(&chosen.owner)
                             && target.as_slice().len() == replicas.len()
                             && replicas.iter().all(|&replica| target.contains(replica))
-                            && (!is_follower || engine.table().is_followed(slot))
+                            && (!is_follower || engine.table().slots().is_followed(slot))
                     })
             });
             (!is_settled).then(|| format!("slot {slot} has not settled; it is at {chosen:?}"))
@@ -456,7 +456,7 @@ impl World {
     /// The slot of `key`. Some node must be running.
     pub(crate) fn slot_of(&self, key: &str) -> Slot {
         let node = self.machines().into_iter().find_map(|id| self.node(id));
-        node.expect("a node is running").0.slot_of(key)
+        node.expect("a node is running").0.resolver().slot_of(key)
     }
 }
 

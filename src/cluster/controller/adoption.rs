@@ -51,11 +51,11 @@ impl PendingAdoption {
 
         // Keep waiting only for slots that commits in flight can still bring to their position.
         self.waiting.retain(|&SlotPosition { slot, position, .. }| {
-            let local = engine.table().position(slot);
+            let local = engine.table().slots().position(slot);
             // Equal positions wait too: the last commit may not be in the WAL yet.
             let can_reach = local.epoch == position.epoch
                 && local.index <= position.index
-                && engine.table().is_followed(slot);
+                && engine.table().slots().is_followed(slot);
             can_reach && now < self.deadline
         });
         if !self.waiting.is_empty() {
@@ -115,10 +115,10 @@ mod tests {
         let pair = ReplicaPair::new();
         let frame = pair.grant(0..1);
         let (_, append) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
-        let slot = pair.owner.slot_of("key-0");
+        let slot = pair.owner.resolver().slot_of("key-0");
         let required = SlotPosition {
             slot,
-            position: pair.replica.table().position(slot),
+            position: pair.replica.table().slots().position(slot),
             clock: SlotTime::ZERO,
         };
         let epoch = Epoch {

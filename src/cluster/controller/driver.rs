@@ -314,7 +314,7 @@ impl ConsensusDriver {
     async fn freeze(&mut self, task: TaskId, slots: &SlotSet) -> Option<ConsensusEvent> {
         let served = slots
             .iter()
-            .filter(|&slot| self.engine.table().is_served(slot));
+            .filter(|&slot| self.engine.table().slots().is_served(slot));
         self.downtime.begin_freeze(served, clock::mono_now());
         // This waits for commits that are being applied, so the WAL flush below covers every commit
         // up to the reported positions.
@@ -520,8 +520,9 @@ impl ConsensusDriver {
     /// The position of the local state, unless that state is missing or may have lost data (R5).
     fn complete_position(&self, slot: Slot) -> Option<Position> {
         let table = self.engine.table();
-        let is_complete = self.consensus.acceptor_state(slot).is_complete() && table.has_slot(slot);
-        is_complete.then(|| table.position(slot))
+        let is_complete =
+            self.consensus.acceptor_state(slot).is_complete() && table.slots().contains(slot);
+        is_complete.then(|| table.slots().position(slot))
     }
 
     /// Starts granting in slots. Consensus emits this effect only once their configurations are
@@ -564,7 +565,7 @@ impl ConsensusDriver {
         let map = self.forwarder.map();
         let table = self.engine.table();
         let unserved: SlotSet = Slot::all()
-            .filter(|&slot| map.is_local(slot) && !table.is_served(slot))
+            .filter(|&slot| map.is_local(slot) && !table.slots().is_served(slot))
             .collect();
         let unavailable = self.downtime.update_unavailable(&unserved, now);
         let has_unavailable = !unavailable.is_empty();

@@ -146,7 +146,7 @@ impl ClusterHandle {
         handle.update_policies(engine, |_| initial_effects);
         handle
             .forwarder
-            .set_policies(policy_hash, engine.ipv6_prefix());
+            .set_policies(policy_hash, engine.resolver().ipv6_prefix());
         (handle, receiver)
     }
 

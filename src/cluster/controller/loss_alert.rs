@@ -11,7 +11,7 @@ pub(super) struct LossAlert {
 impl LossAlert {
     /// Warns when this node begins to serve slots whose loss nobody has acknowledged.
     pub(super) fn update(&mut self, engine: &Engine) {
-        let slots = engine.table().lost_slots();
+        let slots = engine.table().quarantines().lost_slots();
         let was_raised = self.is_raised;
         self.is_raised = slots > 0;
         if self.is_raised && !was_raised {

@@ -51,7 +51,7 @@ pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> Rin
 
 /// The slot, owner and replicas of a key.
 pub(crate) async fn key_owner(engine: &Engine, cluster: &ClusterHandle, key: &str) -> KeyOwner {
-    let slot = engine.slot_of(key);
+    let slot = engine.resolver().slot_of(key);
     let local = cluster.slot_view(slot).await.unwrap_or_default();
     let map = cluster.forwarder.map();
     let owner = map.owner_info(slot);
@@ -73,7 +73,9 @@ fn node_load(engine: &Engine, cluster: &ClusterHandle) -> NodeLoad {
     let table = engine.table();
     let committer = engine.committer();
     let counters = table.counters();
-    let slots = Slot::all().filter(|&slot| table.is_served(slot)).count();
+    let slots = Slot::all()
+        .filter(|&slot| table.slots().is_served(slot))
+        .count();
     let uptime = clock::mono_now().since(engine.info().started);
     NodeLoad {
         slots: u32::try_from(slots).expect("there are 4,096 slots"),
@@ -136,10 +138,10 @@ pub(super) fn slot_view(
     let status = consensus.replica_status(slot);
     let table = engine.table();
     let state = status.acceptor_state;
-    let position = table.position(slot);
-    let holds = table.has_slot(slot);
-    let serves = table.is_served(slot);
-    let clock = holds.then(|| table.slot_now(slot, engine.now()));
+    let position = table.slots().position(slot);
+    let holds = table.slots().contains(slot);
+    let serves = table.slots().is_served(slot);
+    let clock = holds.then(|| table.slots().time(slot, engine.now()));
     let targets = placement.targets().get(slot.index());
     SlotView {
         node: engine.info().node.0,
@@ -183,7 +185,7 @@ pub(super) fn ring_replicas(
     for slot in Slot::all() {
         let status = consensus.replica_status(slot);
         let group_index = match status.acceptor_state.chosen {
-            Some(chosen) if engine.table().is_served(slot) => {
+            Some(chosen) if engine.table().slots().is_served(slot) => {
                 let in_sync = peers_in_sync(&in_sync_slots, slot);
                 intern(&mut ring.sets, replica_group(local, &chosen, &in_sync))
             }

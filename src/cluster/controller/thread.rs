@@ -94,7 +94,7 @@ impl ControllerThread {
         let deadline = clock::mono_now().plus(START_TIMEOUT);
         while slots
             .iter()
-            .any(|slot| map.is_local(slot) && !engine.table().is_served(slot))
+            .any(|slot| map.is_local(slot) && !engine.table().slots().is_served(slot))
         {
             if let Some(reason) = self.cluster.view().removal_reason.clone() {
                 return Err(ClusterStartError::Removed { reason });

@@ -53,7 +53,7 @@ pub trait LocalLimiter: GrantTracker + Debug + 'static {
 #[deny(unconditional_recursion)]
 impl LocalLimiter for Engine {
     fn slot_of(&self, key: &str) -> Slot {
-        Self::slot_of(self, key)
+        self.resolver().slot_of(key)
     }
 
     fn serves(&self, slot: Slot) -> bool {
@@ -75,7 +75,7 @@ impl LocalLimiter for Engine {
         body: &RequestBody<'_>,
         on_evicted: OnEvicted,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
-        Self::execute(self, body, on_evicted)
+        self.executor().execute(body, on_evicted)
     }
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {

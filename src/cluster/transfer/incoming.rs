@@ -50,7 +50,7 @@ pub(crate) struct IncomingTransfers {
 
 impl IncomingTransfers {
     pub(crate) fn new(engine: &Engine) -> Self {
-        let max_bytes = engine.table().capacity().max_bytes;
+        let max_bytes = engine.table().evictor().capacity().max_bytes;
         Self {
             max_slot_bytes: usize::try_from(max_bytes).unwrap_or(usize::MAX),
             tasks: JoinSet::new(),

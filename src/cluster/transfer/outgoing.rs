@@ -79,7 +79,7 @@ impl OutgoingTransfers {
             // that ballot may fetch it.
             let is_promised = state.promised == ballot
                 && ballot.node == peer
-                && !self.engine.table().is_served(slot);
+                && !self.engine.table().slots().is_served(slot);
             if !is_promised {
                 network.report_violation(peer, "requested a frozen slot without a promise");
             }

@@ -62,7 +62,7 @@ impl SnapshotPlan {
         }
 
         let plan = |&SlotRequest { slot, held, .. }: &SlotRequest| {
-            let position = table.position(slot);
+            let position = table.slots().position(slot);
             PlannedSlot {
                 slot,
                 position,
@@ -78,7 +78,7 @@ impl SnapshotPlan {
     /// Plans to send slots that are frozen for the requester's ballot.
     pub(super) fn frozen(engine: &Engine, requests: &[SlotRequest]) -> Self {
         let plan = |&SlotRequest { slot, epoch, .. }: &SlotRequest| {
-            let position = engine.table().position(slot);
+            let position = engine.table().slots().position(slot);
             (position.epoch == epoch).then_some(PlannedSlot {
                 slot,
                 position,
@@ -98,7 +98,7 @@ impl SnapshotPlan {
 }
 
 fn is_served_in(engine: &Engine, slot: Slot, epoch: Epoch) -> bool {
-    engine.table().is_served(slot) && engine.table().position(slot).epoch == epoch
+    engine.table().slots().is_served(slot) && engine.table().slots().position(slot).epoch == epoch
 }
 
 /// Writes the response to one snapshot request.
@@ -154,7 +154,7 @@ impl SnapshotSender {
             let outdated = batch.iter().filter(|planned| planned.needs_rows);
             let mut snapshot = FuzzySnapshot::new(outdated.map(|planned| planned.slot).collect());
             loop {
-                match table.export_fuzzy(&mut snapshot, stored, &mut rows) {
+                match snapshot.next_chunk(table, stored, &mut rows) {
                     Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => {
@@ -178,10 +178,10 @@ impl SnapshotSender {
             } in batch
             {
                 // Read the clock first, so that it is known to belong to the epoch checked next.
-                let clock_ms = table.slot_now(slot, engine.now()).as_ms();
+                let clock_ms = table.slots().time(slot, engine.now()).as_ms();
                 // The slot may have been replaced or dropped while its rows were read.
                 let is_intact = if plan.is_frozen {
-                    table.position(slot) == position
+                    table.slots().position(slot) == position
                 } else {
                     is_served_in(&engine, slot, position.epoch)
                 };

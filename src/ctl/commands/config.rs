@@ -8,7 +8,7 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
 use ratelimit_engine::config;
 use ratelimit_engine::config::{
-    ConfigError, ConfigFileKind, Diagnostic, NodeConfig, NodeOverrides, PolicyFile, Severity,
+    ConfigError, ConfigFileKind, Diagnostic, NodeConfig, NodeFlags, PolicyFile, Severity,
 };
 use ratelimit_engine::data_dir::is_initialized;
 use ratelimit_server::node::check_http_files;
@@ -82,9 +82,9 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
         return Ok((validated.value, validated.warnings));
     }
 
-    let node = NodeConfig::load(NodeOverrides {
+    let node = NodeConfig::load(NodeFlags {
         config: Some(file.to_owned()),
-        ..NodeOverrides::default()
+        ..NodeFlags::default()
     })?;
     let config = node.value;
     let mut diagnostics = node.warnings;

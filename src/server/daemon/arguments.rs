@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use ratelimit_engine::config::{LogFormat, NodeOverrides};
+use ratelimit_engine::config::{LogFormat, NodeFlags};
 
 use crate::pages::{Completions, Man};
 
@@ -23,7 +23,7 @@ pub(crate) struct Arguments {
 pub(crate) enum Command {
     /// Run a node that stores its counts in a data directory
     #[command(after_help = SERVE_HELP)]
-    Serve(Box<NodeOverrides>),
+    Serve(Box<NodeFlags>),
     /// Run a throwaway node or cluster for development
     #[command(after_help = DEV_HELP)]
     Dev(Dev),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_engine::config::{
-    ConfigError, Diagnostic, NodeConfig, NodeOverrides, PolicyFile, PolicyFileWatcher, Validated,
+    ConfigError, Diagnostic, NodeConfig, NodeFlags, PolicyFile, PolicyFileWatcher, Validated,
 };
 use ratelimit_engine::data_dir::is_initialized;
 use tokio::sync::oneshot;
@@ -23,7 +23,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Runs the node until it is stopped.
-pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
+pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
     let Validated {
         value: mut config,

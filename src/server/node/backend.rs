@@ -81,11 +81,11 @@ impl Backend for NodeBackend {
     }
 
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
-        self.engine.validate(check)
+        self.engine.resolver().validate(check)
     }
 
     fn ipv6_prefix(&self) -> Ipv6Prefix {
-        self.engine.ipv6_prefix()
+        self.engine.resolver().ipv6_prefix()
     }
 
     fn descriptor_rules(&self) -> Arc<DescriptorRules> {

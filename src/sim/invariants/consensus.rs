@@ -64,9 +64,9 @@ impl ConsensusChecker {
         if self.lost.contains(&node) || !self.disks[&node].borrow().was_opened_after_power_loss() {
             return;
         }
-        for slot in engine.table().local_slots().iter() {
+        for slot in engine.table().slots().local().iter() {
             let state = self.synced_state(node, slot);
-            let epoch = engine.table().position(slot).epoch;
+            let epoch = engine.table().slots().position(slot).epoch;
             let is_shared = (epoch != Epoch::ZERO && epoch.node != node)
                 || state
                     .chosen
@@ -140,7 +140,7 @@ impl ConsensusChecker {
                 for own in slots.iter().filter(|it| it.proposed.epoch == *ballot) {
                     let slot = own.slot;
                     self.check_not_served(node, slot, "T8: only a chosen epoch is served");
-                    if self.engine(node).table().position(slot).epoch < *ballot {
+                    if self.engine(node).table().slots().position(slot).epoch < *ballot {
                         let details = format!("{node} proposes {ballot} without slot {slot}");
                         violation("T6: the data is installed first", details);
                     }
@@ -163,7 +163,7 @@ impl ConsensusChecker {
     }
 
     fn check_not_served(&self, node: NodeId, slot: Slot, invariant: &str) {
-        if self.engine(node).table().is_served(slot) {
+        if self.engine(node).table().slots().is_served(slot) {
             violation(invariant, format!("{node} is serving slot {slot}"));
         }
     }
@@ -180,7 +180,7 @@ impl ConsensusChecker {
             return;
         };
         let position = match install.source {
-            SlotSource::Local => Some(self.engine(ballot.node).table().position(slot)),
+            SlotSource::Local => Some(self.engine(ballot.node).table().slots().position(slot)),
             SlotSource::Rows(_) => Some(self.fetched[&(slot, ballot)]),
             SlotSource::Lost | SlotSource::LostExcept(_) => None,
         };

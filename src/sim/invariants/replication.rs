@@ -44,7 +44,7 @@ impl ReplicationChecker {
         let check_grants = |node: &NodeRecord, slot, invariant| {
             let engine = node.engine();
             let latest = self.latest.get(&slot).copied().unwrap_or_default();
-            if engine.table().position(slot) >= latest
+            if engine.table().slots().position(slot) >= latest
                 && let Some(details) = find_missing_grants(&engine, slot, history)
             {
                 violation(invariant, format!("node {id} {details}"));
@@ -85,7 +85,7 @@ impl NodeRecord {
                 for install in slots {
                     let slot = install.slot;
                     let index = install.index;
-                    let old = self.engine().table().position(slot);
+                    let old = self.engine().table().slots().position(slot);
                     let new = Position { epoch, index };
                     if new < old {
                         let details = format!("node {id}, slot {slot}: from {old:?} to {new:?}");
@@ -187,8 +187,8 @@ fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option
     let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));
     let mut rows = Vec::new();
     let store = engine.slots().stored_rows();
-    while table.export_fuzzy(&mut snapshot, store, &mut rows).ok()? {}
-    let now = table.slot_now(slot, engine.now());
+    while snapshot.next_chunk(table, store, &mut rows).ok()? {}
+    let now = table.slots().time(slot, engine.now());
     expected.into_iter().find_map(|(policy, key, permits)| {
         let id = hasher.key(key).state_id(hasher.policy(policy.name));
         let row = rows.iter().rfind(|(other, _)| *other == id);
@@ -198,10 +198,13 @@ fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option
             let live = state.buckets.list(0).iter().filter(|it| it.start >= oldest);
             live.map(|bucket| bucket.permits).sum()
         });
-        let is_quarantined = table.slot_quarantine_left_ms(slot, policy.window, engine.now()) > 0;
+        let is_quarantined = table
+            .quarantines()
+            .slot_left_ms(slot, policy.window, engine.now())
+            > 0;
         (counted < permits && !is_quarantined).then(|| {
             let name = policy.name;
-            let position = table.position(slot);
+            let position = table.slots().position(slot);
             format!("counts {counted} of {permits} for {name}/{key} in slot {slot} at {position:?}")
         })
     })

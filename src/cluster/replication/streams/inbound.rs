@@ -168,12 +168,12 @@ impl InboundStream {
                 // The next stream starts with all slots behind.
                 return;
             };
-            let Ok(backlog) = sequencer.follow(slot, engine.table().position(slot)) else {
+            let Ok(backlog) = sequencer.follow(slot, engine.table().slots().position(slot)) else {
                 continue;
             };
             // The receiver waits for the appends before its next acknowledgement.
             self.apply_backlog(engine, sequencer, &backlog);
-            let position = engine.table().position(slot);
+            let position = engine.table().slots().position(slot);
             if sequencer.is_following(slot, position.epoch) {
                 state.updates.following.push((slot, position));
             }
@@ -190,10 +190,10 @@ impl InboundStream {
         };
 
         // The slot follows only for as long as it takes to apply the backlog.
-        if table.follow(slot, through.epoch).is_err() {
+        if table.slots().follow(slot, through.epoch).is_err() {
             return false;
         }
-        if let Ok(mut backlog) = sequencer.follow(slot, table.position(slot)) {
+        if let Ok(mut backlog) = sequencer.follow(slot, table.slots().position(slot)) {
             backlog.retain(|group| group.position <= through);
             self.apply_backlog(engine, sequencer, &backlog);
         }
@@ -201,7 +201,7 @@ impl InboundStream {
 
         // The lock was held throughout, so no acknowledgement covers the slot.
         sequencer.close(&SlotSet::from_iter([slot]));
-        table.unfollow(slot);
+        table.slots().unfollow(slot);
         is_intact
     }
 
@@ -336,9 +336,10 @@ impl InboundStreams {
         }
 
         let local_slots = table
-            .local_slots()
+            .slots()
+            .local()
             .iter()
-            .filter(|&slot| table.position(slot).epoch.node == owner)
+            .filter(|&slot| table.slots().position(slot).epoch.node == owner)
             .collect();
         let stream = Arc::new(InboundStream::new(id, owner, connection, local_slots));
         if let Some(old) = by_owner.insert(owner, Arc::clone(&stream)) {

@@ -214,7 +214,7 @@ impl ReplicationStreams {
         let table = self.engine.table();
         let mut following = slots
             .iter()
-            .map(|slot| (slot, table.position(slot)))
+            .map(|slot| (slot, table.slots().position(slot)))
             .collect();
         stream.retain_following(&mut following);
         for (slot, _) in following {

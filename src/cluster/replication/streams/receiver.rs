@@ -167,7 +167,7 @@ impl ReplicationReceiver<'_> {
     async fn run_round(&mut self) -> Result<bool, ReceiverExit> {
         let StreamAcceptor { engine, events, .. } = self.acceptor;
         let acknowledged = self.input.commits.last_complete;
-        let has_more = if engine.table().may_need_store() && self.input.has_frame() {
+        let has_more = if engine.table().evictor().may_need_store() && self.input.has_frame() {
             self.apply_on_blocking_thread().await?
         } else {
             self.apply_inline().await?
@@ -361,7 +361,10 @@ fn advance_clocks(
             node: owner,
         };
         let clock = SlotTime::from_ms(clock_ms);
-        engine.table().advance_replica_clock(slot, epoch, clock);
+        engine
+            .table()
+            .slots()
+            .advance_replica_clock(slot, epoch, clock);
     }
     Ok(())
 }

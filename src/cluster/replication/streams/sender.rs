@@ -311,7 +311,7 @@ impl ReplicationSender {
         slots
             .into_iter()
             .map(|(slot, epoch)| {
-                let clock_ms = table.slot_now(slot, now).as_ms();
+                let clock_ms = table.slots().time(slot, now).as_ms();
                 (slot.number(), epoch.counter, clock_ms)
             })
             .collect()

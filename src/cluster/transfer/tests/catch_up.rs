@@ -120,14 +120,17 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
         more
     );
     // The node is only a learner, so grants do not wait for it.
-    let is_same =
-        |slot| owner.engine.table().position(slot) == replica.engine.table().position(slot);
+    let is_same = |slot| {
+        owner.engine.table().slots().position(slot) == replica.engine.table().slots().position(slot)
+    };
     while !Slot::all().all(is_same) {
         tokio::task::yield_now().await;
     }
     assert_same(&owner.engine, &replica.engine);
 
-    let request = request_all(epoch, |slot| Some(replica.engine.table().position(slot)));
+    let request = request_all(epoch, |slot| {
+        Some(replica.engine.table().slots().position(slot))
+    });
     let wrong_epoch = Epoch {
         counter: 6,
         ..epoch
@@ -152,7 +155,9 @@ async fn a_replica_needs_a_quarantined_slots_rows_only_if_it_missed_a_change() {
     let pair = ReplicaPair::new();
     let owner = &*pair.owner;
     owner.quarantine().begin(owner.now());
-    let request = request_all(pair.epoch, |slot| Some(owner.table().position(slot)));
+    let request = request_all(pair.epoch, |slot| {
+        Some(owner.table().slots().position(slot))
+    });
     let plan = SnapshotPlan::served(owner, &request, |_| true).unwrap();
     assert_eq!(plan.outdated_count(), 0);
 
@@ -166,21 +171,21 @@ async fn a_frozen_replica_replays_the_owners_commits_up_to_a_position_and_no_fur
     let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = start_pair(&authority).await;
     let key = keys(0..1);
-    let slot = owner.engine.slot_of(&key[0]);
+    let slot = owner.engine.resolver().slot_of(&key[0]);
     let slots = [slot].into_iter().collect();
     replica.streams.unfollow(&slots);
     replica.engine.slots().freeze(&slots).await.unwrap();
     owner.grant_and_commit_locally(&key).await;
-    let through = owner.engine.table().position(slot);
+    let through = owner.engine.table().slots().position(slot);
     let rows = rows_of(&owner.engine);
     owner.grant_and_commit_locally(&key).await;
 
     let table = replica.engine.table();
-    while table.position(slot) < through {
+    while table.slots().position(slot) < through {
         assert!(replica.streams.replay(slot, through));
         tokio::task::yield_now().await;
     }
-    assert_eq!(table.position(slot), through);
+    assert_eq!(table.slots().position(slot), through);
     assert_eq!(rows_of(&replica.engine), rows);
-    assert!(!table.is_followed(slot));
+    assert!(!table.slots().is_followed(slot));
 }

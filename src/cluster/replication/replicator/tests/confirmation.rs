@@ -46,7 +46,11 @@ async fn an_isolated_owner_never_says_that_something_does_not_exist() {
         RequestBody::Usage { target: target() },
     ];
     for command in commands {
-        let (body, barrier) = pair.owner.execute(&command, OnEvicted::Load).unwrap();
+        let (body, barrier) = pair
+            .owner
+            .executor()
+            .execute(&command, OnEvicted::Load)
+            .unwrap();
         pair.owner.committer().commit_all().await.unwrap();
         let response = release_command_response(body, barrier, &*pair.owner);
         assert_eq!(
@@ -82,13 +86,20 @@ async fn an_isolated_owner_denies_nothing_because_of_its_unacknowledged_grants()
 async fn a_replica_applies_the_empty_group_that_confirms_a_read() {
     let pair = isolated_owner();
     let list = RequestBody::ListOverrides { cursor: 0 };
-    pair.owner.execute(&list, OnEvicted::Load).unwrap();
+    pair.owner
+        .executor()
+        .execute(&list, OnEvicted::Load)
+        .unwrap();
     let groups = pair.grant(0..0);
     let (rejected, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&groups]);
     appended.await.unwrap();
     assert_eq!(rejected, []);
     assert_eq!(
-        pair.replica.table().position(Slot::new(0).unwrap()).index,
+        pair.replica
+            .table()
+            .slots()
+            .position(Slot::new(0).unwrap())
+            .index,
         1
     );
 }

@@ -54,10 +54,10 @@ async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() 
     let store = ratelimit_engine::open_store(&options).unwrap();
     let (engine, quorum) = Engine::open_in_cluster(store, &options, &policies, &hooks).unwrap();
     let owner = engine.info().node;
-    let slot = engine.slot_of("key");
+    let slot = engine.resolver().slot_of("key");
     let chosen = SlotConfig {
         version: 1,
-        epoch: engine.table().position(slot).epoch,
+        epoch: engine.table().slots().position(slot).epoch,
         owner,
         replicas: Replicas::from_nodes(&[owner, A, B]),
     };

@@ -26,10 +26,10 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
     }
     let mut record = Vec::new();
     let stamp = SlotTime::from_ms(55);
-    let taken = engine.table().take_commit(stamp, &mut record);
+    let taken = engine.table().commits().take(stamp, &mut record);
     let owner = engine.info().node;
-    let [one, two, three] = ["one", "two", "three"].map(|key| engine.slot_of(key));
-    let position = |slot| engine.table().position(slot);
+    let [one, two, three] = ["one", "two", "three"].map(|key| engine.resolver().slot_of(key));
+    let position = |slot| engine.table().slots().position(slot);
     let replicator = Replicator::new(owner, &Arc::default());
     let send_queue = connect(&replicator, MAX_SEND_QUEUE_BYTES);
     for (slot, nodes) in [
@@ -75,13 +75,14 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
 #[test]
 fn grants_in_a_slot_with_a_learner_are_committed_even_without_durability() {
     let engine = standalone_engine(None);
-    let slot = engine.slot_of("key");
+    let slot = engine.resolver().slot_of("key");
     let is_committed = || {
         engine.check_one("api", "key", 1).decision.unwrap();
         let mut record = Vec::new();
         !engine
             .table()
-            .take_commit(SlotTime::ZERO, &mut record)
+            .commits()
+            .take(SlotTime::ZERO, &mut record)
             .empty
     };
     assert!(!is_committed());
@@ -95,6 +96,7 @@ fn a_check_prepared_before_its_slot_got_a_learner_is_committed() {
     let engine = standalone_engine(None);
     let set = engine.policies().current();
     let query = engine
+        .resolver()
         .key_query(set.named("api").unwrap(), "key", 1)
         .unwrap();
     replicator(&engine).on_connected(A, 5);
@@ -116,7 +118,7 @@ fn serve(engine: &Engine, key: &str, others: &[NodeId]) {
         owner,
         replicas: Replicas::from_nodes(&[&[owner], others].concat()),
     };
-    replicator(engine).start_serving(engine.slot_of(key), &chosen, &[]);
+    replicator(engine).start_serving(engine.resolver().slot_of(key), &chosen, &[]);
 }
 
 #[tokio::test]
@@ -144,7 +146,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
             id: 1,
             idempotency_key: None,
         };
-        match engine.execute(&body, OnEvicted::Load).unwrap().0 {
+        match engine.executor().execute(&body, OnEvicted::Load).unwrap().0 {
             ResponseBody::Reserved {
                 decision,
                 reservation: None,
@@ -161,7 +163,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
     };
     for command in [usage, RequestBody::Reset { target }] {
         let error = no_quorum.clone();
-        let executed = engine.execute(&command, OnEvicted::Load);
+        let executed = engine.executor().execute(&command, OnEvicted::Load);
         assert_eq!(executed, Some((ResponseBody::Failed(error), None)));
     }
     for key in ["full", "half"] {
@@ -178,7 +180,7 @@ async fn a_quarantined_key_without_a_quorum_counts_as_one_degraded_decision() {
     let engine = standalone_engine(None);
     let set = engine.policies().current();
     let id = engine.state_id(set.named("trial").unwrap(), "key");
-    engine.table().quarantine(id, engine.now());
+    engine.table().quarantines().add_key(id, engine.now());
     serve(&engine, "key", &[A, B]);
     expire_grace_periods(&replicator(&engine));
     let decision = engine.check_one("trial", "key", 1).decision.unwrap();

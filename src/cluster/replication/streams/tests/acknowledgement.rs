@@ -10,11 +10,11 @@ async fn acknowledged_grants_are_in_the_replicas_table() {
         let keys = keys(round * 10..round * 10 + 30);
         let durability = [Durability::Process, Durability::Fsync][round % 2];
         let before: Vec<_> = Slot::all()
-            .map(|slot| owner.engine.table().position(slot))
+            .map(|slot| owner.engine.table().slots().position(slot))
             .collect();
         assert_eq!(owner.grant_and_replicate(&keys, durability).await, keys);
         for (slot, before) in Slot::all().zip(before) {
-            assert!(replica.engine.table().position(slot) >= before);
+            assert!(replica.engine.table().slots().position(slot) >= before);
         }
         assert_same(&owner.engine, &replica.engine);
     }
@@ -66,7 +66,7 @@ async fn idle_streams_advance_the_replicas_clocks_and_show_both_nodes_alive() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = start_pair(&authority).await;
     let slot = Slot::new(5).unwrap();
-    let clock = |node: &TestNode| node.engine.table().slot_now(slot, node.engine.now());
+    let clock = |node: &TestNode| node.engine.table().slots().time(slot, node.engine.now());
     let before = clock(&owner);
     while clock(&replica) <= before {
         tokio::task::yield_now().await;

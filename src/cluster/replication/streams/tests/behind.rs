@@ -27,7 +27,7 @@ async fn a_slot_that_is_following_by_now_is_reported_as_behind_only_if_its_owner
     let epoch = epoch_of(owner.id());
     replica.install(epoch, vec![(slot, 0, Some(Vec::new()))]);
     replica.streams.follow(&[(slot, epoch)]);
-    let position = replica.engine.table().position(slot);
+    let position = replica.engine.table().slots().position(slot);
     assert_eq!(position, Position { epoch, index: 1 });
     assert_eq!(replica.streams.next_event().now_or_never(), None);
 

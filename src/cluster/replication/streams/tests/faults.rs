@@ -39,7 +39,12 @@ async fn a_broken_stream_reconnects_and_the_replica_catches_up() {
 async fn grants_that_never_reach_the_replica_are_never_acknowledged() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = start_pair(&authority).await;
-    let before = owner.engine.table().position(Slot::new(0).unwrap()).epoch;
+    let before = owner
+        .engine
+        .table()
+        .slots()
+        .position(Slot::new(0).unwrap())
+        .epoch;
     owner.with_network(|net| net.set_targets(Vec::new())).await;
     replica.stop().await;
     let acknowledged = owner
@@ -121,9 +126,9 @@ async fn full_replica(
         known
     );
     let table = replica.engine.table();
-    assert_eq!(table.counters().keys, table.capacity().max_keys);
+    assert_eq!(table.counters().keys, table.evictor().capacity().max_keys);
 
-    let slot_of = |key: &String| owner.engine.slot_of(key);
+    let slot_of = |key: &String| owner.engine.resolver().slot_of(key);
     let first = known.into_iter().min_by_key(slot_of).unwrap();
     let slot = slot_of(&first);
     let new = keys(1000..1050).into_iter();
@@ -138,11 +143,11 @@ async fn a_replica_that_waits_for_its_disk_does_not_block_its_worker() {
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, test_keys) = full_replica(&authority, dir.path()).await;
     let table = replica.engine.table();
-    let slot = owner.engine.slot_of(&test_keys[0]);
+    let slot = owner.engine.resolver().slot_of(&test_keys[0]);
     let (release, blocker) = block_row_writes(&replica.engine).await;
-    let before = table.position(slot);
+    let before = table.slots().position(slot);
     let other_work = async {
-        while table.position(slot) == before {
+        while table.slots().position(slot) == before {
             tokio::task::yield_now().await;
         }
         // Fails if the blocking task has timed out.
@@ -164,11 +169,11 @@ async fn a_stream_that_waits_for_its_predecessor_does_not_block_its_worker() {
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, test_keys) = full_replica(&authority, dir.path()).await;
     let table = replica.engine.table();
-    let slot = owner.engine.slot_of(&test_keys[0]);
+    let slot = owner.engine.resolver().slot_of(&test_keys[0]);
     let (release, blocker) = block_row_writes(&replica.engine).await;
-    let before = table.position(slot);
+    let before = table.slots().position(slot);
     owner.grant_and_commit_locally(&test_keys).await;
-    while table.position(slot) == before {
+    while table.slots().position(slot) == before {
         tokio::task::yield_now().await;
     }
 

@@ -188,7 +188,7 @@ impl TestNode {
             slot,
             index,
             acceptor_state: vec![1],
-            clock: self.engine.table().slot_now(slot, self.engine.now()),
+            clock: self.engine.table().slots().time(slot, self.engine.now()),
             state: rows.map_or(SlotSource::Local, SlotSource::Rows),
         });
         self.engine.slots().install(epoch, slots.collect()).unwrap();
@@ -224,7 +224,7 @@ impl TestNode {
             tokio::task::yield_now().await;
         }
         let table = owner.engine.table();
-        let positions = Slot::all().map(|slot| (slot, table.position(slot)));
+        let positions = Slot::all().map(|slot| (slot, table.slots().position(slot)));
         let positions: Vec<_> = positions.collect();
         let mut rows = rows_of(&owner.engine);
         let snapshots = positions.into_iter().map(|(slot, position)| {
@@ -286,7 +286,7 @@ impl TestNode {
                 // After the grace period, a slot without a quorum grants nothing.
                 let allowed = pending.decision.unwrap().allowed;
                 let commit = pending.barrier.filter(|_| allowed)?.commit;
-                let slot = self.engine.slot_of(key);
+                let slot = self.engine.resolver().slot_of(key);
                 Some(CommitBarrier {
                     commit,
                     durability,

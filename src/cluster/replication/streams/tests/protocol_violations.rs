@@ -174,7 +174,7 @@ async fn a_node_cannot_send_commits_or_clocks_for_another_owners_slots() {
     // The acknowledgement proves that both frames were handled.
     assert!(link.stream.read_chunk(1, true).await.unwrap().is_some());
     let slot = Slot::new(5).unwrap();
-    let clock = |node: &TestNode| node.engine.table().slot_now(slot, node.engine.now());
+    let clock = |node: &TestNode| node.engine.table().slots().time(slot, node.engine.now());
     assert!(clock(&replica) <= clock(&owner));
     assert_same(&owner.engine, &replica.engine);
     for node in [owner, replica, impostor] {
