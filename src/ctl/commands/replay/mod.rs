@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use access_log::{LineParser, LogOptions};
 use ratelimit_core::policy::{LimitKind, Limits, TimeZone};
 use ratelimit_core::types::SlotTime;
-use ratelimit_engine::algorithm::{Context, KeyState};
+use ratelimit_engine::algorithm::{KeyState, LimitContext};
 use serde::Serialize;
 use time::OffsetDateTime;
 use traffic::Traffic;
@@ -122,7 +122,7 @@ fn replay(
             .check(
                 limits,
                 1,
-                Context::with_wall_time(now, request.unix_ms, zone),
+                LimitContext::with_wall_time(now, request.unix_ms, zone),
             )
             .map_err(CliError::internal)?;
         counts[key].record(verdict.granted);

@@ -419,11 +419,9 @@ const LOSSES: [fn(&TestNode); 2] = [
         node.table.quarantines().add_key(state_id(KEY), node.now);
     },
     |node| {
-        drop(
-            node.table
-                .quarantines()
-                .add_slot(SLOTS[0], 40 * DAY, node.now),
-        )
+        node.table
+            .quarantines()
+            .add_slot(SLOTS[0], 40 * DAY, node.now);
     },
 ];
 
