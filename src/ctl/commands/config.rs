@@ -22,9 +22,9 @@ Examples:
   ratelimitctl config validate limits.toml
   ratelimitctl config validate /etc/ratelimit/node.toml && systemctl restart ratelimitd
 
-Reads the file as ratelimitd would, without changing anything. The kind of file is detected from its
-keys. For a node.toml, the certificates and other files that it refers to are also checked, with the
-permissions of the current user. Pass --no-files if you are not on the node's machine.
+Reads the file as ratelimitd would, without changing anything. The kind of file is detected from
+its keys. For a node.toml, the certificates and other files that it refers to are also checked,
+with the permissions of the current user. Pass --no-files if you are not on the node's machine.
 
 Exits with 1 if the file is invalid. Warnings do not affect the exit code.";
 

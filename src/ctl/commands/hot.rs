@@ -17,8 +17,8 @@ Examples:
   ratelimitctl hot -o json | jq -r '.denied[0].key'
 
 Covers the last 60 to 90 seconds. Denials include blocked keys and shadow mode. They are counted
-exactly while they are rare and estimated during a flood, and each policy gets its share of the list.
-The most requested keys are estimated from 1 in 128 checks.
+exactly while they are rare and estimated during a flood, and each policy gets its share of the
+list. The most requested keys are estimated from 1 in 128 checks.
 
 Checks that the Rust client denies from its denial cache never reach a node and are not included.
 

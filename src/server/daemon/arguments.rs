@@ -53,7 +53,7 @@ its cluster.
 Examples:
   ratelimitd serve --create --data-dir /var/lib/ratelimit --policies limits.toml
   ratelimitd serve --config /etc/ratelimit/node.toml
-  ratelimitd serve --listen 0.0.0.0:7400 --join limits-1:7400,limits-2:7400,limits-3:7400 \
+  ratelimitd serve --listen 0.0.0.0:7400 --join limits-1:7400,limits-2:7400,limits-3:7400 \\
       --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs";
 
 const DEV_HELP: &str = "\

@@ -19,9 +19,9 @@ Examples:
   ratelimitctl cluster status --node limits-2.example:7400
   ratelimitctl cluster status --node -o json | jq -e '.storage == \"ok\"'
 
-With --node, the command works even if all other nodes are unreachable. It exits with 0 whenever the
-node responds, which does not mean that the node can be stopped safely. Counters start at zero when
-the node starts.
+With --node, the command works even if all other nodes are unreachable. It exits with 0 whenever
+the node responds, which does not mean that the node can be stopped safely. Counters start at zero
+when the node starts.
 
 Requires an admin certificate.";
 

@@ -31,8 +31,9 @@ With --rate, requests follow a schedule. A request that is late because of a slo
 timed from its scheduled start, which avoids coordinated omission. Checks that are still overdue at
 the end are reported as not sent.
 
-With --leases, the checks that a lease grants are reported as `leased`. Reading the clock would take
-as long as such a check, so only one request in 17 is timed, unless --rate or --history is given.
+With --leases, the checks that a lease grants are reported as `leased`. Reading the clock would
+take as long as such a check, so only one request in 17 is timed, unless --rate or --history is
+given.
 
 --history writes one JSON line per check, with these fields:
   policy, key, cost, sent_ns, received_ns, allowed, source, error

@@ -27,9 +27,9 @@ const UNBLOCK_HELP: &str = "\
 Examples:
   ratelimitctl unblock api user-666
 
-Lifts a block by `ratelimitctl block` or by the policy's `block_for`. The key keeps its usage and any
-other override, so its next denial may block it again; `reset` clears the usage too. Exits with 1 if
-limits.toml still blocks the key.
+Lifts a block by `ratelimitctl block` or by the policy's `block_for`. The key keeps its usage and
+any other override, so its next denial may block it again; `reset` clears the usage too. Exits
+with 1 if limits.toml still blocks the key.
 
 Requires an admin certificate.";
 

@@ -21,13 +21,13 @@ use crate::lines::{self, Line, LineReader, MAX_LINE_BYTES};
 use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
-The whole file is checked against the active policies first, and nothing is set if a line is invalid
-or repeats a key. This needs about 160 MB of memory per million lines.
+The whole file is checked against the active policies first, and nothing is set if a line is
+invalid or repeats a key. This needs about 160 MB of memory per million lines.
 
 Overrides of keys that are not in the file stay as they are. An expiry starts again at the import.
 
-Requests are retried during an outage. If the import fails all the same, it is safe to repeat it. Do
-not change the same keys meanwhile: the import may undo that.";
+Requests are retried during an outage. If the import fails all the same, it is safe to repeat it.
+Do not change the same keys meanwhile: the import may undo that.";
 
 /// Each request waits for a sync, which concurrent requests share.
 const MAX_IN_FLIGHT: usize = 256;

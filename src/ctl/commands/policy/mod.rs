@@ -37,8 +37,8 @@ Examples:
 The first line from `show` records the active version. `apply` refuses a file with that line if the
 policies have changed since, and updates the line after it has applied the file.
 
-In a cluster of several nodes, applied policies take precedence over each node's own policy file. On
-a single node, they last until the node restarts or its policy file changes.
+In a cluster of several nodes, applied policies take precedence over each node's own policy file.
+On a single node, they last until the node restarts or its policy file changes.
 
 Requires an admin certificate.";
 

@@ -32,16 +32,18 @@ const HELP: &str = r#"Examples:
   kubectl logs deploy/caddy | ratelimitctl replay - --limit 100/min --by field:request.host
   ratelimitctl replay app.log --limit 100/min --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
 
-Recognized formats: the common and combined formats of Apache and nginx; the defaults of Envoy, Istio,
-HAProxy, AWS load balancers and CloudFront; and JSON lines with the usual field names. A line may have
-a prefix (syslog, Docker Compose, Kubernetes) or be wrapped in a JSON field (Docker, journald).
+Recognized formats: the common and combined formats of Apache and nginx; the defaults of Envoy,
+Istio, HAProxy, AWS load balancers and CloudFront; and JSON lines with the usual field names. A
+line may have a prefix (syslog, Docker Compose, Kubernetes) or be wrapped in a JSON field (Docker,
+journald).
 
-Other lines, and those without the selected key, are skipped and reported. If all are, the exit code
-is 2. The log is held in memory and may have up to 134 million requests.
+Other lines, and those without the selected key, are skipped and reported. If all are, the exit
+code is 2. The log is held in memory and may have up to 134 million requests.
 
-As in a policy, a request must pass all limits, and a denied request counts against none. The result
-is an estimate: a real client might have backed off after its first denial. If the timestamps are
-whole seconds, short windows appear stricter than they are: a one-second limit up to twice as strict."#;
+As in a policy, a request must pass all limits, and a denied request counts against none. The
+result is an estimate: a real client might have backed off after its first denial. If the
+timestamps are whole seconds, short windows appear stricter than they are: a one-second limit up
+to twice as strict."#;
 
 /// Longer keys are truncated in the table, but not in JSON.
 const MAX_KEY_CHARS: usize = 60;
