@@ -21,6 +21,7 @@ mod http;
 mod https;
 mod idle_connections;
 mod layout;
+mod mutations;
 mod packaging;
 mod reload;
 mod resp;
