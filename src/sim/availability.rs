@@ -43,13 +43,14 @@ pub(crate) fn node_failure(failure: NodeFailure) {
     let victim = world.node_id(VICTIM);
     match failure {
         NodeFailure::Killed => world.crash(VICTIM, Crash::Kill),
-        NodeFailure::Paused => world.set_paused(VICTIM, true),
+        NodeFailure::Paused => world.pause(VICTIM),
         NodeFailure::SendOnly => {
             for from in world.machines().into_iter().chain([CLIENT_MACHINE]) {
-                world.network().set_cut(from, VICTIM, true);
+                world.network().cut(from, VICTIM);
             }
         }
     }
+
     // Long enough for connections to time out and for gossip to react.
     world.run_for(12 * SECOND);
     probes.expect_failover("the failed node's keys", |slot| Some(slot.owner) == victim);
@@ -89,25 +90,32 @@ pub(crate) fn node_return() {
     let probes = Probes::start(&mut world, 100, &[VICTIM]);
     world.start_node(VICTIM);
     world.settle();
-    for (_, max) in probes.summarize("all keys", |_| true) {
+    for Waits { max, .. } in probes.summarize("all keys", |_| true) {
         if max >= MAX_FAILOVER_PAUSE {
             violation("availability", format!("a key paused for {max} ms"));
         }
     }
 }
 
-/// With 40 ms each way, a node restarts gracefully, or a new one joins. No check fails.
-pub(crate) fn distant_change(is_join: bool) {
+/// With 40 ms each way, a node restarts gracefully. No check fails.
+pub(crate) fn distant_restart() {
     let mut world = start(3, distant());
-    let probes = Probes::start(&mut world, 100, if is_join { &[] } else { &[VICTIM] });
-    if is_join {
-        world.add_node();
-    } else {
-        world.terminate(VICTIM);
-        world.run_until(60 * SECOND, |world| !world.machine(VICTIM).is_up());
-        world.run_for(SECOND);
-        world.start_node(VICTIM);
-    }
+    let probes = Probes::start(&mut world, 100, &[VICTIM]);
+
+    world.terminate(VICTIM);
+    world.run_until(60 * SECOND, |world| !world.machine(VICTIM).is_up());
+    world.run_for(SECOND);
+    world.start_node(VICTIM);
+    world.settle();
+    probes.summarize("all keys", |_| true);
+}
+
+/// With 40 ms each way, a node joins. No check fails.
+pub(crate) fn distant_join() {
+    let mut world = start(3, distant());
+    let probes = Probes::start(&mut world, 100, &[]);
+
+    world.add_node();
     world.settle();
     probes.summarize("all keys", |_| true);
 }
@@ -116,10 +124,8 @@ pub(crate) fn distant_change(is_join: bool) {
 pub(crate) fn stability(quality: LinkQuality) {
     let mut world = start(3, quality);
     let probes = Probes::start(&mut world, 5 * SECOND, &[]);
-    let reconfigurations =
-        |world: &World| world.environment().consensus.borrow().reconfigurations();
-    let before = reconfigurations(&world);
-    if world.run_until(600 * SECOND, |world| reconfigurations(world) > before) {
+    let before = world.reconfigurations();
+    if world.run_until(600 * SECOND, |world| world.reconfigurations() > before) {
         violation(
             "stability",
             "a slot was reconfigured although no node failed",
@@ -149,6 +155,13 @@ fn start(nodes: u8, quality: LinkQuality) -> World {
 struct KeyStats {
     max_latency: Millis,
     errors: Vec<String>,
+}
+
+/// The longest wait of the median key of a group, and of its worst key.
+#[derive(Debug, Default)]
+struct Waits {
+    median: Millis,
+    max: Millis,
 }
 
 /// Clients with default options that check every key at a fixed interval.
@@ -197,6 +210,7 @@ impl Probes {
                 }
             });
         }
+
         world.run_for(2 * SECOND);
         stats.borrow_mut().clear();
         let slot = |key: usize| world.chosen(world.slot_of(&key.to_string()));
@@ -206,7 +220,7 @@ impl Probes {
     }
 
     fn expect_failover(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
-        for (median, _) in self.summarize(group, is_member) {
+        for Waits { median, .. } in self.summarize(group, is_member) {
             if median >= MAX_FAILOVER_PAUSE {
                 violation("availability", format!("{group} paused for {median} ms"));
             }
@@ -214,40 +228,41 @@ impl Probes {
     }
 
     fn expect_undisturbed(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
-        for (_, max) in self.summarize(group, is_member) {
+        for Waits { max, .. } in self.summarize(group, is_member) {
             if max > MAX_UNDISTURBED_LATENCY {
                 violation("availability", format!("{group} paused for up to {max} ms"));
             }
         }
     }
 
-    /// Checks that no check of a group of keys failed. Returns for each client the median and the
-    /// maximum of the keys' longest latencies.
-    fn summarize(
-        &self,
-        group: &str,
-        is_member: impl Fn(&SlotConfig) -> bool,
-    ) -> [(Millis, Millis); 2] {
+    /// Checks that no check of a group of keys failed. Returns the waits of each client.
+    fn summarize(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) -> [Waits; 2] {
         let stats = self.stats.borrow();
         Self::CLIENTS.map(|client| {
-            let keys = (0..self.slots.len()).filter(|&key| is_member(&self.slots[key]));
-            let mut keys: Vec<_> = keys.filter_map(|key| stats.get(&(client, key))).collect();
-            keys.sort_by_key(|key| key.max_latency);
-            let (Some(median), Some(max)) = (keys.get(keys.len() / 2), keys.last()) else {
+            let mut keys: Vec<_> = (0..self.slots.len())
+                .filter(|&key| is_member(&self.slots[key]))
+                .filter_map(|key| stats.get(&(client, key)))
+                .collect();
+            if keys.is_empty() {
                 violation("availability", format!("none of {group} got a response"));
-                return (0, 0);
-            };
-            let median = median.max_latency;
-            let max = max.max_latency;
+                return Waits::default();
+            }
+
+            keys.sort_by_key(|key| key.max_latency);
+            let median = keys[keys.len() / 2].max_latency;
+            let max = keys[keys.len() - 1].max_latency;
             let errors: Vec<_> = keys.iter().flat_map(|key| &key.errors).collect();
             measurement(format!(
-                "{group}, {client}: longest wait {median} ms (median key), {max} ms (worst key), {} errors",
+                "{group}, {client}: longest wait {median} ms (median key), {max} ms (worst key), \
+                 {} errors",
                 errors.len()
             ));
+
             if let Some(error) = errors.first() {
-                violation("availability", format!("a {client} check of {group} failed: {error}"));
+                let details = format!("a {client} check of {group} failed: {error}");
+                violation("availability", details);
             }
-            (median, max)
+            Waits { median, max }
         })
     }
 }

@@ -17,13 +17,17 @@ const BATCH_SIZE: usize = 64;
 /// Sends the burst, and a check of another caller. If the cluster `is_healthy`, no check may be
 /// allowed uncounted, and the other caller must get a decision.
 pub(crate) fn start(world: &World, is_healthy: bool) {
-    let builders = [(); 2].map(|()| world.client().routing(Routing::NonOwners));
+    let builder = world.client().routing(Routing::NonOwners);
     world.spawn(async move {
-        let [Ok(flooder), Ok(bystander)] =
-            builders.map(ratelimit_client::ClientBuilder::connect_lazy)
-        else {
-            unreachable!("the options are valid");
+        let connect = || {
+            builder
+                .clone()
+                .connect_lazy()
+                .expect("the options are valid")
         };
+        let flooder = connect();
+        let bystander = connect();
+
         let batch = || vec![Check::new("lenient", "burst"); BATCH_SIZE];
         let burst = join_all((0..BATCHES).map(|_| flooder.check_batch(batch())));
         let other = bystander.check("scratch", "burst").into_future();
@@ -31,12 +35,12 @@ pub(crate) fn start(world: &World, is_healthy: bool) {
         if !is_healthy {
             return;
         }
-        if results
+
+        let mut decisions = results
             .iter()
             .flatten()
-            .flatten()
-            .any(Decision::is_degraded)
-        {
+            .filter_map(|result| result.as_ref().ok());
+        if decisions.any(Decision::is_degraded) {
             recorder::violation("overload is not an outage", "a check was allowed uncounted");
         }
         if let Err(error) = other {

@@ -54,11 +54,10 @@ impl Disk {
 
     /// The acceptor state of `slot` that would survive a power loss.
     pub(crate) fn synced_acceptor_state(&self, slot: Slot) -> AcceptorState {
-        let bytes = self.store.synced_acceptor_state(slot);
-        let state = bytes.map(|bytes| {
-            AcceptorState::decode(&bytes).expect("the simulated disk corrupts no data")
-        });
-        state.unwrap_or_default()
+        match self.store.synced_acceptor_state(slot) {
+            Some(bytes) => AcceptorState::decode(&bytes).expect("only rows are corrupted"),
+            None => AcceptorState::default(),
+        }
     }
 
     /// Whether the machine lost power between the previous process's start and its clean exit.
@@ -97,7 +96,9 @@ impl Disk {
             DiskAccess::Write(StoreOp::ReplaceSlots) if self.fails_install => {
                 self.store.fail_write(1);
             }
-            DiskAccess::Write(_) => drop(self.unsynced_since.get_or_insert_with(now)),
+            DiskAccess::Write(_) => {
+                self.unsynced_since.get_or_insert_with(now);
+            }
             DiskAccess::Sync(_) => {}
             DiskAccess::Synced(_) => self.unsynced_since = None,
         }

@@ -29,14 +29,10 @@ use ratelimit_core::routing::placement::{PlacementNode, targets};
 use ratelimit_core::types::{NodeId, Role, SLOT_COUNT, Slot};
 use tokio::task::spawn_local;
 
-use super::machine::{
-    Machine, Process, {self},
-};
+use super::machine::{self, Machine, Process};
 use super::network::{MachineId, ip};
 use super::recorder::{has_violation, measurement, violation};
-use super::time::{
-    Millis, SECOND, now, sleep, {self},
-};
+use super::time::{self, Millis, SECOND, now, sleep};
 use super::world::{CLIENT_MACHINE, issue};
 
 const NODES: u16 = 256;
@@ -68,24 +64,29 @@ const GRANTED: WireDecision = WireDecision {
 /// of connections per node, and of packets per check.
 pub(crate) fn run() {
     let environment = Rc::default();
-    let machines = [CLIENT_MACHINE, NODE_MACHINE].map(|id| Machine::new(id, &environment));
-    let issuer = &machines[0];
+    let client_machine = Machine::new(CLIENT_MACHINE, &environment);
+    let node_machine = Machine::new(NODE_MACHINE, &environment);
+
+    let issuer = &client_machine;
     let authority =
         machine::enter(issuer, || CertificateAuthority::create("sim")).expect("the name is valid");
     let client_tls = issue(issuer, &authority, Role::Client, CLIENT_MACHINE);
     let node_tls = issue(issuer, &authority, Role::Node, NODE_MACHINE);
 
     let cluster = Rc::new(StubCluster::new());
-    let [mut client, mut nodes] = machines.each_ref().map(Process::start);
+    let mut client = Process::start(&client_machine);
+    let mut nodes = Process::start(&node_machine);
     for node in 0..NODES {
         nodes.spawn(Rc::clone(&cluster).listen(node, node_tls.clone()));
     }
+
     let is_done = Rc::new(Cell::new(false));
     let set_done = Rc::clone(&is_done);
     client.spawn(async move {
         Box::pin(run_client(&cluster, client_tls)).await;
         set_done.set(true);
     });
+
     while !is_done.get() && !has_violation() {
         nodes.take_turn();
         client.take_turn();
@@ -100,15 +101,16 @@ async fn run_client(cluster: &StubCluster, tls: Credentials) {
     let builder = Client::builder().seeds([address(0)]).tls(tls);
     let client = builder.connect().await.expect("the seed is up");
     let keys = key_for_every_slot();
+
     // The routes arrive in the background. The first check for a node then opens its connections,
     // and goes through another node meanwhile.
     sleep(SECOND).await;
-    check_all(&client, &keys).await;
+    check_each(&client, &keys).await;
     sleep(2 * SECOND).await;
 
     cluster.received.take();
     let packets_before = cluster.packets();
-    check_all(&client, &keys).await;
+    check_each(&client, &keys).await;
     let packets = cluster.packets() - packets_before;
 
     let received = cluster.received.take();
@@ -137,7 +139,7 @@ async fn run_client(cluster: &StubCluster, tls: Credentials) {
     measurement(summary);
 }
 
-async fn check_all(client: &Client, keys: &[String]) {
+async fn check_each(client: &Client, keys: &[String]) {
     for keys in keys.chunks(CHECKS_IN_FLIGHT) {
         let checks = keys.iter().map(|key| client.check("api", key));
         for result in join_all(checks.map(IntoFuture::into_future)).await {
@@ -197,6 +199,7 @@ impl StubCluster {
             node: node_id(node),
             address: address(node).to_string(),
         });
+
         let routes = ReplicaRoutes {
             tag: 1,
             policies: 1,
@@ -219,8 +222,9 @@ impl StubCluster {
     /// The number of packets so far, in both directions.
     fn packets(&self) -> u64 {
         let connections = self.connections.borrow();
-        let stats = connections.iter().map(Connection::stats);
-        stats
+        connections
+            .iter()
+            .map(Connection::stats)
             .map(|stats| stats.udp_rx.datagrams + stats.udp_tx.datagrams)
             .sum()
     }
@@ -239,6 +243,7 @@ impl StubCluster {
             return;
         };
         self.connections.borrow_mut().push(connection.clone());
+
         // The first frame on the first stream is the client's hello.
         let mut welcome = Some(Welcome {
             version: VERSIONS.1,
@@ -248,6 +253,7 @@ impl StubCluster {
             key_secret: KEY_SECRET,
             max_in_flight: 8192,
         });
+
         let accept_streams = async {
             while let Ok(stream) = connection.accept_bi().await {
                 spawn_local(Rc::clone(&self).serve_stream(node, stream, welcome.take()));

@@ -10,13 +10,9 @@ use ratelimit_engine::config::AfterPowerLoss;
 use super::invariants::{Guarantee, LimitSpec};
 use super::lease_workload::{RESIZED, SLOWEST_CLOCK};
 use super::limit_scripts::{KEY, restart_owner, with_client};
-use super::limit_workload::{
-    LimitCaller, {self},
-};
+use super::limit_workload::{self, LimitCaller};
 use super::machine::{Crash, Freeze, Machine};
-use super::recorder::{
-    violation, {self},
-};
+use super::recorder::{self, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::World;
 
@@ -64,8 +60,10 @@ impl LeaseScript {
             options.cluster.replicas = 1;
             options.after_power_loss = AfterPowerLoss::Quarantine;
         });
-        let history = &world.environment().history;
-        history.borrow_mut().record_replicas(1, true);
+
+        let quarantines = true;
+        world.history().record_replicas(1, quarantines);
+
         match self {
             Self::SharedKey => shared_key(world),
             Self::SlowHolder => spend_late(world, RESIZED, |_, _| {}),
@@ -111,6 +109,7 @@ fn spend_late(world: &mut World, policy: LimitSpec, fault: impl FnOnce(&mut Worl
     let interval = Rc::new(Cell::new(2));
     let holder = start_holder(world, policy, SLOWEST_CLOCK, &interval);
     world.run_for(SECOND);
+
     // Under two windows, only a faulty node grants a long lease.
     if !await_lease(world, policy, 800) && !await_lease(world, policy, 80) {
         violation("script", "the holder gets no lease");
@@ -120,8 +119,9 @@ fn spend_late(world: &mut World, policy: LimitSpec, fault: impl FnOnce(&mut Worl
 
     // A short window has fine buckets, which hide no late permit, and is soon over.
     world.admin(1, async |admin| {
-        let file = policy_file().replace("2000/2min", "2000/2s");
-        let file = file.replace("2000/12s", "2000/2s");
+        let file = policy_file()
+            .replace("2000/2min", "2000/2s")
+            .replace("2000/12s", "2000/2s");
         admin.apply_policies(&file).await.map(drop)
     });
     with_client(world, async move |caller| {
@@ -130,8 +130,12 @@ fn spend_late(world: &mut World, policy: LimitSpec, fault: impl FnOnce(&mut Worl
         let mut taken = 0;
         while now() < end {
             let decision = caller.decide(policy, KEY, cost).await;
-            taken += decision.filter(|it| it.allowed).map_or(0, |_| cost);
-            cost = decision.map_or(0, |it| it.remaining);
+            if decision.is_some_and(|decision| decision.allowed) {
+                taken += cost;
+            }
+
+            // Ask for all that is left, or else poll for the next free permit.
+            cost = decision.map_or(0, |decision| decision.remaining);
             if cost == 0 {
                 cost = 1;
                 sleep(10).await;

@@ -10,9 +10,7 @@ use ratelimit_client::Routing;
 use ratelimit_core::policy::KeyOverride;
 
 use super::invariants::{Guarantee, LimitSpec};
-use super::limit_workload::{
-    LimitCaller, choose, override_with, {self},
-};
+use super::limit_workload::{self, LimitCaller, choose, override_with};
 use super::machine::{Freeze, Machine};
 use super::recorder;
 use super::time::{SECOND, now, sleep};
@@ -77,7 +75,7 @@ pub(crate) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
             while is_running.get() {
                 let caller = LimitCaller::new(builder.clone(), Rc::clone(&environment));
                 while is_running.get() && random_bool(0.9) {
-                    random_spell(&caller, machine).await;
+                    check_for_a_while(&caller, machine).await;
                 }
                 if random_bool(0.5) {
                     caller.client.close().await.ok();
@@ -91,7 +89,7 @@ pub(crate) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
 }
 
 /// Checks one key at a steady rate for a while. Each policy has one key, which is named after it.
-async fn random_spell(caller: &LimitCaller, machine: &Machine) {
+async fn check_for_a_while(caller: &LimitCaller, machine: &Machine) {
     let policy = choose(&[LEASED, RESIZED, OVERRIDDEN]);
     let cost = random_range(1..=3);
     let concurrency = choose(&[1, 1, 3]);

@@ -1,10 +1,12 @@
 //! Deterministic simulation of whole clusters.
 //!
-//! The simulator runs real [`Node`](ratelimit_server::node::Node)s and real [`Client`](ratelimit_client::Client)s, with
-//! QUIC and TLS, on a simulated network, clock and disk. Each process is a single-threaded tokio
-//! runtime with a paused clock, and [`world`] advances them in turn, one millisecond at a time.
-//! All randomness in the process comes from the seed, so a seed replays exactly. That makes the
-//! process the unit of simulation: the `simulator` binary starts one for each run.
+//! The simulator runs real [`Node`](ratelimit_server::node::Node)s and real
+//! [`Client`](ratelimit_client::Client)s, with QUIC and TLS, on a simulated network, clock and
+//! disk. Each simulated process is a single-threaded tokio runtime with a paused clock, and
+//! [`world`] advances them in turn, one millisecond at a time.
+//!
+//! All randomness comes from the seed, so a seed replays exactly. The source of randomness is
+//! global, so the `simulator` binary starts a real process for each run.
 //!
 //! | module | role |
 //! |---|---|
@@ -46,4 +48,4 @@ mod workload;
 mod world;
 
 pub use self::recorder::{Coverage, Outcome, Violation};
-pub use self::run::{Plan, Scenario};
+pub use self::run::Plan;

@@ -13,8 +13,8 @@ use ratelimit_engine::config::AfterPowerLoss;
 
 use super::invariants::{Guarantee, LimitSpec};
 use super::limit_workload::{
-    BUCKET, CONCURRENT, LOGIN, LimitCaller, MIXED, MORPHING, MORPHS, PLAN, QUOTA, override_with,
-    per_calendar_minute, {self},
+    self, BUCKET, CONCURRENT, LOGIN, LimitCaller, MIXED, MORPHING, MORPHS, PLAN, QUOTA,
+    override_with, per_calendar_minute,
 };
 use super::machine::{Crash, MAX_CLOCK_ERROR};
 use super::network::MachineId;
@@ -97,8 +97,8 @@ impl LimitScript {
                 options.storage.checkpoint_interval = Duration::from_secs(1);
             }
         });
-        let history = &world.environment().history;
-        history.borrow_mut().record_replicas(1, quarantines);
+
+        world.history().record_replicas(1, quarantines);
         match self {
             Self::Buckets => buckets(world),
             Self::Midnight => midnight(world),
@@ -148,10 +148,12 @@ fn midnight(world: &mut World) {
         use_up(caller, QUOTA).await;
         expect_grant(caller, DAILY, "script").await;
     });
+
     world.admin(1, async |admin| {
         let file = policy_file().replace("Europe/Berlin", "UTC");
         admin.apply_policies(&file).await.map(drop)
     });
+
     // A hand-off drops the states that have expired.
     world.run_for((MIDNIGHT - 2 * SECOND).saturating_sub(now()));
     drain_owner(world);
@@ -239,15 +241,19 @@ fn paused_holder(world: &mut World) {
         set_asked.set(true);
         start_holder(&caller, EXCLUSIVE, 2 * SECOND).await;
     });
+
     world.run_until(5 * SECOND, |_| has_asked.get());
     world.pause_clients_for(SECOND / 2);
     // The response arrives, but nothing more is sent.
-    for is_cut in [true, false] {
-        for id in world.machines() {
-            world.network().set_cut(CLIENT_MACHINE, id, is_cut);
-        }
-        world.run_for(if is_cut { 10 } else { 0 });
+    for id in world.machines() {
+        world.network().cut(CLIENT_MACHINE, id);
     }
+
+    world.run_for(10);
+    for id in world.machines() {
+        world.network().reconnect(CLIENT_MACHINE, id);
+    }
+
     disconnect_clients(world);
     with_client(world, async |caller| {
         sleep(1600).await;
@@ -313,8 +319,9 @@ fn stored_override(world: &mut World) {
         // Only a key that a checkpoint has saved can be evicted.
         sleep(1100).await;
         for round in 0..10 {
-            let keys = (0..40).map(|number| format!("other-{round}-{number}"));
-            let keys: Vec<_> = keys.collect();
+            let keys: Vec<_> = (0..40)
+                .map(|number| format!("other-{round}-{number}"))
+                .collect();
             join_all(keys.iter().map(|key| caller.check(QUOTA, key, 1))).await;
             sleep(100).await;
         }
@@ -357,7 +364,8 @@ async fn try_for_more(caller: &LimitCaller, policy: LimitSpec) {
 /// Takes a permit, and holds it in the background for as long as it can be renewed.
 async fn start_holder(caller: &LimitCaller, policy: LimitSpec, ttl: Millis) {
     let Some(permit) = caller.reserve(policy, KEY, 1, ttl).await else {
-        return violation("script", format!("{} has no free permit", policy.name));
+        violation("script", format!("{} has no free permit", policy.name));
+        return;
     };
     let caller = caller.clone();
     tokio::task::spawn_local(async move { caller.hold(policy, KEY, &permit, MINUTE).await });
@@ -369,10 +377,9 @@ fn disconnect_clients(world: &World) {
 }
 
 fn owner(world: &World) -> MachineId {
-    let owner = world.chosen(world.slot_of(KEY)).map(|config| config.owner);
-    let mut machines = world.machines().into_iter();
-    let machine = machines.find(|&id| world.node_id(id) == owner);
-    machine.expect("the cluster has settled")
+    world
+        .owner(world.slot_of(KEY))
+        .expect("the cluster has settled")
 }
 
 /// A power loss takes everything that was not synced.
@@ -383,7 +390,7 @@ pub(crate) fn restart_owner(world: &mut World, crash: Crash) {
     world.run_for(1);
     world.start_node(id);
     let slot = world.slot_of(KEY);
-    let is_served = |world: &World| world.node(id).is_some_and(|node| node.0.serves(slot));
+    let is_served = |world: &World| world.node(id).is_some_and(|node| node.engine.serves(slot));
     if !world.run_until(SECOND, is_served) {
         violation("script", "the owner has not restarted in time");
     }

@@ -12,7 +12,7 @@ use rand::{random_bool, random_range};
 use ratelimit_client::{Client, ClientBuilder, Routing};
 use ratelimit_core::api::{Error, Reservation};
 use ratelimit_core::policy::{KeyOverride, OverrideLimits};
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::types::{Decision, Grant, Source};
 
 use super::invariants::{Guarantee, KeyHistory, LimitSpec};
 use super::machine::Environment;
@@ -153,11 +153,10 @@ pub(crate) fn check_liveness(world: &mut World) {
         let caller = LimitCaller::new(builder.timeout(Duration::from_secs(5)), environment);
         let keys = |policy| (0..KEYS).map(move |number| (policy, key(number)));
         let keys: Vec<_> = POLICIES.into_iter().flat_map(keys).collect();
-        join_all(
-            keys.iter()
-                .map(|(policy, key)| caller.await_recovery(*policy, key)),
-        )
-        .await;
+        let recoveries = keys
+            .iter()
+            .map(|(policy, key)| caller.await_recovery(*policy, key));
+        join_all(recoveries).await;
     });
 }
 
@@ -175,6 +174,12 @@ pub(crate) fn override_with(limits: &str) -> KeyOverride {
 pub(crate) struct LimitCaller {
     pub(crate) client: Client,
     environment: Rc<Environment>,
+}
+
+/// A grant, and its index in the key's history.
+pub(crate) struct RecordedGrant {
+    grant: Grant,
+    index: usize,
 }
 
 /// A reservation that its holder relies on, and the index of its grant.
@@ -209,7 +214,9 @@ impl LimitCaller {
                 self.random_work(policy, key, cost).await;
             }
             65..70 => self.read_override(PLAN, key).await,
-            70..90 => drop(self.check(choose(&[PLAN, PLAN, LOGIN]), key, 1).await),
+            70..90 => {
+                self.check(choose(&[PLAN, PLAN, LOGIN]), key, 1).await;
+            }
             90..93 => {
                 let value = Some(override_with(choose(&MORPHS))).filter(|_| random_bool(0.8));
                 self.set_override(MORPHING, key, value).await;
@@ -230,7 +237,8 @@ impl LimitCaller {
         self.hold(policy, key, &permit, duration).await;
         if random_bool(0.2) {
             recorder::count("holder: abandoned");
-            return drop(self.abandon(permit));
+            self.abandon(permit);
+            return;
         }
         let actual = random_range(0..=estimate + 1);
         self.history(policy, key)
@@ -240,13 +248,14 @@ impl LimitCaller {
 
     async fn await_recovery(&self, policy: LimitSpec, key: &str) {
         let is_quota = |guarantee: &Guarantee| matches!(guarantee, Guarantee::Quota { .. });
-        let quota = policy.guarantees.iter().position(is_quota);
-        if quota.is_some() && self.environment.history.borrow().has_wrong_clock() {
+        let has_quota = policy.guarantees.iter().any(is_quota);
+        if has_quota && self.environment.history.borrow().has_wrong_clock() {
             return;
         }
+
         // The last holders take two seconds, and their permits may take two more to expire.
         let deadline = now() + 4 * SECOND + MAX_RECOVERY;
-        let mut needs_reset = quota.is_some();
+        let mut needs_reset = has_quota;
         for attempt in 0.. {
             if let Some(permit) = self.reserve(policy, key, 1, SECOND).await {
                 return self.hold(policy, key, &permit, 0).await;
@@ -254,7 +263,8 @@ impl LimitCaller {
             if now() > deadline {
                 let result = self.client.peek(policy.name, key).await;
                 let details = format!("{}/{key}: {result:?}", policy.name);
-                return recorder::violation("liveness", details);
+                recorder::violation("liveness", details);
+                return;
             }
             if attempt == 0 && policy.name == PLAN.name {
                 self.set_override(PLAN, key, None).await;
@@ -271,17 +281,18 @@ impl LimitCaller {
         }
     }
 
-    /// Returns the grant, and its index in the key's history.
+    /// Returns the grant, if the check was allowed.
     pub(crate) async fn check(
         &self,
         policy: LimitSpec,
         key: &str,
         cost: u64,
-    ) -> Option<(ratelimit_core::types::Grant, usize)> {
+    ) -> Option<RecordedGrant> {
         let requested = now();
         let result = self.client.check(policy.name, key).cost(cost).await;
         let index = self.record(policy, key, cost, requested, result.as_ref())?;
-        Some((result.ok()?.grant?, index))
+        let grant = result.ok()?.grant?;
+        Some(RecordedGrant { grant, index })
     }
 
     /// A check that may be decided from a lease.
@@ -290,7 +301,8 @@ impl LimitCaller {
         drop(self.history(policy, key));
         let requested = now();
         let result = self.client.check(policy.name, key).cost(cost).await;
-        if (self.record(policy, key, cost, requested, result.as_ref())).is_some() {
+        let grant = self.record(policy, key, cost, requested, result.as_ref());
+        if grant.is_some() {
             recorder::count(match &result {
                 Ok(decision) if decision.source == Source::Leased => "lease: spent locally",
                 _ => "lease: granted by the owner",
@@ -303,7 +315,7 @@ impl LimitCaller {
         &self,
         policy: LimitSpec,
         key: &str,
-        (grant, index): (ratelimit_core::types::Grant, usize),
+        RecordedGrant { grant, index }: RecordedGrant,
     ) {
         self.history(policy, key).record_refund(index, grant.cost);
         count_result("refund", &self.client.refund(policy.name, key, grant).await);
@@ -321,6 +333,7 @@ impl LimitCaller {
         let call = self.client.reserve(policy.name, key, estimate);
         let mut result = call.ttl(Duration::from_millis(ttl)).await;
         let reservation = result.as_mut().ok().and_then(|it| it.reservation.take());
+
         // The response may have taken longer than the time to live.
         if let Some(reservation) = &reservation
             && is_lost_within(reservation, 1).await
@@ -353,13 +366,11 @@ impl LimitCaller {
 
     /// Renews an abandoned reservation. If that succeeds, its holder relies on it again.
     pub(crate) async fn resume(&self, policy: LimitSpec, key: &str, token: &str, grant: usize) {
-        let reservation = self.client.reservation_from_token(token);
-        if reservation
-            .expect("the token is valid")
-            .renew()
-            .await
-            .is_ok()
-        {
+        let reservation = self
+            .client
+            .reservation_from_token(token)
+            .expect("the token is valid");
+        if reservation.renew().await.is_ok() {
             let faults = self.environment.history.borrow();
             self.history(policy, key).record_renewal(grant, &faults);
         }

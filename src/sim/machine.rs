@@ -3,9 +3,7 @@
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::fmt::{
-    Write as _, {self},
-};
+use std::fmt::{self, Write as _};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -118,8 +116,9 @@ pub(crate) struct Machine {
     wall_error: Cell<Millis>,
     /// The rate of the timers and of the lease clock, in percent of true time.
     clock_speed: Cell<u64>,
-    /// The latest freeze, and when it ends.
-    frozen: Cell<(Freeze, Millis)>,
+    /// The kind of the latest freeze.
+    freeze: Cell<Freeze>,
+    frozen_until: Cell<Millis>,
     /// How long the machine has been suspended in all.
     suspended_for: Cell<Millis>,
 }
@@ -138,7 +137,8 @@ impl Machine {
             wall_offset_ms: Cell::new(0),
             wall_error: Cell::new(MAX_CLOCK_ERROR),
             clock_speed: Cell::new(100),
-            frozen: Cell::new((Freeze::Pause, 0)),
+            freeze: Cell::new(Freeze::Pause),
+            frozen_until: Cell::new(0),
             suspended_for: Cell::new(0),
         })
     }
@@ -180,7 +180,8 @@ impl Machine {
     pub(crate) fn freeze(&self, freeze: Freeze, span: Millis) {
         tracing::info!("{freeze:?} of machine {} for {span} ms", self.id);
         recorder::count(&format!("lease holder: {freeze:?}"));
-        self.frozen.set((freeze, now() + span));
+        self.freeze.set(freeze);
+        self.frozen_until.set(now() + span);
     }
 
     /// What the clock of the process's timers should show.
@@ -209,11 +210,34 @@ impl Machine {
         self.wall_offset_ms.set(offset_ms);
     }
 
+    fn observe_effect(&self, effect: &ConsensusEffect) {
+        let node = self.disk.borrow().node().expect("the node has started");
+        self.environment.consensus.borrow_mut().check(node, effect);
+
+        if let ConsensusEffect::Install { slots, .. } = effect {
+            for install in slots {
+                if matches!(install.source, SlotSource::Lost | SlotSource::LostExcept(_)) {
+                    self.environment.history.borrow_mut().record_slot_lost();
+                }
+            }
+        }
+
+        match effect {
+            ConsensusEffect::WakeAt(_) => {}
+            ConsensusEffect::Send { message, .. } => {
+                self.reach(format!("send {}", variant_name(message)));
+            }
+            _ => self.reach(format!("effect {}", variant_name(effect))),
+        }
+    }
+
+    /// Records that the node has reached `point`, and triggers the breakpoint if it is set there.
     fn reach(&self, point: String) {
         recorder::count(&point);
         if point == "send Prepare" {
             self.environment.start_burst();
         }
+
         let mut breakpoint = self.environment.breakpoint.borrow_mut();
         if let Breakpoint::Armed {
             point: armed,
@@ -249,7 +273,8 @@ impl Host for Machine {
     }
 
     fn lease_clock(&self) -> Duration {
-        Duration::from_micros(now() * self.clock_speed.get() * 10)
+        let true_micros = now() * 1000;
+        Duration::from_micros(true_micros * self.clock_speed.get() / 100)
     }
 
     fn boot_id(&self) -> String {
@@ -268,6 +293,7 @@ impl Host for Machine {
     }
 
     fn observe(&self, event: &dyn Any) {
+        // These two only ever excuse a response, so they are recorded even after a crash.
         if let Some(event) = event.downcast_ref::<VerdictEvent>() {
             return self.environment.denials.borrow_mut().observe(event);
         }
@@ -278,23 +304,9 @@ impl Host for Machine {
         if !self.is_up() {
             return;
         }
+
         if let Some(effect) = event.downcast_ref::<ConsensusEffect>() {
-            let node = self.disk.borrow().node().expect("the node has started");
-            self.environment.consensus.borrow_mut().check(node, effect);
-            if let ConsensusEffect::Install { slots, .. } = effect
-                && slots
-                    .iter()
-                    .any(|it| matches!(it.source, SlotSource::Lost | SlotSource::LostExcept(_)))
-            {
-                self.environment.history.borrow_mut().record_slot_lost();
-            }
-            match effect {
-                ConsensusEffect::WakeAt(_) => {}
-                ConsensusEffect::Send { message, .. } => {
-                    self.reach(format!("send {}", variant_name(message)));
-                }
-                _ => self.reach(format!("effect {}", variant_name(effect))),
-            }
+            self.observe_effect(effect);
         } else if let Some(reply) = event.downcast_ref::<ConsensusMessage>() {
             let node = self.disk.borrow().node().expect("the node has started");
             let mut consensus = self.environment.consensus.borrow_mut();
@@ -311,6 +323,8 @@ impl Host for Machine {
         } else if let Some(point) = event.downcast_ref::<&str>() {
             self.reach(format!("point {point}"));
         }
+
+        // A breakpoint may have crashed the node just now.
         if self.is_up() {
             let history = self.environment.history.borrow();
             let mut replication = self.environment.replication.borrow_mut();
@@ -326,6 +340,7 @@ pub(crate) fn variant_name(value: &impl fmt::Debug) -> String {
     impl fmt::Write for FirstWord {
         fn write_str(&mut self, text: &str) -> fmt::Result {
             text.clone_into(&mut self.0);
+            // A derived `Debug` writes the name first. The error stops it there.
             Err(fmt::Error)
         }
     }
@@ -369,15 +384,13 @@ impl Process {
     /// which the process has missed fire at once, as they do after `SIGCONT`.
     pub(crate) fn take_turn(&mut self) {
         let (tasks, runtime) = self.executor.as_ref().expect("the process is alive");
-        let Machine {
-            frozen,
-            suspended_for,
-            ..
-        } = &*self.machine;
-        let (freeze, until) = frozen.get();
-        if now() < until {
-            return suspended_for.set(suspended_for.get() + u64::from(freeze == Freeze::Suspend));
+        if now() < self.machine.frozen_until.get() {
+            if self.machine.freeze.get() == Freeze::Suspend {
+                self.machine.suspended_for.update(|span| span + 1);
+            }
+            return;
         }
+
         // A turn takes a millisecond, so a slow clock skips some.
         let Some(missed) = self.machine.timer_now().checked_sub(self.clock) else {
             return;

@@ -76,6 +76,25 @@ struct Summary {
     coverage: Coverage,
 }
 
+impl Summary {
+    /// Prints and counts the result of one run.
+    fn add(&mut self, seed: u64, outcome: anyhow::Result<Outcome>) {
+        self.runs += 1;
+        match outcome {
+            Ok(outcome) => {
+                report(seed, &outcome);
+                self.failures += u64::from(outcome.violation.is_some());
+                self.simulated_ms += outcome.duration_ms;
+                self.coverage.merge(&outcome.coverage);
+            }
+            Err(error) => {
+                println!("seed {seed}: {error:#}");
+                self.failures += 1;
+            }
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match (env::var(CHILD_SEED), arguments.seed) {
@@ -91,10 +110,8 @@ fn main() -> ExitCode {
 }
 
 fn run_as_child(plan: &Plan, seed: &str) -> anyhow::Result<()> {
-    println!(
-        "{}",
-        serde_json::to_string(&simulate(plan, seed.parse()?)?)?
-    );
+    let outcome = simulate(plan, seed.parse()?)?;
+    println!("{}", serde_json::to_string(&outcome)?);
     Ok(())
 }
 
@@ -121,31 +138,18 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<()> {
     let summary = Mutex::new(Summary::default());
     let work = || loop {
         let index = next.fetch_add(1, Ordering::Relaxed);
-        let is_finished = arguments
-            .duration
-            .map_or(index >= arguments.seeds, |duration| {
-                mono_now().since(started) >= duration
-            });
+        let is_finished = match arguments.duration {
+            Some(duration) => mono_now().since(started) >= duration,
+            None => index >= arguments.seeds,
+        };
         if is_finished || (summary.lock().failures > 0 && !arguments.keep_going) {
             return;
         }
         let seed = arguments.from.wrapping_add(index);
         let outcome = run_child(seed);
-        let mut summary = summary.lock();
-        summary.runs += 1;
-        match outcome {
-            Ok(outcome) => {
-                report(seed, &outcome);
-                summary.failures += u64::from(outcome.violation.is_some());
-                summary.simulated_ms += outcome.duration_ms;
-                summary.coverage.merge(&outcome.coverage);
-            }
-            Err(error) => {
-                println!("seed {seed}: {error:#}");
-                summary.failures += 1;
-            }
-        }
+        summary.lock().add(seed, outcome);
     };
+
     let cores = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..arguments.jobs.unwrap_or(cores) {

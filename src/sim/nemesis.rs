@@ -15,11 +15,9 @@ use super::disk::Disk;
 use super::limit_workload::choose;
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
-use super::recorder::{
-    Coverage, {self},
-};
+use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now};
-use super::world::{CLIENT_MACHINE, World};
+use super::world::{CLIENT_MACHINE, RunningNode, World};
 use super::{burst, lease_workload, limit_workload, workload};
 
 /// How long faults are injected.
@@ -130,17 +128,20 @@ enum Repair {
 
 /// The entries of [`REQUIRED_COVERAGE`] and the faults that `coverage` lacks.
 pub(crate) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
-    let faults = Fault::value_variants().iter();
-    let faults = faults.map(|fault| format!("fault: {fault:?}"));
-    let required = faults.chain(REQUIRED_COVERAGE.map(str::to_owned));
-    required.filter(|name| !coverage.contains(name)).collect()
+    Fault::value_variants()
+        .iter()
+        .map(|fault| format!("fault: {fault:?}"))
+        .chain(REQUIRED_COVERAGE.map(str::to_owned))
+        .filter(|name| !coverage.contains(name))
+        .collect()
 }
 
 /// Runs a cluster under `faults`. If there are none, the seed selects some.
 pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workloads) {
     let quarantines = random_bool(0.3);
-    let max_keys = if random_bool(0.3) { 16 } else { 100_000 };
+    let is_short_of_memory = random_bool(0.3);
     let checkpoint_interval = Duration::from_secs(random_range(1..=8));
+
     // Leaving out many faults in each run lets the others combine more often (Groce et al., "Swarm
     // Testing", ISSTA 2012).
     let mut faults = faults.to_vec();
@@ -148,9 +149,14 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         let all = Fault::value_variants().iter().copied();
         faults = all.choose_multiple(&mut rand::rng(), random_range(3..=10));
     }
+
     // A running node reads a row only if its key was evicted.
     let needs_eviction = faults.contains(&Fault::CorruptRow) && random_bool(0.7);
-    let max_keys = if needs_eviction { 16 } else { max_keys };
+    let max_keys = if is_short_of_memory || needs_eviction {
+        16
+    } else {
+        100_000
+    };
     let has_bursts = faults.contains(&Fault::FullQueue);
     let mut world = World::start(nodes, &policy_file(workloads), move |options| {
         options.cluster.replicas = replicas;
@@ -165,12 +171,13 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
             options.after_power_loss = AfterPowerLoss::Quarantine;
         }
     });
-    let environment = world.environment();
-    environment
-        .history
-        .borrow_mut()
-        .record_replicas(replicas, quarantines);
-    environment.max_disk_latency.set(choose(&[0, 2, 10, 40]));
+
+    world.history().record_replicas(replicas, quarantines);
+
+    world
+        .environment()
+        .max_disk_latency
+        .set(choose(&[0, 2, 10, 40]));
     let latency = choose(&[0, 0, 1, 5, 20]);
     let quality = LinkQuality {
         latency,
@@ -193,6 +200,7 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     if workloads.leases {
         lease_workload::start(&mut world, &is_running);
     }
+
     let mut nemesis = Nemesis {
         world: &mut world,
         faults,
@@ -208,17 +216,14 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     };
     nemesis.inject_faults();
     nemesis.repair_all();
+
     // Traffic continues while the cluster recovers, and reveals what it has lost.
     world.run_for(2 * SECOND);
     is_running.set(false);
     world.settle();
     if let Some(is_running) = limit_traffic {
         // Denials are checked only from now on.
-        world
-            .environment()
-            .history
-            .borrow_mut()
-            .record_stability(true);
+        world.history().record_recovery();
         world.run_for(2 * SECOND);
         is_running.set(false);
         limit_workload::check_liveness(&mut world);
@@ -258,15 +263,12 @@ struct Nemesis<'a> {
 
 impl Nemesis<'_> {
     fn inject_faults(&mut self) {
-        self.world
-            .environment()
-            .history
-            .borrow_mut()
-            .record_stability(false);
+        self.world.history().record_start_of_faults();
         for id in self.world.machines() {
             let backup = self.world.machine(id).disk().borrow().backup();
             self.backups.insert(id, backup);
         }
+
         let end = now() + FAULT_PERIOD;
         let max_gap = choose(&[300, 1000, 2000]);
         while now() < end && !recorder::has_violation() {
@@ -281,9 +283,13 @@ impl Nemesis<'_> {
                 continue;
             }
             self.world.environment().start_burst();
-            self.world
-                .run_for(random_range(0..=if hit.is_some() { 2 } else { 10 }));
-            self.inject(choose(&self.faults), victim);
+            let max_delay = if hit.is_some() { 2 } else { 10 };
+            self.world.run_for(random_range(0..=max_delay));
+
+            let fault = choose(&self.faults);
+            if self.inject(fault, victim) {
+                recorder::count(&format!("fault: {fault:?}"));
+            }
         }
     }
 
@@ -317,13 +323,15 @@ impl Nemesis<'_> {
                 }
             }
         }
+
         match self.world.environment().breakpoint.take() {
             Breakpoint::Hit(machine) => Some(machine),
             Breakpoint::Disabled | Breakpoint::Armed { .. } => None,
         }
     }
 
-    fn inject(&mut self, fault: Fault, victim: MachineId) {
+    /// Returns `false` if the fault is not possible now.
+    fn inject(&mut self, fault: Fault, victim: MachineId) -> bool {
         tracing::info!("fault: {fault:?} of node {victim}");
         let machines = self.world.machines();
         let others: Vec<_> = machines
@@ -340,13 +348,14 @@ impl Nemesis<'_> {
                     self.crash(id, Crash::PowerLoss);
                 }
             }
-            Fault::FailedWrite | Fault::FailedSync => {
-                let disk = self.world.machine(victim).disk().borrow();
-                match fault {
-                    Fault::FailedWrite => disk.store().fail_write(random_range(1..20)),
-                    _ => disk.store().fail_sync(random_range(1..5)),
-                }
-                drop(disk);
+            Fault::FailedWrite => {
+                let disk = self.world.machine(victim).disk();
+                disk.borrow().store().fail_write(random_range(1..20));
+                self.schedule(Repair::Reboot(victim));
+            }
+            Fault::FailedSync => {
+                let disk = self.world.machine(victim).disk();
+                disk.borrow().store().fail_sync(random_range(1..5));
                 self.schedule(Repair::Reboot(victim));
             }
             Fault::FailedInstall => {
@@ -355,7 +364,7 @@ impl Nemesis<'_> {
                 self.schedule(Repair::Reboot(victim));
             }
             Fault::Pause => {
-                self.world.set_paused(victim, true);
+                self.world.pause(victim);
                 self.schedule(Repair::Continue(victim));
             }
             Fault::Isolation => self.partition(&[victim], &others),
@@ -378,44 +387,25 @@ impl Nemesis<'_> {
                 });
                 self.schedule(Repair::RestoreNetwork);
             }
-            Fault::WrongClockReboot => {
-                if !self.reboot_with_wrong_clock(victim) {
-                    return;
-                }
-            }
+            Fault::WrongClockReboot => return self.reboot_with_wrong_clock(victim),
             Fault::WallClockStep => self.world.machine(victim).step_wall_clock(),
             Fault::DiskReplacement | Fault::RestoredDirectory => {
-                if !self.replace_disk(fault, victim) {
-                    return;
-                }
+                return self.replace_disk(fault, victim);
             }
-            Fault::PermanentLoss => {
-                // Identifiers are never reused, so the newest machine stays.
-                let is_newest = machines.last() == Some(&victim);
-                if self.has_bad_disk() || is_newest || !self.has_three_others(victim) {
-                    return;
-                }
-                self.lost_nodes.extend(self.world.node_id(victim));
-                self.world.destroy(victim);
-                self.schedule(Repair::RemoveLostNodes);
-            }
-            Fault::QuorumLoss => {
-                if !self.destroy_two() {
-                    return;
-                }
-            }
-            Fault::CorruptRow => {
-                if !self.corrupt_row(victim) {
-                    return;
-                }
-            }
+            Fault::PermanentLoss => return self.destroy_one(victim),
+            Fault::QuorumLoss => return self.destroy_two(),
+            Fault::CorruptRow => return self.corrupt_row(victim),
             Fault::Restart => {
                 self.world.terminate(victim);
                 self.schedule(Repair::Start(victim));
             }
-            // A new node could not tell that a restored one is stale.
-            Fault::Join if machines.len() >= MAX_NODES || self.is_stale_node_present() => return,
-            Fault::Join => drop(self.world.add_node()),
+            Fault::Join => {
+                // A new node could not tell that a restored one is stale.
+                if machines.len() >= MAX_NODES || self.is_stale_node_present() {
+                    return false;
+                }
+                self.world.add_node();
+            }
             Fault::Drain => {
                 self.world.command(victim, NodeCommand::Drain);
                 self.schedule(Repair::Resume(victim));
@@ -426,7 +416,7 @@ impl Nemesis<'_> {
             }
             Fault::ReplicaCountChange => {
                 self.replicas = if self.replicas == 1 { 3 } else { 1 };
-                let mut history = self.world.environment().history.borrow_mut();
+                let mut history = self.world.history();
                 history.record_replicas(self.replicas, self.quarantines);
                 self.world
                     .command(victim, NodeCommand::Replicas(self.replicas));
@@ -441,7 +431,21 @@ impl Nemesis<'_> {
             Fault::FullQueue => burst::start(self.world, self.faults == [Fault::FullQueue]),
             Fault::Inspection => self.inspect(victim),
         }
-        recorder::count(&format!("fault: {fault:?}"));
+        true
+    }
+
+    /// Returns `false` if `victim` cannot be destroyed now.
+    fn destroy_one(&mut self, victim: MachineId) -> bool {
+        // Identifiers are never reused, so the newest machine stays.
+        let is_newest = self.world.machines().last() == Some(&victim);
+        if self.has_bad_disk() || is_newest || !self.has_three_others(victim) {
+            return false;
+        }
+
+        self.lost_nodes.extend(self.world.node_id(victim));
+        self.world.destroy(victim);
+        self.schedule(Repair::RemoveLostNodes);
+        true
     }
 
     /// Destroys two machines, and adds new ones if fewer than three remain. Returns `false` if that
@@ -452,21 +456,19 @@ impl Nemesis<'_> {
         if self.has_bad_disk() || !self.is_always_replicated() || !have_all_started {
             return false;
         }
+
         // Identifiers are never reused, so the newest machine stays.
         machines.pop();
         for id in machines.into_iter().choose_multiple(&mut rand::rng(), 2) {
             self.lost_nodes.extend(self.world.node_id(id));
             self.world.destroy(id);
         }
+
         while self.world.machines().len() < 3 {
             self.world.add_node();
         }
         // A slot restarts with one replica.
-        self.world
-            .environment()
-            .history
-            .borrow_mut()
-            .record_replicas(1, self.quarantines);
+        self.world.history().record_replicas(1, self.quarantines);
         self.schedule(Repair::RemoveLostNodes);
         true
     }
@@ -475,7 +477,7 @@ impl Nemesis<'_> {
     /// if that is not possible now.
     fn corrupt_row(&mut self, victim: MachineId) -> bool {
         let victim = self.corrupted.unwrap_or(victim);
-        let Some((engine, _)) = self.world.node(victim) else {
+        let Some(RunningNode { engine, .. }) = self.world.node(victim) else {
             return false;
         };
         if !self.lost_nodes.is_empty() || !self.is_always_replicated() {
@@ -488,13 +490,8 @@ impl Nemesis<'_> {
         let plans: Vec<StateId> = (0..limit_workload::KEYS)
             .map(|number| hasher.key(&workload::key(number)).state_id(policy))
             .collect();
-        let mut rows = self
-            .world
-            .machine(victim)
-            .disk()
-            .borrow()
-            .store()
-            .state_ids();
+        let disk = self.world.machine(victim).disk();
+        let mut rows = disk.borrow().store().state_ids();
         if random_bool(0.5) && rows.iter().any(|id| plans.contains(id)) {
             rows.retain(|id| plans.contains(id));
         }
@@ -516,10 +513,14 @@ impl Nemesis<'_> {
 
     /// Gives `victim` an empty disk or its backup. Returns `false` if that is not possible now.
     fn replace_disk(&mut self, fault: Fault, victim: MachineId) -> bool {
-        let node = self.world.node_id(victim);
-        let Some(node) = node.filter(|_| !self.has_bad_disk()) else {
+        if self.has_bad_disk() {
+            return false;
+        }
+
+        let Some(node) = self.world.node_id(victim) else {
             return false;
         };
+
         if fault == Fault::DiskReplacement {
             self.world.destroy(victim);
             self.world.add_node_at(victim);
@@ -537,8 +538,10 @@ impl Nemesis<'_> {
 
     /// Whether slots are always replicated, and every other node knows that the backup is old.
     fn is_backup_recognizable(&self, victim: MachineId, node: NodeId) -> bool {
-        let is_replicated = self.is_always_replicated();
-        let Some(backup) = self.backups.get(&victim).filter(|_| is_replicated) else {
+        if !self.is_always_replicated() {
+            return false;
+        }
+        let Some(backup) = self.backups.get(&victim) else {
             return false;
         };
         self.world.machines().into_iter().all(|id| {
@@ -547,10 +550,13 @@ impl Nemesis<'_> {
         })
     }
 
+    /// Whether a machine still has the restored disk of a lost node.
     fn is_stale_node_present(&self) -> bool {
-        let machines = self.world.machines().into_iter();
-        let mut nodes = machines.filter_map(|id| self.world.node_id(id));
-        nodes.any(|node| self.lost_nodes.contains(&node))
+        self.world
+            .machines()
+            .into_iter()
+            .filter_map(|id| self.world.node_id(id))
+            .any(|node| self.lost_nodes.contains(&node))
     }
 
     /// Whether some slot of the lost node has no quorum of complete replicas without it. Otherwise
@@ -601,12 +607,14 @@ impl Nemesis<'_> {
         if pending.any(|repair| matches!(repair, Repair::CorrectClock(_))) {
             return false;
         }
+
         let is_blackout = random_bool(0.3);
         for id in self.world.machines() {
             if id == victim || is_blackout {
                 self.crash(id, Crash::PowerLoss);
             }
         }
+
         let offset_ms = choose(&[2, 30 * 24, -2]) * HOUR_MS;
         self.world.machine(victim).set_wall_clock_offset(offset_ms);
         // Start it first, so that it recovers before any peer can object.
@@ -621,15 +629,18 @@ impl Nemesis<'_> {
     }
 
     fn partition(&mut self, left: &[MachineId], right: &[MachineId]) {
-        let pairs = left
-            .iter()
-            .flat_map(|&a| right.iter().map(move |&b| (a, b)));
-        self.cut(pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect());
+        let mut links = Vec::new();
+        for &a in left {
+            for &b in right {
+                links.extend([(a, b), (b, a)]);
+            }
+        }
+        self.cut(links);
     }
 
     fn cut(&mut self, links: Vec<(MachineId, MachineId)>) {
         for &(from, to) in &links {
-            self.world.network().set_cut(from, to, true);
+            self.world.network().cut(from, to);
         }
         self.schedule(Repair::Reconnect(links));
     }
@@ -644,7 +655,11 @@ impl Nemesis<'_> {
         tracing::info!("repair: {repair:?}");
         let machines = self.world.machines();
         match repair {
-            Repair::Start(id) | Repair::Reboot(id) | Repair::Resume(id)
+            // The machine has been destroyed meanwhile.
+            Repair::Start(id)
+            | Repair::Reboot(id)
+            | Repair::Resume(id)
+            | Repair::CorrectClock(id)
                 if !machines.contains(&id) => {}
             // The node may still be shutting down.
             Repair::Start(id) if self.world.is_stopping(id) => self.schedule(repair),
@@ -653,13 +668,12 @@ impl Nemesis<'_> {
                 self.world.crash(id, Crash::PowerLoss);
                 self.world.start_node(id);
             }
-            Repair::Continue(id) => self.world.set_paused(id, false),
+            Repair::Continue(id) => self.world.unpause(id),
             Repair::Reconnect(links) => {
                 for (from, to) in links {
-                    self.world.network().set_cut(from, to, false);
+                    self.world.network().reconnect(from, to);
                 }
             }
-            Repair::CorrectClock(id) if !machines.contains(&id) => {}
             Repair::CorrectClock(id) => self.world.machine(id).set_wall_clock_offset(0),
             Repair::RestoreNetwork => self.world.network().set_quality(self.quality),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
@@ -667,12 +681,13 @@ impl Nemesis<'_> {
         }
     }
 
-    /// The command must go to the same node until it succeeds, which it does once that node reaches
-    /// all others.
+    /// Asks `endpoint` to remove the lost nodes. That succeeds only once `endpoint` reaches all
+    /// other nodes, so repeat the request on the same machine.
     fn remove_lost_nodes(&self, endpoint: MachineId) {
-        for &lost @ NodeId(node) in &self.lost_nodes {
+        for &lost in &self.lost_nodes {
             if !self.has_successor || self.needs_operator(lost) {
-                self.world.command(endpoint, NodeCommand::Remove { node });
+                self.world
+                    .command(endpoint, NodeCommand::Remove { node: lost.0 });
             }
         }
     }
@@ -682,6 +697,7 @@ impl Nemesis<'_> {
         while !self.repairs.is_empty() && !recorder::has_violation() {
             self.run_until_breakpoint(500);
         }
+
         for id in self.world.machines() {
             self.world.start_node(id);
         }
@@ -691,12 +707,17 @@ impl Nemesis<'_> {
                 self.world.command(id, NodeCommand::Resume);
             }
         }
+        if self.lost_nodes.is_empty() {
+            return;
+        }
+
         // A node refuses to remove another until it has been connected for a while.
         let machines = self.world.machines();
-        for _ in 0..if self.lost_nodes.is_empty() { 0 } else { 4 } {
+        for _ in 0..4 {
             self.world.run_for(3 * SECOND);
             self.remove_lost_nodes(machines[0]);
         }
+
         // Only the node with the last copy of a slot can restart it.
         if self.lost_nodes.len() > 1 {
             for &id in &machines[1..] {

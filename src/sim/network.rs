@@ -1,9 +1,7 @@
 //! A UDP network that delays, loses, duplicates and reorders packets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::{
-    IoSliceMut, {self},
-};
+use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -81,14 +79,14 @@ impl Network {
         self.0.lock().quality = quality;
     }
 
-    /// Drops all further packets from one machine to another, or with `false` stops doing so.
-    pub(crate) fn set_cut(&self, from: MachineId, to: MachineId, is_cut: bool) {
-        let cut = &mut self.0.lock().cut;
-        if is_cut {
-            cut.insert((from, to));
-        } else {
-            cut.remove(&(from, to));
-        }
+    /// Drops all further packets from one machine to another.
+    pub(crate) fn cut(&self, from: MachineId, to: MachineId) {
+        self.0.lock().cut.insert((from, to));
+    }
+
+    /// Undoes [`Self::cut`].
+    pub(crate) fn reconnect(&self, from: MachineId, to: MachineId) {
+        self.0.lock().cut.remove(&(from, to));
     }
 
     /// Binds a socket. Port 0 picks a free port.
@@ -146,17 +144,21 @@ impl NetworkState {
         recorder::add_to_fingerprint((from, to, payload.len()));
         let quality = self.quality;
         if random_bool(quality.loss) {
-            return recorder::count("packet: lost");
+            recorder::count("packet: lost");
+            return;
         }
-        let is_duplicated = random_bool(quality.duplication);
-        if is_duplicated {
+
+        let mut copies = 1;
+        if random_bool(quality.duplication) {
             recorder::count("packet: duplicated");
+            copies = 2;
         }
-        for _ in 0..=u8::from(is_duplicated) {
+
+        for _ in 0..copies {
             let arrival = now() + quality.latency + random_range(0..=quality.jitter);
             let payload = payload.to_vec();
             self.packets_sent += 1;
-            let key = (link.1, arrival, self.packets_sent);
+            let key = (machine_at(to), arrival, self.packets_sent);
             self.in_flight.insert(key, Packet { from, to, payload });
         }
     }

@@ -63,8 +63,10 @@ impl Coverage {
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut counts = self.0.iter();
-        counts.try_for_each(|(name, count)| writeln!(f, "{count:>10}  {name}"))
+        for (name, count) in &self.0 {
+            writeln!(f, "{count:>10}  {name}")?;
+        }
+        Ok(())
     }
 }
 
@@ -72,7 +74,9 @@ impl fmt::Display for Coverage {
 pub(crate) fn count(name: &str) {
     OUTCOME.with_borrow_mut(|outcome| match outcome.coverage.0.get_mut(name) {
         Some(count) => *count += 1,
-        None => drop(outcome.coverage.0.insert(name.to_owned(), 1)),
+        None => {
+            outcome.coverage.0.insert(name.to_owned(), 1);
+        }
     });
 }
 
@@ -80,6 +84,7 @@ pub(crate) fn count_of(name: &str) -> u64 {
     OUTCOME.with_borrow(|outcome| outcome.coverage.0.get(name).copied().unwrap_or(0))
 }
 
+/// Fails the run. Only the first violation is kept, since later ones may follow from it.
 pub(crate) fn violation(invariant: &str, details: impl fmt::Display) {
     tracing::error!("violation of {invariant}: {details}");
     OUTCOME.with_borrow_mut(|outcome| {

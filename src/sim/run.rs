@@ -8,25 +8,19 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
-use super::availability::{
-    NodeFailure, {self},
-};
+use super::availability::{self, NodeFailure};
 use super::lease_scripts::LeaseScript;
 use super::limit_scripts::LimitScript;
-use super::nemesis::{
-    Fault, Workloads, {self},
-};
+use super::nemesis::{self, Fault, Workloads};
 use super::network::LinkQuality;
-use super::recorder::{
-    Coverage, Outcome, {self},
-};
+use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
 use super::{large_cluster, machine, world};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Scenario {
+enum Scenario {
     /// Random faults and operator commands
     Random,
     /// One of three nodes is killed
@@ -56,7 +50,7 @@ pub enum Scenario {
 pub struct Plan {
     /// What to simulate
     #[arg(long, value_enum, default_value = "random")]
-    pub scenario: Scenario,
+    scenario: Scenario,
     /// Initial number of nodes [default: 3 to 7, by seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=7))]
     nodes: Option<u8>,
@@ -90,11 +84,12 @@ impl Plan {
     /// Simulates one run. The caller must have made all of the process's randomness depend on
     /// `seed`, and must call this only once per process, on a new thread.
     pub fn run(&self, seed: u64) -> Outcome {
-        let is_random = self.scenario == Scenario::Random;
-        Slot::set_count(
-            self.slots
-                .unwrap_or(if is_random { 16 } else { SLOT_COUNT }),
-        );
+        let default_slots = match self.scenario {
+            Scenario::Random => 16,
+            _ => SLOT_COUNT,
+        };
+        Slot::set_count(self.slots.unwrap_or(default_slots));
+
         // Tokio would catch the panic of a task, and the run would go on without it.
         std::panic::set_hook(Box::new(|panic| recorder::violation("assertion", panic)));
         std::panic::catch_unwind(|| self.run_scenario(seed)).ok();
@@ -111,6 +106,7 @@ impl Plan {
         if let Some(script) = self.lease_script {
             return script.run();
         }
+
         match self.scenario {
             Scenario::Random => {
                 let nodes = self.nodes.unwrap_or(3 + (seed % 5) as u8);
@@ -130,8 +126,8 @@ impl Plan {
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
             Scenario::Return => availability::node_return(),
             Scenario::TwoOfFive => availability::two_of_five(),
-            Scenario::DistantRestart => availability::distant_change(false),
-            Scenario::DistantJoin => availability::distant_change(true),
+            Scenario::DistantRestart => availability::distant_restart(),
+            Scenario::DistantJoin => availability::distant_join(),
             Scenario::StableWithLoss => availability::stability(LinkQuality {
                 loss: 0.01,
                 ..LinkQuality::default()

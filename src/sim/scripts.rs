@@ -51,8 +51,8 @@ impl Script {
                 options.after_power_loss = AfterPowerLoss::Quarantine;
             }
         });
-        let history = &world.environment().history;
-        history.borrow_mut().record_replicas(replicas, quarantines);
+
+        world.history().record_replicas(replicas, quarantines);
         let is_running = workload::start(&world);
         world.run_for(2 * SECOND);
         match self {
@@ -68,6 +68,7 @@ impl Script {
             Self::RaisedLimit => raised_limit(&mut world),
             Self::RestoredBackup => restored_backup(&mut world),
         }
+
         for id in world.machines() {
             world.start_node(id);
         }
@@ -113,22 +114,22 @@ fn restored_backup(world: &mut World) {
 }
 
 fn returning_owner(world: &mut World) {
-    set_cut(world, 1, &[2, 3], true);
+    disconnect(world, 1, &[2, 3]);
     let Some(acceptor) = run_to(world, "send Promise", None) else {
         return;
     };
     let proposer = if acceptor == 2 { 3 } else { 2 };
-    world.set_paused(proposer, true);
-    set_cut(world, 1, &[2, 3], false);
+    world.pause(proposer);
+    reconnect(world, 1, &[2, 3]);
     world.run_for(500);
-    world.set_paused(proposer, false);
+    world.unpause(proposer);
 }
 
 fn broken_link(world: &mut World) {
-    set_cut(world, 1, &[3], true);
+    disconnect(world, 1, &[3]);
     // Longer than the connections' idle timeout.
     world.run_for(7 * SECOND);
-    set_cut(world, 1, &[3], false);
+    reconnect(world, 1, &[3]);
     // Commits arrive on the new streams before the snapshots do.
     world.network().set_quality(LinkQuality {
         latency: 20,
@@ -145,10 +146,10 @@ fn delayed_snapshot(world: &mut World) {
     let Some(sender) = run_to(world, "point snapshot rows", None) else {
         return;
     };
-    for is_cut in [true, false] {
-        set_cut(world, sender, &[1, 2, 3], is_cut);
-        world.run_for(1500);
-    }
+    disconnect(world, sender, &[1, 2, 3]);
+    world.run_for(1500);
+    reconnect(world, sender, &[1, 2, 3]);
+    world.run_for(1500);
 }
 
 fn failed_install(world: &mut World) {
@@ -175,10 +176,10 @@ fn moved_quarantine(world: &mut World) {
 
 fn paused_replica(world: &mut World) {
     for weight in [4, 1, 4, 1] {
-        world.set_paused(3, true);
+        world.pause(3);
         world.command(2, NodeCommand::Weight(weight));
         world.run_for(rand::random_range(50..600));
-        world.set_paused(3, false);
+        world.unpause(3);
         world.run_for(SECOND);
     }
 }
@@ -210,11 +211,19 @@ fn raised_limit(world: &mut World) {
     set_limit(world, 2);
 }
 
-/// Cuts or restores both directions of the links between `id` and `others`.
-fn set_cut(world: &World, id: MachineId, others: &[MachineId], is_cut: bool) {
+/// Cuts both directions of the links between `id` and `others`.
+fn disconnect(world: &World, id: MachineId, others: &[MachineId]) {
     for &other in others {
-        world.network().set_cut(id, other, is_cut);
-        world.network().set_cut(other, id, is_cut);
+        world.network().cut(id, other);
+        world.network().cut(other, id);
+    }
+}
+
+/// Undoes [`disconnect`].
+fn reconnect(world: &World, id: MachineId, others: &[MachineId]) {
+    for &other in others {
+        world.network().reconnect(id, other);
+        world.network().reconnect(other, id);
     }
 }
 

@@ -114,11 +114,11 @@ pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
                 } else {
                     0.02
                 };
-                for _ in 0..if random_bool(chance) {
-                    random_range(1..=4)
-                } else {
-                    0
-                } {
+                if !random_bool(chance) {
+                    continue;
+                }
+
+                for _ in 0..random_range(1..=4) {
                     let caller = Rc::clone(&caller);
                     tokio::task::spawn_local(async move { caller.random_request().await });
                 }
@@ -134,8 +134,10 @@ pub(crate) fn check_liveness(world: &mut World) {
     let builder = world.client();
     let environment = Rc::clone(world.environment());
     world.run_task(async move {
-        let client = builder.timeout(Duration::from_secs(5)).connect_lazy();
-        let client = client.expect("the options are valid");
+        let client = builder
+            .timeout(Duration::from_secs(5))
+            .connect_lazy()
+            .expect("the options are valid");
         let caller = Caller {
             client,
             environment,
@@ -157,7 +159,9 @@ pub(crate) fn check_liveness(world: &mut World) {
                 }
                 grant.is_none()
             });
-            sleep(if waiting.is_empty() { 0 } else { SECOND }).await;
+            if !waiting.is_empty() {
+                sleep(SECOND).await;
+            }
         }
     });
 }
@@ -169,7 +173,8 @@ pub(crate) fn key(number: u32) -> String {
 /// Half of the requests go to a few hot keys. The others are cold, so that a later commit does not
 /// make up for a lost one.
 fn random_key() -> String {
-    key(random_range(0..if random_bool(0.5) { 2 } else { KEYS }))
+    let candidates = if random_bool(0.5) { 2 } else { KEYS };
+    key(random_range(0..candidates))
 }
 
 struct Caller {
@@ -220,6 +225,7 @@ impl Caller {
             return;
         };
         let reservation = result.ok().and_then(|reserved| reserved.reservation);
+
         // Some reservations are abandoned, and some last long enough to be renewed.
         let Some(reservation) = reservation.filter(|_| random_bool(0.8)) else {
             return;
@@ -237,7 +243,10 @@ impl Caller {
             ("settle", reservation.settle(actual).await)
         };
         count_result(request, &result);
-        let refusal = result.as_ref().err().and_then(|it| it.error().refusal());
+        let refusal = result
+            .as_ref()
+            .err()
+            .and_then(|failure| failure.error().refusal());
         // The client resends after a lost response, and its first attempt may have closed it.
         let denials = self.environment.denials.borrow();
         if refusal == Some(&WireError::UnknownReservation)
@@ -323,9 +332,12 @@ impl Caller {
             let mut denials = self.environment.denials.borrow_mut();
             denials.check(policy, key, cost, requested, denial);
         }
-        let decision = result
-            .ok()
-            .filter(|it| it.allowed && it.source != Source::Degraded)?;
+
+        let decision = result.ok()?;
+        if !decision.allowed || decision.source == Source::Degraded {
+            return None;
+        }
+
         let grant = GrantRecord {
             policy,
             key: key.to_owned(),

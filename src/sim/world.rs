@@ -1,6 +1,6 @@
 //! A cluster and its clients.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,14 +22,11 @@ use ratelimit_server::node::{Node, NodeOptions};
 use tokio::sync::oneshot;
 
 use super::disk::Disk;
-use super::machine::{
-    Crash, Environment, MAX_CLOCK_ERROR, Machine, Process, {self},
-};
+use super::invariants::History;
+use super::machine::{self, Crash, Environment, MAX_CLOCK_ERROR, Machine, Process};
 use super::network::{MachineId, Network, ip};
 use super::recorder;
-use super::time::{
-    Millis, SECOND, now, {self},
-};
+use super::time::{self, Millis, SECOND, now};
 
 const PORT: u16 = 7400;
 
@@ -71,9 +68,16 @@ struct NodeProcess {
     is_paused: bool,
 }
 
+/// The parts of a node that the simulator inspects.
+#[derive(Clone)]
+pub(crate) struct RunningNode {
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) cluster: Arc<ClusterHandle>,
+}
+
 enum NodeState {
     Starting,
-    Running(Arc<Engine>, Arc<ClusterHandle>),
+    Running(RunningNode),
     Exited,
     /// It has stopped in order to start again.
     Restarting,
@@ -145,41 +149,51 @@ impl World {
         tracing::info!("the cluster has settled");
     }
 
+    /// Returns the reason why the cluster has not settled, if it has not.
     fn unsettled(&self) -> Option<String> {
-        let mut nodes = BTreeMap::new();
+        let mut nodes = Vec::new();
         for id in self.machines() {
-            let Some((engine, cluster)) = self.node(id) else {
+            let Some(node) = self.node(id) else {
                 return Some(format!("node {id} is not running"));
             };
-            let view = cluster.view();
+            let view = node.cluster.view();
             if view.targets.is_empty() || !view.hand_offs.is_empty() {
                 return Some(format!("node {id} is busy: {:?}", view.hand_offs));
             }
-            nodes.insert(engine.info().node, (id, engine, view));
+            nodes.push(node);
         }
-        Slot::all().find_map(|slot| {
-            let chosen = self.chosen(slot);
-            let is_settled = chosen.is_some_and(|chosen| {
-                let replicas = chosen.replicas.as_slice();
-                let is_served = |(_, engine, _): &(_, Arc<Engine>, _)| engine.serves(slot);
-                nodes.get(&chosen.owner).is_some_and(is_served)
-                    && nodes.iter().all(|(node, (_, engine, view))| {
-                        let target = view.targets[slot.index()];
-                        let is_follower = *node != chosen.owner && target.contains(*node);
-                        target.as_slice().first() == Some(&chosen.owner)
-                            && target.as_slice().len() == replicas.len()
-                            && replicas.iter().all(|&replica| target.contains(replica))
-                            && (!is_follower || engine.table().slots().is_followed(slot))
-                    })
-            });
-            (!is_settled).then(|| format!("slot {slot} has not settled; it is at {chosen:?}"))
-        })
+
+        let slot = Slot::all().find(|&slot| !self.is_settled(slot, &nodes))?;
+        let chosen = self.chosen(slot);
+        Some(format!("slot {slot} has not settled; it is at {chosen:?}"))
     }
 
+    /// Whether `slot` is served and followed exactly where each of `nodes` wants it to be.
+    fn is_settled(&self, slot: Slot, nodes: &[RunningNode]) -> bool {
+        let Some(chosen) = self.chosen(slot) else {
+            return false;
+        };
+        let replicas = chosen.replicas.as_slice();
+
+        let agrees = |node: &RunningNode| {
+            let target = node.cluster.view().targets[slot.index()];
+            let is_on_target = target.as_slice().first() == Some(&chosen.owner)
+                && target.as_slice().len() == replicas.len()
+                && replicas.iter().all(|&replica| target.contains(replica));
+
+            let id = node.engine.info().node;
+            let is_follower = id != chosen.owner && target.contains(id);
+            is_on_target && (!is_follower || node.engine.table().slots().is_followed(slot))
+        };
+        self.is_served(slot) && nodes.iter().all(agrees)
+    }
+
+    /// Gives each process one turn, and advances true time by a millisecond.
     fn step(&mut self) {
         if !self.are_clients_paused {
             self.client_process.take_turn();
         }
+
         self.extra_clients.iter_mut().for_each(Process::take_turn);
         for server in self.servers.values_mut() {
             let Some(node) = &mut server.process else {
@@ -195,6 +209,7 @@ impl World {
                 server.process = None;
             }
         }
+
         for id in self.machines() {
             let process = self.servers[&id].process.as_ref();
             if process.is_some_and(|node| matches!(*node.state.borrow(), NodeState::Restarting)) {
@@ -233,6 +248,7 @@ impl World {
         if server.process.is_some() {
             return;
         }
+
         let mut options = NodeOptions::new(server.credentials.clone());
         options.listen = address(id);
         options.workers = 1;
@@ -254,7 +270,7 @@ impl World {
                 Ok(node) => {
                     let engine = Arc::clone(node.engine());
                     let cluster = Arc::clone(node.cluster());
-                    task_state.replace(NodeState::Running(engine, cluster));
+                    task_state.replace(NodeState::Running(RunningNode { engine, cluster }));
                     tokio::select! {
                         _ = terminated => {}
                         () = node.stepped_down() => recorder::count("node: stepped down"),
@@ -286,8 +302,7 @@ impl World {
         if let Some(node) = self.node_id(id) {
             self.environment.consensus.borrow_mut().on_disk_lost(node);
         }
-        let mut history = self.environment.history.borrow_mut();
-        history.record_bad_disk(id, now());
+        self.history().record_bad_disk(id, now());
         self.servers.remove(&id);
     }
 
@@ -296,12 +311,11 @@ impl World {
         self.crash(id, Crash::Kill);
         let node = backup.node().expect("the node has started");
         let original = self.machine(id).disk().replace(backup);
-        let environment = &self.environment;
-        environment
+        self.environment
             .consensus
             .borrow_mut()
             .on_disk_restored(node, original);
-        environment.history.borrow_mut().record_bad_disk(id, now());
+        self.history().record_bad_disk(id, now());
         self.start_node(id);
     }
 
@@ -309,8 +323,7 @@ impl World {
     pub(crate) fn corrupt_row(&self, id: MachineId, state: StateId) {
         self.machine(id).disk().borrow().store().corrupt_row(state);
         // The node gives up its copy whenever it finds the row, which may be much later.
-        let mut history = self.environment.history.borrow_mut();
-        history.record_bad_disk(id, Millis::MAX);
+        self.history().record_bad_disk(id, Millis::MAX);
     }
 
     /// Begins a graceful shutdown.
@@ -325,10 +338,17 @@ impl World {
         process.is_some_and(|node| node.terminate.is_none())
     }
 
-    /// Like `SIGSTOP` and `SIGCONT`.
-    pub(crate) fn set_paused(&mut self, id: MachineId, is_paused: bool) {
+    /// Like `SIGSTOP`.
+    pub(crate) fn pause(&mut self, id: MachineId) {
         if let Some(node) = self.process(id) {
-            node.is_paused = is_paused;
+            node.is_paused = true;
+        }
+    }
+
+    /// Like `SIGCONT`.
+    pub(crate) fn unpause(&mut self, id: MachineId) {
+        if let Some(node) = self.process(id) {
+            node.is_paused = false;
         }
     }
 
@@ -423,6 +443,10 @@ impl World {
         &self.environment
     }
 
+    pub(crate) fn history(&self) -> RefMut<'_, History> {
+        self.environment.history.borrow_mut()
+    }
+
     pub(crate) fn network(&self) -> &Network {
         &self.environment.network
     }
@@ -441,9 +465,9 @@ impl World {
     }
 
     /// The machine's node, if it has finished starting.
-    pub(crate) fn node(&self, id: MachineId) -> Option<(Arc<Engine>, Arc<ClusterHandle>)> {
+    pub(crate) fn node(&self, id: MachineId) -> Option<RunningNode> {
         match &*self.servers.get(&id)?.process.as_ref()?.state.borrow() {
-            NodeState::Running(engine, cluster) => Some((Arc::clone(engine), Arc::clone(cluster))),
+            NodeState::Running(node) => Some(node.clone()),
             NodeState::Starting | NodeState::Exited | NodeState::Restarting => None,
         }
     }
@@ -453,10 +477,33 @@ impl World {
         self.environment.consensus.borrow().chosen(slot)
     }
 
+    /// The number of configurations chosen so far, over all slots.
+    pub(crate) fn reconfigurations(&self) -> usize {
+        self.environment.consensus.borrow().reconfigurations()
+    }
+
+    /// The machine of the slot's newest chosen owner, unless it was destroyed.
+    pub(crate) fn owner(&self, slot: Slot) -> Option<MachineId> {
+        let owner = self.chosen(slot)?.owner;
+        self.machines()
+            .into_iter()
+            .find(|&id| self.node_id(id) == Some(owner))
+    }
+
+    /// Whether the slot's newest chosen owner serves it.
+    pub(crate) fn is_served(&self, slot: Slot) -> bool {
+        self.owner(slot)
+            .and_then(|id| self.node(id))
+            .is_some_and(|node| node.engine.serves(slot))
+    }
+
     /// The slot of `key`. Some node must be running.
     pub(crate) fn slot_of(&self, key: &str) -> Slot {
         let node = self.machines().into_iter().find_map(|id| self.node(id));
-        node.expect("a node is running").0.resolver().slot_of(key)
+        node.expect("a node is running")
+            .engine
+            .resolver()
+            .slot_of(key)
     }
 }
 
@@ -488,6 +535,7 @@ const fn address(id: MachineId) -> SocketAddr {
     SocketAddr::new(ip(id), PORT)
 }
 
+/// Issues a certificate for machine `id`, dated by the clock of `issuer`.
 pub(crate) fn issue(
     issuer: &Rc<Machine>,
     authority: &CertificateAuthority,

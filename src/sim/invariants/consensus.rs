@@ -64,14 +64,15 @@ impl ConsensusChecker {
         if self.lost.contains(&node) || !self.disks[&node].borrow().was_opened_after_power_loss() {
             return;
         }
+
         for slot in engine.table().slots().local().iter() {
             let state = self.synced_state(node, slot);
             let epoch = engine.table().slots().position(slot).epoch;
-            let is_shared = (epoch != Epoch::ZERO && epoch.node != node)
-                || state
-                    .chosen
-                    .is_some_and(|chosen| chosen.replicas.quorum() > 1);
-            if is_shared && state.is_complete() {
+            let is_follower = epoch != Epoch::ZERO && epoch.node != node;
+            let is_replicated = state
+                .chosen
+                .is_some_and(|chosen| chosen.replicas.quorum() > 1);
+            if (is_follower || is_replicated) && state.is_complete() {
                 let details = format!("{node} lost power, but trusts slot {slot} at {epoch}");
                 violation("R5: truncated data is marked", details);
             }
@@ -171,14 +172,15 @@ impl ConsensusChecker {
     /// Checks that some quorum of the promises for `ballot` justifies what its proposer installs.
     fn check_selection(&self, ballot: Epoch, install: &InstallRequest) {
         let slot = install.slot;
-        // A forced recovery stores its own configuration as chosen, and has no promises.
-        let Some(base) = install
-            .acceptor_state
-            .chosen
-            .filter(|base| base.epoch != ballot)
-        else {
+        let Some(base) = install.acceptor_state.chosen else {
             return;
         };
+
+        // A forced recovery stores its own configuration as chosen, and has no promises.
+        if base.epoch == ballot {
+            return;
+        }
+
         let position = match install.source {
             SlotSource::Local => Some(self.engine(ballot.node).table().slots().position(slot)),
             SlotSource::Rows(_) => Some(self.fetched[&(slot, ballot)]),
@@ -190,22 +192,32 @@ impl ConsensusChecker {
 
         let replicas = base.replicas.as_slice();
         let quorum = base.replicas.quorum();
+        // A promise that reports an accepted successor of `base` binds the proposer to that one.
         let is_unbound = |promise: &&SlotPromise| {
             promise
                 .accepted
                 .is_none_or(|(_, config)| config.version != base.version + 1)
         };
-        let unbound = |node: &NodeId| Some((*node, *promises.get(node).filter(is_unbound)?));
-        let unbound: Vec<_> = replicas.iter().filter_map(unbound).collect();
+        let unbound: Vec<_> = replicas
+            .iter()
+            .filter_map(|node| {
+                let promise = promises.get(node).filter(is_unbound)?;
+                Some((*node, *promise))
+            })
+            .collect();
         if unbound.len() < quorum {
-            return violation("T4: an accepted configuration is completed", details());
+            violation("T4: an accepted configuration is completed", details());
+            return;
         }
+
+        // Which of the promises have reached the proposer is unknown, so try every subset.
         let is_justified = subsets(&unbound).any(|replies| {
             let is_resolved = |node| replies.contains_key(node) || self.lost.contains(node);
             let complete: Vec<_> = replies.values().filter(|it| it.complete).collect();
             if complete.len() >= quorum {
                 return installed == newest(&complete);
             }
+            // Truncated data counts only once every replica has replied or is lost.
             let usable: Vec<_> = replies.values().filter(|it| it.has_data()).collect();
             replicas.iter().all(is_resolved)
                 && installed == newest(&usable).filter(|_| usable.len() >= quorum)
@@ -280,6 +292,10 @@ fn subsets(
 /// The highest position, and the highest clock of its epoch.
 fn newest(promises: &[&SlotPromise]) -> Option<(Position, SlotTime)> {
     let position = promises.iter().map(|it| it.position).max()?;
-    let clocks = promises.iter().map(|it| (it.position.epoch, it.clock));
-    Some((position, clocks.max()?.1))
+    let clock = promises
+        .iter()
+        .filter(|promise| promise.position.epoch == position.epoch)
+        .map(|promise| promise.clock)
+        .max()?;
+    Some((position, clock))
 }

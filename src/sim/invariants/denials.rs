@@ -90,9 +90,11 @@ impl DenialChecker {
         let was_over_limit = |denial: &Denial| {
             // A grant counts until its whole bucket has left the window.
             let counts_for = policy.window + policy.window / 50;
-            let grants = verdicts.counted[..denial.earlier_grants].iter();
-            let live = grants.filter(|(at, _)| at.plus_ms(counts_for) >= denial.slot_time);
-            let used: u64 = live.map(|(_, cost)| cost).sum();
+            let used: u64 = verdicts.counted[..denial.earlier_grants]
+                .iter()
+                .filter(|(at, _)| at.plus_ms(counts_for) >= denial.slot_time)
+                .map(|(_, cost)| cost)
+                .sum();
             used + cost > policy.limit
         };
         let mut recent = verdicts.denials.iter().filter(|it| it.decided >= earliest);

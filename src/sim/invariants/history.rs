@@ -35,8 +35,20 @@ pub(crate) struct GrantRecord {
     /// The key's usage according to the response, including this grant.
     pub(crate) used: u64,
     pub(crate) slot_time: Option<SlotTime>,
-    /// When the client requested a refund, and of how many permits.
-    pub(crate) refund: Option<(Millis, u64)>,
+    pub(crate) refund: Option<Refund>,
+}
+
+/// A refund that a client has requested.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Refund {
+    requested: Millis,
+    permits: u64,
+}
+
+/// A grant of the same key that was acknowledged before the one being checked.
+struct EarlierGrant<'a> {
+    record: &'a GrantRecord,
+    may_be_lost: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -76,16 +88,20 @@ impl History {
         tracing::debug!("{}", describe(&grant));
         let id = GrantId(self.grants.len());
         let key = (grant.policy.name, grant.key.clone());
-        let earlier = self.by_key.get(&key).into_iter().flatten();
-        let earlier = earlier.map(|id| &self.grants[id.0]);
-        let earlier: Vec<_> = earlier
-            .map(|other| (other, self.may_be_lost(other)))
-            .collect();
+        let mut earlier = Vec::new();
+        for id in self.by_key.get(&key).into_iter().flatten() {
+            let record = &self.grants[id.0];
+            earlier.push(EarlierGrant {
+                record,
+                may_be_lost: self.may_be_lost(record),
+            });
+        }
         check_counts(&grant, &earlier);
-        let is_since_loss =
-            |(other, _): &(&GrantRecord, _)| Some(other.requested) > self.last_slot_lost;
-        let on_same_clock: Vec<_> = earlier.into_iter().filter(is_since_loss).collect();
-        check_slot_clock(&grant, &on_same_clock);
+
+        // A lost slot may have restarted with a new clock.
+        earlier.retain(|other| Some(other.record.requested) > self.last_slot_lost);
+        check_slot_clock(&grant, &earlier);
+
         self.by_key.entry(key).or_default().push(id);
         self.grants.push(grant);
         id
@@ -93,7 +109,10 @@ impl History {
 
     /// Call this before the refund is sent: it may take effect even if it fails.
     pub(crate) fn record_refund(&mut self, grant: GrantId, permits: u64) {
-        self.grants[grant.0].refund = Some((now(), permits));
+        self.grants[grant.0].refund = Some(Refund {
+            requested: now(),
+            permits,
+        });
     }
 
     /// H2. Call this when the first settlement of a reservation finds it unknown.
@@ -152,9 +171,13 @@ impl History {
         self.has_wrong_clock
     }
 
-    /// Call this before random faults start, and once the cluster has recovered from them.
-    pub(crate) fn record_stability(&mut self, is_stable: bool) {
-        self.unstable_until = if is_stable { now() } else { Millis::MAX };
+    pub(crate) const fn record_start_of_faults(&mut self) {
+        self.unstable_until = Millis::MAX;
+    }
+
+    /// Call this once the cluster has recovered from the random faults.
+    pub(crate) fn record_recovery(&mut self) {
+        self.unstable_until = now();
     }
 
     pub(super) const fn is_stable_since(&self, time: Millis) -> bool {
@@ -184,7 +207,7 @@ impl History {
             let mut granted = 0;
             let mut refunded = 0;
             for grant in ids.iter().map(|id| &self.grants[id.0]) {
-                let refund = grant.refund.map_or(0, |(_, permits)| permits);
+                let refund = grant.refund.map_or(0, |refund| refund.permits);
                 if self.may_be_lost(grant) {
                     refunded += refund;
                 } else if grant.requested + policy.window > now() + 1 {
@@ -225,28 +248,34 @@ impl History {
         match durability {
             Durability::None => self.was_replicated || self.last_exit >= Some(*made.start()),
             Durability::Process if !self.quarantines => {
-                self.machines_that_lost(made) >= if self.was_unreplicated { 1 } else { 2 }
+                let quorum = if self.was_unreplicated { 1 } else { 2 };
+                self.machines_that_lost(made) >= quorum
             }
             Durability::Process | Durability::Fsync => false,
         }
     }
 }
 
-/// I1 and I2. `earlier` are the key's grants that were acknowledged first, each with whether it may
-/// have been lost.
-fn check_counts(grant: &GrantRecord, earlier: &[(&GrantRecord, bool)]) {
+/// I1 and I2.
+fn check_counts(grant: &GrantRecord, earlier: &[EarlierGrant<'_>]) {
     let policy = grant.policy;
     // Times are rounded down to the millisecond.
     let is_in_window =
         |other: &GrantRecord| other.requested + policy.window > grant.acknowledged + 1;
     let refunded = |other: &GrantRecord| match other.refund {
-        Some((at, permits)) if at <= grant.acknowledged => permits,
+        Some(refund) if refund.requested <= grant.acknowledged => refund.permits,
         _ => 0,
     };
+
+    // I1 bounds all grants in the window. I2 covers only those that certainly preceded this one.
     let mut in_window = grant.cost;
     let mut preceding = grant.cost;
     let mut stray_refunds = 0;
-    for &(other, may_be_lost) in earlier {
+    for &EarlierGrant {
+        record: other,
+        may_be_lost,
+    } in earlier
+    {
         if may_be_lost {
             // A refund of a grant that was lost takes the permits from other grants.
             stray_refunds += refunded(other);
@@ -268,15 +297,20 @@ fn check_counts(grant: &GrantRecord, earlier: &[(&GrantRecord, bool)]) {
 }
 
 /// I6, against the key's previous grant.
-fn check_slot_clock(grant: &GrantRecord, earlier: &[(&GrantRecord, bool)]) {
-    let previous = earlier.iter().rev().find_map(|&(other, may_be_lost)| {
-        let slot_time = other
-            .slot_time
-            .filter(|_| other.acknowledged < grant.requested)?;
-        Some((other, slot_time, may_be_lost))
+fn check_slot_clock(grant: &GrantRecord, earlier: &[EarlierGrant<'_>]) {
+    let previous = earlier.iter().rfind(|other| {
+        other.record.slot_time.is_some() && other.record.acknowledged < grant.requested
     });
-    if let (Some((previous, then, false)), Some(slot_time)) = (previous, grant.slot_time)
-        && slot_time.ms_since(then) > grant.acknowledged - previous.requested + 1
+
+    let previous = match previous {
+        Some(previous) if !previous.may_be_lost => previous.record,
+        _ => return,
+    };
+
+    let max_elapsed = grant.acknowledged - previous.requested + 1;
+    if let Some(start) = previous.slot_time
+        && let Some(end) = grant.slot_time
+        && end.ms_since(start) > max_elapsed
     {
         let details = format!("{}, then {}", describe(previous), describe(grant));
         violation("I6: the slot clock never runs fast", details);

@@ -137,21 +137,24 @@ impl KeyHistory {
             }
             return None;
         }
+
         let is_leased = decision.source == Source::Leased;
-        let (requested, decided_since) = if is_leased {
+        let mut decided_since = requested;
+        if is_leased {
+            // The permit is spent now, but the owner counted it up to one lease ago.
             self.use_leased(cost, "spent");
-            (now(), now().saturating_sub(MAX_LEASE_MS + 1))
-        } else {
-            (requested, requested)
-        };
+            decided_since = now().saturating_sub(MAX_LEASE_MS + 1);
+        }
+
         self.grants.push(Grant {
-            requested,
+            requested: if is_leased { now() } else { requested },
             acknowledged: now(),
             counted: decided_since..=now(),
             cost,
             refunded: 0,
             is_held: true,
         });
+
         for &guarantee in self.guarantees {
             if let Guarantee::Overrides { default, .. } = guarantee {
                 self.check_override(decided_since, decision.limit, default, faults);
@@ -181,7 +184,8 @@ impl KeyHistory {
                 }
                 *self.unspent.get_or_insert(0) += extra;
                 self.lease_valid_until = now() + valid_for_ms;
-                // This counts for nothing, unless it is lost and its refund goes astray.
+                // The permits count when they are spent, so the lease is recorded as refunded. It
+                // matters only if it is lost, when its refund can take permits from other grants.
                 self.grants.push(Grant {
                     requested: now(),
                     acknowledged: now(),
@@ -358,8 +362,11 @@ impl KeyHistory {
     fn check_holders(&self, limit: u64, faults: &History) {
         // A holder also depends on its renewals, which the client makes unseen.
         let is_safe = |it: &Grant| !faults.may_have_lost(Durability::Process, it.requested..=now());
-        let holders = self.grants.iter().filter(|it| it.is_held && is_safe(it));
-        let holders: Vec<_> = holders.collect();
+        let holders: Vec<_> = self
+            .grants
+            .iter()
+            .filter(|it| it.is_held && is_safe(it))
+            .collect();
         if holders.len() as u64 > limit {
             let details = format!("{} is held by {holders:?}", self.name);
             violation("L3: a concurrency limit holds", details);
@@ -374,6 +381,8 @@ impl KeyHistory {
                 .acknowledged
                 .is_some_and(|acknowledged| acknowledged <= time)
         };
+
+        // A change is certainly replaced if another one began after it, and ended before `since`.
         let done = self.overrides.iter().filter(|it| is_done_by(it, since));
         let latest = done.map(|change| change.requested).max();
         let is_replaced = |change: &OverrideChange| latest.is_some_and(|at| is_done_by(change, at));
@@ -389,8 +398,11 @@ impl KeyHistory {
                 || (may_be_gone && limit == default)
                 || (was_earlier && faults.may_have_lost_override(change.requested))
         };
-        let candidates = self.overrides.iter().filter(|it| !is_replaced(it));
-        let candidates: Vec<_> = candidates.collect();
+        let candidates: Vec<_> = self
+            .overrides
+            .iter()
+            .filter(|it| !is_replaced(it))
+            .collect();
         let is_original = latest.is_none() && limit == default;
         if !is_original && !candidates.iter().copied().any(gives_limit) {
             let details = format!("{} has a limit of {limit} after {candidates:?}", self.name);

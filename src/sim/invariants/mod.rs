@@ -1,7 +1,7 @@
 //! What must hold in every run.
 //!
-//! [`history`], [`denials`] and [`limits`] check the responses that clients received. [`consensus`] and
-//! [`replication`] check the messages, disks and tables of the nodes:
+//! [`history`], [`denials`] and [`limits`] check the responses that clients received.
+//! [`consensus`] and [`replication`] check the messages, disks and tables of the nodes:
 //!
 //! - **I1** Acknowledged, unrefunded grants are at most the limit in every window of real time.
 //! - **I2** A grant counts every earlier acknowledged, unrefunded grant in its window, whichever

@@ -147,6 +147,7 @@ impl NodeRecord {
             let received = self.received.keys().filter(|&&(on, _)| on == stream);
             acknowledged.extend(received.map(|&(_, slot)| slot));
         }
+
         for slot in acknowledged {
             let received = self
                 .received
@@ -184,6 +185,8 @@ fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option
     if expected.is_empty() {
         return None;
     }
+
+    // A snapshot includes the keys that were evicted.
     let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));
     let mut rows = Vec::new();
     let store = engine.slots().stored_rows();
@@ -198,15 +201,18 @@ fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option
             let live = state.buckets.list(0).iter().filter(|it| it.start >= oldest);
             live.map(|bucket| bucket.permits).sum()
         });
-        let is_quarantined = table
+        let quarantine_ms = table
             .quarantines()
-            .slot_left_ms(slot, policy.window, engine.now())
-            > 0;
-        (counted < permits && !is_quarantined).then(|| {
-            let name = policy.name;
-            let position = table.slots().position(slot);
-            format!("counts {counted} of {permits} for {name}/{key} in slot {slot} at {position:?}")
-        })
+            .slot_left_ms(slot, policy.window, engine.now());
+        if counted >= permits || quarantine_ms > 0 {
+            return None;
+        }
+
+        let name = policy.name;
+        let position = table.slots().position(slot);
+        Some(format!(
+            "counts {counted} of {permits} for {name}/{key} in slot {slot} at {position:?}"
+        ))
     })
 }
 
