@@ -1,62 +1,180 @@
-//! Runs the deterministic simulator: random faults, the availability scenarios and the scripts.
+//! Runs the simulator: random faults, the availability scenarios and the scripts.
+#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
+
 use std::process::Command;
 
-/// Returns whether the simulator succeeded, and what it printed.
-fn simulate(arguments: &str) -> (bool, String) {
+/// Runs the simulator, and returns what it printed.
+fn assert_passes(arguments: &str) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_simulator"))
         .args(arguments.split_whitespace())
         .output()
         .unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8(text).unwrap())
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(
+        output.status.success(),
+        "tools/simulate {arguments}\n{text}"
+    );
+    text
 }
 
-fn assert_passes(arguments: &str) -> String {
-    let (passed, output) = simulate(arguments);
-    assert!(passed, "tools/simulate {arguments}\n{output}");
-    output
+/// Defines one test for each list of arguments, with seed 0.
+macro_rules! runs {
+    ($($name:ident: $arguments:literal,)+) => {$(
+        #[test]
+        fn $name() {
+            crate::assert_passes(concat!($arguments, " --seed 0"));
+        }
+    )+};
 }
 
-#[test]
-fn random_faults_break_no_invariant() {
-    assert_passes("--seeds 12 --jobs 1");
+/// Defines one test for each seed, with the same arguments.
+macro_rules! seeds {
+    ($arguments:literal; $($name:ident: $seed:literal,)+) => {$(
+        #[test]
+        fn $name() {
+            crate::assert_passes(concat!($arguments, " --seed ", $seed));
+        }
+    )+};
 }
 
-#[test]
-fn leases_break_no_invariant_under_kills_quarantines_and_window_changes() {
-    let faults = "--nodes 3 --faults kill,power-loss,isolation,policy-change";
-    let search = "--seeds 3 --jobs 1 --limit-types false --coverage";
-    let output = assert_passes(&format!("--leases true {faults} {search}"));
-    let mut lines = output.lines();
-    let local = lines.find_map(|line| line.strip_suffix("lease: spent locally"));
-    let local: u64 = local.unwrap().trim().parse().unwrap();
-    assert!(local > 500, "{output}");
+/// Random faults on the smallest cluster. These seeds use every workload and both replica counts.
+mod quick {
+    seeds! {
+        "--nodes 3";
+        seed_0: 0,
+        seed_1: 1,
+        seed_2: 2,
+    }
 }
 
-#[test]
-fn a_restored_node_replaces_itself_while_others_crash() {
-    let faults = "--nodes 3 --replicas 3 --faults restored-directory,kill";
-    let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
-    assert!(output.contains("node: set its directory aside"), "{output}");
+/// Random faults on three to seven nodes. Seed 0 is in [`quick`].
+mod random_faults {
+    seeds! {
+        "--scenario random";
+        seed_1: 1,
+        seed_2: 2,
+        seed_3: 3,
+        seed_4: 4,
+        seed_5: 5,
+        seed_6: 6,
+        seed_7: 7,
+        seed_8: 8,
+        seed_9: 9,
+        seed_10: 10,
+        seed_11: 11,
+    }
 }
 
-#[test]
-fn a_corrupt_row_on_one_replica_loses_no_override() {
-    let faults = "--nodes 3 --replicas 3 --faults corrupt-row,pause --limit-types true";
-    let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
-    assert!(output.contains("fault: CorruptRow"), "{output}");
+/// A reboot with a wrong clock expires nothing and freezes nothing.
+mod wrong_clock_reboot {
+    seeds! {
+        "--nodes 3 --faults wrong-clock-reboot --limit-types true";
+        seed_0: 0,
+        seed_1: 1,
+        seed_2: 2,
+    }
 }
 
-#[test]
-fn the_permanent_loss_of_two_replicas_exceeds_no_limit() {
-    let faults = "--replicas 3 --faults quorum-loss --limit-types true";
-    let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
-    assert!(output.contains("fault: QuorumLoss"), "{output}");
+/// A node that returns after a failover disturbs nobody.
+mod returning_node {
+    seeds! {
+        "--scenario return";
+        seed_0: 0,
+        seed_1: 1,
+    }
 }
 
-#[test]
-fn a_reboot_with_a_wrong_clock_expires_nothing_and_freezes_nothing() {
-    assert_passes("--nodes 3 --faults wrong-clock-reboot --limit-types true --seeds 3 --jobs 1");
+mod availability {
+    runs! {
+        kill: "--scenario kill",
+        pause: "--scenario pause --slots 256",
+        send_only: "--scenario send-only --slots 256",
+        two_of_five: "--scenario two-of-five --slots 256",
+        distant_restart: "--scenario distant-restart",
+        distant_join: "--scenario distant-join",
+        large_cluster: "--scenario large-cluster",
+        stable_with_loss: "--scenario stable-with-loss --slots 16",
+        stable_with_latency: "--scenario stable-with-latency --slots 16",
+    }
+}
+
+mod scripts {
+    runs! {
+        interrupted_failover: "--script interrupted-failover",
+        stale_replica: "--script stale-replica",
+        truncated_replica: "--script truncated-replica",
+        restored_backup: "--script restored-backup",
+        returning_owner: "--script returning-owner",
+        broken_link: "--script broken-link",
+        delayed_snapshot: "--script delayed-snapshot",
+        failed_install: "--script failed-install",
+        moved_quarantine: "--script moved-quarantine --replicas 1",
+        paused_replica: "--script paused-replica --nodes 4",
+        raised_limit: "--script raised-limit",
+    }
+}
+
+mod limit_scripts {
+    runs! {
+        buckets: "--limit-script buckets",
+        midnight: "--limit-script midnight",
+        stepped_clock: "--limit-script stepped-clock",
+        skewed_clock: "--limit-script skewed-clock",
+        lost_counts: "--limit-script lost-counts",
+        abandoned_permit: "--limit-script abandoned-permit",
+        paused_holder: "--limit-script paused-holder",
+        killed_owner: "--limit-script killed-owner",
+        changed_override: "--limit-script changed-override",
+        stored_override: "--limit-script stored-override",
+    }
+}
+
+mod lease_scripts {
+    runs! {
+        shared_key: "--lease-script shared-key",
+        slow_holder: "--lease-script slow-holder",
+        two_windows: "--lease-script two-windows",
+        paused_holder: "--lease-script paused-holder",
+        suspended_holder: "--lease-script suspended-holder",
+        lost_lease: "--lease-script lost-lease",
+    }
+}
+
+/// These tests also assert that something has happened. One seed may miss it, so each runs a few.
+mod coverage {
+    use super::assert_passes;
+
+    #[test]
+    fn leases_break_no_invariant_under_kills_quarantines_and_window_changes() {
+        let faults = "--nodes 3 --faults kill,power-loss,isolation,policy-change";
+        let search = "--seeds 3 --jobs 1 --limit-types false --coverage";
+        let output = assert_passes(&format!("--leases true {faults} {search}"));
+        let mut lines = output.lines();
+        let local = lines.find_map(|line| line.strip_suffix("lease: spent locally"));
+        let local: u64 = local.unwrap().trim().parse().unwrap();
+        assert!(local > 500, "{output}");
+    }
+
+    #[test]
+    fn a_restored_node_replaces_itself_while_others_crash() {
+        let faults = "--nodes 3 --replicas 3 --faults restored-directory,kill";
+        let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
+        assert!(output.contains("node: set its directory aside"), "{output}");
+    }
+
+    #[test]
+    fn a_corrupt_row_on_one_replica_loses_no_override() {
+        let faults = "--nodes 3 --replicas 3 --faults corrupt-row,pause --limit-types true";
+        let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
+        assert!(output.contains("fault: CorruptRow"), "{output}");
+    }
+
+    #[test]
+    fn the_permanent_loss_of_two_replicas_exceeds_no_limit() {
+        let faults = "--replicas 3 --faults quorum-loss --limit-types true";
+        let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
+        assert!(output.contains("fault: QuorumLoss"), "{output}");
+    }
 }
 
 #[test]
@@ -76,46 +194,4 @@ fn a_seed_replays_exactly_with_or_without_a_trace() {
     assert!(traced == run("--seed 1 --trace"), "the traces differ");
     assert!(traced.ends_with(&untraced), "tracing changed the run");
     assert_ne!(untraced, run("--seed 2"));
-}
-
-#[test]
-fn a_killed_node_pauses_its_keys_for_less_than_half_a_second() {
-    assert_passes("--scenario kill --seed 0");
-}
-
-#[test]
-fn a_paused_node_is_no_worse_than_a_dead_one() {
-    assert_passes("--scenario pause --seed 0 --slots 256");
-}
-
-#[test]
-fn a_node_that_cannot_receive_is_no_worse_than_a_dead_one() {
-    assert_passes("--scenario send-only --seed 0 --slots 256");
-}
-
-#[test]
-fn a_node_that_returns_after_a_failover_disturbs_nobody() {
-    assert_passes("--scenario return --seeds 2 --jobs 1");
-}
-
-#[test]
-fn slots_with_a_quorum_are_unaffected_when_two_of_five_nodes_die() {
-    assert_passes("--scenario two-of-five --seed 0 --slots 256");
-}
-
-#[test]
-fn no_check_fails_during_a_restart_or_join_with_40_ms_each_way() {
-    assert_passes("--scenario distant-restart --seed 0");
-    assert_passes("--scenario distant-join --seed 0");
-}
-
-#[test]
-fn a_client_sends_every_check_straight_to_its_owner_among_256_nodes() {
-    assert_passes("--scenario large-cluster --seed 0");
-}
-
-#[test]
-fn packet_loss_and_distance_cause_no_failover() {
-    assert_passes("--scenario stable-with-loss --seed 0 --slots 16");
-    assert_passes("--scenario stable-with-latency --seed 0 --slots 16");
 }
