@@ -25,6 +25,7 @@ mod grpc;
 mod http;
 mod long_key;
 pub mod node;
+mod openapi;
 pub mod pages;
 mod per_host;
 mod quic;

@@ -1,5 +1,6 @@
 //! What the JSON forms of the Envoy and Gubernator services have in common.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -7,6 +8,7 @@ use axum::Json;
 use axum::extract::rejection::BytesRejection;
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize};
 use tonic::Status;
@@ -20,6 +22,20 @@ use crate::long_key::escape_invalid_utf8;
 pub(super) enum NumberOrString {
     Number(i64),
     String(String),
+}
+
+impl JsonSchema for NumberOrString {
+    fn schema_name() -> Cow<'static, str> {
+        "NumberOrString".into()
+    }
+
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({"type": ["integer", "string"]})
+    }
 }
 
 impl NumberOrString {
@@ -71,14 +87,17 @@ pub(super) fn body_error(rejection: BytesRejection) -> Status {
     Status::from_error(rejection.into())
 }
 
+/// A gRPC status, in the format of Gubernator's gateway.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct GatewayError<'a> {
+    code: i32,
+    message: &'a str,
+    #[schemars(with = "Vec<serde_json::Value>", extend("items" = {}))]
+    details: [(); 0],
+}
+
 /// Renders a gRPC status as grpc-gateway does.
 pub(super) fn gateway_error(http_status: StatusCode, status: &Status) -> Response {
-    #[derive(Serialize)]
-    struct GatewayError<'a> {
-        code: i32,
-        message: &'a str,
-        details: [(); 0],
-    }
     let body = GatewayError {
         code: status.code() as i32,
         message: status.message(),

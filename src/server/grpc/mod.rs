@@ -43,6 +43,7 @@ use self::gateway::gateway_error;
 use self::gubernator::GubernatorService;
 use super::auth::{AccessError, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
+use super::openapi::Document;
 use super::per_host::{PerHostQuota, QuotaPermit};
 use super::tcp::RemoteAddress;
 
@@ -287,4 +288,10 @@ const fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse {
         status: status as i32,
     }
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(crate) fn describe(document: &mut Document) {
+    envoy::describe(document);
+    gubernator::describe(document);
 }

@@ -1,14 +1,37 @@
-//! The JSON bodies of the HTTP API. Their field names are public; a test checks them against
-//! `/openapi.json`.
+//! The JSON bodies of the HTTP API. Their field names and doc comments are public, because the
+//! schemas in `/openapi.json` are derived from them.
 
 use std::borrow::Cow;
 
-use ratelimit_core::policy::{OverrideEntry, OverrideLimits};
-use ratelimit_core::protocol::client::{WireDecision, WireUsage};
+use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS};
+use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideEntry, OverrideLimits};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, WireDecision, WireUsage};
 use ratelimit_core::protocol::object::objects;
-use ratelimit_core::types::Source;
+use ratelimit_core::types::{MAX_KEY_BYTES, Source};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use crate::openapi::exclusive_variants;
+
+pub(super) const DEFAULT_COST: u64 = 1;
+
+/// The owner would silently shorten a longer time to live.
+pub(super) const MAX_TTL_MS: u64 = 24 * 3_600_000;
+
+/// The longest `id` of a reservation.
+pub(super) const MAX_ID_BYTES: usize = 256;
+
+/// The sources that a node reports. Only the Rust client has leases.
+const SOURCES: [Source; 6] = [
+    Source::Owner,
+    Source::Proxied,
+    Source::Cached,
+    Source::Degraded,
+    Source::Unlimited,
+    Source::Blocked,
+];
 
 /// A key. Unlike a bare `Cow`, it borrows from the body even inside an `Option`.
 #[derive(Debug, Deserialize)]
@@ -16,14 +39,15 @@ use serde_json::value::RawValue;
 pub(crate) struct KeyField<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
 /// Inline limits, or those of an override.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[schemars(rename = "Limits")]
 #[serde(
     untagged,
     expecting = "expected a string such as \"100/min\", or a list of them"
 )]
 pub(crate) enum LimitField {
-    One(String),
-    Several(Vec<String>),
+    One(#[schemars(length(min = 1))] String),
+    Several(#[schemars(length(min = 1, max = MAX_LIMITS), inner(length(min = 1)))] Vec<String>),
 }
 
 impl LimitField {
@@ -36,91 +60,152 @@ impl LimitField {
 }
 
 /// The body of `POST /v1/check/{policy}`. Missing fields may be given in the query string instead.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "SingleCheck")]
 pub(crate) struct SingleCheckBody<'a> {
     #[serde(borrow)]
+    #[schemars(with = "Option<String>", length(min = 1, max = MAX_KEY_BYTES))]
     pub(crate) key: Option<KeyField<'a>>,
+    #[schemars(extend("default" = DEFAULT_COST))]
     pub(crate) cost: Option<u64>,
+    /// Limits such as 100/min, 10/s burst 50, 1000/calendar-day (in UTC) or 8 concurrent that
+    /// replace a configured policy. They need `allow_inline_limits`.
     pub(crate) limit: Option<LimitField>,
 }
 
 /// One element of `checks`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Check")]
 pub(crate) struct CheckBody<'a> {
     #[serde(borrow)]
     pub(crate) policy: Cow<'a, str>,
     #[serde(borrow)]
+    #[schemars(with = "Option<String>", length(min = 1, max = MAX_KEY_BYTES))]
     pub(crate) key: Option<KeyField<'a>>,
+    #[schemars(extend("default" = DEFAULT_COST))]
     pub(crate) cost: Option<u64>,
+    /// Limits such as 100/min, 10/s burst 50, 1000/calendar-day (in UTC) or 8 concurrent that
+    /// replace a configured policy. They need `allow_inline_limits`.
     pub(crate) limit: Option<LimitField>,
 }
 
 /// The body of `POST /v1/check`: checks that are counted all or not at all.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Checks", example = example_checks())]
 pub(crate) struct ChecksBody<'a> {
     #[serde(borrow, deserialize_with = "objects")]
+    #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
 }
 
-/// The body of `POST /v1/batch`.
-#[derive(Debug, Deserialize)]
+fn example_checks() -> Value {
+    json!({"checks": [
+        {"policy": "api", "key": "user-42"},
+        {"policy": "api", "key": "team-3", "cost": 2},
+    ]})
+}
+
+/// The body of `POST /v1/batch`. Each request is parsed by itself, so an invalid one fails alone.
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Batch")]
 pub(crate) struct BatchBody<'a> {
-    /// Each is parsed as a [`ChecksBody`] by itself, so that an invalid one fails alone.
+    /// At most 1,024 checks in total.
     #[serde(borrow)]
+    #[schemars(with = "Vec<ChecksBody<'a>>", length(min = 1, max = MAX_BATCH_SIZE))]
     pub(crate) requests: Vec<&'a RawValue>,
 }
 
 /// The body of `POST /v1/reservations`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Reserve", example = example_checks())]
 pub(crate) struct ReserveBody<'a> {
     #[serde(borrow, deserialize_with = "objects")]
+    #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
+    /// How long the reservation stays open. After that, its estimates stay counted. It must not
+    /// exceed the `max_ttl` of any of its policies.
+    #[schemars(range(min = 1, max = MAX_TTL_MS))]
+    #[schemars(extend("default" = DEFAULT_RESERVATION_TTL.as_millis()))]
     pub(crate) ttl_ms: Option<u64>,
+    /// Makes the request idempotent: while the reservation is open, a request with the same id and
+    /// checks returns it again and counts nothing more.
+    #[schemars(length(min = 1, max = MAX_ID_BYTES))]
     pub(crate) id: Option<String>,
 }
 
 /// The body of `POST /v1/reservations/{token}/settle`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Settle")]
 pub(crate) struct SettleBody {
+    /// One for each check, in order. A cost above the estimate is counted even beyond the limit.
+    #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) costs: Vec<u64>,
 }
 
 /// The body of `PUT /v1/keys/{policy}/{key}`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "SetUsage", example = json!({"used": [40]}))]
 pub(crate) struct SetUsageBody {
+    /// One for each of the key's limits, in order. `null` leaves a limit as it is, and does not end
+    /// its quarantine. A concurrency limit must have `null`.
+    #[schemars(length(min = 1, max = MAX_LIMITS))]
     pub(crate) used: Vec<Option<u64>>,
 }
 
 /// The body of `PUT /v1/overrides/{policy}/{key}`. It must have either `limits` or `tier`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "SetOverride")]
+#[schemars(example = json!({"limits": ["600/min", "100000/calendar-month"], "reset_day": 15}))]
 pub(crate) struct SetOverrideBody {
+    /// Limits of any type, or only `unlimited` or `blocked`.
     pub(crate) limits: Option<LimitField>,
+    /// The name of one of the policy's tiers.
     pub(crate) tier: Option<String>,
+    /// Time until the override is removed. By default it stays until it is deleted.
+    #[schemars(range(min = 1))]
     pub(crate) expires_in_ms: Option<u64>,
+    /// The day on which calendar-month quotas reset, or the last day of a shorter month.
+    #[schemars(range(min = 1, max = 31))]
     pub(crate) reset_day: Option<u8>,
 }
 
 /// The decision of one check.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Decision")]
 pub(crate) struct DecisionBody<'a> {
     policy: &'a str,
     allowed: bool,
+    /// The permits of the deciding limit: the key's limit with the fewest remaining, or with the
+    /// longest wait. For a token bucket, its burst.
     limit: u64,
+    /// The window of that limit, the time that an empty token bucket takes to refill, or the
+    /// longest length of a calendar period. 0 for a concurrency limit, and for an unlimited or
+    /// blocked key, which the headers omit.
     window_ms: u64,
+    /// Permits remaining under that limit.
     remaining: u64,
+    /// Time until the whole limit is available again, if nothing more is granted.
     reset_after_ms: u64,
+    /// 0 if allowed. Otherwise, the time until the same check would be allowed, assuming no other
+    /// traffic.
     retry_after_ms: u64,
+    /// Where the decision came from. `degraded` means that the key's counts were unavailable and
+    /// nothing was counted.
+    #[schemars(with = "String", extend("enum" = SOURCES))]
     source: Source,
+    /// The policy is in shadow mode and would have denied.
     shadow_denied: bool,
-    /// The key's limits if it has several, so that the body holds all that the headers do.
+    /// The items of `RateLimit-Policy`, if the policy file gives the key several limits and the
+    /// deciding one is among them. Otherwise the only item is the deciding limit, named after its
+    /// policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     limits: Vec<NamedLimit>,
 }
@@ -143,7 +228,7 @@ impl<'a> DecisionBody<'a> {
 }
 
 /// One of a key's several limits.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct NamedLimit {
     /// Its name in the `RateLimit` headers.
     pub(crate) name: String,
@@ -152,47 +237,101 @@ pub(crate) struct NamedLimit {
 }
 
 /// The decisions of checks that were counted all or not at all.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Decisions")]
 pub(crate) struct DecisionsBody<'a> {
-    /// The token, if a reservation was made.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) reservation: Option<&'a str>,
+    /// Whether all checks were allowed. If not, they were rolled back, unless an owner failed
+    /// meanwhile.
     pub(crate) allowed: bool,
+    /// The longest retry time of the decisions.
     pub(crate) retry_after_ms: u64,
+    /// One for each check, in order.
     pub(crate) decisions: Vec<DecisionBody<'a>>,
 }
 
-/// The response to a [`BatchBody`], in request order.
-#[derive(Debug, Serialize)]
+/// The decisions of a reservation that was made.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Reservation")]
+pub(crate) struct ReservationBody<'a> {
+    /// An opaque token of URL-safe characters. Whoever has it can cancel the reservation.
+    pub(crate) reservation: &'a str,
+    #[serde(flatten)]
+    pub(crate) decided: DecisionsBody<'a>,
+}
+
+/// The response to `POST /v1/batch`, in request order.
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct BatchResults<'a> {
     pub(crate) results: Vec<BatchResult<'a>>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
+#[schemars(transform = exclusive_variants)]
 pub(crate) enum BatchResult<'a> {
     Decided(DecisionsBody<'a>),
     Failed(ProblemBody<()>),
 }
 
 /// The response to `GET /v1/keys/{policy}/{key}`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Usage")]
 pub(crate) struct UsageBody {
-    pub(crate) limits: Vec<WireUsage>,
+    /// One for each limit; none for an unlimited key, and one of zeros for a blocked key.
+    pub(crate) limits: Vec<LimitUsage>,
+}
+
+/// How much of one limit a key has used.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct LimitUsage {
+    /// As in a decision.
+    limit: u64,
+    /// As in a decision.
+    window_ms: u64,
+    /// Permits in use. Settling can raise it above the limit.
+    used: u64,
+    /// Permits remaining.
+    remaining: u64,
+    /// Time until the whole limit is available again, if nothing more is granted.
+    reset_after_ms: u64,
+    #[serde(rename = "type")]
+    #[schemars(with = "String", extend("enum" = LimitKind::ALL))]
+    kind: LimitKind,
+}
+
+impl From<WireUsage> for LimitUsage {
+    fn from(usage: WireUsage) -> Self {
+        Self {
+            limit: usage.limit,
+            window_ms: usage.window_ms,
+            used: usage.used,
+            remaining: usage.remaining,
+            reset_after_ms: usage.reset_after_ms,
+            kind: usage.kind,
+        }
+    }
 }
 
 /// A stored override.
-#[derive(Debug, Serialize)]
+/// It has either `limits` or `tier`.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "KeyOverride")]
 pub(crate) struct OverrideBody {
     policy: String,
+    /// For an IPv6 address, its network.
     key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
     limits: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     tier: Option<String>,
+    /// The time left.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64", range(min = 1))]
     expires_in_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u8", range(min = 1, max = 31))]
     reset_day: Option<u8>,
 }
 
@@ -214,14 +353,17 @@ impl From<OverrideEntry> for OverrideBody {
 }
 
 /// The response to `GET /v1/overrides`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Overrides")]
 pub(crate) struct OverridesBody {
     pub(crate) overrides: Vec<OverrideBody>,
+    /// `null` after the last page.
     pub(crate) next_cursor: Option<String>,
 }
 
-/// An RFC 9457 problem details object, with the members of `T` as extensions.
-#[derive(Debug, Serialize)]
+/// RFC 9457 problem details.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
 pub(crate) struct ProblemBody<T> {
     /// A URI that identifies the problem type.
     #[serde(rename = "type")]
@@ -230,34 +372,42 @@ pub(crate) struct ProblemBody<T> {
     pub(crate) status: u16,
     /// What happened in this instance, and what to do about it.
     pub(crate) detail: String,
-    /// The machine-readable name of the problem.
+    /// A key of x-problems in this document.
     pub(crate) code: &'static str,
-    /// Whether the request may have changed any counts in spite of the problem.
+    /// Whether the request may have changed counts in spite of the problem.
     pub(crate) may_have_counted: bool,
+    /// Further members, which depend on the problem.
     #[serde(flatten)]
+    #[schemars(skip)]
     pub(crate) extensions: T,
 }
 
 /// Extends the problem of a denial.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Denied{T}")]
 pub(crate) struct DenialBody<T> {
     /// The limits that denied the request, named as in the `RateLimit` header.
     #[serde(rename = "violated-policies")]
     pub(crate) violated_policies: Vec<String>,
-    /// The body that an allowed request would have had.
+    // The body that an allowed request would have had.
     #[serde(flatten)]
     pub(crate) decided: T,
 }
 
 /// Extends the problem of an invalid policy file.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PolicyErrors")]
 pub(crate) struct PolicyErrorsBody<'a> {
+    /// Up to 100 errors, in file order.
     pub(crate) errors: Vec<PolicyErrorBody<'a>>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PolicyError")]
 pub(crate) struct PolicyErrorBody<'a> {
+    #[schemars(range(min = 1))]
     pub(crate) line: Option<usize>,
+    #[schemars(range(min = 1))]
     pub(crate) column: Option<usize>,
     pub(crate) message: &'a str,
     pub(crate) hint: Option<&'a str>,

@@ -7,21 +7,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::State;
-use axum::response::{IntoResponse as _, Response};
-use http::Uri;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::response::Response;
+use http::{StatusCode, Uri};
 use ratelimit_client::transport::tls::CertExpiry;
 use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
 };
 use ratelimit_engine::{CommitLatencies, PolicyMetrics};
+use schemars::JsonSchema;
+use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
+use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
 use super::request::{Param, QueryParams};
+use super::response::json;
 use crate::dispatch::Dispatcher;
+use crate::openapi::Document;
 use crate::shutdown::ShutdownSignal;
 
 /// Twice the time that a status query can take while the controller writes to disk.
@@ -202,7 +207,7 @@ impl Readiness {
 
 /// `GET /healthz`: always 200.
 pub(super) async fn healthz() -> Response {
-    ok_json(r#"{"status":"alive"}"#)
+    probe_response(ProbeStatus::Alive)
 }
 
 /// `GET /readyz`: 200, or 503 with the reasons. With `in_sync=1`, all of the node's replicas must
@@ -218,7 +223,7 @@ pub(super) async fn readyz(
         reasons.extend(out_of_sync(&snapshot.ring));
     }
     if reasons.is_empty() {
-        Ok(ok_json(r#"{"status":"ready"}"#))
+        Ok(probe_response(ProbeStatus::Ready))
     } else {
         Err(Problem::NotReady.with_detail(reasons.join("; ")))
     }
@@ -296,12 +301,39 @@ fn peers(ring: &RingStatus) -> impl Iterator<Item = &RingNode> {
     })
 }
 
-fn ok_json(body: &'static str) -> Response {
-    let headers = [
-        (CONTENT_TYPE, "application/json"),
-        (CACHE_CONTROL, "no-store"),
-    ];
-    (headers, body).into_response()
+/// The response to a successful probe.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Health")]
+struct ProbeBody {
+    status: ProbeStatus,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum ProbeStatus {
+    Alive,
+    Ready,
+}
+
+fn probe_response(status: ProbeStatus) -> Response {
+    json(StatusCode::OK, &ProbeBody { status }).map(Body::from)
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(super) fn describe(document: &mut Document) {
+    document
+        .operation("get", "/healthz", "alive")
+        .summary("Liveness probe")
+        .json_response::<ProbeBody>(200, "The process is running");
+    document.add_head("/healthz");
+
+    document
+        .operation("get", "/readyz", "ready")
+        .summary("Readiness probe")
+        .query(&[Param::InSync])
+        .json_response::<ProbeBody>(200, "The node is ready")
+        .problems(&[Problem::BadRequest, Problem::NotReady]);
+    document.add_head("/readyz");
 }
 
 #[cfg(test)]

@@ -17,9 +17,11 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::health::{NodeMetrics, StatusProbe, StatusSnapshot};
+use super::openapi::RestOperation as _;
 use super::problem::{ApiError, HttpCounters, Problem};
 use crate::dispatch::{Dispatcher, Frontend};
 use crate::grpc::EnvoyCounters;
+use crate::openapi::Document;
 
 /// The state of the `/metrics` handler.
 #[derive(Debug)]
@@ -424,4 +426,15 @@ impl MetricWriter<'_> {
 )]
 const fn to_f64(value: u64) -> f64 {
     value as f64
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(super) fn describe(document: &mut Document) {
+    document
+        .operation("get", "/metrics", "metrics")
+        .summary("Prometheus metrics")
+        .response(200, "Prometheus text format, version 0.0.4")
+        .content::<String>("text/plain")
+        .problems(&[Problem::Unavailable]);
+    document.add_head("/metrics");
 }

@@ -1,4 +1,4 @@
-//! Serves `/openapi.json`. Tests compare the document with the routes and with real responses.
+//! Serves `/openapi.json`. It also has what the descriptions of the REST operations share.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,12 +7,54 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
-use serde_json::{Value, json};
+use ratelimit_core::policy::MAX_LIMITS;
+use ratelimit_core::types::MAX_KEY_BYTES;
+use schemars::JsonSchema;
+use serde_json::{Map, Value, json};
 
+use super::api::{checks, keys, overrides, policies, reservations};
+use super::bodies::{DEFAULT_COST, DenialBody, ProblemBody};
 use super::problem::{PROBLEM_JSON, Problem};
+use super::request::{MAX_TIMEOUT, Param};
+use super::{cluster, health, metrics};
+use crate::grpc;
+use crate::openapi::{Document, JSON, Operation};
 
-/// The parts of the document that depend neither on the settings nor on the list of problems.
-const TEMPLATE: &str = include_str!("openapi.json");
+const API_DESCRIPTION: &str = "\
+    The HTTP API of the rate limiter. Times in headers are rounded up to whole seconds. A \
+    malformed request, or one whose head exceeds 64 KiB or 100 headers, gets 400, 414 or 431 \
+    without a body. An unknown path gets 404 (not-found) and an unsupported method gets 405 \
+    (method-not-allowed), both as application/problem+json.";
+
+const TOKEN_DESCRIPTION: &str = "\
+    A token from [http] of node.toml. Checks, reservations and usage need one once any client \
+    token is configured; the other endpoints need an admin token.";
+
+pub(super) const ATOMIC_DENIAL: &str =
+    "At least one check was denied, and the others were rolled back";
+
+/// What can be wrong with a request that names a policy and a key.
+pub(super) const INVALID_CHECK: &[Problem] = &[
+    Problem::BadRequest,
+    Problem::KeyEmpty,
+    Problem::KeyTooLong,
+    Problem::CostAboveLimit,
+    Problem::InlineLimitsDisabled,
+    Problem::InvalidLimit,
+    Problem::InvalidArgument,
+    Problem::ReservationRequired,
+    Problem::BatchTooLarge,
+    Problem::UnknownPolicy,
+];
+
+/// How a valid request to a key's owner can fail.
+pub(super) const OUTAGE: &[Problem] = &[
+    Problem::Overloaded,
+    Problem::Unavailable,
+    Problem::StorageFailed,
+    Problem::ResponseLost,
+    Problem::DeadlineExceeded,
+];
 
 /// The OpenAPI document of this node, built on first use.
 #[derive(Debug)]
@@ -41,27 +83,27 @@ impl OpenApiDocument {
     }
 
     pub(super) fn build(&self) -> Value {
-        let mut document: Value =
-            serde_json::from_str(TEMPLATE).expect("the template is valid JSON");
-        document["info"]["version"] = json!(env!("CARGO_PKG_VERSION"));
+        let mut document = describe_operations().into_json();
+        document["info"] = json!({
+            "title": "distributed-rate-limiter",
+            "version": env!("CARGO_PKG_VERSION"),
+            "license": {"name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE")},
+            "description": API_DESCRIPTION,
+        });
+        document["servers"] = json!([{"url": "/"}]);
+        document["components"]["securitySchemes"]["bearer"] =
+            json!({"type": "http", "scheme": "bearer", "description": TOKEN_DESCRIPTION});
         document["x-problems"] = Problem::ALL
             .into_iter()
-            .map(|problem| (problem.info().code, describe(problem)))
+            .map(|problem| (problem.info().code, describe_problem(problem)))
             .collect();
+
+        // The rest depends on the node's settings.
         if self.key_required {
-            // `POST /v1/check/{policy}` is left alone: OpenAPI cannot express "in the query or in
-            // the body".
-            let components = &mut document["components"];
-            components["parameters"]["Key"]["required"] = json!(true);
-            components["schemas"]["Check"]["required"] = json!(["policy", "key"]);
-            components["schemas"]["Check"]["properties"]["key"]["type"] = json!("string");
+            require_key(&mut document);
         }
-        expand_error_responses(&mut document["components"]);
-        members(&mut document["paths"])
-            .flat_map(members)
-            .filter(|operation| operation.is_object())
-            .for_each(expand_error_responses);
-        for operation in members(&mut document["paths"]["/v1/check/{policy}"]) {
+        for method in ["get", "head", "post"] {
+            let operation = &mut document["paths"]["/v1/check/{policy}"][method];
             self.apply_deny_status(&mut operation["responses"]);
         }
         document
@@ -77,27 +119,201 @@ impl OpenApiDocument {
     }
 }
 
-fn describe(problem: Problem) -> Value {
+fn describe_problem(problem: Problem) -> Value {
     let info = problem.info();
     json!({"title": info.title, "status": info.status.as_u16(), "type": problem.type_uri()})
 }
 
-/// Expands each of `parent`'s responses that the template abbreviates to a list of problem codes.
-fn expand_error_responses(parent: &mut Value) {
-    for response in members(&mut parent["responses"]) {
-        if let Some(codes) = response.get("x-codes") {
-            *response = json!({
-                "description": format!("Error: {codes}"),
-                "x-codes": codes,
-                "content": {PROBLEM_JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}},
-            });
+fn describe_operations() -> Document {
+    let mut document = Document::new();
+    checks::describe(&mut document);
+    reservations::describe(&mut document);
+    keys::describe(&mut document);
+    overrides::describe(&mut document);
+    policies::describe(&mut document);
+    cluster::describe(&mut document);
+    health::describe(&mut document);
+    metrics::describe(&mut document);
+    grpc::describe(&mut document);
+
+    document
+        .operation("get", "/openapi.json", "openapi")
+        .summary("This document")
+        .json_response::<Map<String, Value>>(200, "The OpenAPI document");
+    document.add_head("/openapi.json");
+
+    document
+}
+
+/// Makes the key of a check required. `POST /v1/check/{policy}` is left alone, because OpenAPI
+/// cannot express "in the query or in the body".
+fn require_key(document: &mut Value) {
+    for method in ["get", "head"] {
+        let parameters = &mut document["paths"]["/v1/check/{policy}"][method]["parameters"];
+        for parameter in parameters.as_array_mut().expect("a check has parameters") {
+            if parameter["name"] == "key" {
+                parameter["required"] = json!(true);
+            }
         }
+    }
+
+    let check = &mut document["components"]["schemas"]["Check"];
+    check["required"] = json!(["policy", "key"]);
+    check["properties"]["key"]["type"] = json!("string");
+}
+
+/// Describes an [`Operation`] in the terms of the REST API.
+pub(super) trait RestOperation {
+    /// A token is needed only if the node has client tokens.
+    fn optional_token(&mut self) -> &mut Self;
+
+    /// Like [`Self::optional_token`], and the request fails unless the token covers its policies.
+    fn client_token(&mut self) -> &mut Self;
+
+    fn admin_token(&mut self) -> &mut Self;
+
+    fn policy_in_path(&mut self) -> &mut Self;
+
+    fn query(&mut self, params: &[Param]) -> &mut Self;
+
+    /// Adds a request body, and the problems of receiving it.
+    fn json_body<T: JsonSchema>(&mut self) -> &mut Self;
+
+    /// Adds the rate limit headers to the current response.
+    fn quota_headers(&mut self) -> &mut Self;
+
+    /// Adds the response to a denied request, whose body would otherwise have been `T`.
+    fn denial<T: JsonSchema>(&mut self, description: &str) -> &mut Self;
+
+    /// Lists each problem under its status.
+    fn problems(&mut self, problems: &[Problem]) -> &mut Self;
+}
+
+impl RestOperation for Operation<'_> {
+    fn optional_token(&mut self) -> &mut Self {
+        self.security(json!({})).security(json!({"bearer": []}))
+    }
+
+    fn client_token(&mut self) -> &mut Self {
+        self.optional_token().problems(&[
+            Problem::Unauthorized,
+            Problem::Forbidden,
+            Problem::NoToken,
+        ])
+    }
+
+    fn admin_token(&mut self) -> &mut Self {
+        self.security(json!({"bearer": []})).problems(&[
+            Problem::Unauthorized,
+            Problem::Forbidden,
+            Problem::NoToken,
+        ])
+    }
+
+    fn policy_in_path(&mut self) -> &mut Self {
+        self.path_parameter("policy", "Name of a policy.")
+    }
+
+    fn query(&mut self, params: &[Param]) -> &mut Self {
+        for &param in params {
+            self.parameter(query_parameter(param, param_description(param)));
+        }
+        self
+    }
+
+    fn json_body<T: JsonSchema>(&mut self) -> &mut Self {
+        self.body::<T>(JSON).problems(&[
+            Problem::BodyTimeout,
+            Problem::BodyTooLarge,
+            Problem::UnsupportedMediaType,
+        ])
+    }
+
+    fn quota_headers(&mut self) -> &mut Self {
+        self.header::<String>(
+            "RateLimit-Policy",
+            "Each limit as \"name\";q=permits;w=seconds, or for a concurrency limit \
+             \"name\";q=permits;qu=\"concurrent-requests\"",
+        )
+        .header::<String>(
+            "RateLimit",
+            "Remaining quota of each policy's deciding limit: \"name\";r=permits;t=seconds",
+        )
+        .header::<i64>("X-RateLimit-Limit", "The permits of the deciding limit.")
+        .header::<i64>("X-RateLimit-Remaining", "Permits remaining.")
+        .header::<i64>("X-RateLimit-Reset", "Seconds from now.")
+    }
+
+    fn denial<T: JsonSchema>(&mut self, description: &str) -> &mut Self {
+        self.response(429, description)
+            .content::<ProblemBody<()>>(PROBLEM_JSON)
+            .extend_content::<DenialBody<T>>(PROBLEM_JSON)
+            .quota_headers()
+            .header::<i64>("Retry-After", "Whole seconds, rounded up.")
+    }
+
+    fn problems(&mut self, problems: &[Problem]) -> &mut Self {
+        for problem in problems {
+            let info = problem.info();
+            self.error_code(info.status.as_u16(), info.code)
+                .content::<ProblemBody<()>>(PROBLEM_JSON);
+        }
+        self
     }
 }
 
-fn members(object: &mut Value) -> impl Iterator<Item = &mut Value> {
-    object
-        .as_object_mut()
-        .into_iter()
-        .flat_map(|object| object.values_mut())
+/// The query parameter `key`, for an operation where its usual description does not fit.
+pub(super) fn key_parameter(description: &str) -> Value {
+    query_parameter(Param::Key, description)
+}
+
+fn query_parameter(param: Param, description: &str) -> Value {
+    let schema = match param {
+        Param::Key => json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES}),
+        Param::Cost => {
+            json!({"type": "integer", "format": "int64", "minimum": 0, "default": DEFAULT_COST})
+        }
+        Param::Limit => json!({
+            "type": "array",
+            "maxItems": MAX_LIMITS,
+            "items": {"type": "string", "minLength": 1},
+        }),
+        Param::TimeoutMs => json!({
+            "type": "integer",
+            "format": "int64",
+            "minimum": 1,
+            "maximum": MAX_TIMEOUT.as_millis(),
+        }),
+        Param::InSync => json!({"type": "integer", "format": "int32", "enum": [1]}),
+        Param::Cursor | Param::Policy => json!({"type": "string"}),
+    };
+    json!({
+        "name": param.name(),
+        "in": "query",
+        "required": false,
+        "schema": schema,
+        "description": description,
+    })
+}
+
+const fn param_description(param: Param) -> &'static str {
+    match param {
+        Param::Key => {
+            "The key to limit: 1 to 256 bytes of UTF-8, percent-encoded. Optional if key_from \
+             is configured."
+        }
+        Param::Cost => "Permits to consume; 0 consumes nothing.",
+        Param::Limit => {
+            "An inline limit such as 100/min, 10/s burst 50, 1000/calendar-day or 8 concurrent; \
+             repeat it for several. It needs allow_inline_limits, and makes the policy a name \
+             for counts that no configured policy shares."
+        }
+        Param::TimeoutMs => "How long to wait for the decision, in milliseconds.",
+        Param::InSync => "Also require all of the node's replicas to be in sync.",
+        Param::Cursor => "The next_cursor of the previous page. It is valid at any node.",
+        Param::Policy => {
+            "List only the overrides of this policy. Required if the token is limited to some \
+             policies."
+        }
+    }
 }

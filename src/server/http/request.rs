@@ -86,7 +86,7 @@ pub(super) enum Param {
 }
 
 impl Param {
-    const fn name(self) -> &'static str {
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Key => "key",
             Self::Cost => "cost",

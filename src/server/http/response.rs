@@ -15,7 +15,7 @@ use serde::Serialize;
 use smallvec::SmallVec;
 
 use super::problem::{ApiError, BufferedResponse, Problem, json_response};
-use crate::http::bodies::{DecisionBody, DecisionsBody, DenialBody, NamedLimit};
+use crate::http::bodies::{DecisionBody, DecisionsBody, DenialBody, NamedLimit, ReservationBody};
 
 /// Builds an `application/json` response.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> BufferedResponse {
@@ -67,10 +67,10 @@ impl ResponseRenderer {
             error
                 .with_unrefunded(outcome.unrefunded)
                 .into_http_with(body)
-        } else if reservation.is_some() {
-            let body = DecisionsBody {
+        } else if let Some(reservation) = reservation {
+            let body = ReservationBody {
                 reservation,
-                ..body
+                decided: body,
             };
             json(StatusCode::CREATED, &body)
         } else {
@@ -148,7 +148,6 @@ impl<'a> AtomicView<'a> {
 
     pub(super) fn body(self, outcome: &WireAtomicDecision) -> DecisionsBody<'a> {
         DecisionsBody {
-            reservation: None,
             allowed: outcome.allowed,
             retry_after_ms: outcome.retry_after_ms,
             decisions: self.decisions(outcome).map(DecisionView::body).collect(),

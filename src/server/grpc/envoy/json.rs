@@ -27,15 +27,17 @@ use envoy_types::pb::google::protobuf::{
 use http::StatusCode;
 use http::request::Parts;
 use ratelimit_core::protocol::object::Object;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::EnvoyService;
 use crate::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
-use crate::grpc::gateway::{NumberOrString, RawString, body_error, gateway_error};
+use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
+use crate::openapi::{Document, JSON};
 
 pub(in crate::grpc) fn json_routes(
     service: Arc<EnvoyService>,
@@ -90,7 +92,7 @@ fn json_response(response: &RateLimitResponse) -> Response {
     } else {
         StatusCode::OK
     };
-    (http_status, Json(response_json(response))).into_response()
+    (http_status, Json(JsonResponse::new(response))).into_response()
 }
 
 /// envoyproxy/ratelimit responds with 400 to every failure. Here that is only for a bad request.
@@ -102,38 +104,54 @@ fn error_response(status: &Status) -> Response {
     gateway_error(http_status, status)
 }
 
-#[derive(Debug, Deserialize)]
+/// `envoy.service.ratelimit.v3.RateLimitRequest` in protobuf's JSON mapping.
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+// A schema cannot list aliases, so it has to allow unknown fields.
+#[schemars(rename = "EnvoyRequest", rename_all = "camelCase", !deny_unknown_fields)]
 struct JsonRequest {
+    #[schemars(with = "String", length(min = 1))]
     domain: Option<String>,
+    #[schemars(with = "Vec<JsonDescriptor>", length(min = 1))]
     descriptors: Option<Vec<Object<JsonDescriptor>>>,
     #[serde(alias = "hitsAddend")]
+    #[schemars(range(min = 0, max = u32::MAX), extend("format" = "int64"))]
     hits_addend: Option<NumberOrString>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "EnvoyDescriptor", rename_all = "camelCase", !deny_unknown_fields)]
 struct JsonDescriptor {
+    #[schemars(with = "Option<Vec<JsonEntry>>")]
     entries: Option<Vec<Object<JsonEntry>>>,
+    #[schemars(with = "Option<JsonLimit>")]
     limit: Option<Object<JsonLimit>>,
     #[serde(alias = "hitsAddend")]
+    #[schemars(range(min = 0), extend("format" = "int64"))]
     hits_addend: Option<NumberOrString>,
     #[serde(alias = "isNegativeHits")]
     is_negative_hits: Option<bool>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "EnvoyEntry")]
 struct JsonEntry {
+    #[schemars(with = "Option<String>")]
     key: Option<RawString>,
+    #[schemars(with = "Option<String>")]
     value: Option<RawString>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "EnvoyLimit", rename_all = "camelCase", !deny_unknown_fields)]
 struct JsonLimit {
     #[serde(alias = "requestsPerUnit")]
+    #[schemars(range(min = 0), extend("format" = "int64"))]
     requests_per_unit: Option<NumberOrString>,
+    #[schemars(with = "NumberOrString")]
     unit: Option<NumberOrString>,
 }
 
@@ -181,44 +199,103 @@ where
     value.map(|v| v.integer().ok_or_else(invalid)).transpose()
 }
 
-fn response_json(response: &RateLimitResponse) -> Value {
-    let statuses = response.statuses.iter().map(|status| {
-        let limit = status.current_limit.as_ref().map(|limit| {
-            without_defaults(json!({
-                "name": limit.name,
-                "requestsPerUnit": limit.requests_per_unit,
-                "unit": (limit.unit != 0).then(|| limit.unit().as_str_name()),
-            }))
-        });
-        let reset = status.duration_until_reset.as_ref();
-        without_defaults(json!({
-            "code": status.code().as_str_name(),
-            "currentLimit": limit,
-            "limitRemaining": status.limit_remaining,
-            "durationUntilReset": reset.map(|reset| format!("{}s", reset.seconds)),
-        }))
-    });
-    let headers = response.response_headers_to_add.iter();
-    let headers = headers.map(|header| json!({"key": header.key, "value": header.value}));
-    without_defaults(json!({
-        "overallCode": response.overall_code().as_str_name(),
-        "statuses": statuses.collect::<Value>(),
-        "responseHeadersToAdd": headers.collect::<Value>(),
-        "dynamicMetadata": response.dynamic_metadata.as_ref().map(struct_json),
-    }))
+/// `envoy.service.ratelimit.v3.RateLimitResponse`. Fields with default values are omitted.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "EnvoyResponse")]
+struct JsonResponse<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Map<String, Value>")]
+    dynamic_metadata: Option<Map<String, Value>>,
+    #[schemars(extend("enum" = ["OK", "OVER_LIMIT"]))]
+    overall_code: &'static str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    response_headers_to_add: Vec<JsonHeader<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    statuses: Vec<JsonStatus<'a>>,
 }
 
-fn without_defaults(mut message: Value) -> Value {
-    if let Some(fields) = message.as_object_mut() {
-        fields.retain(|_, value| ![Value::Null, json!(0), json!([])].contains(value));
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "EnvoyHeader")]
+struct JsonHeader<'a> {
+    key: &'a str,
+    value: &'a str,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "EnvoyStatus")]
+struct JsonStatus<'a> {
+    #[schemars(extend("enum" = ["OK", "OVER_LIMIT"]))]
+    code: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "JsonCurrentLimit<'a>")]
+    current_limit: Option<JsonCurrentLimit<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    duration_until_reset: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    limit_remaining: u32,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "EnvoyCurrentLimit")]
+struct JsonCurrentLimit<'a> {
+    name: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    requests_per_unit: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    unit: Option<&'static str>,
+}
+
+impl<'a> JsonResponse<'a> {
+    fn new(response: &'a RateLimitResponse) -> Self {
+        let headers = response
+            .response_headers_to_add
+            .iter()
+            .map(|header| JsonHeader {
+                key: &header.key,
+                value: &header.value,
+            });
+        Self {
+            dynamic_metadata: response.dynamic_metadata.as_ref().map(struct_json),
+            overall_code: response.overall_code().as_str_name(),
+            response_headers_to_add: headers.collect(),
+            statuses: response.statuses.iter().map(JsonStatus::new).collect(),
+        }
     }
-    message
 }
 
-fn struct_json(message: &protobuf::Struct) -> Value {
-    let fields = message.fields.iter();
-    fields
-        .map(|(name, value)| (name.as_str(), value_json(value)))
+impl<'a> JsonStatus<'a> {
+    fn new(status: &'a rate_limit_response::DescriptorStatus) -> Self {
+        let current_limit = status.current_limit.as_ref().map(|limit| JsonCurrentLimit {
+            name: &limit.name,
+            requests_per_unit: limit.requests_per_unit,
+            unit: (limit.unit != 0).then(|| limit.unit().as_str_name()),
+        });
+        Self {
+            code: status.code().as_str_name(),
+            current_limit,
+            duration_until_reset: status
+                .duration_until_reset
+                .as_ref()
+                .map(|reset| format!("{}s", reset.seconds)),
+            limit_remaining: status.limit_remaining,
+        }
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+fn struct_json(message: &protobuf::Struct) -> Map<String, Value> {
+    message
+        .fields
+        .iter()
+        .map(|(name, value)| (name.clone(), value_json(value)))
         .collect()
 }
 
@@ -228,7 +305,32 @@ fn value_json(value: &protobuf::Value) -> Value {
         Some(Kind::NumberValue(number)) => json!(number),
         Some(Kind::StringValue(text)) => json!(text),
         Some(Kind::BoolValue(flag)) => json!(flag),
-        Some(Kind::StructValue(message)) => struct_json(message),
+        Some(Kind::StructValue(message)) => struct_json(message).into(),
         Some(Kind::ListValue(list)) => list.values.iter().map(value_json).collect(),
     }
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(in crate::grpc) fn describe(document: &mut Document) {
+    document
+        .operation("post", "/json", "shouldRateLimit")
+        .summary("Envoy's ShouldRateLimit as JSON, like envoyproxy/ratelimit's")
+        .body::<JsonRequest>(JSON)
+        .json_response::<JsonResponse<'_>>(200, "Every descriptor is within its limit")
+        .json_response::<JsonResponse<'_>>(
+            429,
+            "OVER_LIMIT, marked in dynamicMetadata if the request could not be decided",
+        )
+        .json_response::<GatewayError<'_>>(400, "The body is invalid")
+        .json_response::<GatewayError<'_>>(401, "A token is required")
+        .json_response::<GatewayError<'_>>(403, "The request has an Origin header")
+        .json_response::<GatewayError<'_>>(503, "The node could not decide the request");
+
+    document
+        .operation("get", "/healthcheck", "envoyHealthCheck")
+        .summary("Readiness, like envoyproxy/ratelimit's health check")
+        .response(200, "Ready")
+        .content::<String>("text/plain")
+        .response(500, "Not ready");
+    document.add_head("/healthcheck");
 }

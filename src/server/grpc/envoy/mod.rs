@@ -40,7 +40,7 @@ use ratelimit_core::types::{HeaderStyle, MonoTime};
 use ratelimit_engine::{CheckMode, CheckResult};
 use tonic::{Request, Response, Status};
 
-pub(super) use self::json::json_routes;
+pub(super) use self::json::{describe, json_routes};
 pub(super) use self::proto::grpc_routes;
 use self::response::{
     DAY_MS, DescriptorOutcome, build_refusal, build_response, is_degraded, is_over_limit,

@@ -6,9 +6,11 @@
 
 use prost::Message;
 use ratelimit_core::protocol::object::objects;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::MAX_ITEMS;
 use crate::grpc::gateway::{NumberOrString, RawString};
 
 pub(super) const DURATION_IS_GREGORIAN: i32 = 4;
@@ -34,10 +36,12 @@ const ALGORITHMS: [(&str, i32); 2] = [
     ("LEAKY_BUCKET", LEAKY_BUCKET),
 ];
 
-#[derive(Clone, PartialEq, Message, Deserialize)]
+#[derive(Clone, PartialEq, Message, Deserialize, JsonSchema)]
+#[schemars(rename = "RateLimitRequests")]
 pub(super) struct GetRateLimitsReq {
     #[prost(message, repeated, tag = "1")]
     #[serde(default, deserialize_with = "objects")]
+    #[schemars(length(max = MAX_ITEMS))]
     pub(super) requests: Vec<RateLimitReq>,
 }
 
@@ -47,40 +51,57 @@ pub(super) struct GetRateLimitsResp {
     pub(super) responses: Vec<RateLimitResp>,
 }
 
-#[derive(Clone, PartialEq, Eq, Message, Deserialize)]
+/// 64-bit integers may be strings, and field names may be in camel case. Other fields are ignored.
+#[derive(Clone, PartialEq, Eq, Message, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "RateLimitRequest")]
 pub(super) struct RateLimitReq {
+    /// The name of the inline policy.
     #[prost(bytes = "vec", tag = "1")]
     #[serde(deserialize_with = "nullable_string")]
+    #[schemars(with = "Option<String>", extend("default" = ""))]
     pub(super) name: Vec<u8>,
+    /// The key to limit.
     #[prost(bytes = "vec", tag = "2")]
     #[serde(alias = "uniqueKey", deserialize_with = "nullable_string")]
+    #[schemars(with = "Option<String>", extend("default" = ""))]
     pub(super) unique_key: Vec<u8>,
+    /// Permits to consume. 0 peeks, and a negative number refunds.
     #[prost(int64, tag = "3")]
     #[serde(deserialize_with = "lenient_i64")]
+    #[schemars(schema_with = "lenient_i64_schema")]
     pub(super) hits: i64,
+    /// Permits per duration.
     #[prost(int64, tag = "4")]
     #[serde(deserialize_with = "lenient_i64")]
+    #[schemars(schema_with = "lenient_i64_schema")]
     pub(super) limit: i64,
-    /// Milliseconds, or with [`DURATION_IS_GREGORIAN`] the number of a calendar period.
+    /// Milliseconds. With `DURATION_IS_GREGORIAN`, 0 to 5 for a minute, hour, day, week, month or
+    /// year.
     #[prost(int64, tag = "5")]
     #[serde(deserialize_with = "lenient_i64")]
+    #[schemars(schema_with = "lenient_i64_schema")]
     pub(super) duration: i64,
-    /// One of [`ALGORITHMS`].
+    /// `TOKEN_BUCKET` is a sliding window, or a calendar quota with `DURATION_IS_GREGORIAN`.
+    /// `LEAKY_BUCKET` is a token bucket.
     #[prost(int32, tag = "6")]
     #[serde(deserialize_with = "algorithm")]
+    #[schemars(schema_with = "algorithm_schema")]
     pub(super) algorithm: i32,
-    /// A combination of [`BEHAVIORS`].
+    /// A bit mask of flags, or the name of one flag.
     #[prost(int32, tag = "7")]
     #[serde(deserialize_with = "behavior")]
+    #[schemars(schema_with = "behavior_schema")]
     pub(super) behavior: i32,
-    /// The size of a leaky bucket. 0 stands for `limit`.
+    /// The size of a `LEAKY_BUCKET`. 0 stands for limit.
     #[prost(int64, tag = "8")]
     #[serde(deserialize_with = "lenient_i64")]
+    #[schemars(schema_with = "lenient_i64_schema")]
     pub(super) burst: i64,
-    /// Milliseconds since the Unix epoch.
+    /// Unix time in milliseconds that `reset_time` is based on.
     #[prost(int64, optional, tag = "10")]
     #[serde(alias = "createdAt", deserialize_with = "lenient_i64")]
+    #[schemars(schema_with = "lenient_i64_schema")]
     pub(super) created_at: Option<i64>,
 }
 
@@ -132,9 +153,11 @@ pub(super) enum LimitStatus {
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct HealthCheckReq {}
 
-#[derive(Clone, PartialEq, Eq, Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, JsonSchema)]
+#[schemars(rename = "GatewayHealth")]
 pub(super) struct HealthCheckResp {
     #[prost(string, tag = "1")]
+    #[schemars(extend("enum" = ["healthy", "unhealthy"]))]
     pub(super) status: String,
     #[prost(string, tag = "2")]
     pub(super) message: String,
@@ -144,12 +167,13 @@ pub(super) struct HealthCheckResp {
     pub(super) advertise_address: String,
     #[prost(message, repeated, tag = "5")]
     pub(super) local_peers: Vec<PeerHealthResp>,
-    /// The peers in other regions, of which there are none.
+    /// Always empty.
     #[prost(message, repeated, tag = "6")]
     pub(super) region_peers: Vec<PeerHealthResp>,
 }
 
-#[derive(Clone, PartialEq, Eq, Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, JsonSchema)]
+#[schemars(rename = "GatewayPeer")]
 pub(super) struct PeerHealthResp {
     #[prost(string, tag = "1")]
     pub(super) grpc_address: String,
@@ -157,23 +181,34 @@ pub(super) struct PeerHealthResp {
     pub(super) data_center: String,
 }
 
-/// The JSON form of [`GetRateLimitsResp`].
-#[derive(Debug, Serialize)]
+/// The JSON form of Gubernator's `GetRateLimitsResp`.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "RateLimitAnswers")]
 pub(super) struct GatewayResponse {
     responses: Vec<GatewayItem>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "RateLimitAnswer")]
 struct GatewayItem {
+    #[schemars(extend("enum" = ["UNDER_LIMIT", "OVER_LIMIT"]))]
     status: &'static str,
+    #[schemars(pattern("^-?[0-9]+$"))]
     limit: String,
+    #[schemars(pattern("^-?[0-9]+$"))]
     remaining: String,
+    /// Unix time in milliseconds at which limit permits are available, if nothing more is granted;
+    /// 0 after a reset of a `TOKEN_BUCKET`.
+    #[schemars(pattern("^-?[0-9]+$"))]
     reset_time: String,
+    /// Why the item could not be decided. If this is not empty, the status is `OVER_LIMIT`, unless
+    /// name or `unique_key` is empty.
     error: String,
     metadata: EmptyObject,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(inline)]
 struct EmptyObject {}
 
 impl From<Vec<RateLimitResp>> for GatewayResponse {
@@ -235,4 +270,30 @@ fn enum_value<'de, D: Deserializer<'de>>(
             .find_map(|&(name, value)| (name == text).then_some(value))
             .ok_or_else(invalid),
     }
+}
+
+fn lenient_i64_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": ["integer", "string", "null"],
+        "format": "int64",
+        "minimum": i64::MIN,
+        "maximum": i64::MAX,
+        "pattern": "^[+-]?[0-9]+$",
+    })
+}
+
+fn algorithm_schema(_: &mut SchemaGenerator) -> Schema {
+    enum_schema(&ALGORITHMS.map(|(name, _)| name))
+}
+
+fn behavior_schema(_: &mut SchemaGenerator) -> Schema {
+    enum_schema(&BEHAVIORS.map(|(name, _)| name))
+}
+
+/// What [`enum_value`] accepts.
+fn enum_schema(names: &[&str]) -> Schema {
+    json_schema!({"anyOf": [
+        {"type": ["integer", "null"], "format": "int32", "minimum": i32::MIN, "maximum": i32::MAX},
+        {"type": "string", "enum": names},
+    ]})
 }

@@ -51,10 +51,11 @@ use super::call::{
     read_message,
 };
 use super::failures::Failures;
-use super::gateway::{body_error, gateway_error};
+use super::gateway::{GatewayError, body_error, gateway_error};
 use crate::auth::Caller;
 use crate::dispatch::Dispatcher;
 use crate::long_key::{escape_invalid_utf8, prefixed_sha256};
+use crate::openapi::{Document, JSON};
 
 pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";
 
@@ -572,4 +573,27 @@ async fn get_rate_limits_json(
             gateway_error(http_status, &status)
         }
     }
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(super) fn describe(document: &mut Document) {
+    document
+        .operation("post", "/v1/GetRateLimits", "getRateLimits")
+        .summary("Gubernator's GetRateLimits; requires allow_inline_limits in limits.toml")
+        .body::<GetRateLimitsReq>(JSON)
+        .json_response::<GatewayResponse>(
+            200,
+            "A result or an error for each item, in request order",
+        )
+        .json_response::<GatewayError<'_>>(400, "The body is invalid or has more than 1000 items")
+        .json_response::<GatewayError<'_>>(
+            403,
+            "The request has an Origin header; web pages may not call this endpoint",
+        );
+
+    document
+        .operation("get", "/v1/HealthCheck", "healthCheck")
+        .summary("Gubernator's HealthCheck")
+        .json_response::<HealthCheckResp>(200, "The node's status");
+    document.add_head("/v1/HealthCheck");
 }

@@ -14,17 +14,20 @@ use ratelimit_engine::CheckMode;
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Caller;
 use crate::http::bodies::{
-    BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, KeyField, SingleCheckBody,
+    BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, DecisionBody,
+    DecisionsBody, KeyField, SingleCheckBody,
 };
 use crate::http::key_source::HeaderLookup;
+use crate::http::openapi::{
+    ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter,
+};
 use crate::http::problem::{ApiError, BufferedResponse, Problem};
 use crate::http::request::{
     BufferedBody, Param, QueryParams, bad_request, decode_path, parse_inline_limits, parse_json,
     require_json,
 };
 use crate::http::response::{AtomicView, DecisionView, json};
-
-const DEFAULT_COST: u64 = 1;
+use crate::openapi::Document;
 
 /// An authorized request to `/v1/check/{policy}`. It owns its data, so that the fast path can reuse
 /// its buffer while the check is pending.
@@ -240,4 +243,70 @@ fn check_count(name: &str, count: usize, max: usize) -> Result<(), ApiError> {
 
 fn too_many(name: &str, count: usize, max: usize) -> ApiError {
     Problem::BatchTooLarge.with_detail(format!("{count} {name} exceed the maximum of {max}"))
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(in crate::http) fn describe(document: &mut Document) {
+    document
+        .operation("get", "/v1/check/{policy}", "check")
+        .summary("Check one key")
+        .client_token()
+        .policy_in_path()
+        .query(SingleCheck::PARAMS)
+        .json_response::<DecisionBody<'_>>(200, "The decision")
+        .quota_headers()
+        .denial::<DecisionBody<'_>>("Denied")
+        .problems(INVALID_CHECK)
+        .problems(OUTAGE)
+        .problems(&[Problem::NewKeyRefused]);
+    document.add_head("/v1/check/{policy}");
+
+    let key = key_parameter("The key, unless it is in the body or key_from is configured.");
+    document
+        .operation("post", "/v1/check/{policy}", "checkByBody")
+        .summary("Check one key, with key, cost and limit in the query or the body")
+        .client_token()
+        .policy_in_path()
+        .parameter(key)
+        .query(&[Param::Cost, Param::Limit, Param::TimeoutMs])
+        .json_body::<SingleCheckBody<'_>>()
+        .body_is_optional()
+        .json_response::<DecisionBody<'_>>(200, "The decision")
+        .quota_headers()
+        .denial::<DecisionBody<'_>>("Denied")
+        .problems(INVALID_CHECK)
+        .problems(OUTAGE)
+        .problems(&[Problem::NewKeyRefused]);
+
+    document
+        .operation("post", "/v1/check", "checkAll")
+        .summary("Count all checks of one request, or none")
+        .client_token()
+        .query(&[Param::TimeoutMs])
+        .json_body::<ChecksBody<'_>>()
+        .json_response::<DecisionsBody<'_>>(200, "All checks were allowed")
+        .quota_headers()
+        .denial::<DecisionsBody<'_>>(ATOMIC_DENIAL)
+        .problems(INVALID_CHECK)
+        .problems(OUTAGE)
+        .problems(&[Problem::NewKeyRefused]);
+
+    document
+        .operation("post", "/v1/batch", "batch")
+        .summary("Decide unrelated requests in one round trip")
+        .description(
+            "Each request is treated like a body of POST /v1/check. One that is invalid in any \
+             way, even by this schema, has a problem as its result and does not affect the \
+             others.",
+        )
+        .optional_token()
+        .query(&[Param::TimeoutMs])
+        .json_body::<BatchBody<'_>>()
+        .json_response::<BatchResults<'_>>(200, "One result per request, in order")
+        .problems(&[
+            Problem::Unauthorized,
+            Problem::BadRequest,
+            Problem::BatchTooLarge,
+            Problem::Overloaded,
+        ]);
 }

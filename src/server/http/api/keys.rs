@@ -10,10 +10,12 @@ use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 
 use super::{ApiRequest, ApiResult, policy_ref};
 use crate::auth::{AccessError, Caller};
-use crate::http::bodies::{SetUsageBody, UsageBody};
+use crate::http::bodies::{LimitUsage, SetUsageBody, UsageBody};
+use crate::http::openapi::{INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, decode_path, parse_json};
 use crate::http::response::json;
+use crate::openapi::{Document, Operation};
 
 const PATH: &str = "/v1/keys/";
 const PARAMS: &[Param] = &[Param::Limit, Param::TimeoutMs];
@@ -71,7 +73,8 @@ impl<'a> KeyRequest<'a> {
 pub(in crate::http) async fn usage(request: ApiRequest) -> ApiResult {
     let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_check)?;
     let dispatcher = &request.api.dispatcher;
-    let limits = dispatcher.usage(key.target(), key.timeout).await?;
+    let usage = dispatcher.usage(key.target(), key.timeout).await?;
+    let limits = usage.into_iter().map(LimitUsage::from).collect();
     Ok(json(StatusCode::OK, &UsageBody { limits }).map(Body::from))
 }
 
@@ -101,4 +104,98 @@ pub(in crate::http) async fn reset(request: ApiRequest) -> Result<StatusCode, Ap
         target: key.target(),
     };
     request.change(&reset, key.timeout).await
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(in crate::http) fn describe(document: &mut Document) {
+    for location in [KeyLocation::Path, KeyLocation::Query] {
+        location
+            .operation(
+                document,
+                "get",
+                PATH,
+                "usage",
+                "Read a key's usage of each of its limits, without counting",
+            )
+            .client_token()
+            .query(PARAMS)
+            .json_response::<UsageBody>(200, "The usage")
+            .problems(INVALID_CHECK)
+            .problems(OUTAGE);
+
+        location
+            .operation(
+                document,
+                "put",
+                PATH,
+                "setUsage",
+                "Replace a key's usage, and end its quarantine",
+            )
+            .admin_token()
+            .query(PARAMS)
+            .json_body::<SetUsageBody>()
+            .response(204, "The usage was set durably")
+            .problems(INVALID_CHECK)
+            .problems(OUTAGE);
+
+        location
+            .operation(
+                document,
+                "delete",
+                PATH,
+                "reset",
+                "Reset all counts of a key",
+            )
+            .admin_token()
+            .query(PARAMS)
+            .response(204, "The key was reset durably")
+            .problems(INVALID_CHECK)
+            .problems(OUTAGE)
+            .problems(&[Problem::CommandRefused]);
+    }
+}
+
+/// The two forms of a [`KeyRequest`], which are separate operations in OpenAPI.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum KeyLocation {
+    Path,
+    Query,
+}
+
+impl KeyLocation {
+    /// Adds an operation below `prefix`, with the parameters `policy` and `key`.
+    pub(super) fn operation<'a>(
+        self,
+        document: &'a mut Document,
+        method: &str,
+        prefix: &str,
+        id: &str,
+        summary: &str,
+    ) -> Operation<'a> {
+        match self {
+            Self::Path => {
+                let path = format!("{prefix}{{policy}}/{{key}}");
+                let mut operation = document.operation(method, &path, id);
+                operation
+                    .summary(summary)
+                    .policy_in_path()
+                    .path_parameter("key", "The key: 1 to 256 bytes of UTF-8, percent-encoded.");
+                operation
+            }
+            Self::Query => {
+                let mut key = key_parameter(
+                    "The key. Unlike a path segment, it can be . or .. with every HTTP client.",
+                );
+                key["required"] = true.into();
+
+                let path = format!("{prefix}{{policy}}");
+                let mut operation = document.operation(method, &path, &format!("{id}ByQuery"));
+                operation
+                    .summary(&format!("{summary}; the key is in the query"))
+                    .policy_in_path()
+                    .parameter(key);
+                operation
+            }
+        }
+    }
 }

@@ -8,13 +8,19 @@ use ratelimit_core::api::{OverrideCursor, OverridePage};
 use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 
-use super::keys::KeyRequest;
+use super::keys::{KeyLocation, KeyRequest};
 use super::{ApiRequest, ApiResult};
 use crate::auth::Caller;
 use crate::http::bodies::{OverrideBody, OverridesBody, SetOverrideBody};
+use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, bad_request, parse_json, parse_limits};
 use crate::http::response::json;
+use crate::openapi::Document;
+
+const PATH: &str = "/v1/overrides/";
+const PARAMS: &[Param] = &[Param::TimeoutMs];
+const LIST_PARAMS: &[Param] = &[Param::Cursor, Param::Policy, Param::TimeoutMs];
 
 /// A listing stops reading the owners' pages once it has this many overrides.
 const TARGET_PAGE_SIZE: usize = 1000;
@@ -58,7 +64,7 @@ pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
 /// An owner's page covers only a few slots and is often empty, so this joins as many as it can in
 /// half of the timeout. The other half is left for the last of them to finish.
 pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
-    let query = request.query(&[Param::Cursor, Param::Policy, Param::TimeoutMs])?;
+    let query = request.query(LIST_PARAMS)?;
     let policy = query.policy.as_deref();
     match policy {
         Some(policy) => request.caller.may_administer(policy)?,
@@ -99,8 +105,7 @@ pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
 }
 
 fn parse_key(request: &ApiRequest) -> Result<KeyRequest<'_>, ApiError> {
-    let params = [Param::TimeoutMs];
-    KeyRequest::parse(request, "/v1/overrides/", &params, Caller::may_administer)
+    KeyRequest::parse(request, PATH, PARAMS, Caller::may_administer)
 }
 
 /// The key's owner checks the rest, because that depends on its policy.
@@ -137,5 +142,75 @@ async fn read(
         }),
         ResponseBody::Failed(error) => Err(error.into()),
         _ => Err(Problem::Internal.with_detail("unexpected response from the owner")),
+    }
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(in crate::http) fn describe(document: &mut Document) {
+    document
+        .operation("get", "/v1/overrides", "listOverrides")
+        .summary("List the stored overrides, one page at a time")
+        .description(
+            "Repeat the request with next_cursor as cursor until that is null. A page can be \
+             empty even if it is not the last.",
+        )
+        .admin_token()
+        .query(LIST_PARAMS)
+        .json_response::<OverridesBody>(200, "One page")
+        .problems(&[Problem::BadRequest])
+        .problems(OUTAGE);
+
+    let invalid = [
+        Problem::BadRequest,
+        Problem::KeyEmpty,
+        Problem::KeyTooLong,
+        Problem::InvalidLimit,
+        Problem::InvalidArgument,
+        Problem::UnknownPolicy,
+    ];
+    for location in [KeyLocation::Path, KeyLocation::Query] {
+        location
+            .operation(
+                document,
+                "get",
+                PATH,
+                "getOverride",
+                "Read a key's override",
+            )
+            .admin_token()
+            .query(PARAMS)
+            .json_response::<OverrideBody>(200, "The override")
+            .problems(&invalid)
+            .problems(OUTAGE)
+            .problems(&[Problem::NoOverride]);
+
+        location
+            .operation(
+                document,
+                "put",
+                PATH,
+                "setOverride",
+                "Replace a key's override, and lift its block_for block",
+            )
+            .admin_token()
+            .query(PARAMS)
+            .json_body::<SetOverrideBody>()
+            .response(204, "The override was stored durably")
+            .problems(&invalid)
+            .problems(OUTAGE);
+
+        location
+            .operation(
+                document,
+                "delete",
+                PATH,
+                "deleteOverride",
+                "Delete a key's override, and lift its block_for block",
+            )
+            .admin_token()
+            .query(PARAMS)
+            .response(204, "The key has no override any more")
+            .problems(&invalid)
+            .problems(OUTAGE);
     }
 }

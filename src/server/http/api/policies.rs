@@ -7,11 +7,16 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
 use ratelimit_core::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::config::{ConfigError, PolicyFile, Severity};
+use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::{ApiRequest, ApiResult};
 use crate::http::bodies::{PolicyErrorBody, PolicyErrorsBody};
-use crate::http::problem::{ApiError, Problem};
+use crate::http::openapi::RestOperation as _;
+use crate::http::problem::{ApiError, PROBLEM_JSON, Problem};
+use crate::openapi::Document;
+
+const TOML: &str = "application/toml";
 
 /// `GET /v1/policies`.
 pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
@@ -91,10 +96,7 @@ fn check_precondition(headers: &HeaderMap, active: &ActivePolicies) -> Result<()
 }
 
 fn policy_file(active: ActivePolicies) -> Response {
-    let headers = [
-        (CONTENT_TYPE, "application/toml"),
-        (CACHE_CONTROL, "no-store"),
-    ];
+    let headers = [(CONTENT_TYPE, TOML), (CACHE_CONTROL, "no-store")];
     (headers, [(ETAG, entity_tag(&active))], active.text).into_response()
 }
 
@@ -126,4 +128,47 @@ fn invalid_file(errors: Vec<PolicyErrorBody<'_>>) -> Response {
         .with_detail("nothing was applied; `errors` lists what is wrong with the file")
         .into_http_with(PolicyErrorsBody { errors })
         .map(Body::from)
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(in crate::http) fn describe(document: &mut Document) {
+    document
+        .operation("get", "/v1/policies", "getPolicies")
+        .summary("Read the cluster's policy file")
+        .admin_token()
+        .response(200, "The active policy file")
+        .content::<String>(TOML)
+        .header::<String>("ETag", "Identifies this version, for If-Match.");
+
+    let if_match = json!({
+        "name": "If-Match",
+        "in": "header",
+        "required": true,
+        "schema": {"type": "string"},
+        "description": "The ETag of the version that was edited, or * to replace any version.",
+    });
+    document
+        .operation("put", "/v1/policies", "putPolicies")
+        .summary("Replace the cluster's policy file")
+        .admin_token()
+        .parameter(if_match)
+        .body::<String>(TOML)
+        .body::<String>("text/plain")
+        .response(200, "The active policy file")
+        .content::<String>(TOML)
+        .header::<String>("ETag", "Identifies this version, for If-Match.")
+        .problems(&[Problem::InvalidPolicies])
+        .extend_content::<PolicyErrorsBody<'_>>(PROBLEM_JSON)
+        .problems(&[
+            Problem::BadRequest,
+            Problem::BodyTimeout,
+            Problem::BodyTooLarge,
+            Problem::CommandRefused,
+            Problem::PoliciesChanged,
+            Problem::IfMatchRequired,
+            Problem::Overloaded,
+            Problem::Unavailable,
+            Problem::StorageFailed,
+            Problem::ResponseLost,
+        ]);
 }

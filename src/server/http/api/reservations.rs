@@ -6,18 +6,18 @@ use axum::body::Body;
 use http::StatusCode;
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 use ratelimit_core::protocol::error::WireError;
+use serde_json::json;
 
 use super::checks::validate_all;
 use super::{ApiRequest, ApiResult};
-use crate::http::bodies::{ReserveBody, SettleBody};
-use crate::http::problem::ApiError;
-use crate::http::request::{bad_request, parse_json};
+use crate::http::bodies::{
+    DecisionsBody, MAX_ID_BYTES, MAX_TTL_MS, ReservationBody, ReserveBody, SettleBody,
+};
+use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
+use crate::http::problem::{ApiError, Problem};
+use crate::http::request::{Param, bad_request, parse_json};
 use crate::http::response::AtomicView;
-
-/// The owner would silently shorten a longer time to live.
-const MAX_TTL_MS: u64 = 24 * 3_600_000;
-
-const MAX_ID_BYTES: usize = 256;
+use crate::openapi::Document;
 
 /// `POST /v1/reservations`.
 pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
@@ -99,4 +99,56 @@ fn open_token(request: &ApiRequest) -> Result<ReservationHandle, ApiError> {
         request.caller.may_check(target.policy.name())?;
     }
     Ok(reservation)
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(in crate::http) fn describe(document: &mut Document) {
+    let returned_token = json!({"token": "$response.body#/reservation"});
+    document
+        .operation("post", "/v1/reservations", "reserve")
+        .summary("Count estimates, all or none, to be settled later")
+        .client_token()
+        .query(&[Param::TimeoutMs])
+        .json_body::<ReserveBody<'_>>()
+        .json_response::<ReservationBody<'_>>(201, "All estimates were counted")
+        .link("settle", &returned_token)
+        .link("renew", &returned_token)
+        .link("cancel", &returned_token)
+        .quota_headers()
+        .denial::<DecisionsBody<'_>>(ATOMIC_DENIAL)
+        .problems(INVALID_CHECK)
+        .problems(OUTAGE)
+        .problems(&[Problem::TooManyReservations, Problem::NewKeyRefused]);
+
+    let token = "The reservation's token, which is valid at any node.";
+    document
+        .operation("post", "/v1/reservations/{token}/settle", "settle")
+        .summary("Replace a reservation's estimates with the real costs")
+        .client_token()
+        .path_parameter("token", token)
+        .query(&[Param::TimeoutMs])
+        .json_body::<SettleBody>()
+        .response(204, "The reservation was settled")
+        .problems(&[Problem::BadRequest, Problem::UnknownReservation])
+        .problems(OUTAGE);
+
+    document
+        .operation("post", "/v1/reservations/{token}/renew", "renew")
+        .summary("Restart a reservation's time to live")
+        .client_token()
+        .path_parameter("token", token)
+        .query(&[Param::TimeoutMs])
+        .response(204, "The reservation was renewed")
+        .problems(&[Problem::BadRequest, Problem::UnknownReservation])
+        .problems(OUTAGE);
+
+    document
+        .operation("delete", "/v1/reservations/{token}", "cancel")
+        .summary("Refund a reservation's estimates")
+        .client_token()
+        .path_parameter("token", token)
+        .query(&[Param::TimeoutMs])
+        .response(204, "The reservation was cancelled")
+        .problems(&[Problem::BadRequest, Problem::UnknownReservation])
+        .problems(OUTAGE);
 }

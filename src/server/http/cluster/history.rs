@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use ratelimit_cluster::overview::NodeId;
 use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, NodeActivity, PolicyActivity};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The distance between points, which is about the length of a sample.
@@ -31,11 +32,13 @@ pub(super) struct NodeTraffic {
     pub(super) activity: NodeActivity,
 }
 
-/// Checks per second.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, JsonSchema)]
 pub(super) struct Rates {
+    /// Checks per second.
     allowed: f64,
+    /// Checks per second.
     denied: f64,
+    /// Checks per second that failed or that `on_failure` decided.
     unavailable: f64,
 }
 
@@ -54,12 +57,15 @@ impl Rates {
 }
 
 /// The traffic of the whole cluster at one time.
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, PartialEq, Serialize, JsonSchema)]
+#[schemars(rename = "TrafficPoint")]
 pub(super) struct Point {
     age_ms: i64,
     #[serde(flatten)]
     rates: Rates,
+    /// Null without traffic.
     p50_us: Option<u64>,
+    /// Null without traffic.
     p99_us: Option<u64>,
 }
 

@@ -29,10 +29,12 @@ use self::history::{History, NodeTraffic};
 use self::view::{ClusterView, HotKeysView};
 use super::health::StatusProbe;
 use super::key_source::HeaderLookup as _;
+use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
 use super::response::json;
 use crate::auth::Authenticator;
 use crate::dispatch::Dispatcher;
+use crate::openapi::Document;
 
 /// How long the result of a poll answers all requests.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -257,4 +259,26 @@ async fn close_when_idle(state: Arc<Mutex<MonitorState>>) {
 /// Signed, because a sample can be older than this machine's monotonic clock.
 fn now_ms() -> i64 {
     (mono_now().as_ns() / 1_000_000).cast_signed()
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(super) fn describe(document: &mut Document) {
+    document
+        .operation("get", "/v1/cluster", "getCluster")
+        .summary("The health, nodes and recent traffic of the whole cluster")
+        .description(
+            "The node polls the others, and caches the result for a second. The response \
+             contains no keys. It needs no token, except on the main listener if probe_listen \
+             is set.",
+        )
+        .json_response::<ClusterView<'_>>(200, "The cluster as this node sees it")
+        .problems(&[Problem::Unauthorized, Problem::Unavailable]);
+
+    document
+        .operation("get", "/v1/hot-keys", "getHotKeys")
+        .summary("The most denied and the most requested keys of the whole cluster")
+        .description("A token that is limited to some policies gets only their keys.")
+        .admin_token()
+        .json_response::<HotKeysView<'_>>(200, "Up to 20 keys in each list, in descending order")
+        .problems(&[Problem::Unavailable]);
 }

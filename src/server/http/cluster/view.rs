@@ -1,7 +1,8 @@
-//! The response bodies, as `openapi.json` describes them.
+//! The response bodies. Their doc comments are published in `/openapi.json`.
 
-use ratelimit_cluster::overview::{ClusterSnapshot, Health, NodeId, NodeSummary};
-use ratelimit_core::protocol::admin::{HotKeys, PolicySummary};
+use ratelimit_cluster::overview::{ClusterSnapshot, Health, HealthState, NodeId, NodeSummary};
+use ratelimit_core::protocol::admin::{HotKeys, NodeState, PolicySummary};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::history::{History, INTERVAL_MS, Point, Rates};
@@ -10,50 +11,107 @@ use super::history::{History, INTERVAL_MS, Point, Rates};
 const MAX_POLICIES: usize = 50;
 
 /// The body of `GET /v1/cluster`. It may be read without a token, so it must contain no keys.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Cluster")]
 pub(super) struct ClusterView<'a> {
+    /// The ID of the node that responded.
     node: String,
     version: &'static str,
-    health: Health,
+    health: HealthView,
+    /// The configured number of replicas, or 0 if unknown.
     replicas: u8,
     nodes: Vec<NodeView<'a>>,
     slot_count: u64,
     hand_offs: Vec<HandOffView>,
     history: HistoryView<'a>,
     policy_count: usize,
+    /// The 50 busiest policies.
     policies: Vec<PolicyView<'a>>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "ClusterHealth")]
+struct HealthView {
+    #[schemars(with = "String", extend("enum" = HEALTH_STATES))]
+    state: HealthState,
+    /// One sentence, for people.
+    summary: String,
+    /// What to do, or `null` if healthy. Backticks mark commands.
+    action: Option<String>,
+    /// The share of the keys, from 0 to 1.
+    unavailable_share: f64,
+    /// The share of the keys, from 0 to 1.
+    under_replicated_share: f64,
+    /// Further problems.
+    warnings: Vec<String>,
+}
+
+impl From<Health> for HealthView {
+    fn from(health: Health) -> Self {
+        Self {
+            state: health.state,
+            summary: health.summary,
+            action: health.action,
+            unavailable_share: health.unavailable_share,
+            under_replicated_share: health.under_replicated_share,
+            warnings: health.warnings,
+        }
+    }
+}
+
+const HEALTH_STATES: [HealthState; 4] = [
+    HealthState::Healthy,
+    HealthState::Warning,
+    HealthState::UnderReplicated,
+    HealthState::Unavailable,
+];
+
+/// The values of [`NodeSummary::state_name`].
+fn node_state_names() -> Vec<&'static str> {
+    let mut names = NodeState::ALL.map(NodeState::as_str).to_vec();
+    names.push("unknown");
+    names
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "ClusterNode")]
 struct NodeView<'a> {
     id: String,
     address: &'a str,
+    #[schemars(extend("enum" = node_state_names()))]
     state: &'static str,
+    /// If false, the members that can be `null` are `null`.
     reachable: bool,
     slots: u64,
     target_slots: u64,
     version: Option<&'a str>,
     uptime_ms: Option<u64>,
+    /// Key states in memory, including replicas.
     keys: Option<u64>,
     memory_bytes: Option<u64>,
     checks_per_second: Option<f64>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "HandOff")]
 struct HandOffView {
     from: String,
     to: String,
     slots: u32,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "TrafficHistory")]
 struct HistoryView<'a> {
     interval_ms: i64,
+    /// The addresses of nodes whose past traffic is missing.
     missing_nodes: Vec<&'a str>,
+    /// Up to 15 minutes, oldest first. The last is the current rate.
     points: Vec<Point>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PolicyTraffic")]
 struct PolicyView<'a> {
     name: &'a str,
     limits: &'a [String],
@@ -81,7 +139,7 @@ impl<'a> ClusterView<'a> {
         Self {
             node: hex_id(local.0),
             version: env!("CARGO_PKG_VERSION"),
-            health: Health::new(cluster),
+            health: Health::new(cluster).into(),
             replicas: cluster.redundancy.wanted,
             nodes: nodes.map(|node| NodeView::new(node, history)).collect(),
             slot_count: cluster.slots.slot_count(),
@@ -147,24 +205,27 @@ fn hex_id(node: u128) -> String {
 }
 
 /// The body of `GET /v1/hot-keys`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "HotKeys")]
 pub(super) struct HotKeysView<'a> {
+    /// The length of the period that the counts cover.
     span_ms: u64,
     denied: Vec<DeniedKey<'a>>,
     requested: Vec<RequestedKey<'a>>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct DeniedKey<'a> {
     policy: &'a str,
     key: &'a str,
     denials: u64,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct RequestedKey<'a> {
     policy: &'a str,
     key: &'a str,
+    /// Estimated from a sample.
     checks: u64,
 }
 

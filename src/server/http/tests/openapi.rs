@@ -26,7 +26,7 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
     let paths = document["paths"].as_object().unwrap().iter();
     let operations = paths.flat_map(|(path, methods)| {
         let methods = methods.as_object().unwrap().keys();
-        let methods = methods.filter(|method| *method != "parameters");
+
         methods.map(move |method| (method.to_uppercase(), path.clone()))
     });
     operations.collect()
@@ -60,28 +60,14 @@ async fn document_lists_exactly_the_routes_and_methods() {
 }
 
 #[test]
-fn every_problem_is_described_with_its_status() {
+fn every_problem_is_listed_by_an_operation() {
     let document = build(403, true);
     let mut listed = BTreeSet::new();
-    for (path, methods) in document["paths"].as_object().unwrap() {
-        let methods = methods.as_object().unwrap().iter();
-        for (method, operation) in methods.filter(|(method, _)| *method != "parameters") {
-            for (status, response) in operation["responses"].as_object().unwrap() {
-                let response = resolve(&document, response);
-                assert!(
-                    response["description"].is_string(),
-                    "{method} {path} {status}"
-                );
-                for code in response["x-codes"].as_array().into_iter().flatten() {
-                    let described = &document["x-problems"][code.as_str().unwrap()];
-                    assert_eq!(
-                        described["status"].to_string(),
-                        *status,
-                        "{method} {path} {code}"
-                    );
-                    listed.insert(code.as_str().unwrap().to_owned());
-                }
-            }
+    for (method, path) in operations(&document) {
+        let responses = &document["paths"][path][method.to_lowercase()]["responses"];
+        for response in responses.as_object().unwrap().values() {
+            let codes = response["x-codes"].as_array().into_iter().flatten();
+            listed.extend(codes.map(|code| code.as_str().unwrap()));
         }
     }
     for problem in Problem::ALL {
@@ -213,47 +199,16 @@ async fn real_responses_are_documented() {
     }
 }
 
-/// Adds the names of the members that `schema` describes to `described`, and asserts that `value`
-/// has the required ones.
-fn describe_members<'a>(
-    document: &'a Value,
-    schema: &'a Value,
-    value: &Value,
-    described: &mut BTreeMap<&'a str, &'a Value>,
-) {
-    let schema = resolve(document, schema);
-    let list = |schema: &'a Value, name: &str| schema[name].as_array().into_iter().flatten();
-    let fits = |schema| {
-        let mut required = list(resolve(document, schema), "required");
-        required.all(|name| value.get(name.as_str().unwrap()).is_some())
-    };
-    assert!(fits(schema), "{value} lacks a member of {schema}");
-    let chosen = list(schema, "oneOf").filter(|option| fits(option));
-    for part in list(schema, "allOf").chain(chosen) {
-        describe_members(document, part, value, described);
-    }
-    let properties = schema["properties"].as_object().into_iter().flatten();
-    described.extend(properties.map(|(name, schema)| (name.as_str(), schema)));
-}
-
-/// Asserts that `value` has all required members and no undocumented ones, at any depth.
-fn assert_members_documented(document: &Value, schema: &Value, value: &Value) {
-    for item in value.as_array().into_iter().flatten() {
-        assert_members_documented(document, &schema["items"], item);
-    }
-    if let Some(members) = value.as_object() {
-        let mut described = BTreeMap::new();
-        describe_members(document, schema, value, &mut described);
-        for (name, member) in members {
-            let schema = described.get(name.as_str());
-            let schema = schema.unwrap_or_else(|| panic!("`{name}` of {value} is undocumented"));
-            assert_members_documented(document, schema, member);
-        }
-    }
+#[test]
+fn schemas_suit_client_generators() {
+    let document = build(429, true);
+    // It would shadow Java's annotation.
+    assert!(document["components"]["schemas"].get("Override").is_none());
+    assert!(!document.to_string().contains(r#""format":"uint"#));
 }
 
 #[tokio::test]
-async fn bodies_of_a_real_node_have_exactly_the_documented_members() {
+async fn statuses_and_problems_of_a_real_node_are_documented() {
     let node = TestNode::start("policy.api.limits = [\"4/hour\", \"9/day\"]");
     let document = node.send("GET /openapi.json", &[]).await.json();
     let send = async |path: &str, start: &str, body: Value, status: u16| {
@@ -264,12 +219,7 @@ async fn bodies_of_a_real_node_have_exactly_the_documented_members() {
         assert_eq!(reply.status, status, "{start}");
         let method = start.split(' ').next().unwrap();
         assert_documented(&document, method, path, &reply);
-        if let Some(media_type) = reply.header("content-type").filter(|t| t.ends_with("json")) {
-            let responses = &document["paths"][path][method.to_lowercase()]["responses"];
-            let response = resolve(&document, &responses[status.to_string()]);
-            let schema = &response["content"][media_type]["schema"];
-            assert_members_documented(&document, schema, &reply.json());
-        }
+
         reply
     };
     let post =
