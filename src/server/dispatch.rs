@@ -211,7 +211,7 @@ impl Dispatcher {
             let forwarded = async {
                 let admitted = self.wait_for_room(Admission::can_defer, deferred.len(), timeout);
                 let Some(timeout) = admitted.await else {
-                    return self.shed(&deferred, &mut decisions);
+                    return self.reject_deferred(&deferred, &mut decisions);
                 };
                 let deferred_checks: Vec<_> = deferred
                     .iter()
@@ -284,12 +284,12 @@ impl Dispatcher {
         if deferred.is_empty() || self.admission().can_defer(deferred.len()) {
             return deferred;
         }
-        self.shed(&deferred, decisions);
+        self.reject_deferred(&deferred, decisions);
         Vec::new()
     }
 
     /// Fails the `deferred` checks with `Overloaded`.
-    fn shed(&self, deferred: &[usize], decisions: &mut [PendingDecision]) {
+    fn reject_deferred(&self, deferred: &[usize], decisions: &mut [PendingDecision]) {
         let overloaded = PendingDecision::failed(self.reject_overloaded());
         for &index in deferred {
             decisions[index] = overloaded.clone();
@@ -488,7 +488,7 @@ impl KeyBackend<WireError> for Dispatcher {
         Box::pin(async move { self.command(command, timeout).await.into_result() })
     }
 
-    /// Bypasses admission control, since a rollback that is shed stays counted. Rollbacks are still
+    /// Bypasses admission control, since a rejected rollback stays counted. Rollbacks are still
     /// bounded: there is at most one for each check that was admitted.
     fn roll_back<'a>(
         &'a self,
@@ -520,10 +520,10 @@ pub(crate) struct OpenConnection<P> {
 }
 
 impl OpenConnection<ConnectionPermit> {
-    /// Resolves when the connection is evicted in favour of another host. Cancel safe.
-    pub(crate) async fn evicted(&mut self) {
+    /// Resolves when the connection is shed in favour of another host. Cancel safe.
+    pub(crate) async fn wait_until_shed(&mut self) {
         if let Some(permit) = &mut self.permit {
-            permit.evicted().await;
+            permit.wait_until_shed().await;
         }
         self.dispatcher.backend().record_overload();
     }

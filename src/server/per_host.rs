@@ -21,9 +21,9 @@ fn host_of(address: IpAddr) -> IpAddr {
 
 /// Limits the number of connections or handshakes.
 ///
-/// At the limit, a new connection evicts the oldest one of the host that has the most, provided
+/// At the limit, a new connection sheds the oldest one of the host that has the most, provided
 /// that host is left with at least as many as the new connection's host. Otherwise the new
-/// connection is rejected. Always evicting the oldest would livelock when many clients reconnect at
+/// connection is rejected. Always shedding the oldest would livelock when many clients reconnect at
 /// once.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionLimiter(Arc<Mutex<Connections>>);
@@ -33,7 +33,7 @@ type ConnectionId = (IpAddr, u64);
 
 #[derive(Debug, Default)]
 struct Connections {
-    /// Dropping a sender notifies the holder of the permit that it was evicted.
+    /// Dropping a sender notifies the holder of the permit that it was shed.
     open: BTreeMap<ConnectionId, oneshot::Sender<()>>,
     count_by_host: BTreeMap<IpAddr, usize>,
     /// An index of `count_by_host`, to find the host with the most connections without a scan.
@@ -41,12 +41,12 @@ struct Connections {
     next_sequence: u64,
 }
 
-/// Counts towards a [`ConnectionLimiter`] until it is dropped or evicted.
+/// Counts towards a [`ConnectionLimiter`] until it is dropped or shed.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     connections: Arc<Mutex<Connections>>,
     id: ConnectionId,
-    eviction: oneshot::Receiver<()>,
+    shed_signal: oneshot::Receiver<()>,
 }
 
 impl ConnectionLimiter {
@@ -54,25 +54,25 @@ impl ConnectionLimiter {
         self.0.lock().open.len()
     }
 
-    /// Returns `None` if `max` permits are held and none can be evicted.
+    /// Returns `None` if `max` permits are held and none can be shed.
     pub(crate) fn try_acquire(&self, from: IpAddr, max: usize) -> Option<ConnectionPermit> {
         let host = host_of(from);
         let mut connections = self.0.lock();
         if connections.open.len() >= max {
-            let victim = connections.eviction_candidate(host)?;
+            let victim = connections.connection_to_shed(host)?;
             connections.remove(victim);
         }
-        let (sender, eviction) = oneshot::channel();
+        let (sender, shed_signal) = oneshot::channel();
         Some(ConnectionPermit {
             connections: Arc::clone(&self.0),
             id: connections.insert(host, sender),
-            eviction,
+            shed_signal,
         })
     }
 }
 
 impl Connections {
-    fn eviction_candidate(&self, new_host: IpAddr) -> Option<ConnectionId> {
+    fn connection_to_shed(&self, new_host: IpAddr) -> Option<ConnectionId> {
         let &(most, host) = self.hosts_by_count.last()?;
         if most <= self.count_of(new_host) + 1 {
             return None;
@@ -80,15 +80,15 @@ impl Connections {
         self.open.range((host, 0)..).next().map(|(id, _)| *id)
     }
 
-    fn insert(&mut self, host: IpAddr, eviction: oneshot::Sender<()>) -> ConnectionId {
+    fn insert(&mut self, host: IpAddr, shed_signal: oneshot::Sender<()>) -> ConnectionId {
         let id = (host, self.next_sequence);
         self.next_sequence += 1;
-        self.open.insert(id, eviction);
+        self.open.insert(id, shed_signal);
         self.set_count(host, self.count_of(host) + 1);
         id
     }
 
-    /// Does nothing if the connection was already evicted.
+    /// Does nothing if the connection was already shed.
     fn remove(&mut self, id: ConnectionId) {
         let (host, _) = id;
         if self.open.remove(&id).is_some() {
@@ -112,10 +112,10 @@ impl Connections {
 }
 
 impl ConnectionPermit {
-    /// Resolves when the permit is evicted in favour of another host. Cancel safe.
-    pub(crate) async fn evicted(&mut self) {
-        // Nothing is ever sent: eviction drops the sender.
-        drop((&mut self.eviction).await);
+    /// Resolves when the permit is shed in favour of another host. Cancel safe.
+    pub(crate) async fn wait_until_shed(&mut self) {
+        // Nothing is ever sent: shedding drops the sender.
+        drop((&mut self.shed_signal).await);
     }
 }
 
@@ -203,14 +203,14 @@ mod tests {
     use super::*;
 
     /// Connects once per letter of `hosts`, with a limit of four. In `expected`, a dash marks a
-    /// connection that was rejected or evicted.
+    /// connection that was rejected or shed.
     #[track_caller]
     fn assert_survivors(hosts: &str, expected: &str) {
         let limiter = ConnectionLimiter::default();
         let acquire = |host| limiter.try_acquire(Ipv4Addr::new(10, 0, 0, host).into(), 4);
         let mut permits: Vec<_> = hosts.bytes().map(|host| (host, acquire(host))).collect();
         let survivors = permits.iter_mut().map(|(host, permit)| {
-            match permit.as_mut().map(|permit| permit.eviction.try_recv()) {
+            match permit.as_mut().map(|permit| permit.shed_signal.try_recv()) {
                 Some(Err(TryRecvError::Empty)) => char::from(*host),
                 _ => '-',
             }
@@ -223,14 +223,14 @@ mod tests {
     }
 
     #[test]
-    fn oldest_connection_of_the_largest_host_is_evicted() {
+    fn oldest_connection_of_the_largest_host_is_wait_until_shed() {
         assert_survivors("aaaab", "-aaab");
         assert_survivors("aaaabb", "--aabb");
         assert_survivors("baaac", "b-aac");
     }
 
     #[test]
-    fn hosts_with_equal_shares_do_not_evict_each_other() {
+    fn hosts_with_equal_shares_do_not_shed_each_other() {
         assert_survivors("aaaaaa", "aaaa--");
         assert_survivors("abcdef", "abcd--");
         assert_survivors("aaaabbb", "--aabb-");

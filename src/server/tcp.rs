@@ -28,7 +28,7 @@ pub(crate) trait TcpFrontend: Send + Sync + 'static {
     /// Serves one connection.
     ///
     /// After `shutdown` is triggered it must respond to the requests that it has read and then
-    /// return. The future is dropped if the drain times out or the connection is evicted.
+    /// return. The future is dropped if the drain times out or the connection is shed.
     fn serve(
         self: Arc<Self>,
         stream: TcpStream,
@@ -95,10 +95,10 @@ pub(crate) async fn serve<F: TcpFrontend>(
         connections.spawn(async move {
             tokio::select! {
                 () = serving => {}
-                () = guard.evicted() => tracing::debug!(
+                () = guard.wait_until_shed() => tracing::debug!(
                     address = %peer,
                     protocol,
-                    "connection evicted: max_connections reached and this host has the most"
+                    "connection shed: max_connections reached and this host has the most"
                 ),
             }
         });

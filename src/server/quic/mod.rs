@@ -161,7 +161,7 @@ impl QuicFrontend {
         connection.close(code.number(), code.as_str().as_bytes());
     }
 
-    /// Completes the TLS handshake, unless it fails, times out, is evicted or the node shuts down.
+    /// Completes the TLS handshake, unless it fails, times out, is shed or the node shuts down.
     async fn handshake(
         &self,
         incoming: Incoming,
@@ -172,11 +172,11 @@ impl QuicFrontend {
             incoming.accept()?.await
         });
         let result = tokio::select! {
-            // Do no work for a handshake that was evicted before this task first ran.
+            // Do no work for a handshake that was shed before this task first ran.
             biased;
             () = self.shutdown.triggered() => return None,
-            () = permit.evicted() => {
-                tracing::debug!(%address, "handshake evicted: too many from this host");
+            () = permit.wait_until_shed() => {
+                tracing::debug!(%address, "handshake shed: too many from this host");
                 self.dispatcher.backend().record_overload();
                 return None;
             }
@@ -201,7 +201,7 @@ impl QuicFrontend {
         }
     }
 
-    /// Serves a client. An evicted connection is drained in the same way as on shutdown.
+    /// Serves a client. A connection that is shed is drained in the same way as on shutdown.
     async fn serve_client(&self, connection: &Connection) -> Close {
         let from = connection.remote_address().ip();
         let permit = self.dispatcher.admission().admit_client(from);
@@ -225,14 +225,14 @@ impl QuicFrontend {
                 Err(code) => Some(code),
             }
         });
-        let eviction = tokio::select! {
+        let shed_code = tokio::select! {
             close = &mut serving => return close,
             () = self.shutdown.triggered() => None,
-            () = guard.evicted() => Some(CloseCode::Full),
+            () = guard.wait_until_shed() => Some(CloseCode::Full),
         };
         start_drain.send_replace(Some(Duration::ZERO));
         let close = serving.await;
-        eviction.or(close)
+        shed_code.or(close)
     }
 
     async fn serve_admin(&self, connection: &Connection) -> Close {

@@ -219,7 +219,7 @@ async fn host_with_all_quic_connections_loses_its_oldest() {
     node.backend.wait_for_batch(1).await;
     let mut other = node.client().await;
 
-    // The evicted connection still gets the responses to its pending requests.
+    // The shed connection still gets the responses to its pending requests.
     node.backend.update_progress(|progress| progress.synced = 1);
     assert_eq!(greedy[0].response().await.id, 1);
     assert_eq!(greedy[0].closed().await, CloseCode::Full);
