@@ -1,4 +1,10 @@
-//! The protocol frontends of a node.
+//! A node of the rate limiter, and the protocols that it serves.
+//!
+//! - [`node`] composes the engine, the cluster and the frontends into a running node.
+//! - [`daemon`] is `ratelimitd`: it adds arguments, signals and logging to a node.
+//! - [`testing`] runs a node inside an application's tests.
+//!
+//! # Frontends
 //!
 //! | module | protocol |
 //! |---|---|
@@ -31,6 +37,7 @@ mod per_host;
 mod quic;
 mod resp;
 mod secret;
+mod server;
 mod shutdown;
 mod tcp;
 mod telemetry;
@@ -41,15 +48,6 @@ mod tests;
 #[cfg(feature = "test-util")]
 pub use self::{http::fast_path::fuzz::fuzz_fast_path, resp::fuzz::fuzz_resp};
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use quinn::Endpoint;
-use ratelimit_cluster::peer::PeerAcceptor;
-use ratelimit_core::types::MonoTime;
-use tokio::net::TcpListener;
-use tokio::sync::watch;
-
 pub(crate) use self::admission::ServerLimits;
 pub(crate) use self::auth::AccessToken;
 pub(crate) use self::backend::Backend;
@@ -57,99 +55,8 @@ pub(crate) use self::dispatch::Dispatcher;
 pub(crate) use self::http::{
     HttpFrontend, HttpSettings, MetricsSource, NodeMetrics, ProbeFrontend,
 };
-use self::quic::QuicFrontend;
 pub(crate) use self::quic::serve_uninitialized;
 pub(crate) use self::resp::RespFrontend;
+pub(crate) use self::server::Server;
 pub(crate) use self::shutdown::ShutdownSignal;
 pub(crate) use self::tcp::TcpFrontend;
-
-/// The state that all listeners of a node share. Each worker runtime serves its own sockets with
-/// it.
-#[derive(Debug)]
-pub(crate) struct Server {
-    dispatcher: Dispatcher,
-    quic: Arc<QuicFrontend>,
-    /// Set to the drain timeout when shutdown begins.
-    shutdown: watch::Sender<Option<Duration>>,
-}
-
-impl Server {
-    /// Creates a server in front of `backend`. `clock` measures queueing delay and latency.
-    pub(crate) fn new(
-        backend: Arc<impl Backend>,
-        limits: ServerLimits,
-        clock: fn() -> MonoTime,
-    ) -> Arc<Self> {
-        let dispatcher = Dispatcher::new(backend, limits, clock);
-        let (shutdown, signal) = ShutdownSignal::channel();
-        Arc::new(Self {
-            quic: Arc::new(QuicFrontend::new(dispatcher.clone(), signal)),
-            dispatcher,
-            shutdown,
-        })
-    }
-
-    /// Starts accepting connections from other nodes. Only the first call has an effect.
-    pub(crate) fn set_peer_acceptor(&self, acceptor: Arc<dyn PeerAcceptor>) {
-        self.quic.set_peer_acceptor(acceptor);
-    }
-
-    /// Accepts QUIC connections until [`Server::shutdown`], then drains and closes them.
-    ///
-    /// Must run on the runtime that drives `endpoint`. Dropping the future aborts all connections.
-    ///
-    /// Keep the returned endpoint until all others on the same port have finished. Once a socket
-    /// closes, the kernel redistributes packets among the remaining sockets, which reset
-    /// connections that they do not know.
-    pub(crate) async fn serve_quic(self: Arc<Self>, endpoint: Endpoint) -> Endpoint {
-        self.quic.serve(&endpoint).await;
-        endpoint
-    }
-
-    /// Accepts TCP connections for `frontend` until `shutdown` is triggered, then drains and closes
-    /// them.
-    ///
-    /// Must run on the runtime that drives `listener`. Dropping the future aborts all connections.
-    pub(crate) async fn serve_tcp(
-        self: Arc<Self>,
-        listener: TcpListener,
-        frontend: Arc<impl TcpFrontend>,
-        shutdown: ShutdownSignal,
-    ) {
-        tcp::serve(listener, frontend, &self.dispatcher, shutdown).await;
-    }
-
-    /// Serves a connection on which another node forwards requests, after its hello has been
-    /// answered.
-    #[cfg(test)]
-    pub(crate) async fn serve_forwarded(
-        &self,
-        connection: &quinn::Connection,
-        first: quic::HelloStream,
-    ) -> Option<ratelimit_client::transport::CloseCode> {
-        self.quic.serve_forwarded(connection, first).await
-    }
-
-    /// Stops accepting connections and requests. Requests that were already read have `drain` to
-    /// complete.
-    ///
-    /// A later call can only shorten the drain, and its timeout counts from that call.
-    pub(crate) fn shutdown(&self, drain: Duration) {
-        self.shutdown.send_if_modified(|current| {
-            let is_shorter = current.is_none_or(|current| drain < current);
-            if is_shorter {
-                *current = Some(drain);
-            }
-            is_shorter
-        });
-    }
-
-    /// Returns a signal that [`Server::shutdown`] triggers.
-    pub(crate) fn shutdown_signal(&self) -> ShutdownSignal {
-        ShutdownSignal::new(self.shutdown.subscribe())
-    }
-
-    pub(crate) const fn dispatcher(&self) -> &Dispatcher {
-        &self.dispatcher
-    }
-}
