@@ -21,8 +21,8 @@ use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, Histogram, STRIPES, thread_str
 use ratelimit_engine::{CheckResult, INLINE_POLICIES_LABEL};
 use smallvec::SmallVec;
 
-/// The checks of any further policies count only in the total. Busy policies are rarely among
-/// those, because they appear early in each sample.
+/// Once a stripe has this many policies, the checks of others count only in the total. That rarely
+/// affects a busy policy, because its first check comes early in each sample.
 const MAX_POLICIES_PER_STRIPE: usize = 16_384;
 
 type PolicyName = SmallVec<[u8; 32]>;
@@ -88,6 +88,7 @@ impl CheckPolicies {
         for check in checks {
             let name = match check.target.policy {
                 PolicyRef::Named(name) if name.len() <= MAX_POLICY_NAME_BYTES => name.as_bytes(),
+                // No policy has such a long name, so it is not worth copying.
                 PolicyRef::Named(_) => &[],
                 PolicyRef::Inline { .. } => INLINE_POLICIES_LABEL.as_bytes(),
             };

@@ -187,7 +187,8 @@ impl Admission {
         has_room(used, self.limits.max_total_in_flight, load)
     }
 
-    /// Whether a request of such a caller may wait for a peer or a disk read.
+    /// Whether a request may wait for a peer or a disk read, if its caller has `load` checks
+    /// outstanding.
     pub(crate) fn can_defer(&self, load: usize) -> bool {
         has_room(self.deferred.get(), self.limits.max_deferred(), load)
             && self.buffered_decisions.get() < self.limits.max_buffered_decisions()

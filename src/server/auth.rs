@@ -129,11 +129,12 @@ impl Authenticator {
             self.log.record(None, &error);
             return Err(error);
         }
-        Ok(Caller(Identity::Anonymous(if self.has_admin_token {
+        let admin_error = if self.has_admin_token {
             error
         } else {
             AccessError::NoAdminToken
-        })))
+        };
+        Ok(Caller(Identity::Anonymous(admin_error)))
     }
 
     fn find(&self, authorization: &[u8]) -> Option<Arc<KnownToken>> {
@@ -162,8 +163,10 @@ enum Identity {
 impl Caller {
     /// Returns the caller that the gRPC router has stored in a request.
     pub(crate) fn of(extensions: &Extensions) -> Self {
-        let caller = extensions.get::<Self>();
-        caller.expect("the router authenticates every call").clone()
+        extensions
+            .get::<Self>()
+            .expect("the router authenticates every call")
+            .clone()
     }
 
     /// Permits checks, reservations and reading usage. For an inline limit, `policy` is the name

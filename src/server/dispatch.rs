@@ -145,10 +145,12 @@ impl Dispatcher {
         if checks.is_empty() {
             return Vec::new();
         }
-        let call = self.activity().start_call(match mode {
+        let policies = match mode {
             CheckMode::Consume => CheckPolicies::of(checks),
             CheckMode::Peek => CheckPolicies::default(),
-        });
+        };
+        let call = self.activity().start_call(policies);
+
         let admitted = self.wait_for_room(Admission::has_capacity, checks.len(), timeout);
         let Some(timeout) = admitted.await else {
             return vec![Err(self.reject_overloaded()); checks.len()];
@@ -203,8 +205,13 @@ impl Dispatcher {
     ) -> Vec<CheckResult> {
         let mut decisions = Vec::with_capacity(checks.len());
         let deferred = self.decide_or_defer(checks, mode, &mut decisions);
-        let barriers: SmallVec<[_; 4]> = decisions.iter().filter_map(|d| d.barrier).collect();
-        let durable = self.wait_durable(&barriers, checks.len() - deferred.len(), timeout);
+        let barriers: SmallVec<[_; 4]> = decisions
+            .iter()
+            .filter_map(|decision| decision.barrier)
+            .collect();
+        let local_checks = checks.len() - deferred.len();
+        let durable = self.wait_durable(&barriers, local_checks, timeout);
+
         if deferred.is_empty() {
             durable.await;
         } else {
@@ -225,6 +232,7 @@ impl Dispatcher {
                 let tasks = self.backend().defer(&deferred_checks, Hop::Client);
                 self.run_deferred(tasks, &deferred, &mut decisions).await;
             };
+            // The local commit and the requests to other nodes overlap.
             tokio::join!(durable, forwarded);
         }
         decisions
@@ -311,11 +319,8 @@ impl Dispatcher {
                 self.release_command(body, barrier, timeout).await
             }
             CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
-                if self
-                    .wait_for_room(Admission::can_defer, 1, timeout)
-                    .await
-                    .is_none()
-                {
+                let admitted = self.wait_for_room(Admission::can_defer, 1, timeout).await;
+                if admitted.is_none() {
                     return ResponseBody::Failed(self.reject_overloaded());
                 }
                 let _permit = self.admission().track_deferred(1);

@@ -1,8 +1,6 @@
 //! The commands `completions` and `man`, which both binaries have.
 
-use std::io::{
-    Write as _, {self},
-};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Command, ValueHint};

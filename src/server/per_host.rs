@@ -15,16 +15,19 @@ use tokio::sync::oneshot;
 fn host_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        IpAddr::V6(address) => {
+            let network_mask = u128::MAX << 64;
+            Ipv6Addr::from_bits(address.to_bits() & network_mask).into()
+        }
     }
 }
 
 /// Limits the number of connections or handshakes.
 ///
-/// At the limit, a new connection sheds the oldest one of the host that has the most, provided
-/// that host is left with at least as many as the new connection's host. Otherwise the new
-/// connection is rejected. Always shedding the oldest would livelock when many clients reconnect at
-/// once.
+/// At the limit, the host with the most connections sheds its oldest to make room for a new one,
+/// provided that this makes the shares more equal. Suppose that the limit is 5. If hosts A and B
+/// have 4 and 1 connections, a new one from B replaces A's oldest. If they have 3 and 2, it is
+/// rejected. Always shedding the oldest would livelock when many clients reconnect at once.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionLimiter(Arc<Mutex<Connections>>);
 

@@ -10,8 +10,12 @@ pub(crate) fn infer(config: &mut NodeConfig) -> anyhow::Result<()> {
         return Ok(());
     }
     let listen = config.listen;
-    let seeds = config.cluster.join.iter();
-    let own: Vec<_> = seeds.filter(|seed| is_local(seed, listen.port())).collect();
+    let own: Vec<_> = config
+        .cluster
+        .join
+        .iter()
+        .filter(|seed| is_local(seed, listen.port()))
+        .collect();
     let [own] = own[..] else {
         anyhow::bail!(
             "cannot tell how other nodes reach this one: it listens on the wildcard {listen}, and \

@@ -33,10 +33,8 @@ pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
 /// on the same day would all stay down after a restart.
 pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credentials> {
     // Creating the directory would fail with a misleading "file exists".
-    let mut ancestors = config.data_dir.ancestors();
-    if let Some(link) =
-        ancestors.find(|path| path.is_symlink() && !path.try_exists().unwrap_or(true))
-    {
+    let is_dangling = |path: &&Path| path.is_symlink() && !path.try_exists().unwrap_or(true);
+    if let Some(link) = config.data_dir.ancestors().find(is_dangling) {
         anyhow::bail!(
             "data directory {}: {} is a dangling symlink; mount the missing disk or fix the link",
             config.data_dir.display(),
@@ -51,12 +49,9 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
         tracing::info!(dir = %dir.display(), "generated node, client and admin certificates");
     }
     // Generating a new CA just because the disk is not mounted would lock out all clients.
+    let is_empty = no_certificates && config.certs.is_none() && !is_initialized(&config.data_dir);
     anyhow::ensure!(
-        config.create
-            || joins
-            || !no_certificates
-            || config.certs.is_some()
-            || is_initialized(&config.data_dir),
+        !is_empty || config.create || joins,
         "data directory {} is empty; mount its disk, or pass --create to start a single node or \
                  --join ADDR to join a cluster",
         config.data_dir.display()

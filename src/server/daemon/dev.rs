@@ -1,11 +1,7 @@
 //! `ratelimitd dev`: runs throwaway `ratelimitd serve` processes in a temporary directory.
 
-use std::fs::{
-    Permissions, {self},
-};
-use std::io::{
-    Write as _, {self},
-};
+use std::fs::{self, Permissions};
+use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -28,9 +24,7 @@ use toml_writer::ToTomlValue as _;
 
 use crate::daemon::arguments::Dev;
 use crate::daemon::certificates;
-use crate::daemon::signals::{
-    SignalAction, SignalListener, Signals, {self},
-};
+use crate::daemon::signals::{self, SignalAction, SignalListener, Signals};
 use crate::telemetry;
 
 const SAMPLE: &str = include_str!("../../../config/limits.toml");
@@ -83,10 +77,15 @@ struct DevCluster<'a> {
     program: PathBuf,
     dir: TempDir,
     policies: PathBuf,
-    /// The policy that the banner's commands use, and the cost of their first check.
-    example: (String, u64),
+    example: ExampleCheck,
     token: String,
     nodes: Vec<DevNode>,
+}
+
+/// The first check that the banner suggests.
+struct ExampleCheck {
+    policy: String,
+    cost: u64,
 }
 
 struct DevNode {
@@ -114,11 +113,19 @@ impl<'a> DevCluster<'a> {
         let (policies, example) = if let Some(file) = &arguments.policies {
             let set = PolicyFile::new(file).load()?.value;
             let first = set.policies.keys().next().map_or("api", String::as_str);
-            (std::path::absolute(file)?, (first.to_owned(), 1))
+            let example = ExampleCheck {
+                policy: first.to_owned(),
+                cost: 1,
+            };
+            (std::path::absolute(file)?, example)
         } else {
             let file = dir.path().join("limits.toml");
             write(&file, &sample())?;
-            (file, ("demo".to_owned(), DEMO_PERMITS))
+            let example = ExampleCheck {
+                policy: "demo".to_owned(),
+                cost: DEMO_PERMITS,
+            };
+            (file, example)
         };
         Ok(Self {
             arguments,
@@ -207,10 +214,14 @@ impl<'a> DevCluster<'a> {
         let tcp = |address: SocketAddr| TcpListener::bind(address)?.local_addr();
         let quic = nth_address(arguments.listen, index, udp)?;
         let http = nth_address(first_http_address(arguments), index, tcp)?;
-        let resp = arguments.resp.map(|first| nth_address(first, index, tcp));
-        let resp = resp.transpose()?;
+        let resp = arguments
+            .resp
+            .map(|first| nth_address(first, index, tcp))
+            .transpose()?;
         let seed = self.nodes.first().map(|first| connect_address(first.quic));
         let number = index + 1;
+        // Several nodes share the cores. A single one gets 0, which selects the usual number.
+        let default_workers = usize::from(arguments.nodes > 1);
         let settings = format!(
             "data_dir = \"node-{number}\"\n\
              listen = \"{quic}\"\n\
@@ -230,9 +241,7 @@ impl<'a> DevCluster<'a> {
              {resp}",
             policies = self.policies.display().to_string().to_toml_value(),
             create = seed.is_none(),
-            workers = arguments
-                .workers
-                .unwrap_or_else(|| usize::from(arguments.nodes > 1)),
+            workers = arguments.workers.unwrap_or(default_workers),
             join = seed.map_or_else(String::new, |seed| format!("\"{seed}\"")),
             advertise = connect_address(quic),
             replicas = arguments.replicas,
@@ -283,7 +292,7 @@ impl<'a> DevCluster<'a> {
     fn banner(&self, key: &str, owner: &str) -> String {
         let first = &self.nodes[0];
         let http = connect_address(first.http);
-        let (policy, cost) = &self.example;
+        let ExampleCheck { policy, cost } = &self.example;
         let endpoint = |node: &DevNode| connect_address(node.quic).to_string();
         let endpoints: Vec<_> = self.nodes.iter().map(endpoint).collect();
         let mut lines = vec![
@@ -341,8 +350,11 @@ impl<'a> DevCluster<'a> {
 impl Drop for DevCluster<'_> {
     fn drop(&mut self) {
         // The data is discarded, so a graceful shutdown would only take longer.
-        let nodes = self.nodes.iter_mut();
-        let mut processes: Vec<_> = nodes.filter_map(|node| node.process.take()).collect();
+        let mut processes: Vec<_> = self
+            .nodes
+            .iter_mut()
+            .filter_map(|node| node.process.take())
+            .collect();
         for process in &mut processes {
             process.kill().ok();
         }
@@ -433,7 +445,7 @@ fn is_settled(ring: &RingStatus, nodes: usize) -> bool {
 }
 
 /// By default, the HTTP ports are at a fixed distance from the QUIC ports, or after the Redis ports
-/// if they would overlap. They are any free ports if the QUIC ports are.
+/// if they would overlap. If the QUIC port is 0, which picks a free port, so is the HTTP port.
 fn first_http_address(arguments: &Dev) -> SocketAddr {
     let quic = arguments.listen.port();
     let nodes = arguments.nodes;
@@ -456,8 +468,10 @@ fn nth_address(
     if first.port() == 0 {
         return bind(first).with_context(|| format!("cannot listen on {first}"));
     }
-    let port = first.port().checked_add(index);
-    let port = port.with_context(|| format!("not enough ports above {first} for all nodes"))?;
+    let port = first
+        .port()
+        .checked_add(index)
+        .with_context(|| format!("not enough ports above {first} for all nodes"))?;
     Ok(SocketAddr::new(first.ip(), port))
 }
 
@@ -493,9 +507,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::daemon::arguments::{
-        Arguments, {self},
-    };
+    use crate::daemon::arguments::{self, Arguments};
 
     #[test]
     fn nodes_use_consecutive_ports() {

@@ -67,8 +67,8 @@ fn process_memory_limit(root: &Path) -> u64 {
     let mut limit = kib.map_or(u64::MAX, |kib| kib.saturating_mul(1024));
     for line in read(root.join("proc/self/cgroup")).lines() {
         // `0::/path`, or `5:memory:/path` in version 1.
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else {
+        let fields: Vec<_> = line.splitn(3, ':').collect();
+        let [_id, controllers, path] = fields[..] else {
             continue;
         };
         let (groups, files) = match controllers {

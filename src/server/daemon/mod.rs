@@ -12,9 +12,7 @@ mod signals;
 
 use std::env;
 use std::fs::File;
-use std::io::{
-    Read as _, {self},
-};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -108,8 +106,11 @@ fn report_error(error: &anyhow::Error, command: &Command) {
     }
     if log_format(command) == LogFormat::Json {
         // Whatever parses the log expects every line to be JSON.
-        let subscriber = tracing_subscriber::fmt().json().flatten_event(true);
-        let subscriber = subscriber.with_writer(io::stderr).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .json()
+            .flatten_event(true)
+            .with_writer(io::stderr)
+            .finish();
         tracing::subscriber::with_default(subscriber, log);
         return;
     }

@@ -119,8 +119,10 @@ fn start_interruptible(
                         }
                         signal = signals.next_stop() => {
                             tracing::info!(signal, "startup interrupted");
-                            let started = timeout(STARTUP_GRACE, receiver).await;
-                            Ok(Startup::Interrupted(started.ok().and_then(|result| result.ok()?.ok())))
+                            match timeout(STARTUP_GRACE, receiver).await {
+                                Ok(Ok(started)) => Ok(Startup::Interrupted(started.ok())),
+                                _ => Ok(Startup::Interrupted(None)),
+                            }
             }
         }
     })

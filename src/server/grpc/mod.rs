@@ -23,9 +23,7 @@ use axum::extract::Request;
 use axum::middleware::map_request;
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::stream::{
-    BoxStream, Stream, StreamExt as _, {self},
-};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
@@ -124,17 +122,16 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
             Ok(limiter.limit(request))
         }
     });
+    let router = gubernator
+        .json_gateway()
+        .merge(envoy_json)
+        .merge(envoy_grpc);
     // `Routes::default()` would add a fallback.
-    Routes::from(
-        gubernator
-            .json_gateway()
-            .merge(envoy_json)
-            .merge(envoy_grpc),
-    )
-    .add_service(health)
-    .add_service(gubernator)
-    .into_axum_router()
-    .route_layer(guard)
+    Routes::from(router)
+        .add_service(health)
+        .add_service(gubernator)
+        .into_axum_router()
+        .route_layer(guard)
 }
 
 /// Stores the request's [`Caller`](super::auth::Caller) in its extensions, unless it is a health
@@ -261,8 +258,8 @@ impl Health for HealthService {
         // Ends when the node has shut down.
         let changes = stream::unfold(ready, |mut ready| async {
             ready.changed().await.ok()?;
-            let is_ready = (*ready.wait_for(Option::is_some).await.ok()?)?;
-            Some((serving_status(is_ready), ready))
+            let known = *ready.wait_for(Option::is_some).await.ok()?;
+            Some((serving_status(known == Some(true)), ready))
         });
         let statuses = if HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
             changes.boxed()

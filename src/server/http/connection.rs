@@ -107,8 +107,8 @@ impl HyperServer {
         };
         let executor = StreamExecutor::default();
         let builder = self.builder(executor.clone());
-        let mut connection =
-            pin!(builder.serve_connection(TokioIo::new(join(reader, writer)), service));
+        let io = TokioIo::new(join(reader, writer));
+        let mut connection = pin!(builder.serve_connection(io, service));
 
         let mut shutting_down = pin!(shutdown.triggered());
         let mut tick = pin!(sleep(self.limits.idle_timeout));
@@ -116,6 +116,7 @@ impl HyperServer {
         let mut closing = false;
         let mut cancellations = self.cancellations.permit(peer.ip());
         loop {
+            // Drives hyper, and checks the host's quotas whenever hyper has nothing left to do.
             let serving = poll_fn(|cx| {
                 activity.bytes_this_poll.store(0, Ordering::Relaxed);
                 match connection.as_mut().poll(cx) {
@@ -162,11 +163,12 @@ impl HyperServer {
                     }
                 }
             }
-            tick.set(sleep(if closing {
+            let interval = if closing {
                 CLOSE_GRACE
             } else {
                 self.limits.idle_timeout
-            }));
+            };
+            tick.set(sleep(interval));
         }
     }
 

@@ -65,6 +65,7 @@ pub(super) struct FastPath {
 enum Next {
     Read,
     Close,
+    /// Pass the connection to hyper.
     HandOver,
 }
 
@@ -274,9 +275,10 @@ impl<'a> SimpleRequest<'a> {
     /// simple check, or may still become one.
     fn parse(bytes: &'a [u8], headers: &'a mut [MaybeUninit<Header<'a>>]) -> Option<Status<Self>> {
         let bytes = &bytes[..bytes.len().min(MAX_HEAD_BYTES)];
+        // Only a part of the prefix may have arrived so far.
         let (_, method) = REQUEST_PREFIXES
             .into_iter()
-            .find(|(prefix, _)| prefix.starts_with(&bytes[..bytes.len().min(prefix.len())]))?;
+            .find(|(prefix, _)| bytes.starts_with(prefix) || prefix.starts_with(bytes))?;
         let mut request = httparse::Request::new(&mut []);
         let Status::Complete(length) = request.parse_with_uninit_headers(bytes, headers).ok()?
         else {
@@ -284,6 +286,7 @@ impl<'a> SimpleRequest<'a> {
         };
         let target = request.path?.strip_prefix(SingleCheck::PATH)?;
         let (policy, query) = target.split_once('?').unwrap_or((target, ""));
+        // Leave unusual characters to hyper, so that the two paths cannot disagree about them.
         let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%+:,@=&".contains(&byte);
         if policy.is_empty()
             || !policy.bytes().all(is_safe)
@@ -299,13 +302,20 @@ impl<'a> SimpleRequest<'a> {
             let has_value = |value: &[u8]| header.value.eq_ignore_ascii_case(value);
             if is_named("connection") && has_value(b"close") {
                 close = true;
-            } else if is_named("connection") && !(is_persistent && has_value(b"keep-alive"))
-                || is_named("content-length") && !has_value(b"0")
-                || ["expect", "transfer-encoding", "upgrade"]
-                    .into_iter()
-                    .any(is_named)
-                || cfg!(feature = "otlp") && is_named("traceparent")
-            {
+                continue;
+            }
+
+            let needs_hyper = if is_named("connection") {
+                !(is_persistent && has_value(b"keep-alive"))
+            } else if is_named("content-length") {
+                !has_value(b"0")
+            } else {
+                is_named("expect")
+                    || is_named("transfer-encoding")
+                    || is_named("upgrade")
+                    || (cfg!(feature = "otlp") && is_named("traceparent"))
+            };
+            if needs_hyper {
                 return None;
             }
         }

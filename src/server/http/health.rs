@@ -263,11 +263,13 @@ fn leaving(ring: &RingStatus) -> Option<String> {
     .then(|| format!("the node is {state}"))
 }
 
-/// A node on the minority side of a partition cannot decide most keys, and neither can one that
-/// starts without reaching any peer.
+/// Reports a node that cannot decide most keys, because it is cut off from its peers. Either:
 ///
-/// Half of the nodes are not a minority: if one of two fails, the other must stay ready. Nodes that
-/// are down do not matter once their slots have moved, unless no replica is left to form a quorum.
+/// - It is on the minority side of a partition, and some slot's owner is down or no other replica
+///   is left to form a quorum. Nodes that are down do not matter once their slots have moved.
+/// - It reaches no peer and serves no slot, as after a start during a partition.
+///
+/// Half of the nodes are not a minority: if one of two fails, the other must stay ready.
 fn isolated(ring: &RingStatus) -> Option<String> {
     let is_down = |node: &RingNode| node.state == NodeState::Down;
     let peer_count = peers(ring).count();
@@ -278,8 +280,12 @@ fn isolated(ring: &RingStatus) -> Option<String> {
         .runs
         .iter()
         .filter_map(|run| ring.nodes.get(usize::from(run.1)));
-    let lacks_owners_or_quorum = owners.any(is_down) || (is_alone && ring.replicas.possible > 1);
-    ((is_minority && lacks_owners_or_quorum) || (is_alone && ring.load.slots == 0))
+    let lacks_owners = owners.any(is_down);
+    let lacks_quorum = is_alone && ring.replicas.possible > 1;
+
+    let is_partitioned = is_minority && (lacks_owners || lacks_quorum);
+    let serves_nothing = is_alone && ring.load.slots == 0;
+    (is_partitioned || serves_nothing)
         .then(|| format!("the node cannot reach {down} of its {peer_count} peers"))
 }
 

@@ -122,17 +122,24 @@ impl KeySource {
         Err(self.missing_key())
     }
 
-    /// Keeps the sources of a list apart, so that nobody can use up the budget of another's address
-    /// by sending it as an API key. Addresses belong to the last source and all other values to the
-    /// first. A value from elsewhere is qualified with the name of its header.
+    /// Returns the key for `value`, which came from the header `name`, the source at `index`.
+    ///
+    /// Suppose that the key is the API key, or else the address. An API key that looks like an
+    /// address must not share that address's count, so it is prefixed with its header's name:
+    /// `header:x-api-key:192.0.2.1`.
+    ///
+    /// In general, only the last source may produce a plain address, and only the first source may
+    /// produce any other plain value. A single source needs no prefix.
     fn qualify<'a>(&self, index: usize, name: &HeaderName, value: Cow<'a, str>) -> Cow<'a, str> {
         let last = self.sources.len() - 1;
-        let is_plain = last == 0
-            || if resembles_address(&value) {
-                index == last
-            } else {
-                index == 0 && !value.starts_with(QUALIFIED_PREFIX)
-            };
+        let is_plain = if self.sources.len() == 1 {
+            true
+        } else if resembles_address(&value) {
+            index == last
+        } else {
+            // A value must not be able to imitate the prefixed key of another source.
+            index == 0 && !value.starts_with(QUALIFIED_PREFIX)
+        };
         if is_plain {
             value
         } else {
@@ -149,6 +156,8 @@ impl KeySource {
         });
         let names = names.collect::<Vec<_>>().join(" or ");
         let error = Problem::KeyEmpty.with_detail(format!("missing key header {names}"));
+
+        // The client sends a key header, whereas a missing address header is the proxy's fault.
         match self.sources.last() {
             Some(KeyOrigin::Header(_)) => self.blame_client(error),
             Some(_) => error,
@@ -219,7 +228,10 @@ fn parse_forwarded(element: &str) -> Option<IpAddr> {
         let (name, value) = pair.trim().split_once('=')?;
         name.eq_ignore_ascii_case("for").then_some(value)
     });
-    let node = nodes.next().filter(|_| nodes.next().is_none())?;
+    let node = nodes.next()?;
+    if nodes.next().is_some() {
+        return None;
+    }
     let node = node.trim_matches('"');
     // The port may be obfuscated, as in `192.0.2.1:_hidden`.
     parse_address(node.split_once(":_").map_or(node, |(address, _)| address))
@@ -228,7 +240,10 @@ fn parse_forwarded(element: &str) -> Option<IpAddr> {
 /// Whether `text` is an address or a network, such as the `2001:db8::/64` that addresses are
 /// grouped into.
 fn resembles_address(text: &str) -> bool {
-    parse_address(text.split_once('/').map_or(text, |(address, _)| address)).is_some()
+    let address = text
+        .split_once('/')
+        .map_or(text, |(address, _prefix_length)| address);
+    parse_address(address).is_some()
 }
 
 #[cfg(test)]

@@ -164,7 +164,8 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
         "1 if the policy file is invalid or differs from the active policies.")
 }
 
-/// Labels each of a policy's `samples` with the policy's name, and with its own name as `label`.
+/// Returns the `samples` of every policy. If `label` is `outcome`, the sample `("denied", 3)` of
+/// the policy `api` becomes `{policy="api",outcome="denied"} 3`.
 fn by_policy<'a, I: IntoIterator<Item = (&'static str, u64)>>(
     node: &'a NodeMetrics,
     label: &'static str,
@@ -282,13 +283,14 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
     // Without a replication status these gauges have no sample, because a zero would look healthy.
     let sample = |value: Option<u64>| value.map(|value| ([], value));
     let if_reported = |slots: u32| sample((replicas.wanted > 0).then_some(slots.into()));
+    let under_replicated = (replicas.wanted > 0).then(|| replicas.under_replicated_slots());
     let moving_slots = ring.hand_offs.iter().map(|hand_off| u64::from(hand_off.slots)).sum();
     out.gauge("ratelimit_slots_served", ring.load.slots.into(), "Slots that this node serves.")?;
     out.gauges("ratelimit_slots_held", if_reported(replicas.held),
         "Slots of which this node is, or should be, a replica but not the owner.")?;
     out.gauges("ratelimit_slots_behind", if_reported(replicas.behind),
         "Replica slots that are not receiving commits.")?;
-    out.gauges("ratelimit_slots_under_replicated", sample((ring.replicas.wanted > 0).then(|| ring.replicas.under_replicated_slots())),
+    out.gauges("ratelimit_slots_under_replicated", sample(under_replicated),
         "Served slots with fewer in-sync replicas than configured, if there are enough nodes for that. One more failure may make them unavailable.")?;
     out.gauge("ratelimit_slots_without_majority", status.without_majority,
         "Served slots that grant nothing because they have no quorum.")?;

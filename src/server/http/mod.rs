@@ -21,9 +21,7 @@ mod response;
 #[cfg(test)]
 mod tests;
 
-use std::io::{
-    Cursor, {self},
-};
+use std::io::{self, Cursor};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -60,17 +58,15 @@ use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
 use super::auth::{AccessToken, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
-use super::grpc::{
-    EnvoyCounters, GrpcSetup, {self},
-};
+use super::grpc::{self, EnvoyCounters, GrpcSetup};
 use super::shutdown::ShutdownSignal;
 use super::tcp::TcpFrontend;
 
 /// Served on both listeners, because load balancers probe the port that they send requests to.
 const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 
-/// This needs no token and names policies and nodes, so it moves to the probe listener if there is
-/// one.
+/// The metrics need no token, but name policies and nodes. So they move to the probe listener if
+/// there is one.
 const METRICS_PATH: &str = "/metrics";
 
 /// Like the metrics, but the main listener keeps it for callers with a token, so that the console
@@ -136,8 +132,23 @@ struct Services {
     probes: HyperServer,
 }
 
-/// A path, its methods as the `Allow` header lists them, and their handlers.
-type Route = (&'static str, &'static str, MethodRouter);
+#[derive(Clone)]
+struct Route {
+    path: &'static str,
+    /// The methods, as the `Allow` header lists them.
+    methods: &'static str,
+    handlers: MethodRouter,
+}
+
+impl Route {
+    const fn new(path: &'static str, methods: &'static str, handlers: MethodRouter) -> Self {
+        Self {
+            path,
+            methods,
+            handlers,
+        }
+    }
+}
 
 impl HttpFrontend {
     pub(crate) fn new(
@@ -207,17 +218,20 @@ impl HttpFrontend {
     /// Returns the routes of the main listener and those of the probe listener.
     fn split_routes(&self, mut routes: Vec<Route>) -> (Vec<Route>, Vec<Route>) {
         let mut probes = routes.clone();
-        probes.retain(|(path, ..)| {
+        probes.retain(|Route { path, .. }| {
             PROBE_PATHS.contains(path) || [METRICS_PATH, CLUSTER_PATH].contains(path)
         });
-        for (path, _, handlers) in routes.iter_mut().filter(|_| self.has_probe_listener) {
-            if *path == METRICS_PATH {
-                *handlers = get(|| async {
-                    Problem::NotFound.with_detail("this has moved to the address in probe_listen")
-                });
-            } else if *path == CLUSTER_PATH {
-                let guard = from_fn_with_state(self.auth.clone(), cluster::require_token);
-                *handlers = handlers.clone().route_layer(guard);
+        if self.has_probe_listener {
+            for route in &mut routes {
+                if route.path == METRICS_PATH {
+                    route.handlers = get(|| async {
+                        Problem::NotFound
+                            .with_detail("this has moved to the address in probe_listen")
+                    });
+                } else if route.path == CLUSTER_PATH {
+                    let guard = from_fn_with_state(self.auth.clone(), cluster::require_token);
+                    route.handlers = route.handlers.clone().route_layer(guard);
+                }
             }
         }
         routes.extend(console::routes());
@@ -274,29 +288,32 @@ impl HttpFrontend {
 
         let with_api = |methods: MethodRouter<Arc<RestApi>>| methods.with_state(Arc::clone(api));
         let key = with_api(get(keys::usage).put(keys::set_usage).delete(keys::reset));
-        let key_override = get(overrides::get).put(overrides::put);
-        let key_override = with_api(key_override.delete(overrides::delete));
+        let key_override = with_api(
+            get(overrides::get)
+                .put(overrides::put)
+                .delete(overrides::delete),
+        );
         #[rustfmt::skip]
         let routes = vec![
-            ("/v1/check/{policy}", "GET, HEAD, POST", with_api(get(checks::check).post(checks::check))),
-            ("/v1/check", "POST", with_api(post(checks::check_all))),
-            ("/v1/batch", "POST", with_api(post(checks::batch))),
-            ("/v1/reservations", "POST", with_api(post(reservations::reserve))),
-            ("/v1/reservations/{token}", "DELETE", with_api(delete(reservations::cancel))),
-            ("/v1/reservations/{token}/settle", "POST", with_api(post(reservations::settle))),
-            ("/v1/reservations/{token}/renew", "POST", with_api(post(reservations::renew))),
-            ("/v1/keys/{policy}", "GET, PUT, DELETE", key.clone()),
-            ("/v1/keys/{policy}/{*key}", "GET, PUT, DELETE", key),
-            ("/v1/overrides", "GET", with_api(get(overrides::list))),
-            ("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),
-            ("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
-            ("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
-            (CLUSTER_PATH, "GET", get(cluster::get).with_state(Arc::clone(&monitor))),
-            ("/v1/hot-keys", "GET", get(cluster::hot_keys).with_state(monitor)),
-            ("/healthz", "GET, HEAD", get(health::healthz)),
-            ("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),
-            (METRICS_PATH, "GET, HEAD", get(metrics::scrape).with_state(metrics)),
-            ("/openapi.json", "GET, HEAD", get(openapi::document).with_state(document)),
+            Route::new("/v1/check/{policy}", "GET, HEAD, POST", with_api(get(checks::check).post(checks::check))),
+            Route::new("/v1/check", "POST", with_api(post(checks::check_all))),
+            Route::new("/v1/batch", "POST", with_api(post(checks::batch))),
+            Route::new("/v1/reservations", "POST", with_api(post(reservations::reserve))),
+            Route::new("/v1/reservations/{token}", "DELETE", with_api(delete(reservations::cancel))),
+            Route::new("/v1/reservations/{token}/settle", "POST", with_api(post(reservations::settle))),
+            Route::new("/v1/reservations/{token}/renew", "POST", with_api(post(reservations::renew))),
+            Route::new("/v1/keys/{policy}", "GET, PUT, DELETE", key.clone()),
+            Route::new("/v1/keys/{policy}/{*key}", "GET, PUT, DELETE", key),
+            Route::new("/v1/overrides", "GET", with_api(get(overrides::list))),
+            Route::new("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),
+            Route::new("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
+            Route::new("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
+            Route::new(CLUSTER_PATH, "GET", get(cluster::get).with_state(Arc::clone(&monitor))),
+            Route::new("/v1/hot-keys", "GET", get(cluster::hot_keys).with_state(monitor)),
+            Route::new("/healthz", "GET, HEAD", get(health::healthz)),
+            Route::new("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),
+            Route::new(METRICS_PATH, "GET, HEAD", get(metrics::scrape).with_state(metrics)),
+            Route::new("/openapi.json", "GET, HEAD", get(openapi::document).with_state(document)),
         ];
         (routes, grpc_setup)
     }
@@ -380,11 +397,14 @@ impl Services {
 }
 
 fn router(routes: Vec<Route>, grpc: Router) -> Router {
-    routes
-        .into_iter()
-        .fold(Router::new(), |router, (path, methods, handlers)| {
-            router.route(path, reject_other_methods(methods, handlers))
-        })
+    let mut router = Router::new();
+    for route in routes {
+        router = router.route(
+            route.path,
+            reject_other_methods(route.methods, route.handlers),
+        );
+    }
+    router
         .merge(grpc)
         .method_not_allowed_fallback(method_not_allowed)
         .fallback(not_found)

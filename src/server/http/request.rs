@@ -157,8 +157,9 @@ pub(super) fn parse_limits(field: &str, texts: &[impl Borrow<str>]) -> Result<Li
     }
     let mut all = Vec::new();
     for (index, text) in texts.iter().enumerate() {
-        let limits = str::parse(text.borrow()).and_then(require_counted);
-        let limits = limits.map_err(|error| invalid_limit(&format!("{field}[{index}]"), &error))?;
+        let limits = str::parse(text.borrow())
+            .and_then(require_counted)
+            .map_err(|error| invalid_limit(&format!("{field}[{index}]"), &error))?;
         all.extend_from_slice(limits.as_slice());
     }
     let count = all.len();
@@ -167,8 +168,8 @@ pub(super) fn parse_limits(field: &str, texts: &[impl Borrow<str>]) -> Result<Li
 
 /// Parses the `limit` of a check.
 pub(super) fn parse_inline_limits(texts: &[impl Borrow<str>]) -> Result<Vec<RawLimit>, ApiError> {
-    let limits = require_counted(parse_limits("limit", texts)?);
-    let limits = limits.map_err(|error| invalid_limit("limit", &error))?;
+    let parsed = parse_limits("limit", texts)?;
+    let limits = require_counted(parsed).map_err(|error| invalid_limit("limit", &error))?;
     Ok(limits
         .as_slice()
         .iter()
@@ -222,17 +223,25 @@ fn parse_timeout(text: &str) -> Result<Duration, ApiError> {
 
 /// Percent-decodes a path segment.
 pub(super) fn decode_path(text: &str) -> Result<Cow<'_, str>, ApiError> {
-    percent_decode(text, false)
+    percent_decode(text, Plus::Literal)
 }
 
 /// Percent-decodes a name or value of a query string, where `+` means a space.
 fn decode_query(text: &str) -> Result<Cow<'_, str>, ApiError> {
-    percent_decode(text, true)
+    percent_decode(text, Plus::Space)
+}
+
+/// What a `+` stands for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Plus {
+    Literal,
+    Space,
 }
 
 /// Stricter than the usual crates, which accept `%zz` or replace invalid UTF-8 and would thereby
 /// merge keys.
-fn percent_decode(text: &str, plus_is_space: bool) -> Result<Cow<'_, str>, ApiError> {
+fn percent_decode(text: &str, plus: Plus) -> Result<Cow<'_, str>, ApiError> {
+    let plus_is_space = plus == Plus::Space;
     let is_escape = |byte| byte == b'%' || (byte == b'+' && plus_is_space);
     if !text.bytes().any(is_escape) {
         return Ok(Cow::Borrowed(text));
@@ -250,7 +259,11 @@ fn percent_decode(text: &str, plus_is_space: bool) -> Result<Cow<'_, str>, ApiEr
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
         decoded.push(match byte {
-            b'%' => hex_digit(bytes.next())? << 4 | hex_digit(bytes.next())?,
+            b'%' => {
+                let high = hex_digit(bytes.next())?;
+                let low = hex_digit(bytes.next())?;
+                high << 4 | low
+            }
             b'+' if plus_is_space => b' ',
             byte => byte,
         });

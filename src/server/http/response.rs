@@ -1,8 +1,6 @@
 //! Renders decisions as HTTP responses. A denial is a problem that also has the decision's members.
 
-use std::fmt::{
-    Write as _, {self},
-};
+use std::fmt::{self, Write as _};
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -193,10 +191,9 @@ impl<'a> DecisionView<'a> {
     /// [`Self::limits`]. That happens if the key has a stored override, the policy has just
     /// changed, or the owner has rounded an inline window.
     fn deciding_limit(self) -> Option<Limit> {
-        let permits = self.decision.limit;
-        let window_ms = self.decision.window_ms;
-        let mut limits = self.limits.iter().copied();
-        limits.find(|limit| (limit.permits(), limit.window_ms()) == (permits, window_ms))
+        self.limits.iter().copied().find(|limit| {
+            limit.permits() == self.decision.limit && limit.window_ms() == self.decision.window_ms
+        })
     }
 
     /// [`Self::limits`], unless the decision shows that they do not apply.
@@ -214,6 +211,7 @@ impl<'a> DecisionView<'a> {
         }
     }
 
+    /// Returns the items of the rate limit headers. Only the deciding limit has a known usage.
     fn quotas(self) -> impl Iterator<Item = Quota<QuotaName<'a>>> {
         let decision = self.decision;
         let deciding = self.deciding_limit();
@@ -229,6 +227,7 @@ impl<'a> DecisionView<'a> {
             is_concurrency: limit.kind() == LimitKind::Concurrency,
             usage: usage.filter(|_| Some(limit) == deciding),
         });
+        // If the deciding limit is not among the known ones, describe it from the decision alone.
         let is_counted = !matches!(
             decision.source,
             WireSource::Degraded | WireSource::Unlimited | WireSource::Blocked

@@ -18,8 +18,9 @@ pub(super) async fn sample_activity(backend: Arc<NodeBackend>, server: Arc<Serve
         let end = clock::mono_now();
         let (sample, mut policies) = server.dispatcher().activity().take();
         let configured = backend.engine().policies().current();
-        policies.retain(|it| {
-            it.policy == INLINE_POLICIES_LABEL || configured.named(&it.policy).is_ok()
+        // Requests can name policies that do not exist.
+        policies.retain(|activity| {
+            activity.policy == INLINE_POLICIES_LABEL || configured.named(&activity.policy).is_ok()
         });
         let history = backend.admin_api().activity();
         history.push(start, end, sample, policies);

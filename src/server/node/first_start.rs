@@ -33,6 +33,7 @@ pub(super) async fn wait_for_cluster(
         options.credentials,
         options.config.id,
     );
+    // The endpoints are served until `finish` is dropped, which happens once the role is known.
     let (finish, finished) = tokio::sync::oneshot::channel::<()>();
     let finished = finished.shared();
     let role = async {

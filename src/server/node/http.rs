@@ -105,11 +105,16 @@ enum TokenFileError {
 }
 
 fn load_tokens(config: &HttpConfig) -> Result<Vec<AccessToken>, StartError> {
-    let embedded = config.token.clone();
-    let mut tokens =
-        Vec::from_iter(embedded.map(|secret| AccessToken::admin("http.token", secret)));
-    let shorthand = config.token_file.as_ref();
-    let shorthand = shorthand.map(|file| TokenConfig::new(file, TokenRole::Admin));
+    let mut tokens = Vec::new();
+    if let Some(secret) = &config.token {
+        tokens.push(AccessToken::admin("http.token", secret.clone()));
+    }
+
+    // `token_file` is short for an entry of `tokens` with the admin role.
+    let shorthand = config
+        .token_file
+        .as_ref()
+        .map(|file| TokenConfig::new(file, TokenRole::Admin));
     for entry in shorthand.iter().chain(&config.tokens) {
         let name = entry.file.display().to_string();
         let secret = read_token_file(&entry.file).map_err(StartError::http)?;

@@ -11,8 +11,11 @@ use super::error::StartError;
 use super::options::NodeOptions;
 use super::run::Node;
 
-/// Runs `launch`. If it finds the data directory unusable, and a member of the cluster confirms that
-/// every slot has other replicas, calls `set_aside` and runs `launch` again.
+/// Runs `launch`. If that finds the data directory unusable, and a member of the cluster confirms
+/// that every slot has other replicas, calls `set_aside` and runs `launch` again.
+///
+/// # Errors
+/// Fails if the last `launch` does, or if the data directory cannot be set aside.
 pub async fn launch_or_rejoin(
     options: &NodeOptions,
     launch: impl AsyncFn() -> Result<Node, StartError>,

@@ -141,6 +141,7 @@ impl Node {
         } else {
             NodeRole::Bootstrap
         };
+        // Refuse the wrong cluster before the data directory is initialized for it.
         match role {
             NodeRole::Join { cluster, .. } => options.check_cluster(Some(cluster))?,
             _ if is_new => options.check_cluster(None)?,

@@ -41,8 +41,8 @@ impl Workers {
     }
 
     pub(super) fn runtimes(&self) -> Vec<Handle> {
-        let workers = self.workers.iter();
-        workers
+        self.workers
+            .iter()
             .map(|worker| worker.thread.runtime().clone())
             .collect()
     }

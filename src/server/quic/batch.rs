@@ -68,6 +68,13 @@ struct BatchDecisions {
     peeks: Vec<PendingDecision>,
 }
 
+/// The ascending indices of those [`Checks`] that wait for another node or a disk read.
+#[derive(Debug, Default)]
+struct DeferredIndices {
+    checks: Vec<usize>,
+    peeks: Vec<usize>,
+}
+
 /// An admitted request.
 #[derive(Debug)]
 struct AdmittedRequest {
@@ -127,15 +134,12 @@ impl RequestBatch {
         });
         let bytes_read = frames.bytes_read();
 
-        let deferred_checks = self.decide_local(&batch.checks, CheckMode::Consume);
-        let deferred_peeks = self.decide_local(&batch.peeks, CheckMode::Peek);
+        let deferred = DeferredIndices {
+            checks: self.decide_local(&batch.checks, CheckMode::Consume),
+            peeks: self.decide_local(&batch.peeks, CheckMode::Peek),
+        };
         let needs_fsync = |barrier: CommitBarrier| barrier.durability == Durability::Fsync;
-        self.hold(
-            &batch,
-            [&deferred_checks, &deferred_peeks],
-            needs_fsync,
-            pending,
-        );
+        self.hold(&batch, &deferred, needs_fsync, pending);
         self.spare = batch.recycle();
         input.consume(bytes_read);
         framing
@@ -178,6 +182,7 @@ impl RequestBatch {
             let outcomes = iter::repeat(CheckOutcome::of_error(&error));
             let activity = self.dispatcher.activity();
             activity.stripe().record(&policies, outcomes);
+            // Decoding has already added the request's checks to the batch.
             batch.checks.truncate(checks_before);
             batch.peeks.truncate(peeks_before);
             encode_error(id, error, output);
@@ -198,15 +203,15 @@ impl RequestBatch {
             _ => (None, false),
         };
         let targets = checks.iter().chain(peeks).map(|check| &check.target);
-        let is_foreign = targets.chain(command).any(|target| {
-            matches!(target.policy, PolicyRef::Inline { namespace, .. } if namespace != Namespace::Native)
+        let is_foreign = targets.chain(command).any(|target| match target.policy {
+            PolicyRef::Inline { namespace, .. } => namespace != Namespace::Native,
+            PolicyRef::Named(_) => false,
         });
-        if (is_foreign || is_admin_command)
-            && !matches!(
-                self.remote,
-                RemoteIdentity::Authenticated(Role::Node | Role::Admin)
-            )
-        {
+        let is_privileged = matches!(
+            self.remote,
+            RemoteIdentity::Authenticated(Role::Node | Role::Admin)
+        );
+        if (is_foreign || is_admin_command) && !is_privileged {
             let needed = Role::Admin.to_string();
             return Err(WireError::RoleRefused { needed });
         }
@@ -256,11 +261,8 @@ impl RequestBatch {
             BatchedBody::Check(range) => AdmittedBody::Checks(CheckMode::Consume, range),
             BatchedBody::Peek(range) => AdmittedBody::Checks(CheckMode::Peek, range),
             BatchedBody::Command(command) => {
-                match self
-                    .dispatcher
-                    .backend()
-                    .command(&command, timeout, self.hop)
-                {
+                let backend = self.dispatcher.backend();
+                match backend.command(&command, timeout, self.hop) {
                     CommandResponse::Ready(body, barrier) => AdmittedBody::Command(body, barrier),
                     CommandResponse::Deferred(task) => {
                         return pending.push_command(id, policies.clone(), task, self.arrived);
@@ -301,7 +303,7 @@ impl RequestBatch {
     fn hold(
         &mut self,
         batch: &Checks<'_>,
-        [deferred_checks, deferred_peeks]: [&[usize]; 2],
+        deferred_indices: &DeferredIndices,
         is_slow: impl Fn(CommitBarrier) -> bool,
         pending: &mut PendingResponses,
     ) {
@@ -324,8 +326,11 @@ impl RequestBatch {
                 }
             };
             let (checks, indices) = match mode {
-                CheckMode::Consume => (&batch.checks, indices_within(deferred_checks, range)),
-                CheckMode::Peek => (&batch.peeks, indices_within(deferred_peeks, range)),
+                CheckMode::Consume => (
+                    &batch.checks,
+                    indices_within(&deferred_indices.checks, range),
+                ),
+                CheckMode::Peek => (&batch.peeks, indices_within(&deferred_indices.peeks, range)),
             };
             if indices.is_empty() && !is_slow {
                 return true;
@@ -371,11 +376,12 @@ impl RequestBatch {
             self.barriers.extend(self.decisions.barriers(request));
         }
         let grants = self.dispatcher.backend().grants();
-        if !self.barriers.is_empty()
-            && !grants
+        let all_durable = self.barriers.is_empty()
+            || grants
                 .wait_durable(&self.barriers, Some(MAX_COUPLING))
-                .await
-        {
+                .await;
+        if !all_durable {
+            // Take the responses back, and find out which decisions are final.
             output.truncate(start);
             for request in &self.requests {
                 if let AdmittedBody::Checks(mode, range) = &request.body {
@@ -388,7 +394,13 @@ impl RequestBatch {
                     }
                 }
             }
-            self.hold(&Checks::default(), [&[], &[]], |_| true, pending);
+            // Every request that still has a barrier continues to wait in `pending`.
+            self.hold(
+                &Checks::default(),
+                &DeferredIndices::default(),
+                |_| true,
+                pending,
+            );
             self.encode(output);
             pending.encode_early(output);
         }
@@ -404,13 +416,19 @@ impl RequestBatch {
         let latency = dispatcher.record_latency(self.requests.len(), self.arrived);
         let mut stripe = dispatcher.activity().stripe();
         let mut counted = 0;
-        for request in self.requests.iter().filter(|it| !it.policies.is_empty()) {
+        for request in &self.requests {
+            if request.policies.is_empty() {
+                continue;
+            }
             counted += 1;
             if let AdmittedBody::Command(body, _) = &request.body {
                 stripe.record(&request.policies, [CheckOutcome::of_reservation(body)]);
             } else {
-                let decisions = self.decisions.of(request).iter();
-                let outcomes = decisions.map(|pending| CheckOutcome::of(&pending.decision));
+                let outcomes = self
+                    .decisions
+                    .of(request)
+                    .iter()
+                    .map(|pending| CheckOutcome::of(&pending.decision));
                 stripe.record(&request.policies, outcomes);
             }
         }
@@ -470,8 +488,8 @@ impl BatchDecisions {
             AdmittedBody::Checks(..) => None,
             AdmittedBody::Command(_, barrier) => barrier,
         };
-        let checks = self.of(request).iter();
-        checks
+        self.of(request)
+            .iter()
             .filter_map(|decision| decision.barrier)
             .chain(command)
     }

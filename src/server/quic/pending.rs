@@ -170,6 +170,7 @@ impl PendingResponses {
         let admission = self.dispatcher.admission();
         let permit = (deferred.len() > 0).then(|| admission.track_deferred(deferred.len()));
         let buffered = admission.track_buffered(decisions.len());
+        // Each decision waits for its commit, is deferred, or is final and can be sent early.
         let mut deferred = deferred.peekable();
         let mut unsent = Vec::new();
         for (index, decision) in decisions.iter().enumerate() {
@@ -317,8 +318,10 @@ impl PendingResponses {
                 self.push_tasks(done.remaining, &destinations);
                 for (position, result) in done.results {
                     let check = destinations[position];
-                    let request = self.requests.get_mut(&check.request);
-                    let request = request.expect("a deferred check is decided once");
+                    let request = self
+                        .requests
+                        .get_mut(&check.request)
+                        .expect("a deferred check is decided once");
                     request.decisions[check.index].decision = result;
                     if let Some(permit) = &mut request.permit {
                         permit.release(1);
@@ -360,8 +363,10 @@ impl PendingResponses {
         }
     }
 
-    /// Appends the finished results of unfinished requests. They stop counting as in flight, which
-    /// is safe only while the node can afford to buffer more decisions.
+    /// Appends the finished results of unfinished requests.
+    ///
+    /// Those results stop counting as in flight, so the client can send more checks, but they stay
+    /// in memory until their request ends. Nothing is sent early if the node cannot afford that.
     pub(super) fn encode_early(&mut self, output: &mut Vec<u8>) {
         let keys = mem::take(&mut self.partly_ready);
         if !self.dispatcher.admission().can_defer(1) {
@@ -405,8 +410,10 @@ impl PendingResponses {
         let now = self.dispatcher.now();
         let mut time_left = Duration::MAX;
         for check in grants {
-            let request = self.requests.get_mut(&check.request);
-            let request = request.expect("a request waits for its grants");
+            let request = self
+                .requests
+                .get_mut(&check.request)
+                .expect("a request waits for its grants");
             let decision = &mut request.decisions[check.index];
             if all_durable {
                 decision.barrier = None;
@@ -425,8 +432,10 @@ impl PendingResponses {
 
     /// Records that a check's decision is final, and responds if it was the request's last.
     fn finish_check(&mut self, check: DecisionIndex, output: &mut Vec<u8>) {
-        let request = self.requests.get_mut(&check.request);
-        let request = request.expect("the request is pending");
+        let request = self
+            .requests
+            .get_mut(&check.request)
+            .expect("the request is pending");
         request.outstanding -= 1;
         if request.outstanding == 0 {
             return self.respond(check.request, output);

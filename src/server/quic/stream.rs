@@ -152,6 +152,7 @@ impl RequestStream {
                 StreamEvent::Shutdown => break,
             }
         }
+        // The stream is shutting down. Still answer the requests that have already arrived.
         if let Some(Ok(Some(chunks))) = poll_once(self.recv.read_chunks(&mut self.chunks)).await {
             let arrived = self.fill_input(chunks, false).await;
             self.process_input(arrived, frame_timer.as_mut()).await?;
@@ -227,7 +228,9 @@ impl RequestStream {
         }
         // The timer runs from the first byte of a frame, so trickling bytes does not extend it.
         let leftover = self.input.len();
-        if leftover > 0 && (leftover < buffered || !self.has_partial_frame) {
+        let completed_a_frame = leftover < buffered;
+        let is_new_frame = completed_a_frame || !self.has_partial_frame;
+        if leftover > 0 && is_new_frame {
             frame_timer.set(sleep(self.dispatcher.limits().slow_frame_timeout));
         }
         self.has_partial_frame = leftover > 0;
@@ -257,6 +260,7 @@ impl RequestStream {
         while !self.output.is_empty() {
             let mut bytes = std::mem::take(&mut self.output);
             self.write(&bytes).await?;
+            // Reuse the buffer, and carry over what was appended during the write.
             bytes.clear();
             bytes.shrink_to(IDLE_OUTPUT_CAPACITY);
             bytes.append(&mut self.output);
@@ -374,10 +378,12 @@ pub(super) async fn write_admin_response(
     let encoded = encode_admin_response(&response);
     // The response can be large, so do not keep both copies while the client reads.
     drop(response);
-    let Ok(frame) = encoded.inspect_err(|error| {
-        tracing::error!(%error, "cannot encode an admin response");
-    }) else {
-        return StreamEnd::Reset(CloseCode::Interrupted);
+    let frame = match encoded {
+        Ok(frame) => frame,
+        Err(error) => {
+            tracing::error!(%error, "cannot encode an admin response");
+            return StreamEnd::Reset(CloseCode::Interrupted);
+        }
     };
     let write = async {
         send.write_all(&frame).await.ok()?;

@@ -67,7 +67,9 @@ async fn serve_connection(incoming: Incoming, init: &ClusterInit<'_>) {
         Some(Alpn::Peer) => {
             let hello = timeout(limits.hello_timeout, read_peer_hello(&connection)).await;
             // Other nodes that are waiting to join have no cluster id.
-            if let Some(hello) = hello.ok().flatten().filter(|hello| hello.cluster != 0) {
+            if let Ok(Some(hello)) = hello
+                && hello.cluster != 0
+            {
                 init.on_dialled_by_member(&hello.address);
             }
             CloseCode::Uninitialized

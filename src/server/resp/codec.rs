@@ -165,6 +165,7 @@ fn split_inline(line: &mut [u8], arguments: &mut Vec<Range<usize>>) -> Result<()
         let mut write = read;
         let mut quote = None;
         loop {
+            // The byte to add to the argument, if any, and how many bytes of input stand for it.
             let (byte, length) = match (quote, &line[read..]) {
                 (Some(_), []) => return Err(ParseError::UnbalancedQuotes),
                 (None, []) => break,
@@ -180,6 +181,7 @@ fn split_inline(line: &mut [u8], arguments: &mut Vec<Range<usize>>) -> Result<()
                     quote = None;
                     (None, 1)
                 }
+                // Double quotes allow escapes such as `\n` and `\x41`. Single quotes allow only `\'`.
                 (Some(b'"'), &[b'\\', escape, ref rest @ ..]) => match (escape, hex_byte(rest)) {
                     (b'x', Some(byte)) => (Some(byte), 4),
                     _ => (Some(unescape(escape)), 2),
@@ -212,7 +214,9 @@ const fn unescape(escape: u8) -> u8 {
 /// Parses the two hexadecimal digits at the start of `bytes`.
 fn hex_byte(bytes: &[u8]) -> Option<u8> {
     let digit = |index| char::from(*bytes.get(index)?).to_digit(16);
-    u8::try_from(digit(0_usize)? * 16 + digit(1)?).ok()
+    let high = digit(0_usize)?;
+    let low = digit(1)?;
+    u8::try_from(high * 16 + low).ok()
 }
 
 /// A parsed command. Argument 0 is its name.

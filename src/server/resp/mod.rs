@@ -137,7 +137,10 @@ impl RespConnection {
         // Reads have priority below, so a busy client could starve the shutdown branch.
         while !shutdown.is_triggered() {
             let awaiting = self.awaiting();
-            if let Some(awaiting) = awaiting.filter(|_| awaiting != timer_purpose) {
+            // Restart the timer only when the connection starts to wait for something else.
+            if awaiting != timer_purpose
+                && let Some(awaiting) = awaiting
+            {
                 let limits = self.dispatcher.limits();
                 timer.set(sleep(match awaiting {
                     Awaiting::Password => limits.hello_timeout,
@@ -164,9 +167,9 @@ impl RespConnection {
                 timer_purpose = None;
             }
         }
-        if matches!(poll_once(self.read()).await, Some(Ok(_)))
-            && self.process_input().await? == Flow::Close
-        {
+        // The node is shutting down. Still answer the commands that have already arrived.
+        let has_read = matches!(poll_once(self.read()).await, Some(Ok(_)));
+        if has_read && self.process_input().await? == Flow::Close {
             return Ok(());
         }
         self.stream.shutdown().await

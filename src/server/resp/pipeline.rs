@@ -153,12 +153,10 @@ impl<'a> Pipeline<'a> {
             6 => parse_u64(arguments.get(5))?,
             _ => return Err(RespError::Arity("cl.throttle")),
         };
-        let throttle = Throttle::new(
-            parse_u64(arguments.get(2))?,
-            parse_u64(arguments.get(3))?,
-            parse_u64(arguments.get(4))?,
-            quantity,
-        )?;
+        let max_burst = parse_u64(arguments.get(2))?;
+        let count = parse_u64(arguments.get(3))?;
+        let period_s = parse_u64(arguments.get(4))?;
+        let throttle = Throttle::new(max_burst, count, period_s, quantity)?;
         self.checks.push(PipelinedCheck {
             policy: CheckPolicy::Throttle(throttle),
             key: parse_str(arguments.get(1))?,
@@ -225,13 +223,12 @@ fn parse_u64(argument: &[u8]) -> Result<u64, RespError> {
 ///
 /// RESP3 gets the same array, because many clients negotiate it by default.
 fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, policy: CheckPolicy<'_>) {
-    let (never_allowed, seconds): (bool, fn(u64) -> u64) = match policy {
-        CheckPolicy::Named(_) => (false, ceil_seconds),
+    let never_allowed = matches!(policy, CheckPolicy::Throttle(throttle) if throttle.never_allowed);
+    let seconds = |ms| match policy {
+        CheckPolicy::Named(_) => ceil_seconds(ms),
         // A decision's times include a margin for the slow slot clock, which would round each of
         // redis-cell's whole seconds up to the next.
-        CheckPolicy::Throttle(throttle) => (throttle.never_allowed, |ms| {
-            ceil_seconds(real_to_slot_ms(ms))
-        }),
+        CheckPolicy::Throttle(_) => ceil_seconds(real_to_slot_ms(ms)),
     };
     write_array(out, 5);
     write_integer(out, u8::from(never_allowed || !decision.allowed));
@@ -344,8 +341,9 @@ mod tests {
             panic!("{arguments} has no inline limit");
         };
         let limits = Limits::from(Limit::try_from(limits[0]).unwrap());
-        let verdict = state.check(&limits, check.cost, SlotTime::from_ms(at_ms));
-        let verdict = verdict.unwrap();
+        let verdict = state
+            .check(&limits, check.cost, SlotTime::from_ms(at_ms))
+            .unwrap();
         let decision = WireDecision {
             allowed: verdict.granted,
             shadow_denied: false,

@@ -114,7 +114,8 @@ impl RespCommand {
                 }
             })?;
         let required = usize::from(spec.arity.unsigned_abs());
-        if arguments.len() == required || (spec.arity < 0 && arguments.len() > required) {
+        let is_variadic = spec.arity < 0;
+        if arguments.len() == required || (is_variadic && arguments.len() > required) {
             Ok(spec.command)
         } else {
             Err(RespError::Arity(spec.name))
@@ -308,7 +309,9 @@ impl RespSession {
         let mut index = 2;
         while index < arguments.len() {
             if arguments.is(index, "auth") && index + 2 < arguments.len() {
-                self.authenticate(Some(arguments.get(index + 1)), arguments.get(index + 2))?;
+                let user = arguments.get(index + 1);
+                let password = arguments.get(index + 2);
+                self.authenticate(Some(user), password)?;
                 index += 3;
             } else if arguments.is(index, "setname") && index + 1 < arguments.len() {
                 self.set_client_name(arguments.get(index + 1))?;

@@ -6,9 +6,7 @@
 
 use std::env;
 use std::ffi::OsStr;
-use std::io::{
-    IsTerminal, {self},
-};
+use std::io::{self, IsTerminal};
 
 use ratelimit_engine::config::{LogError, LogFormat, parse_level};
 use tracing::{Dispatch, Subscriber};
@@ -18,13 +16,11 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
-use super::writer::{
-    MAX_QUEUED_LINES, {self},
-};
+use super::writer::{self, MAX_QUEUED_LINES};
 
 /// Keeps the trace exporter running, if there is one. Dropping it exports the remaining spans.
 #[derive(Debug, Default)]
-pub struct TraceGuard {
+pub(crate) struct TraceGuard {
     #[cfg(feature = "otlp")]
     _exporter: Option<super::traces::TraceExporter>,
 }
@@ -36,7 +32,7 @@ pub struct TraceGuard {
 ///
 /// # Errors
 /// Fails if a filter is invalid or logging is already set up.
-pub fn init(format: LogFormat, level: &str) -> Result<(), LogError> {
+pub(crate) fn init(format: LogFormat, level: &str) -> Result<(), LogError> {
     init_with_traces(format, level, None).map(drop)
 }
 
@@ -47,7 +43,7 @@ pub fn init(format: LogFormat, level: &str) -> Result<(), LogError> {
 ///
 /// # Errors
 /// The same as for [`init`].
-pub fn init_with_traces(
+pub(crate) fn init_with_traces(
     format: LogFormat,
     level: &str,
     otlp: Option<&str>,

@@ -57,11 +57,14 @@ impl TraceExporter {
             .build()
             .map_err(TraceError::Thread)?;
         let entered = runtime.enter();
-        let exporter = SpanExporter::builder().with_tonic().with_endpoint(url);
-        let exporter = exporter.build().map_err(|source| TraceError::Exporter {
-            url: url.to_owned(),
-            source,
-        })?;
+        let exporter = SpanExporter::builder()
+            .with_tonic()
+            .with_endpoint(url)
+            .build()
+            .map_err(|source| TraceError::Exporter {
+                url: url.to_owned(),
+                source,
+            })?;
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
             .with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOff)))
@@ -132,14 +135,17 @@ fn parse_sampled_parent(text: &str) -> Option<SpanContext> {
     let are_hex = [(version, 2), (trace, 32), (span, 16), (flags, 2)]
         .iter()
         .all(|(part, length)| part.len() == *length && part.bytes().all(|b| b.is_ascii_hexdigit()));
-    if !are_hex || version == "ff" || version == "00" && parts.next().is_some() {
+    // Version ff is forbidden, and only versions after 00 may have further fields.
+    let has_extra_fields = parts.next().is_some();
+    if !are_hex || version == "ff" || (version == "00" && has_extra_fields) {
         return None;
     }
     let flags = u8::from_str_radix(flags, 16).ok()?;
     let trace = TraceId::from_hex(trace).ok()?;
     let span = SpanId::from_hex(span).ok()?;
     let context = SpanContext::new(trace, span, TraceFlags::SAMPLED, true, TraceState::NONE);
-    (flags & 1 == 1 && context.is_valid()).then_some(context)
+    let is_sampled = flags & 1 == 1;
+    (is_sampled && context.is_valid()).then_some(context)
 }
 
 #[cfg(test)]

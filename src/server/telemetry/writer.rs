@@ -3,9 +3,7 @@
 //! `tracing-appender` queues lines for a background thread and drops them when the queue is full.
 //! This module adds a warning that says how many were dropped.
 
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
@@ -24,14 +22,17 @@ static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 /// Writes the queued log lines and stops the log thread. Call this just before the process exits.
 ///
 /// It waits at most two seconds, since nothing may be reading stderr.
-pub fn flush() {
+pub(crate) fn flush() {
     let Some(worker) = WORKER.lock().take() else {
         return;
     };
     // If the queue is full, dropping the guard prints to stdout, which may be blocked as well. So
     // it happens on a thread that can be left behind.
     let (done, finished) = mpsc::sync_channel::<()>(0);
-    let thread = std::thread::Builder::new().spawn(move || drop((worker, done)));
+    let thread = std::thread::Builder::new().spawn(move || {
+        drop(worker);
+        drop(done);
+    });
     if thread.is_ok() {
         finished.recv_timeout(FLUSH_TIMEOUT).ok();
     }
@@ -80,7 +81,8 @@ impl<W: Write> Write for ReportDropped<W> {
 
     fn flush(&mut self) -> io::Result<()> {
         let dropped = self.counter.get().map_or(0, ErrorCounter::dropped_lines);
-        let lines = dropped - std::mem::replace(&mut self.reported, dropped);
+        let lines = dropped - self.reported;
+        self.reported = dropped;
         if lines > 0 {
             dispatcher::with_default(&self.reporter, || {
                 tracing::warn!(lines, "dropped log lines: stderr was not read fast enough");

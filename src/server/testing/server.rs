@@ -14,6 +14,10 @@ use crate::node::{Node, NodeOptions, StartError};
 /// A running test server. It stops when dropped.
 ///
 /// ```
+/// # mod distributed_rate_limiter {
+/// #     pub use ratelimit_core::policy::{Limit, Policy};
+/// #     pub use ratelimit_server::testing;
+/// # }
 /// use distributed_rate_limiter::{Limit, Policy};
 /// use distributed_rate_limiter::testing::Server;
 ///
@@ -56,13 +60,11 @@ impl Server {
             .into_iter()
             .map(|(name, policy)| (name.into(), policy))
             .collect();
-        Self::start_with(
-            &PolicySet {
-                policies,
-                ..PolicySet::default()
-            },
-            |_| {},
-        )
+        let set = PolicySet {
+            policies,
+            ..PolicySet::default()
+        };
+        Self::start_with(&set, |_| {})
     }
 
     /// Like [`Server::start`], but takes a complete policy set and lets `configure` adjust the
@@ -102,10 +104,8 @@ impl Server {
     /// # Errors
     /// If the certificate cannot be generated.
     pub fn credentials(&self, role: Role) -> Result<Credentials, CertError> {
-        Credentials::issued(
-            &self.authority,
-            &self.authority.issue(role, role.as_str(), &[])?,
-        )
+        let certificate = self.authority.issue(role, role.as_str(), &[])?;
+        Credentials::issued(&self.authority, &certificate)
     }
 
     /// The underlying node.

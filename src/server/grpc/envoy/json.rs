@@ -21,9 +21,7 @@ use envoy_types::pb::envoy::service::ratelimit::v3::{
 };
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use envoy_types::pb::google::protobuf::value::Kind;
-use envoy_types::pb::google::protobuf::{
-    UInt64Value, {self},
-};
+use envoy_types::pb::google::protobuf::{self, UInt64Value};
 use http::StatusCode;
 use http::request::Parts;
 use ratelimit_core::protocol::object::Object;
@@ -196,7 +194,9 @@ where
     let bits = 8 * size_of::<T>();
     let invalid =
         || Status::invalid_argument(format!("`{name}` must be an unsigned {bits}-bit integer"));
-    value.map(|v| v.integer().ok_or_else(invalid)).transpose()
+    value
+        .map(|value| value.integer().ok_or_else(invalid))
+        .transpose()
 }
 
 /// `envoy.service.ratelimit.v3.RateLimitResponse`. Fields with default values are omitted.

@@ -191,9 +191,11 @@ impl EnvoyService {
             }
         }
 
+        // Step 1: descriptors with their own hits.
         let reported = join_all(reports.iter().map(|check| self.report(check, deadline))).await;
         let denied_early =
             actions.contains(&DescriptorAction::Blocked) || reported.iter().any(is_over_limit);
+        // Step 2: the atomic check. A request that is already denied only reads the usage.
         let mut decided = if denied_early {
             deadline = self.deadline_after_denial(deadline);
             self.peek_all(&checks, GrpcCheck::cost, deadline).await
@@ -205,6 +207,7 @@ impl EnvoyService {
         if denied_now {
             deadline = self.deadline_after_denial(deadline);
         }
+        // Step 3: refunds, unless the request is denied.
         if denied_early || denied_now {
             self.replace_cost_errors(&checks, &mut decided, deadline)
                 .await;
@@ -233,6 +236,7 @@ impl EnvoyService {
         }
         let after_refunds = self.peek_all(&refunds, |_| 0, deadline).await;
 
+        // Put the results back into the order of the descriptors.
         let mut reported = reported.iter();
         let mut decided = decided.iter();
         let mut after_refunds = after_refunds.iter();
@@ -429,7 +433,9 @@ fn plan_request(
 ) -> Result<Vec<DescriptorAction>, Status> {
     let find_rule = |descriptor: &RateLimitDescriptor| {
         let entries = descriptor.entries.iter();
-        let entries: Vec<_> = entries.map(|e| (&*e.key, &*e.value)).collect();
+        let entries: Vec<_> = entries
+            .map(|entry| (entry.key.as_str(), entry.value.as_str()))
+            .collect();
         rules.find(&entries)
     };
     let matched: Vec<_> = request
@@ -466,7 +472,8 @@ fn plan(
     rule: Option<&DescriptorRule>,
     ipv6_prefix: Ipv6Prefix,
 ) -> Result<DescriptorAction, Status> {
-    // The engine groups only a key that is an address as a whole.
+    // The engine groups IPv6 addresses by prefix only if the whole key is an address. Here an
+    // address may be one of several values, so each is grouped before they are joined.
     let values: Vec<Cow<'_, str>> = descriptor
         .entries
         .iter()
@@ -483,10 +490,8 @@ fn plan(
             return Ok(DescriptorAction::Blocked);
         };
         let fields = entries.iter().flat_map(|&(key, value)| [key, value]);
-        (
-            policy,
-            join_values([request.domain.as_str()].into_iter().chain(fields)),
-        )
+        let key = join_values([request.domain.as_str()].into_iter().chain(fields));
+        (policy, key)
     } else {
         let Some(rule) = rule else {
             return Ok(DescriptorAction::Unmatched);
@@ -505,7 +510,7 @@ fn plan(
         None => u64::from(request.hits_addend.max(1)),
     };
     let check = GrpcCheck::new(policy, &key, cost);
-    Ok(if descriptor.is_negative_hits {
+    let action = if descriptor.is_negative_hits {
         if !rule.is_some_and(|rule| rule.allow_refunds) {
             return Err(Status::permission_denied(
                 "is_negative_hits needs a matching rule with `allow_refunds = true` in limits.toml",
@@ -516,7 +521,8 @@ fn plan(
         DescriptorAction::Report(check)
     } else {
         DescriptorAction::Consume(check)
-    })
+    };
+    Ok(action)
 }
 
 /// Returns the inline policy for a limit override, or `None` if the limit is zero.

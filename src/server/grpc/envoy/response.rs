@@ -209,9 +209,12 @@ pub(super) fn build_response(
 
 /// `degraded: true` if any descriptor was decided without its counts, for Envoy's access log.
 fn outage_metadata(outcomes: &[DescriptorOutcome]) -> Option<Struct> {
-    let mut limits = outcomes.iter().filter_map(|outcome| outcome.limit.as_ref());
+    let is_degraded = outcomes
+        .iter()
+        .filter_map(|outcome| outcome.limit.as_ref())
+        .any(|limit| limit.degraded);
     let kind = Some(Kind::BoolValue(true));
-    limits.any(|limit| limit.degraded).then(|| Struct {
+    is_degraded.then(|| Struct {
         fields: [("degraded".to_owned(), Value { kind })].into(),
     })
 }
@@ -236,7 +239,8 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
             usage: Some(QuotaUsage {
                 remaining: outcome.remaining,
                 reset_after_ms: limit.reset_after_ms,
-                retry_after_ms: (outcome.over_limit)
+                retry_after_ms: outcome
+                    .over_limit
                     .then(|| limit.retry_after_ms.unwrap_or(limit.reset_after_ms)),
             }),
         })
@@ -262,11 +266,11 @@ fn header(name: &str, value: String) -> HeaderValue {
 }
 
 const fn status_code(over_limit: bool) -> i32 {
-    (if over_limit {
-        Code::OverLimit
+    if over_limit {
+        Code::OverLimit as i32
     } else {
-        Code::Ok
-    }) as i32
+        Code::Ok as i32
+    }
 }
 
 /// A month or a year has 30 or 365 days in a descriptor's limit, and 31 or 366 in a calendar quota.
@@ -275,11 +279,14 @@ const fn unit(window_ms: u64) -> Unit {
         1000 => Unit::Second,
         60_000 => Unit::Minute,
         3_600_000 => Unit::Hour,
-        DAY_MS => Unit::Day,
-        604_800_000 => Unit::Week,
-        2_592_000_000 | 2_678_400_000 => Unit::Month,
-        31_536_000_000 | 31_622_400_000 => Unit::Year,
-        _ => Unit::Unknown,
+        _ if !window_ms.is_multiple_of(DAY_MS) => Unit::Unknown,
+        _ => match window_ms / DAY_MS {
+            1 => Unit::Day,
+            7 => Unit::Week,
+            30 | 31 => Unit::Month,
+            365 | 366 => Unit::Year,
+            _ => Unit::Unknown,
+        },
     }
 }
 

@@ -194,11 +194,12 @@ impl GubernatorService {
                 // hit with nothing left. Denials are not recorded here, so an exhausted limit
                 // stands in for that, unless a drain may have exhausted it.
                 let result = result();
-                let over_limit = !item.request.is_leaky()
-                    && !item.request.has_flag(DRAIN_OVER_LIMIT)
-                    && result
-                        .as_ref()
-                        .is_ok_and(|decision| decision.remaining == 0);
+                let is_exhausted = result
+                    .as_ref()
+                    .is_ok_and(|decision| decision.remaining == 0);
+                let over_limit = is_exhausted
+                    && !item.request.is_leaky()
+                    && !item.request.has_flag(DRAIN_OVER_LIMIT);
                 item.response(&result, over_limit.then_some(LimitStatus::OverLimit))
             }
             ItemAction::Refund(check) => match check.refund(dispatcher, deadline).await {
@@ -358,7 +359,8 @@ impl<'a> Item<'a> {
 
 /// Chooses an item's action. Any other than `Respond` has a positive limit and duration.
 fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
-    // Gubernator's messages. Its status is `UNDER_LIMIT`, which would let an empty value pass.
+    // The messages are Gubernator's. It sends them with `UNDER_LIMIT`, but that would let a request
+    // with an empty key pass.
     for (name, value) in [
         ("unique_key", &request.unique_key),
         ("namespace", &request.name),
@@ -410,13 +412,15 @@ fn validate(request: &RateLimitReq) -> Result<(), &'static str> {
 }
 
 fn calendar_period(request: &RateLimitReq) -> Option<CalendarPeriod> {
-    let period = CalendarPeriod::ALL.get(usize::try_from(request.duration).ok()?);
-    period
-        .copied()
-        .filter(|_| request.has_flag(DURATION_IS_GREGORIAN))
+    if !request.has_flag(DURATION_IS_GREGORIAN) {
+        return None;
+    }
+    let index = usize::try_from(request.duration).ok()?;
+    CalendarPeriod::ALL.get(index).copied()
 }
 
-/// A calendar period counts as the longest of its kind, so that a bucket's rate never changes.
+/// A calendar period counts as the longest of its kind, such as 31 days for a month, so that a
+/// bucket's rate never changes.
 fn duration_ms(request: &RateLimitReq) -> i64 {
     calendar_period(request).map_or(request.duration, |period| saturate_i64(period.nominal_ms()))
 }

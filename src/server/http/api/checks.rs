@@ -78,14 +78,18 @@ impl SingleCheck {
             policy: policy_ref(&self.policy, self.inline),
             key: &self.key,
         };
-        let cost = self.cost;
-        let check = CheckRequest { target, cost };
+        let check = CheckRequest {
+            target,
+            cost: self.cost,
+        };
+
         // An invalid check goes to the engine too, which rejects it and records it in the metrics.
         let limits = api.dispatcher.backend().validate(&check).ok();
-        let decided = api
+        let result = api
             .dispatcher
-            .decide_one(check, CheckMode::Consume, self.timeout);
-        match decided.await {
+            .decide_one(check, CheckMode::Consume, self.timeout)
+            .await;
+        match result {
             Ok(decision) => api.renderer.check(DecisionView {
                 policy: &self.policy,
                 decision,
@@ -115,12 +119,18 @@ pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Bo
         params.limit = query_or_body("limit", params.limit, limit)?;
     }
     let policy = request.path_after(SingleCheck::PATH);
-    let caller = &request.caller;
-    let headers = &request.headers;
-    let check = SingleCheck::new(api, caller, policy, params, headers, request.remote)?;
+    let check = SingleCheck::new(
+        api,
+        &request.caller,
+        policy,
+        params,
+        &request.headers,
+        request.remote,
+    )?;
     Ok(check.decide(api).await.map(Body::from))
 }
 
+/// Returns the value of a parameter that may be in the query or in the body, but not in both.
 fn query_or_body<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Option<T>, ApiError> {
     if query.is_some() && body.is_some() {
         return Err(bad_request(format!(
@@ -178,6 +188,8 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
     }
 
     let outcomes = api.dispatcher.check_atomic_batch(&atomics, timeout).await;
+
+    // Restore the order of the requests: each one without an error takes the next outcome.
     let mut decided = atomics.iter().zip(&limits).zip(outcomes);
     let results = errors.into_iter().map(|error| {
         if let Some(error) = error {
@@ -218,13 +230,17 @@ fn validate<'a, 'body>(
     check: &'a mut CheckBody<'body>,
 ) -> Result<(CheckRequest<'a>, Limits), ApiError> {
     request.caller.may_check(&check.policy)?;
+
+    // A derived key is stored in `check`, so that the result can borrow it like any other.
     let KeyField(key) = match &mut check.key {
         Some(key) => key,
         missing => missing.insert(KeyField(request.default_key()?)),
     };
-    let inline = check.limit.as_ref();
-    let inline = inline.map(|limit| parse_inline_limits(limit.as_slice()));
-    let policy = policy_ref(&check.policy, inline.transpose()?);
+    let inline = match &check.limit {
+        Some(limit) => Some(parse_inline_limits(limit.as_slice())?),
+        None => None,
+    };
+    let policy = policy_ref(&check.policy, inline);
     let check = CheckRequest {
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),

@@ -13,7 +13,7 @@ use crate::auth::{AccessError, Caller};
 use crate::http::bodies::{LimitUsage, SetUsageBody, UsageBody};
 use crate::http::openapi::{INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter};
 use crate::http::problem::{ApiError, Problem};
-use crate::http::request::{Param, decode_path, parse_json};
+use crate::http::request::{Param, decode_path};
 use crate::http::response::json;
 use crate::openapi::{Document, Operation};
 
@@ -47,7 +47,8 @@ impl<'a> KeyRequest<'a> {
             let query = request.query(params)?;
             (decode_path(key)?, query)
         } else {
-            let mut query = request.query(&[&[Param::Key], params].concat())?;
+            let params_with_key = [&[Param::Key], params].concat();
+            let mut query = request.query(&params_with_key)?;
             let key = query.key.take().ok_or_else(|| {
                 Problem::KeyEmpty.with_detail("missing key; append it to the path, or pass `key`")
             })?;
@@ -84,7 +85,7 @@ pub(in crate::http) async fn set_usage(
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_administer)?;
-    let SetUsageBody { used } = parse_json(request.read_json(body).await?.bytes())?;
+    let SetUsageBody { used } = request.parse_body(body).await?;
     // Only the owner knows the key's limits, but a long list would not fit in a request to it.
     if used.len() > MAX_LIMITS {
         return Err(Problem::InvalidArgument.with_detail(format!(

@@ -19,10 +19,13 @@ use http::request::Parts;
 use http::{HeaderMap, StatusCode, Uri};
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
+use serde::de::DeserializeOwned;
 
 use super::key_source::{HeaderLookup, KeySource};
 use super::problem::ApiError;
-use super::request::{BodyReader, BufferedBody, HttpLimits, Param, QueryParams, require_json};
+use super::request::{
+    BodyReader, BufferedBody, HttpLimits, Param, QueryParams, parse_json, require_json,
+};
 use super::response::ResponseRenderer;
 use crate::auth::{Authenticator, Caller};
 use crate::dispatch::Dispatcher;
@@ -134,6 +137,12 @@ impl ApiRequest {
     async fn read_json(&self, body: Body) -> Result<BufferedBody, ApiError> {
         require_json(&self.headers)?;
         self.read(body, self.api.limits.max_body_bytes).await
+    }
+
+    /// Reads and parses a JSON body from which the result borrows nothing.
+    async fn parse_body<T: DeserializeOwned>(&self, body: Body) -> Result<T, ApiError> {
+        let body = self.read_json(body).await?;
+        parse_json(body.bytes())
     }
 
     /// Executes a command that changes a key, and responds with 204 once the change is durable.

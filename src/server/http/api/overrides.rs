@@ -14,7 +14,7 @@ use crate::auth::Caller;
 use crate::http::bodies::{OverrideBody, OverridesBody, SetOverrideBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
-use crate::http::request::{Param, bad_request, parse_json, parse_limits};
+use crate::http::request::{Param, bad_request, parse_limits};
 use crate::http::response::json;
 use crate::openapi::Document;
 
@@ -28,7 +28,7 @@ const TARGET_PAGE_SIZE: usize = 1000;
 /// `PUT /v1/overrides/{policy}/{key}`.
 pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let key = parse_key(&request)?;
-    let value = to_override(parse_json(request.read_json(body).await?.bytes())?)?;
+    let value = to_override(request.parse_body(body).await?)?;
     let command = RequestBody::SetOverride {
         target: key.target(),
         value: Some(value),
@@ -70,11 +70,10 @@ pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
         Some(policy) => request.caller.may_administer(policy)?,
         None => request.caller.may_administer_all()?,
     }
-    let first = query.cursor.as_deref().map(str::parse).transpose();
-    let first = first.map_err(|_| {
-        bad_request("invalid `cursor`; send the previous page's `next_cursor`, or none to start")
-    })?;
-    let first = first.unwrap_or(OverrideCursor(0));
+    let first = match query.cursor.as_deref() {
+        Some(cursor) => parse_cursor(cursor)?,
+        None => OverrideCursor(0),
+    };
 
     let dispatcher = &request.api.dispatcher;
     let timeout = request.api.timeout(&query);
@@ -89,8 +88,10 @@ pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
             // The next request starts here, and reports the error if it persists.
             Err(_) => break,
         };
-        let entries = page.entries.into_iter();
-        let entries = entries.filter(|entry| policy.is_none_or(|name| name == entry.policy));
+        let entries = page
+            .entries
+            .into_iter()
+            .filter(|entry| policy.is_none_or(|name| name == entry.policy));
         overrides.extend(entries.map(OverrideBody::from));
         next = page.next;
         if overrides.len() >= TARGET_PAGE_SIZE || dispatcher.time_until(deadline) < timeout / 2 {
@@ -104,16 +105,23 @@ pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
     Ok(json(StatusCode::OK, &body).map(Body::from))
 }
 
+fn parse_cursor(text: &str) -> Result<OverrideCursor, ApiError> {
+    text.parse().map_err(|_| {
+        bad_request("invalid `cursor`; send the previous page's `next_cursor`, or none to start")
+    })
+}
+
 fn parse_key(request: &ApiRequest) -> Result<KeyRequest<'_>, ApiError> {
     KeyRequest::parse(request, PATH, PARAMS, Caller::may_administer)
 }
 
-/// The key's owner checks the rest, because that depends on its policy.
+/// Validates the form of an override. The key's owner validates what depends on the policy, such as
+/// whether the tier exists.
 fn to_override(body: SetOverrideBody) -> Result<KeyOverride, ApiError> {
     let invalid = |detail: &str| Err(Problem::InvalidArgument.with_detail(detail));
     let value = match (body.limits, body.tier) {
         (Some(limits), None) => KeyOverride::limits(parse_limits("limits", limits.as_slice())?),
-        // It might not fit in a request to the owner.
+        // A very long name might not fit in a request to the owner.
         (None, Some(tier)) if tier.len() > MAX_POLICY_NAME_BYTES => {
             return invalid("`tier` is too long to be the name of a tier");
         }

@@ -38,22 +38,24 @@ pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
     };
     // The admin request would report errors as text for a terminal, so look for them first.
     let owned = text.to_owned();
-    match spawn_blocking(move || PolicyFile::parse("the body", &owned)).await {
-        Ok(Ok(parsed)) if !parsed.value.is_empty() => {}
-        Ok(Ok(_)) => {
+    let parsed = spawn_blocking(move || PolicyFile::parse("the body", &owned))
+        .await
+        .map_err(|_| WireError::Unavailable)?;
+    match parsed {
+        Err(error) => return Ok(syntax_errors(&error)),
+        Ok(parsed) if parsed.value.is_empty() => {
             return Ok(rejection(
                 "the file has no policies, so all checks would fail",
             ));
         }
-        Ok(Err(error)) => return Ok(syntax_errors(&error)),
-        Err(_) => return Err(WireError::Unavailable.into()),
+        Ok(_) => {}
     }
     let replace = AdminRequest::PolicyReplace((active.version, active.hash), text);
     match execute(&request, &replace).await {
         Ok(applied) => Ok(policy_file(applied)),
         Err(WireError::Malformed { reason }) => Ok(rejection(&reason)),
         Err(error @ WireError::CommandRefused { .. }) => {
-            // Somebody else may have been faster.
+            // If another change was applied meanwhile, report that as a failed precondition.
             let active = execute(&request, &AdminRequest::ActivePolicies).await?;
             check_precondition(&request.headers, &active)?;
             Err(error.into())
@@ -85,9 +87,13 @@ fn check_precondition(headers: &HeaderMap, active: &ActivePolicies) -> Result<()
         ));
     }
     let current = entity_tag(active);
-    let values = headers.get_all(IF_MATCH).into_iter();
-    let mut tags = values.flat_map(|value| value.as_bytes().split(|&byte| byte == b','));
-    if tags.any(|tag| [b"*", current.as_bytes()].contains(&tag.trim_ascii())) {
+    let matches = headers
+        .get_all(IF_MATCH)
+        .into_iter()
+        .flat_map(|value| value.as_bytes().split(|&byte| byte == b','))
+        .map(<[u8]>::trim_ascii)
+        .any(|tag| tag == b"*" || tag == current.as_bytes());
+    if matches {
         return Ok(());
     }
     Err(Problem::PoliciesChanged.with_detail(format!(
@@ -101,8 +107,9 @@ fn policy_file(active: ActivePolicies) -> Response {
 }
 
 fn syntax_errors(error: &ConfigError) -> Response {
-    let diagnostics = error.diagnostics().iter();
-    let errors = diagnostics
+    let errors = error
+        .diagnostics()
+        .iter()
         .filter(|diagnostic| diagnostic.severity == Severity::Error)
         .map(|error| PolicyErrorBody {
             line: error.location.as_ref().map(|location| location.line),

@@ -59,7 +59,7 @@ pub(in crate::http) async fn settle(
 ) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
-    let SettleBody { costs } = parse_json(request.read_json(body).await?.bytes())?;
+    let SettleBody { costs } = request.parse_body(body).await?;
     let reservation = open_token(&request)?;
     let expected = reservation.check_count();
     if costs.len() != expected {
@@ -93,8 +93,8 @@ pub(in crate::http) async fn cancel(request: ApiRequest) -> Result<StatusCode, A
 fn open_token(request: &ApiRequest) -> Result<ReservationHandle, ApiError> {
     let path = request.path_after("/v1/reservations/");
     let token = path.split_once('/').map_or(path, |(token, _)| token);
-    let reservation = request.api.dispatcher.token_key().open(token);
-    let reservation = reservation.ok_or(WireError::UnknownReservation)?;
+    let token_key = request.api.dispatcher.token_key();
+    let reservation = token_key.open(token).ok_or(WireError::UnknownReservation)?;
     for target in reservation.targets() {
         request.caller.may_check(target.policy.name())?;
     }

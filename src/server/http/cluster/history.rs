@@ -88,9 +88,14 @@ struct NodeHistory {
 impl History {
     /// Returns how many of a node's latest samples may be new.
     pub(super) fn samples_wanted(&self, node: NodeId, now_ms: i64) -> u16 {
-        let latest = self.0.get(&node).and_then(|node| node.samples.back());
-        let missed = latest.and_then(|(end, _)| u16::try_from((now_ms - end) / INTERVAL_MS).ok());
-        missed.map_or(MAX_SAMPLES, |missed| missed.min(MAX_SAMPLES) + 2)
+        let Some((latest_end, _)) = self.0.get(&node).and_then(|node| node.samples.back()) else {
+            return MAX_SAMPLES;
+        };
+        match u16::try_from((now_ms - latest_end) / INTERVAL_MS) {
+            // The extra samples allow for rounding and for network delays.
+            Ok(missed) => missed.min(MAX_SAMPLES) + 2,
+            Err(_) => MAX_SAMPLES,
+        }
     }
 
     /// Records the result of polling `node`; `None` if it did not respond.
@@ -105,13 +110,17 @@ impl History {
             }
             return;
         };
-        if !was_watched && traffic.boot_counter > node.boot_counter.max(1) {
+        // A restart loses the node's samples. That leaves a gap unless they had been fetched.
+        let has_restarted = traffic.boot_counter > node.boot_counter.max(1);
+        if has_restarted && !was_watched {
             node.incomplete_until_ms = Some(now_ms - clamp(traffic.uptime_ms));
         }
         node.boot_counter = traffic.boot_counter;
         node.policies = Some(traffic.activity.policies);
         for sample in traffic.activity.samples {
             let end = now_ms - clamp(sample.age_ms);
+            // A sample that is fetched twice gets two slightly different end times, so its middle
+            // decides whether it is new.
             let middle = end - clamp(sample.span_ms) / 2;
             if node.samples.back().is_none_or(|(last, _)| middle > *last) {
                 node.samples.push_back((end, sample));
@@ -143,8 +152,11 @@ impl History {
     pub(super) fn points(&self, now_ms: i64) -> Vec<Point> {
         let mut points = Vec::new();
         for age_ms in (0..WINDOW_MS / INTERVAL_MS).rev().map(|n| n * INTERVAL_MS) {
-            let nodes = self.0.values();
-            let samples: Vec<_> = nodes.filter_map(|n| n.sample_at(now_ms - age_ms)).collect();
+            let samples: Vec<_> = self
+                .0
+                .values()
+                .filter_map(|node| node.sample_at(now_ms - age_ms))
+                .collect();
             if !samples.is_empty() || !points.is_empty() || age_ms == 0 {
                 points.push(Point::new(age_ms, &samples));
             }
@@ -180,15 +192,20 @@ impl History {
 }
 
 impl NodeHistory {
-    /// Nodes end their samples at different times. Without extending the latest one, the newest
-    /// point would lack the traffic of some of them.
+    /// Returns the sample that covers `time_ms`.
+    ///
+    /// Nodes end their samples at different times, so the latest sample of a node that responds
+    /// also covers the time since. Otherwise the newest point would lack some nodes' traffic.
     fn sample_at(&self, time_ms: i64) -> Option<&ActivitySample> {
         let index = self.samples.partition_point(|(end, _)| *end < time_ms);
         if let Some((end, sample)) = self.samples.get(index) {
-            return (end - time_ms < clamp(sample.span_ms) + MAX_JITTER_MS).then_some(sample);
+            let start = end - clamp(sample.span_ms);
+            return (time_ms > start - MAX_JITTER_MS).then_some(sample);
         }
         let (end, sample) = self.samples.back()?;
-        (self.policies.is_some() && time_ms - end <= MAX_SAMPLE_AGE_MS).then_some(sample)
+        let is_responding = self.policies.is_some();
+        let is_recent = time_ms - end <= MAX_SAMPLE_AGE_MS;
+        (is_responding && is_recent).then_some(sample)
     }
 }
 

@@ -116,6 +116,13 @@ struct ClusterData {
     hot_keys: Vec<HotKeys>,
 }
 
+/// What a node reports besides its status. A part is `None` if it could not be fetched.
+#[derive(Debug, Default)]
+struct TrafficReport {
+    activity: Option<NodeActivity>,
+    hot_keys: Option<HotKeys>,
+}
+
 impl ClusterMonitor {
     /// `credentials` are the node's own.
     pub(super) fn new(
@@ -137,10 +144,12 @@ impl ClusterMonitor {
         })
     }
 
+    /// Returns the result of the last poll if it is fresh, and polls the cluster otherwise.
     async fn latest(self: &Arc<Self>) -> Result<Arc<ClusterData>, ApiError> {
         let mut state = Arc::clone(&self.state).lock_owned().await;
-        let fresh = state.last_poll.as_ref();
-        let data = if let Some(poll) = fresh.filter(|poll| mono_now().since(poll.at) < CACHE_TTL) {
+        let data = if let Some(poll) = &state.last_poll
+            && mono_now().since(poll.at) < CACHE_TTL
+        {
             poll.data.clone()
         } else {
             let this = Arc::clone(self);
@@ -151,7 +160,8 @@ impl ClusterMonitor {
                     at: mono_now(),
                     data: data.clone(),
                 };
-                if state.last_poll.replace(poll).is_none() {
+                let was_idle = state.last_poll.replace(poll).is_none();
+                if was_idle {
                     tokio::spawn(close_when_idle(Arc::clone(&this.state)));
                 }
                 data
@@ -183,12 +193,12 @@ impl ClusterMonitor {
             let max_samples = history.samples_wanted(reply.node, now_ms());
             let peer = poller.connection(reply.node);
             fetches.push(async move {
-                let (activity, hot_keys) = match peer {
+                let report = match peer {
                     Some(peer) => fetch_from_peer(peer, max_samples).await,
                     None if reply.node == local_node => self.fetch_local(max_samples).await,
-                    None => (None, None),
+                    None => TrafficReport::default(),
                 };
-                (activity, hot_keys, now_ms())
+                (report, now_ms())
             });
         }
         let fetched = join_all(fetches).await;
@@ -198,7 +208,8 @@ impl ClusterMonitor {
         };
 
         let mut all_hot_keys = Vec::new();
-        for (reply, (activity, hot_keys, received_ms)) in replies.iter().zip(fetched) {
+        for (reply, (report, received_ms)) in replies.iter().zip(fetched) {
+            let TrafficReport { activity, hot_keys } = report;
             let status = reply.response().and_then(|report| report.status.as_ref());
             let traffic = status.zip(activity).map(|(status, activity)| NodeTraffic {
                 boot_counter: status.boot_counter,
@@ -218,15 +229,16 @@ impl ClusterMonitor {
         })
     }
 
-    async fn fetch_local(&self, max_samples: u16) -> (Option<NodeActivity>, Option<HotKeys>) {
+    async fn fetch_local(&self, max_samples: u16) -> TrafficReport {
         let hot_keys = match self.admin(AdminRequest::Hot).await {
             AdminResponse::Hot(hot_keys) => Some(*hot_keys),
             _ => None,
         };
-        match self.admin(AdminRequest::Activity { max_samples }).await {
-            AdminResponse::Activity(activity) => (Some(*activity), hot_keys),
-            _ => (None, hot_keys),
-        }
+        let activity = match self.admin(AdminRequest::Activity { max_samples }).await {
+            AdminResponse::Activity(activity) => Some(*activity),
+            _ => None,
+        };
+        TrafficReport { activity, hot_keys }
     }
 
     async fn admin(&self, request: AdminRequest<'static>) -> AdminResponse {
@@ -234,14 +246,14 @@ impl ClusterMonitor {
     }
 }
 
-async fn fetch_from_peer(
-    peer: &Admin,
-    max_samples: u16,
-) -> (Option<NodeActivity>, Option<HotKeys>) {
+async fn fetch_from_peer(peer: &Admin, max_samples: u16) -> TrafficReport {
     let both = async { join!(peer.activity(max_samples), peer.hot_keys()) };
     match timeout(TRAFFIC_TIMEOUT, both).await {
-        Ok((activity, hot_keys)) => (activity.ok(), hot_keys.ok()),
-        Err(_) => (None, None),
+        Ok((activity, hot_keys)) => TrafficReport {
+            activity: activity.ok(),
+            hot_keys: hot_keys.ok(),
+        },
+        Err(_) => TrafficReport::default(),
     }
 }
 

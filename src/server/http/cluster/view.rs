@@ -129,8 +129,10 @@ impl<'a> ClusterView<'a> {
         policies: &'a [PolicySummary],
         now_ms: i64,
     ) -> Self {
-        let nodes = cluster.nodes.iter();
-        let missing = nodes.clone().filter(|node| history.is_incomplete(node.id));
+        let missing = cluster
+            .nodes
+            .iter()
+            .filter(|node| history.is_incomplete(node.id));
         let hand_offs = cluster.hand_offs.iter().map(|hand_off| HandOffView {
             from: hex_id(hand_off.from),
             to: hex_id(hand_off.to),
@@ -141,7 +143,11 @@ impl<'a> ClusterView<'a> {
             version: env!("CARGO_PKG_VERSION"),
             health: Health::new(cluster).into(),
             replicas: cluster.redundancy.wanted,
-            nodes: nodes.map(|node| NodeView::new(node, history)).collect(),
+            nodes: cluster
+                .nodes
+                .iter()
+                .map(|node| NodeView::new(node, history))
+                .collect(),
             slot_count: cluster.slots.slot_count(),
             hand_offs: hand_offs.collect(),
             history: HistoryView {

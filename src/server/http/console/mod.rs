@@ -37,6 +37,6 @@ pub(super) fn routes() -> impl Iterator<Item = Route> {
             (CACHE_CONTROL, "no-cache"),
         ];
         let handler = move || std::future::ready((headers.clone(), content));
-        (path, "GET, HEAD", get(handler))
+        Route::new(path, "GET, HEAD", get(handler))
     })
 }

@@ -43,7 +43,7 @@ async fn document_lists_exactly_the_routes_and_methods() {
     let frontend = HttpFrontend::new(&settings(), Arc::new(FixedMetrics)).unwrap();
     let api = frontend.rest_api(server.dispatcher());
     let (routes, _) = frontend.routes(&api, server.dispatcher(), &server.shutdown_signal());
-    let known = routes.iter().map(|(path, methods, _)| (*path, *methods));
+    let known = routes.iter().map(|route| (route.path, route.methods));
     let gateways = [
         ("/json", "POST"),
         ("/healthcheck", "GET, HEAD"),
