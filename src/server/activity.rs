@@ -150,11 +150,13 @@ impl ActivityRecorder {
                 }
             }
         }
+
         let sample = ActivitySample {
             checks,
             latencies: latencies.into_iter().collect(),
             ..ActivitySample::default()
         };
+
         let policies = by_policy.into_iter().map(|(name, checks)| PolicyActivity {
             policy: String::from_utf8_lossy(&name).into_owned(),
             checks,

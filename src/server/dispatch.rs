@@ -235,6 +235,7 @@ impl Dispatcher {
             // The local commit and the requests to other nodes overlap.
             tokio::join!(durable, forwarded);
         }
+
         decisions
             .into_iter()
             .map(|decision| decision.release(self.backend().grants()))
@@ -313,6 +314,7 @@ impl Dispatcher {
         else {
             return ResponseBody::Failed(self.reject_overloaded());
         };
+
         let started = self.now();
         let response = match self.backend().command(body, timeout, Hop::Client) {
             CommandResponse::Ready(body, barrier) => {

@@ -54,6 +54,7 @@ pub(crate) async fn serve<F: TcpFrontend>(
     let mut connections = JoinSet::new();
     let mut rejection_log = LogThrottle::default();
     let mut shutting_down = pin!(shutdown.triggered());
+
     loop {
         let accepted = tokio::select! {
             biased;

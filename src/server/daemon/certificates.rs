@@ -41,6 +41,7 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
             link.display()
         );
     }
+
     let dir = config.certs_dir();
     let joins = !config.cluster.join.is_empty();
     let no_certificates = !dir.join("ca.pem").exists() && !dir.join("node.pem").exists();
@@ -48,6 +49,7 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
         generate(&dir, &[])?;
         tracing::info!(dir = %dir.display(), "generated node, client and admin certificates");
     }
+
     // Generating a new CA just because the disk is not mounted would lock out all clients.
     let is_empty = no_certificates && config.certs.is_none() && !is_initialized(&config.data_dir);
     anyhow::ensure!(
@@ -56,6 +58,7 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
                  --join ADDR to join a cluster",
         config.data_dir.display()
     );
+
     let dir_name = dir.display();
     anyhow::ensure!(
         !(joins && no_certificates),
@@ -63,6 +66,7 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
                  on the machine that has ca.key, run `ratelimitctl certs node NAME --host HOST --dir DIR`, \
                  then copy ca.pem, node.pem and node.key here"
     );
+
     let loaded = match Credentials::load(&dir, Role::Node) {
         Err(error @ CertError::Expired { .. }) => {
             tracing::error!(

@@ -151,6 +151,7 @@ impl<'a> DevCluster<'a> {
                 return Ok(());
             }
         }
+
         loop {
             tokio::select! {
                 action = signals.next() => match action {
@@ -183,6 +184,7 @@ impl<'a> DevCluster<'a> {
             };
             admins.push(self.poll(connect).await?);
         }
+
         let (key, owner) = self.poll(async || example_key(&admins).await).await?;
         for admin in admins {
             admin.close().await;
@@ -220,6 +222,7 @@ impl<'a> DevCluster<'a> {
             .transpose()?;
         let seed = self.nodes.first().map(|first| connect_address(first.quic));
         let number = index + 1;
+
         // Several nodes share the cores. A single one gets 0, which selects the usual number.
         let default_workers = usize::from(arguments.nodes > 1);
         let settings = format!(
@@ -249,6 +252,7 @@ impl<'a> DevCluster<'a> {
             level = arguments.log_level.to_toml_value(),
             resp = resp.map_or_else(String::new, |resp| format!("resp.listen = \"{resp}\"\n")),
         );
+
         let config = self.dir.path().join(format!("node-{number}.toml"));
         write(&config, &settings)?;
         Ok(DevNode {
@@ -328,6 +332,7 @@ impl<'a> DevCluster<'a> {
                 node.pid()
             ));
         }
+
         lines.push(format!(
             "  curl -i 'http://{http}/v1/check/{policy}?key={key}'"
         ));

@@ -50,6 +50,7 @@ pub fn main() -> ExitCode {
             .write(Arguments::command())
             .with_context(|| format!("cannot write to {}", arguments.dir().display())),
     };
+
     let code = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -114,6 +115,7 @@ fn report_error(error: &anyhow::Error, command: &Command) {
         tracing::subscriber::with_default(subscriber, log);
         return;
     }
+
     eprintln!("ratelimitd: {error}");
     for cause in error.chain().skip(1) {
         eprintln!("  because: {cause}");

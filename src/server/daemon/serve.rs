@@ -31,6 +31,7 @@ pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
         ..
     } = NodeConfig::load_with_env(arguments.clone(), &variables)?;
     let log = &config.log;
+
     // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
     warn(&warnings);
@@ -41,6 +42,7 @@ pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
         Err(error) if !is_initialized(&config.data_dir) => return Err(error.into()),
         loaded => loaded,
     };
+
     let mut listener = SignalListener::start(SignalAction::Reload)?;
     loop {
         let node = match start_interruptible(options(&config)?, policies, &mut listener)? {

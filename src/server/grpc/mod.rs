@@ -91,6 +91,7 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
     let health = HealthService {
         ready: setup.ready.clone(),
     };
+
     let health = HealthServer::new(health).max_decoding_message_size(MAX_HEALTH_MESSAGE_BYTES);
     let gubernator = GubernatorService::new(
         dispatcher.for_frontend(Frontend::Gubernator),
@@ -98,6 +99,7 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
         setup.wall_ms,
         Arc::clone(&failures),
     );
+
     let limiter = Arc::new(MessageLimiter::new(setup.message_timeout));
     let guard = map_request(move |mut request: Request| {
         let limiter = Arc::clone(&limiter);
@@ -122,10 +124,12 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
             Ok(limiter.limit(request))
         }
     });
+
     let router = gubernator
         .json_gateway()
         .merge(envoy_json)
         .merge(envoy_grpc);
+
     // `Routes::default()` would add a fallback.
     Routes::from(router)
         .add_service(health)

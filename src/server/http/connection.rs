@@ -97,14 +97,17 @@ impl HyperServer {
             counters: Arc::clone(&self.counters),
             activity: Arc::clone(&activity),
         });
+
         // The guard is created here because an HTTP/2 request runs in a task that starts later.
         let service = service_fn(move |request| {
             Arc::clone(&handler).handle(request, BusyGuard::new(&handler.activity))
         });
+
         let reader = BudgetedReader {
             inner: reader,
             activity: Arc::clone(&activity),
         };
+
         let executor = StreamExecutor::default();
         let builder = self.builder(executor.clone());
         let io = TokioIo::new(join(reader, writer));
@@ -115,6 +118,7 @@ impl HyperServer {
         let mut watchdog = Watchdog::default();
         let mut closing = false;
         let mut cancellations = self.cancellations.permit(peer.ip());
+
         loop {
             // Drives hyper, and checks the host's quotas whenever hyper has nothing left to do.
             let serving = poll_fn(|cx| {

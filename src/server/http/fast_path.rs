@@ -284,6 +284,7 @@ impl<'a> SimpleRequest<'a> {
         else {
             return (bytes.len() < MAX_HEAD_BYTES).then_some(Status::Partial);
         };
+
         let target = request.path?.strip_prefix(SingleCheck::PATH)?;
         let (policy, query) = target.split_once('?').unwrap_or((target, ""));
         // Leave unusual characters to hyper, so that the two paths cannot disagree about them.
@@ -294,6 +295,7 @@ impl<'a> SimpleRequest<'a> {
         {
             return None;
         }
+
         // nginx sends HTTP/1.0 with `Connection: close` by default.
         let is_persistent = request.version == Some(1);
         let mut close = !is_persistent;
@@ -319,6 +321,7 @@ impl<'a> SimpleRequest<'a> {
                 return None;
             }
         }
+
         Some(Status::Complete(Self {
             method,
             policy,
@@ -338,6 +341,7 @@ fn encode_head(response: &BufferedResponse, date: &str, close: bool, output: &mu
     for part in ["HTTP/1.1 ", status.as_str(), " ", reason] {
         output.extend_from_slice(part.as_bytes());
     }
+
     let mut header = |name: &str, value: &[u8]| {
         for part in [b"\r\n", name.as_bytes(), b": ", value] {
             output.extend_from_slice(part);
@@ -346,6 +350,7 @@ fn encode_head(response: &BufferedResponse, date: &str, close: bool, output: &mu
     for (name, value) in response.headers() {
         header(name.as_str(), value.as_bytes());
     }
+
     header(
         "content-length",
         itoa::Buffer::new().format(body.len()).as_bytes(),

@@ -130,6 +130,7 @@ impl StatusProbe {
         if latest.sequence > started_before {
             return Some(Arc::clone(&latest.snapshot));
         }
+
         let sequence = self.queries_started.fetch_add(1, Ordering::Relaxed) + 1;
         let dispatcher = self.dispatcher.clone();
         // Spawned, so that the query completes for the other callers even if this one is cancelled.
@@ -192,6 +193,7 @@ impl Readiness {
         if !self.probe.source.knows_owners() {
             reasons.push("no peer has told the node yet who owns each slot".to_owned());
         }
+
         let Some(snapshot) = self.probe.snapshot().await else {
             reasons.push("timed out collecting node status; the disk may be stalled".to_owned());
             return reasons;

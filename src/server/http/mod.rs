@@ -278,6 +278,7 @@ impl HttpFrontend {
             envoy: Arc::clone(&envoy),
             message_timeout: self.limits.body_timeout,
         };
+
         let counters = Arc::clone(&self.counters);
         let metrics = MetricsEndpoint::new(probe.clone(), dispatcher.clone(), counters, envoy);
         let auth = self.auth.clone();

@@ -102,6 +102,7 @@ impl OpenApiDocument {
         if self.key_required {
             require_key(&mut document);
         }
+
         for method in ["get", "head", "post"] {
             let operation = &mut document["paths"]["/v1/check/{policy}"][method];
             self.apply_deny_status(&mut operation["responses"]);

@@ -246,6 +246,7 @@ fn percent_decode(text: &str, plus: Plus) -> Result<Cow<'_, str>, ApiError> {
     if !text.bytes().any(is_escape) {
         return Ok(Cow::Borrowed(text));
     }
+
     let hex_digit = |byte: Option<u8>| {
         byte.and_then(|byte| char::from(byte).to_digit(16))
             .and_then(|digit| u8::try_from(digit).ok())
@@ -255,6 +256,7 @@ fn percent_decode(text: &str, plus: Plus) -> Result<Cow<'_, str>, ApiError> {
                 )
             })
     };
+
     let mut decoded = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
@@ -343,6 +345,7 @@ impl BodyReader {
             }
             bytes.extend_from_slice(&chunk);
         }
+
         Ok(BufferedBody {
             bytes,
             _permit: Some(permit),

@@ -119,6 +119,7 @@ fn denial<'a, T>(
         }
         .expect("writing to a string cannot fail");
     }
+
     write!(detail, "retry in {} s", ceil_seconds(retry_after_ms))
         .expect("writing to a string cannot fail");
     let error = Problem::Denied
@@ -220,6 +221,7 @@ impl<'a> DecisionView<'a> {
             reset_after_ms: decision.reset_after_ms,
             retry_after_ms: (!decision.allowed).then_some(decision.retry_after_ms),
         });
+
         let listed = self.listed_limits().iter().map(move |&limit| Quota {
             name: self.quota_name(Some(limit)),
             permits: limit.permits(),
@@ -227,11 +229,13 @@ impl<'a> DecisionView<'a> {
             is_concurrency: limit.kind() == LimitKind::Concurrency,
             usage: usage.filter(|_| Some(limit) == deciding),
         });
+
         // If the deciding limit is not among the known ones, describe it from the decision alone.
         let is_counted = !matches!(
             decision.source,
             WireSource::Degraded | WireSource::Unlimited | WireSource::Blocked
         );
+
         let unlisted = (is_counted && deciding.is_none()).then(|| Quota {
             name: self.quota_name(None),
             permits: decision.limit,

@@ -61,6 +61,7 @@ impl Certificates {
                  --host {host}"
             );
         }
+
         let now_s = clock::wall_now_ms() / 1000;
         for expiry in self
             .expiries()

@@ -55,6 +55,7 @@ impl FallbackWorker {
             // Keep the readiness probe running while the workers drain.
             drop(stopped.await);
         };
+
         let thread = Thread::spawn("fallback-worker", work)?;
         let sample = sample_activity(Arc::clone(backend), Arc::clone(server));
         thread.runtime().spawn(sample);
@@ -63,6 +64,7 @@ impl FallbackWorker {
             http.frontend()
                 .start_readiness_probe(server.dispatcher(), &server.shutdown_signal());
         }
+
         Ok(Self {
             _stop: stop,
             _thread: thread,

@@ -22,17 +22,20 @@ pub(super) async fn wait_for_cluster(
         let endpoint = socket.and_then(|socket| config.endpoint(socket));
         endpoints.push(endpoint.map_err(StartError::Listen)?);
     }
+
     let seeds = &options.config.join;
     tracing::info!(
         seeds = %seeds.join(", "),
         "waiting to join a cluster; if this is a new one, run `ratelimitctl cluster init`"
     );
+
     let init = ClusterInit::new(
         seeds,
         &options.advertise,
         options.credentials,
         options.config.id,
     );
+
     // The endpoints are served until `finish` is dropped, which happens once the role is known.
     let (finish, finished) = tokio::sync::oneshot::channel::<()>();
     let finished = finished.shared();

@@ -50,6 +50,7 @@ impl HttpHandle {
             node_credentials: certificates.node().clone(),
             wall_ms: clock::wall_now_ms,
         };
+
         let frontend = HttpFrontend::new(&settings, Arc::new(metrics)).map_err(StartError::http)?;
         let frontend = Arc::new(frontend);
         let probes = Arc::new(ProbeFrontend(Arc::clone(&frontend)));

@@ -25,6 +25,7 @@ pub async fn launch_or_rejoin(
         Err(error) if error.is_damaged_or_stale() => error,
         result => return result,
     };
+
     // Nothing is bound now, and a hello needs a valid port. The seed does not dial it.
     let mut address = options.listen;
     address.set_port(address.port().max(1));
@@ -32,6 +33,7 @@ pub async fn launch_or_rejoin(
     if !cluster.has_other_seeds() {
         return Err(error);
     }
+
     tracing::error!(
         cause = error_chain(&error),
         "the data directory cannot be used; asking the cluster whether other nodes have its data"
@@ -40,6 +42,7 @@ pub async fn launch_or_rejoin(
         tracing::error!("some slots have only one replica, so the data directory stays in place");
         return Err(error);
     }
+
     let path = set_aside().map_err(|error| StartError::DataDirectory(Box::new(error)))?;
     tracing::warn!(
         path = %path.display(),

@@ -122,6 +122,7 @@ impl Node {
         } else {
             ClientAuth::Required
         };
+
         let mut endpoint_config = ServerEndpointConfig::new(&options.credentials, client_auth)
             .map_err(StartError::Credentials)?;
         let certificates = Certificates::load(options)?;
@@ -141,12 +142,14 @@ impl Node {
         } else {
             NodeRole::Bootstrap
         };
+
         // Refuse the wrong cluster before the data directory is initialized for it.
         match role {
             NodeRole::Join { cluster, .. } => options.check_cluster(Some(cluster))?,
             _ if is_new => options.check_cluster(None)?,
             _ => {}
         }
+
         // The controller activates the stored policies before anything is served.
         let no_policies = PolicySet::default();
         let policies = policy_file.unwrap_or(&no_policies);
@@ -186,6 +189,7 @@ impl Node {
             Arc::<Engine>::clone(&engine),
             Arc::clone(&cluster.forwarder),
         );
+
         let admin = AdminApi::new(Arc::clone(&engine), Arc::clone(cluster), replicator);
         let backend = Arc::new(NodeBackend::new(Arc::clone(&engine), router, admin));
         let server = Server::new(
@@ -210,6 +214,7 @@ impl Node {
             drain_timeout: options.drain_timeout,
             certificates,
         };
+
         // If this fails, dropping `node` stops the workers that have already started.
         node.workers
             .serve(&backend, &node.server, sockets, &endpoint_config, listeners)?;

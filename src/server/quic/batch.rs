@@ -138,6 +138,7 @@ impl RequestBatch {
             checks: self.decide_local(&batch.checks, CheckMode::Consume),
             peeks: self.decide_local(&batch.peeks, CheckMode::Peek),
         };
+
         let needs_fsync = |barrier: CommitBarrier| barrier.durability == Durability::Fsync;
         self.hold(&batch, &deferred, needs_fsync, pending);
         self.spare = batch.recycle();
@@ -162,6 +163,7 @@ impl RequestBatch {
                 return Ok(());
             }
         };
+
         let id = request.id;
         let mut policies = match &request.body {
             // The node that the client is connected to counts the request.
@@ -169,6 +171,7 @@ impl RequestBatch {
             BatchedBody::Command(command) => CheckPolicies::of_command(command),
             _ => CheckPolicies::of(&batch.checks[checks_before..]),
         };
+
         let in_flight = pending.in_flight() + self.in_flight;
         let result = self
             .authorize(
@@ -230,10 +233,12 @@ impl RequestBatch {
             let needed = Role::Client.to_string();
             return Err(WireError::RoleRefused { needed });
         }
+
         let timeout_ms = u64::from(request.deadline_ms).saturating_sub(self.queued_ms);
         if timeout_ms == 0 {
             return Err(WireError::DeadlineExceeded);
         }
+
         let admission = self.dispatcher.admission();
         // A peer's stream carries the requests of many callers.
         let load = if self.hop == Hop::Client {
@@ -375,6 +380,7 @@ impl RequestBatch {
         for request in &self.requests {
             self.barriers.extend(self.decisions.barriers(request));
         }
+
         let grants = self.dispatcher.backend().grants();
         let all_durable = self.barriers.is_empty()
             || grants

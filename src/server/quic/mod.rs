@@ -103,6 +103,7 @@ impl QuicFrontend {
                 },
             }
         }
+
         endpoint.set_server_config(None);
         self.shutdown.drain(&mut connections, "quic").await;
         let code = CloseCode::Interrupted;
@@ -140,6 +141,7 @@ impl QuicFrontend {
         let Some(connection) = self.handshake(incoming, permit).await else {
             return;
         };
+
         let close = match authorized_protocol(&connection) {
             Some(Alpn::Client) => self.serve_client(&connection).await,
             Some(Alpn::Admin) => self.serve_admin(&connection).await,
@@ -149,6 +151,7 @@ impl QuicFrontend {
                 Some(CloseCode::RoleRefused)
             }
         };
+
         let Some(code) = close else {
             tracing::debug!(%address, "connection closed by the remote side");
             return;
@@ -171,6 +174,7 @@ impl QuicFrontend {
         let handshake = timeout(self.dispatcher.limits().handshake_timeout, async {
             incoming.accept()?.await
         });
+
         let result = tokio::select! {
             // Do no work for a handshake that was shed before this task first ran.
             biased;
@@ -208,12 +212,14 @@ impl QuicFrontend {
         let Some(mut guard) = self.dispatcher.register_connection(permit) else {
             return Some(CloseCode::Full);
         };
+
         // A node uses the client protocol to relay requests when it cannot reach their owner
         // itself.
         let hop = match RemoteIdentity::of(connection) {
             RemoteIdentity::Authenticated(Role::Node) => Hop::Relayed,
             _ => Hop::Client,
         };
+
         let (start_drain, draining) = ShutdownSignal::channel();
         let mut serving = pin!(async {
             match self.exchange_hello(connection, &draining).await {
@@ -225,6 +231,7 @@ impl QuicFrontend {
                 Err(code) => Some(code),
             }
         });
+
         let shed_code = tokio::select! {
             close = &mut serving => return close,
             () = self.shutdown.triggered() => None,
@@ -319,10 +326,12 @@ impl QuicFrontend {
                 StreamKind::Admin => streams.spawn(serve_admin_stream(dispatcher, send, recv)),
             };
         };
+
         let mut streams = JoinSet::new();
         if let Some((send, recv, buffer)) = first {
             spawn(&mut streams, send, recv, buffer);
         }
+
         let mut shutting_down = pin!(shutdown.triggered());
         loop {
             tokio::select! {
@@ -339,6 +348,7 @@ impl QuicFrontend {
                 }
             }
         }
+
         // Each stream responds to the requests that it has read. The drain timeout bounds this
         // wait.
         while let Some(end) = streams.join_next().await {
@@ -363,6 +373,7 @@ async fn reply_to_hello(
         Err(FrameReadError::Truncated) => return Err(CloseCode::NoHello),
         Err(FrameReadError::Lost) => return Err(CloseCode::Done),
     };
+
     let response = accept_hello(hello.as_ref(), connection.remote_address()).map(welcome);
     let mut frame = Vec::new();
     encode(&response, &mut frame).map_err(|_| CloseCode::Interrupted)?;
@@ -372,6 +383,7 @@ async fn reply_to_hello(
         Err(WireError::VersionMismatch { .. }) => CloseCode::VersionMismatch,
         Err(_) => CloseCode::NoHello,
     };
+
     // Closing the connection immediately could discard the error before the client reads it.
     if send.finish().is_ok() {
         drop(send.stopped().await);

@@ -170,6 +170,7 @@ impl PendingResponses {
         let admission = self.dispatcher.admission();
         let permit = (deferred.len() > 0).then(|| admission.track_deferred(deferred.len()));
         let buffered = admission.track_buffered(decisions.len());
+
         // Each decision waits for its commit, is deferred, or is final and can be sent early.
         let mut deferred = deferred.peekable();
         let mut unsent = Vec::new();
@@ -184,6 +185,7 @@ impl PendingResponses {
         if !unsent.is_empty() {
             self.mark_partly_ready(key);
         }
+
         self.insert(PendingRequest {
             id,
             arrived,
@@ -372,6 +374,7 @@ impl PendingResponses {
         if !self.dispatcher.admission().can_defer(1) {
             return;
         }
+
         for key in keys {
             let Some(request) = self.requests.get_mut(&key) else {
                 continue;

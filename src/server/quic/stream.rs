@@ -124,6 +124,7 @@ impl RequestStream {
         // Requests may have been pipelined behind the hello.
         self.process_input(self.last_polled, frame_timer.as_mut())
             .await?;
+
         // Reads have priority in `next_event`, so a busy client could starve its shutdown branch.
         while !shutdown.is_triggered() {
             match self
@@ -152,6 +153,7 @@ impl RequestStream {
                 StreamEvent::Shutdown => break,
             }
         }
+
         // The stream is shutting down. Still answer the requests that have already arrived.
         if let Some(Ok(Some(chunks))) = poll_once(self.recv.read_chunks(&mut self.chunks)).await {
             let arrived = self.fill_input(chunks, false).await;
@@ -215,6 +217,7 @@ impl RequestStream {
             &mut self.pending,
             &mut self.output,
         );
+
         // Start forwarding before waiting for the local commit, so that the two overlap.
         self.pending.encode_ready(&mut self.output).await;
         self.batch
@@ -226,6 +229,7 @@ impl RequestStream {
             self.drain_pending().await?;
             return Err(StreamEnd::Reset(CloseCode::BadFrame));
         }
+
         // The timer runs from the first byte of a frame, so trickling bytes does not extend it.
         let leftover = self.input.len();
         let completed_a_frame = leftover < buffered;
@@ -280,11 +284,13 @@ impl RequestStream {
         if let Some(result) = poll_once(&mut write).await {
             return result.map_err(|_| StreamEnd::Lost);
         }
+
         let admission = self.dispatcher.admission();
         let reserve = |bytes| admission.reserve_unread_quic(bytes).ok_or(SLOW_READER);
         let _write_permit = reserve(bytes.len())?;
         let mut _output_permit = None;
         let mut write = pin!(timeout(admission.limits().slow_reader_timeout, write));
+
         loop {
             tokio::select! {
                 biased;
@@ -385,6 +391,7 @@ pub(super) async fn write_admin_response(
             return StreamEnd::Reset(CloseCode::Interrupted);
         }
     };
+
     let write = async {
         send.write_all(&frame).await.ok()?;
         send.finish().ok()?;

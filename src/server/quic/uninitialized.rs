@@ -50,6 +50,7 @@ pub(crate) async fn serve_uninitialized(
             }
         }
     }
+
     timeout(DRAIN_TIMEOUT, connections.count()).await.ok();
     let code = CloseCode::Uninitialized;
     endpoint.close(code.number(), code.as_str().as_bytes());
@@ -61,6 +62,7 @@ async fn serve_connection(incoming: Incoming, init: &ClusterInit<'_>) {
     let Ok(Ok(connection)) = timeout(limits.handshake_timeout, incoming).await else {
         return;
     };
+
     let code = match authorized_protocol(&connection) {
         Some(Alpn::Admin) => serve_admin(&connection, init, &limits).await,
         Some(Alpn::Client) => CloseCode::Uninitialized,
@@ -98,10 +100,12 @@ async fn serve_admin(
         key_secret: [0; 16],
         max_in_flight: 0,
     };
+
     let hello = timeout(limits.hello_timeout, reply_to_hello(connection, welcome)).await;
     if let Err(code) = hello.unwrap_or(Err(CloseCode::NoHello)) {
         return code;
     }
+
     while let Ok((mut send, mut recv)) = connection.accept_bi().await {
         let mut buffer = FrameBuffer::with_max(MAX_ADMIN_REQUEST_BYTES);
         let Ok(frame) = read_admin_request(limits, &mut send, &mut recv, &mut buffer).await else {

@@ -77,6 +77,7 @@ impl Parser {
         else {
             return Ok(None);
         };
+
         let count = match usize::try_from(count) {
             Ok(count) if count <= MAX_ARGUMENTS => count,
             // Redis treats the null array as an empty command.

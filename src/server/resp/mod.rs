@@ -167,6 +167,7 @@ impl RespConnection {
                 timer_purpose = None;
             }
         }
+
         // The node is shutting down. Still answer the commands that have already arrived.
         let has_read = matches!(poll_once(self.read()).await, Some(Ok(_)));
         if has_read && self.process_input().await? == Flow::Close {

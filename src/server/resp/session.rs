@@ -306,6 +306,7 @@ impl RespSession {
             b"3" => RespVersion::Resp3,
             _ => return Err(RespError::UnsupportedVersion),
         };
+
         let mut index = 2;
         while index < arguments.len() {
             if arguments.is(index, "auth") && index + 2 < arguments.len() {
@@ -323,6 +324,7 @@ impl RespSession {
         if !self.is_authenticated() {
             return Err(RespError::NoAuth);
         }
+
         self.version = version;
         write_map(out, version, 7);
         for (name, value) in [
@@ -334,6 +336,7 @@ impl RespSession {
             write_bulk(out, name);
             write_bulk(out, value);
         }
+
         write_bulk(out, "proto");
         write_integer(out, version as u8);
         write_bulk(out, "id");

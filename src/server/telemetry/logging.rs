@@ -53,10 +53,12 @@ pub(crate) fn init_with_traces(
         level,
         rust_log.as_deref().map(OsStr::to_string_lossy).as_deref(),
     )?;
+
     let colour = use_colour(
         env::var_os("NO_COLOR").as_deref(),
         io::stderr().is_terminal(),
     );
+
     // Dropped lines are reported directly to stderr, regardless of the filter.
     let reporter = subscriber(format, EnvFilter::new("warn"), colour, io::stderr);
     let (output, worker) =
@@ -85,6 +87,7 @@ fn install(
         Ok(exporter) => (exporter, None),
         Err(error) => (None, Some(error)),
     };
+
     let tracer = exporter.as_ref().map(super::traces::TraceExporter::tracer);
     subscriber
         .with(tracer.map(|tracer| tracing_opentelemetry::layer().with_tracer(tracer)))

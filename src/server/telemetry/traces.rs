@@ -50,6 +50,7 @@ impl TraceExporter {
             let url = url.to_owned();
             return Err(TraceError::Url { url });
         }
+
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("traces")
@@ -105,11 +106,13 @@ pub(crate) fn request_span(method: &Method, path: &str, headers: &HeaderMap) -> 
     let Some(parent) = parent.and_then(parse_sampled_parent) else {
         return Span::none();
     };
+
     let end = path
         .match_indices('/')
         .nth(2)
         .map_or(path.len(), |(index, _)| index);
     let route = &path[..end];
+
     // Use the highest level, so that no log filter disables the span.
     let span = tracing::error_span!(
         "request",
@@ -118,6 +121,7 @@ pub(crate) fn request_span(method: &Method, path: &str, headers: &HeaderMap) -> 
         "http.route" = route,
         "http.response.status_code" = tracing::field::Empty
     );
+
     let parent = Context::new().with_remote_span_context(parent);
     if span.set_parent(parent).is_err() {
         return Span::none();
@@ -135,11 +139,13 @@ fn parse_sampled_parent(text: &str) -> Option<SpanContext> {
     let are_hex = [(version, 2), (trace, 32), (span, 16), (flags, 2)]
         .iter()
         .all(|(part, length)| part.len() == *length && part.bytes().all(|b| b.is_ascii_hexdigit()));
+
     // Version ff is forbidden, and only versions after 00 may have further fields.
     let has_extra_fields = parts.next().is_some();
     if !are_hex || version == "ff" || (version == "00" && has_extra_fields) {
         return None;
     }
+
     let flags = u8::from_str_radix(flags, 16).ok()?;
     let trace = TraceId::from_hex(trace).ok()?;
     let span = SpanId::from_hex(span).ok()?;

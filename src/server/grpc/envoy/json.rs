@@ -64,6 +64,7 @@ async fn should_rate_limit(
         Ok(body) => body,
         Err(rejection) => return json_response(&service.refuse(0, &body_error(rejection))),
     };
+
     let json = match serde_json::from_slice(&body) {
         Ok(Object(json)) => json,
         Err(error) => {
@@ -71,11 +72,13 @@ async fn should_rate_limit(
             return error_response(&Status::invalid_argument(error.to_string()));
         }
     };
+
     // A number that is out of range may come from an end user, as a size does.
     let message = match to_message(json) {
         Ok(message) => message,
         Err(status) => return json_response(&service.refuse(0, &status)),
     };
+
     let metadata = MetadataMap::from_headers(head.headers);
     let request = Request::from_parts(metadata, head.extensions, message);
     match service.should_rate_limit(request).await {

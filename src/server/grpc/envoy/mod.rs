@@ -130,12 +130,14 @@ impl EnvoyService {
                 format!("the request has {count} descriptors; the maximum is {MAX_BATCH_SIZE}");
             return Ok(self.refuse(0, &Status::invalid_argument(problem)));
         }
+
         let rules = self.dispatcher.backend().descriptor_rules();
         let Some(domain) = rules.domain(&request.domain) else {
             self.record_unknown_domain(&request.domain);
             let outcomes = vec![DescriptorOutcome::allowed(); count];
             return Ok(build_response(outcomes, HeaderStyle::None));
         };
+
         let ipv6_prefix = self.dispatcher.backend().ipv6_prefix();
         let actions = match plan_request(request, domain, ipv6_prefix) {
             Ok(actions) => actions,
@@ -195,6 +197,7 @@ impl EnvoyService {
         let reported = join_all(reports.iter().map(|check| self.report(check, deadline))).await;
         let denied_early =
             actions.contains(&DescriptorAction::Blocked) || reported.iter().any(is_over_limit);
+
         // Step 2: the atomic check. A request that is already denied only reads the usage.
         let mut decided = if denied_early {
             deadline = self.deadline_after_denial(deadline);
@@ -203,10 +206,12 @@ impl EnvoyService {
             fail_on_error(&reported)?;
             self.consume_all(&checks, deadline).await
         };
+
         let denied_now = !denied_early && decided.iter().any(is_over_limit);
         if denied_now {
             deadline = self.deadline_after_denial(deadline);
         }
+
         // Step 3: refunds, unless the request is denied.
         if denied_early || denied_now {
             self.replace_cost_errors(&checks, &mut decided, deadline)
@@ -227,6 +232,7 @@ impl EnvoyService {
                 }
             }
         }
+
         let mut errors = reported
             .iter()
             .chain(&decided)
@@ -269,6 +275,7 @@ impl EnvoyService {
         if check.cost() == 0 {
             return check.peek(1, dispatcher, deadline).await;
         }
+
         let result = check.consume(check.cost(), dispatcher, deadline).await;
         let leaves_permits = match &result {
             // Shadow mode must count what enforcement would count.
@@ -278,6 +285,7 @@ impl EnvoyService {
         if !leaves_permits {
             return result;
         }
+
         // Peek again, because another limit of the policy may have less left than the one that
         // denied.
         let Ok(mut current) = check.peek(0, dispatcher, deadline).await else {
@@ -287,6 +295,7 @@ impl EnvoyService {
             let drained = check.consume(current.remaining, dispatcher, deadline).await;
             current = drained.unwrap_or(current);
         }
+
         Ok(match result {
             Ok(decision) => WireDecision {
                 remaining: current.remaining,
@@ -438,11 +447,13 @@ fn plan_request(
             .collect();
         rules.find(&entries)
     };
+
     let matched: Vec<_> = request
         .descriptors
         .iter()
         .map(|descriptor| (descriptor, find_rule(descriptor)))
         .collect();
+
     // As in envoyproxy/ratelimit, a rule that is replaced still replaces others, and a descriptor
     // with a limit override takes no part.
     let replaced: BTreeSet<&String> = matched
@@ -504,11 +515,13 @@ fn plan(
             }
         }
     };
+
     // Zero means "unset" in the request's `hits_addend`, but is a real value in the descriptor's.
     let cost = match &descriptor.hits_addend {
         Some(hits) => hits.value,
         None => u64::from(request.hits_addend.max(1)),
     };
+
     let check = GrpcCheck::new(policy, &key, cost);
     let action = if descriptor.is_negative_hits {
         if !rule.is_some_and(|rule| rule.allow_refunds) {

@@ -225,6 +225,7 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
     if style == HeaderStyle::None {
         return headers;
     }
+
     let limits = outcomes
         .iter()
         .filter_map(|outcome| Some((outcome, outcome.limit.as_ref()?)));
@@ -248,6 +249,7 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
     render_quotas(&quotas, style, |name, value| {
         headers.push(header(name, value));
     });
+
     let retry_after_ms = limits
         .filter(|(outcome, _)| outcome.over_limit)
         .filter_map(|(_, limit)| limit.retry_after_ms);

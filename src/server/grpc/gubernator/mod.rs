@@ -278,6 +278,7 @@ fn health_response(ready: bool, ring: &RingStatus) -> HealthCheckResp {
     if !ready {
         problems.push("the node is not ready; try another node".to_owned());
     }
+
     for node in &ring.nodes {
         if node.node == ring.node {
             response.advertise_address.clone_from(&node.address);
@@ -293,6 +294,7 @@ fn health_response(ready: bool, ring: &RingStatus) -> HealthCheckResp {
             data_center: String::new(),
         });
     }
+
     let status = if problems.is_empty() {
         "healthy"
     } else {
@@ -347,6 +349,7 @@ impl<'a> Item<'a> {
             // Gubernator's formula. It ignores `burst`, and so can be negative.
             reset_after_ms = (limit - remaining).saturating_mul(duration_ms / limit);
         }
+
         RateLimitResp {
             status: status.unwrap_or(LimitStatus::UnderLimit) as i32,
             limit,
@@ -376,11 +379,13 @@ fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
     if request.limit <= 0 || duration_ms(request) <= 0 {
         return ItemAction::Respond(stateless_response(request, now_ms));
     }
+
     let policy = PolicyRef::Inline {
         namespace: Namespace::Gubernator,
         name: &policy_name(&escape_invalid_utf8(&request.name)),
         limits: vec![inline_limit(request)],
     };
+
     let key = escape_invalid_utf8(&request.unique_key);
     let check = GrpcCheck::new(policy, &key, request.hits.unsigned_abs());
     match request.hits {
@@ -555,6 +560,7 @@ async fn get_rate_limits_json(
             return Json(GatewayResponse::from(responses)).into_response();
         }
     };
+
     let result = match serde_json::from_slice::<Object<GetRateLimitsReq>>(&body) {
         Ok(Object(message)) => {
             service

@@ -78,6 +78,7 @@ impl SingleCheck {
             policy: policy_ref(&self.policy, self.inline),
             key: &self.key,
         };
+
         let check = CheckRequest {
             target,
             cost: self.cost,
@@ -109,6 +110,7 @@ pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Bo
     } else {
         BufferedBody::default()
     };
+
     let mut params = request.query(SingleCheck::PARAMS)?;
     if !body.bytes().is_empty() {
         require_json(&request.headers)?;
@@ -118,6 +120,7 @@ pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Bo
         params.cost = query_or_body("cost", params.cost, cost)?;
         params.limit = query_or_body("limit", params.limit, limit)?;
     }
+
     let policy = request.path_after(SingleCheck::PATH);
     let check = SingleCheck::new(
         api,
@@ -171,6 +174,7 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
             Err(error) => errors[index] = Some(error),
         }
     }
+
     let mut atomics = Vec::with_capacity(parsed.len());
     let mut limits = Vec::with_capacity(parsed.len());
     for (index, checks) in &mut parsed {
@@ -182,6 +186,7 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
             Err(error) => errors[*index] = Some(error),
         }
     }
+
     let total: usize = atomics.iter().map(Vec::len).sum();
     if total > MAX_BATCH_SIZE {
         return Err(too_many("checks", total, MAX_BATCH_SIZE));

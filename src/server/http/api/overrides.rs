@@ -70,6 +70,7 @@ pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
         Some(policy) => request.caller.may_administer(policy)?,
         None => request.caller.may_administer_all()?,
     }
+
     let first = match query.cursor.as_deref() {
         Some(cursor) => parse_cursor(cursor)?,
         None => OverrideCursor(0),
@@ -98,6 +99,7 @@ pub(in crate::http) async fn list(request: ApiRequest) -> ApiResult {
             break;
         }
     }
+
     let body = OverridesBody {
         overrides,
         next_cursor: next.map(|cursor| cursor.to_string()),

@@ -36,6 +36,7 @@ pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
         Ok(text) => text,
         Err(error) => return Ok(rejection(&format!("the file is not UTF-8: {error}"))),
     };
+
     // The admin request would report errors as text for a terminal, so look for them first.
     let owned = text.to_owned();
     let parsed = spawn_blocking(move || PolicyFile::parse("the body", &owned))
@@ -50,6 +51,7 @@ pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
         }
         Ok(_) => {}
     }
+
     let replace = AdminRequest::PolicyReplace((active.version, active.hash), text);
     match execute(&request, &replace).await {
         Ok(applied) => Ok(policy_file(applied)),

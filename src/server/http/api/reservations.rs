@@ -37,12 +37,14 @@ pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResu
             return Err(bad_request(detail));
         }
     };
+
     // An empty id is probably an unset variable, which would merge all of a client's reservations.
     let id = id.as_deref();
     if id.is_some_and(|id| id.is_empty() || id.len() > MAX_ID_BYTES) {
         let detail = format!("`id` must have 1 to {MAX_ID_BYTES} bytes");
         return Err(bad_request(detail));
     }
+
     let (checks, limits) = validate_all(&request, &mut checks)?;
     let (outcome, reservation) = api.dispatcher.reserve_all(&checks, ttl, id, timeout).await;
     let token = reservation.map(|reservation| api.dispatcher.token_key().seal(&reservation));

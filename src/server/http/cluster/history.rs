@@ -110,11 +110,13 @@ impl History {
             }
             return;
         };
+
         // A restart loses the node's samples. That leaves a gap unless they had been fetched.
         let has_restarted = traffic.boot_counter > node.boot_counter.max(1);
         if has_restarted && !was_watched {
             node.incomplete_until_ms = Some(now_ms - clamp(traffic.uptime_ms));
         }
+
         node.boot_counter = traffic.boot_counter;
         node.policies = Some(traffic.activity.policies);
         for sample in traffic.activity.samples {

@@ -201,6 +201,7 @@ impl ClusterMonitor {
                 (report, now_ms())
             });
         }
+
         let fetched = join_all(fetches).await;
         let policies = match self.admin(AdminRequest::Policies).await {
             AdminResponse::Policies(policies) => policies,
@@ -219,6 +220,7 @@ impl ClusterMonitor {
             history.record(reply.node, received_ms, traffic);
             all_hot_keys.extend(hot_keys);
         }
+
         let now_ms = now_ms();
         history.expire(now_ms);
         let cluster = ClusterSnapshot::new(&replies);

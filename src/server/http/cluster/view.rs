@@ -189,6 +189,7 @@ fn busiest_policies<'a>(
     for policy in policies.iter().take(MAX_POLICIES) {
         rates.entry(&policy.name).or_default();
     }
+
     let mut ranked: Vec<_> = rates.into_iter().collect();
     ranked.sort_by(|(_, a), (_, b)| b.total().total_cmp(&a.total()));
     ranked.truncate(MAX_POLICIES);
