@@ -19,6 +19,9 @@ pub struct Completions {
 
 impl Completions {
     /// Writes the completion script for `command` to stdout.
+    ///
+    /// # Errors
+    /// Fails if stdout cannot be written.
     pub fn write(&self, mut command: Command) -> io::Result<()> {
         let name = command.get_name().to_owned();
         let mut script = Vec::new();
@@ -42,11 +45,15 @@ pub struct Man {
 
 impl Man {
     /// Writes the man pages of `command` and its subcommands.
+    ///
+    /// # Errors
+    /// Fails if the directory or a page cannot be written.
     pub fn write(&self, command: Command) -> io::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
         clap_mangen::generate_to(command, &self.dir)
     }
 
+    /// The output directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }

@@ -19,6 +19,7 @@ mod first_start;
 mod http;
 mod listener;
 mod options;
+#[doc(hidden)]
 pub mod rejoin;
 mod resp;
 mod run;

@@ -109,6 +109,7 @@ impl Node {
 
     /// Starts a node on the store that `open_store` returns. `is_new` says whether that store does
     /// not exist yet.
+    #[doc(hidden)]
     pub async fn launch(
         options: &NodeOptions,
         policy_file: LoadedPolicyFile<'_>,
@@ -345,6 +346,7 @@ impl Node {
     }
 
     /// The implementation of [`Node::stop`].
+    #[doc(hidden)]
     pub async fn shut_down(mut self, drain: Duration) -> Result<(), WireError> {
         let started = clock::mono_now();
         let handed_off = self.controller.drain(self.drain_timeout).await;
@@ -366,11 +368,13 @@ impl Node {
     }
 
     #[cfg(any(test, feature = "test-util"))]
+    #[doc(hidden)]
     pub const fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
 
     #[cfg(any(test, feature = "test-util"))]
+    #[doc(hidden)]
     pub const fn cluster(&self) -> &Arc<ratelimit_cluster::controller::ClusterHandle> {
         &self.controller.cluster
     }
