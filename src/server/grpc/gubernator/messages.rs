@@ -201,8 +201,7 @@ struct GatewayItem {
     /// 0 after a reset of a `TOKEN_BUCKET`.
     #[schemars(pattern("^-?[0-9]+$"))]
     reset_time: String,
-    /// Why the item could not be decided. If this is not empty, the status is `OVER_LIMIT`, unless
-    /// name or `unique_key` is empty.
+    /// Why the item could not be decided. If this is not empty, the status is `OVER_LIMIT`.
     error: String,
     metadata: EmptyObject,
 }
