@@ -22,14 +22,21 @@ pub(crate) struct Document {
 
 impl Document {
     pub(crate) fn new() -> Self {
-        let mut settings = SchemaSettings::draft2020_12()
-            .with_transform(RecursiveTransform(use_standard_format))
-            .with_transform(RecursiveTransform(unwrap_description));
+        let mut settings =
+            SchemaSettings::draft2020_12().with_transform(RecursiveTransform(unwrap_description));
         settings.definitions_path = "/components/schemas".into();
         Self {
             paths: json!({}),
-            requests: settings.clone().for_deserialize().into_generator(),
-            responses: settings.for_serialize().into_generator(),
+            requests: settings
+                .clone()
+                .for_deserialize()
+                .with_transform(RecursiveTransform(add_u64_maximum))
+                .with_transform(RecursiveTransform(use_standard_format))
+                .into_generator(),
+            responses: settings
+                .for_serialize()
+                .with_transform(RecursiveTransform(use_standard_format))
+                .into_generator(),
         }
     }
 
@@ -194,6 +201,14 @@ fn push(array: &mut Value, item: Value) {
     match array {
         Value::Array(items) => items.push(item),
         _ => *array = Value::Array(vec![item]),
+    }
+}
+
+/// States the real maximum of a `u64`, since [`use_standard_format`] implies a lower one.
+fn add_u64_maximum(schema: &mut Schema) {
+    let is_u64 = schema.get("format").and_then(Value::as_str) == Some("uint64");
+    if is_u64 && schema.get("maximum").is_none() {
+        schema.insert("maximum".to_owned(), json!(u64::MAX));
     }
 }
 

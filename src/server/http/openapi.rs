@@ -271,9 +271,13 @@ pub(super) fn key_parameter(description: &str) -> Value {
 fn query_parameter(param: Param, description: &str) -> Value {
     let schema = match param {
         Param::Key => json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES}),
-        Param::Cost => {
-            json!({"type": "integer", "format": "int64", "minimum": 0, "default": DEFAULT_COST})
-        }
+        Param::Cost => json!({
+            "type": "integer",
+            "format": "int64",
+            "minimum": 0,
+            "maximum": u64::MAX,
+            "default": DEFAULT_COST,
+        }),
         Param::Limit => json!({
             "type": "array",
             "maxItems": MAX_LIMITS,
