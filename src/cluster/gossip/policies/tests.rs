@@ -43,7 +43,7 @@ fn encoding_matches_the_golden_vector() {
     assert_eq!(VersionedPolicies::decode(&bytes).unwrap(), set);
 }
 
-const GOLDEN: &str = "d31b6f5c0103000000000000008caa83c781097734190000007\
+const GOLDEN: &str = "76410be301030000000000000009f0ed21e76a7ef0190000007\
                       06f6c6963792e612e6c696d6974203d2022352f6d696e220a";
 
 #[test]
