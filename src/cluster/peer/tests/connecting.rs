@@ -1,22 +1,26 @@
 //! Establishing and replacing control connections, discovery, and forwarded requests.
 
+use std::time::Duration;
+
 use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::endpoint::{client_endpoint, peer_config};
+use ratelimit_core::policy::{Limit, Policy, PolicySet};
 use ratelimit_core::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody,
 };
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
 use ratelimit_core::protocol::peer::{Generation, PeerHelloResponse, PeerRejection};
 use ratelimit_core::types::{BootCounter, NodeId, Role};
+use ratelimit_server::node::{Node, NodeOptions};
 
-use super::{CLUSTER, PeerEvent, TestNode, connected_pair, credentials, free_address, node_name};
+use super::{PeerEvent, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::consensus::ConsensusMessage;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::Roster;
 use crate::gossip::swim::MAX_PACKET_BYTES;
 use crate::peer::frame::PeerFrame;
 use crate::peer::rejections::RejectionKind;
-use crate::peer::{LocalPeer, decode_requests_welcome};
+use crate::peer::{JoiningNode, LocalPeer, decode_requests_welcome, join};
 
 #[tokio::test]
 async fn frames_and_datagrams_flow_in_both_directions() {
@@ -272,16 +276,36 @@ async fn three_nodes_that_start_at_once_all_connect() {
 #[tokio::test]
 async fn a_forwarding_peer_is_served_like_a_client() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let one = TestNode::start(&authority, 1);
+    let mut options = NodeOptions::new(credentials(&authority, Role::Node, &node_name(1)));
+    options.workers = 1;
+    options.max_in_flight = 100;
+    let mut policies = PolicySet::default();
+    let limit: Limit = "1000/hour".parse().unwrap();
+    policies
+        .policies
+        .insert("free".to_owned(), Policy::new(limit));
+    let node = Node::start(&options, &policies).unwrap();
+    let to = node.address();
+
+    let certificate = credentials(&authority, Role::Node, &node_name(2));
+    let joiner = JoiningNode {
+        node: NodeId(2),
+        address: free_address(),
+        boot: BootCounter(1),
+    };
+    let seeds = [Address::new(&to.to_string()).unwrap()];
+    let joined = join(&seeds, &certificate, &joiner, Duration::from_secs(60))
+        .await
+        .unwrap();
     let two = LocalPeer {
-        cluster: CLUSTER,
-        identity: MemberId::new(NodeId(2), free_address(), BootCounter(1)),
+        cluster: joined.cluster,
+        identity: MemberId::new(joiner.node, joiner.address, joiner.boot),
         generation: Generation::default(),
         source_ip: None,
         max_in_flight: 1,
     };
-    let config = peer_config(&credentials(&authority, Role::Node, &node_name(2))).unwrap();
-    let to = one.address.as_str().parse().unwrap();
+
+    let config = peer_config(&certificate).unwrap();
     let endpoint = client_endpoint(to).unwrap();
     let connecting = endpoint.connect_with(config, to, "127.0.0.1").unwrap();
     let (mut send, mut receive) = connecting.await.unwrap().open_bi().await.unwrap();
@@ -303,11 +327,14 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         }
     }
     let welcome = decode_requests_welcome(&frames[0]).unwrap().unwrap();
-    assert_eq!((welcome.node, welcome.max_in_flight), (1, 100));
+    assert_eq!(NodeId(welcome.node), joined.seed.node);
+    assert_eq!(welcome.max_in_flight, 100);
     assert_eq!(welcome.key_secret, [0; 16]);
     let response: Response = decode(&frames[1]).unwrap();
     assert_eq!(response.id, 5);
     assert!(matches!(response.body, ResponseBody::Decisions(decisions) if decisions[0].is_ok()));
+    let stop = move || node.stop(Duration::ZERO).unwrap();
+    tokio::task::spawn_blocking(stop).await.unwrap();
 
     let rejection = PeerRejection::ClusterMismatch { cluster: 77 };
     let mut bytes = Vec::new();

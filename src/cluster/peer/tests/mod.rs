@@ -170,6 +170,7 @@ impl TestNode {
     /// Stops the node and waits until its address is free.
     async fn stop(mut self) {
         self.endpoint.close(CloseCode::ShuttingDown.number(), b"");
+        drop(self.endpoint);
         drop(self.commands);
         drop(self.events);
         for task in self.running.drain(..) {
