@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_core::policy::PolicySet;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, NodeId, Role};
+use ratelimit_server::node::{Node, NodeOptions};
 
 use super::{CLUSTER, TestNode, credentials, free_address, node_name};
 use crate::gossip::identity::Address;
@@ -75,15 +77,28 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
     assert_eq!(one.rejections(RejectionKind::Identity).await, 2);
     let none = join(&[], &node, &joiner(3), timeout).await;
     assert!(matches!(none, Err(JoinError::NoSeeds)), "{none:?}");
-    // A client certificate is never accepted.
-    let client = credentials(&authority, Role::Client, "c");
-    let joined = join(&seeds, &client, &joiner(3), Duration::ZERO).await;
-    assert!(joined.is_err(), "{joined:?}");
+
     let joined = join(&[free_address()], &node, &joiner(3), Duration::ZERO).await;
     let Err(error @ JoinError::Unreachable { .. }) = joined else {
         panic!("{joined:?}");
     };
     assert!(error.to_string().contains("running and reachable"));
+}
+
+#[tokio::test]
+async fn a_client_certificate_cannot_join() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut options = NodeOptions::new(credentials(&authority, Role::Node, &node_name(1)));
+    options.workers = 1;
+    let node = Node::start(&options, &PolicySet::default()).unwrap();
+    let seeds = [Address::new(&node.address().to_string()).unwrap()];
+
+    let client = credentials(&authority, Role::Client, "c");
+    let joined = join(&seeds, &client, &joiner(3), Duration::ZERO).await;
+    assert!(joined.is_err(), "{joined:?}");
+
+    let stop = move || node.stop(Duration::ZERO).unwrap();
+    tokio::task::spawn_blocking(stop).await.unwrap();
 }
 
 #[tokio::test]
