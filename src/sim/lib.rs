@@ -19,7 +19,7 @@
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
 //! | [`large_cluster`] | one client of 256 stub nodes |
-//! | [`scripts`] | sequences of faults that random runs rarely produce |
+//! | [`scripts`] | sequences of faults in a fixed order, some with an expected outcome |
 //! | [`limit_scripts`] | requests and faults that test one rule of a limit type at a time |
 //! | [`lease_scripts`] | the same for the rules of leases |
 //! | [`invariants`] | what must hold in every run |

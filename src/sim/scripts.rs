@@ -1,13 +1,14 @@
-//! Short sequences of faults that random runs rarely produce, under the same workload and
-//! invariants.
+//! Short sequences of faults under the workload and invariants of random runs. Either random runs
+//! rarely produce the sequence, or the script asserts more about its outcome than they can.
 
 use clap::ValueEnum;
 use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_core::types::{Position, Slot};
 use ratelimit_engine::config::AfterPowerLoss;
 
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
-use super::recorder::violation;
+use super::recorder::{count_of, violation};
 use super::time::{SECOND, sleep};
 use super::workload;
 use super::world::World;
@@ -36,6 +37,24 @@ pub(crate) enum Script {
     PausedReplica,
     /// A limit is raised while a client has cached a denial
     RaisedLimit,
+    /// A node is killed, and the next replica of each slot takes over
+    KilledOwner,
+    /// The same, but the node is paused, and then goes on as if it were the owner
+    PausedOwner,
+    /// A restarted replica reaches the other replica, but not the owner
+    RestartedReplica,
+    /// One of three replicas runs alone, and then gets a second one
+    LoneReplica,
+    /// The only copy of some slots is down for a long time; use one replica
+    UnreplicatedOwner,
+    /// The nodes lose power one after the other
+    RollingPowerLoss,
+    /// All nodes lose power, and one returns late
+    Blackout,
+    /// Changes of weight move owners and replicas; use five nodes or one replica
+    ChangedWeights,
+    /// Three replicas become one, and three again
+    ChangedReplicaCount,
 }
 
 impl Script {
@@ -67,6 +86,15 @@ impl Script {
             Self::PausedReplica => paused_replica(&mut world),
             Self::RaisedLimit => raised_limit(&mut world),
             Self::RestoredBackup => restored_backup(&mut world),
+            Self::KilledOwner => killed_owner(&mut world),
+            Self::PausedOwner => paused_owner(&mut world),
+            Self::RestartedReplica => restarted_replica(&mut world),
+            Self::LoneReplica => lone_replica(&mut world),
+            Self::UnreplicatedOwner => unreplicated_owner(&mut world),
+            Self::RollingPowerLoss => rolling_power_loss(&mut world),
+            Self::Blackout => blackout(&mut world),
+            Self::ChangedWeights => changed_weights(&mut world),
+            Self::ChangedReplicaCount => changed_replica_count(&mut world),
         }
 
         for id in world.machines() {
@@ -126,9 +154,16 @@ fn returning_owner(world: &mut World) {
 }
 
 fn broken_link(world: &mut World) {
+    let before = world.reconfigurations();
     disconnect(world, 1, &[3]);
     // Longer than the connections' idle timeout.
     world.run_for(7 * SECOND);
+    assert_eq!(
+        world.reconfigurations(),
+        before,
+        "a quorum reaches each owner"
+    );
+
     reconnect(world, 1, &[3]);
     // Commits arrive on the new streams before the snapshots do.
     world.network().set_quality(LinkQuality {
@@ -209,6 +244,154 @@ fn raised_limit(world: &mut World) {
     });
     world.run_for(600);
     set_limit(world, 2);
+}
+
+fn killed_owner(world: &mut World) {
+    expect_failover(world, |world| world.crash(1, Crash::Kill));
+}
+
+fn paused_owner(world: &mut World) {
+    expect_failover(world, |world| world.pause(1));
+    world.environment().start_burst();
+    world.unpause(1);
+}
+
+/// Asserts that once `fault` has stopped node 1, each of its slots goes to the next replica by rank.
+fn expect_failover(world: &mut World, fault: impl FnOnce(&mut World)) {
+    let slots = owned_by(world, 1);
+    let view = world.node(1).expect("the node is running").cluster.view();
+    fault(world);
+    world.run_for(3 * SECOND);
+
+    for slot in slots {
+        let successor = view.targets[slot.index()].as_slice()[1];
+        let owner = world.chosen(slot).map(|chosen| chosen.owner);
+        assert_eq!(owner, Some(successor), "the owner of slot {slot}");
+        assert!(world.is_served(slot), "slot {slot} is not served");
+    }
+}
+
+/// Node 2 still hears from node 1, so it must refuse the pre-vote of node 3.
+fn restarted_replica(world: &mut World) {
+    let slots = owned_by(world, 1);
+    let configs =
+        |world: &World| -> Vec<_> { slots.iter().map(|&slot| world.chosen(slot)).collect() };
+    let before = configs(world);
+
+    world.crash(3, Crash::Kill);
+    world.run_for(SECOND);
+    disconnect(world, 3, &[1, 2]);
+    world.start_node(3);
+    world.run_for(3 * SECOND);
+
+    let pre_votes = count_of("send PreVote");
+    reconnect(world, 3, &[2]);
+    world.run_for(8 * SECOND);
+    assert!(count_of("send PreVote") > pre_votes, "node 3 has not tried");
+    assert_eq!(configs(world), before, "node 1 was disturbed");
+    reconnect(world, 3, &[1]);
+}
+
+fn lone_replica(world: &mut World) {
+    for id in world.machines() {
+        world.crash(id, Crash::Kill);
+    }
+    let writes_before = count_of("effect Persist");
+    world.start_node(1);
+    world.run_for(10 * SECOND);
+    assert_eq!(served_slots(world), 0, "one node is not a quorum");
+    let writes = count_of("effect Persist") - writes_before;
+    assert!(writes < 10, "it should wait for a quorum, not retry");
+
+    world.start_node(2);
+    world.run_until(10 * SECOND, |world| served_slots(world) == Slot::count());
+    assert_eq!(served_slots(world), Slot::count(), "two nodes are a quorum");
+}
+
+fn unreplicated_owner(world: &mut World) {
+    let attempts = || count_of("send PreVote") + count_of("effect CatchUp");
+    let before = attempts();
+    world.crash(1, Crash::Kill);
+    world.run_for(20 * SECOND);
+    assert_eq!(attempts(), before, "a node has tried to take over");
+}
+
+fn rolling_power_loss(world: &mut World) {
+    for id in world.machines() {
+        world.crash(id, Crash::PowerLoss);
+        world.start_node(id);
+        world.settle();
+        expect_data_on_replicas_only(world);
+    }
+}
+
+fn blackout(world: &mut World) {
+    world.environment().start_burst();
+    world.run_for(20);
+    for id in world.machines() {
+        world.crash(id, Crash::PowerLoss);
+    }
+
+    world.start_node(1);
+    world.start_node(2);
+    world.run_for(8 * SECOND);
+    assert_eq!(served_slots(world), 0, "node 3 may have newer data");
+}
+
+fn changed_weights(world: &mut World) {
+    for (id, weight) in [(1, 4), (2, 8), (1, 1)] {
+        reconfigure(world, id, NodeCommand::Weight(weight));
+    }
+}
+
+fn changed_replica_count(world: &mut World) {
+    let quarantines = false;
+    for replicas in [1, 3] {
+        world.history().record_replicas(replicas, quarantines);
+        // Some slots get a new owner at the same time.
+        world.command(2, NodeCommand::Weight(u32::from(replicas) * 2));
+        reconfigure(world, 1, NodeCommand::Replicas(replicas));
+
+        for chosen in Slot::all().filter_map(|slot| world.chosen(slot)) {
+            assert_eq!(chosen.replicas.as_slice().len(), usize::from(replicas));
+        }
+    }
+}
+
+/// Sends a command that changes the targets, and waits until the slots have followed.
+fn reconfigure(world: &mut World, id: MachineId, command: NodeCommand) {
+    world.command(id, command);
+    world.run_for(SECOND);
+    world.settle();
+    expect_data_on_replicas_only(world);
+}
+
+/// Asserts that each replica has complete data (R5), and that other nodes have dropped theirs (R8).
+fn expect_data_on_replicas_only(world: &World) {
+    for id in world.machines() {
+        let engine = world.node(id).expect("the cluster has settled").engine;
+        let disk = world.machine(id).disk().borrow();
+        for slot in Slot::all() {
+            let chosen = world.chosen(slot).expect("the cluster has settled");
+            if chosen.replicas.contains(engine.info().node) {
+                let state = disk.synced_acceptor_state(slot);
+                assert!(state.is_complete(), "node {id} lacks slot {slot}");
+            } else {
+                let position = engine.table().slots().position(slot);
+                assert_eq!(position, Position::default(), "node {id} keeps slot {slot}");
+            }
+        }
+    }
+}
+
+fn owned_by(world: &World, id: MachineId) -> Vec<Slot> {
+    Slot::all()
+        .filter(|&slot| world.owner(slot) == Some(id))
+        .collect()
+}
+
+fn served_slots(world: &World) -> usize {
+    Slot::all().filter(|&slot| world.is_served(slot)).count()
 }
 
 /// Cuts both directions of the links between `id` and `others`.

@@ -111,6 +111,16 @@ mod scripts {
         moved_quarantine: "--script moved-quarantine --replicas 1",
         paused_replica: "--script paused-replica --nodes 4",
         raised_limit: "--script raised-limit",
+        killed_owner: "--script killed-owner",
+        paused_owner: "--script paused-owner",
+        restarted_replica: "--script restarted-replica",
+        lone_replica: "--script lone-replica",
+        unreplicated_owner: "--script unreplicated-owner --replicas 1",
+        rolling_power_loss: "--script rolling-power-loss",
+        blackout: "--script blackout",
+        changed_weights: "--script changed-weights --nodes 5",
+        changed_replica_count: "--script changed-replica-count --nodes 4",
+        changed_weights_with_one_replica: "--script changed-weights --replicas 1",
     }
 }
 

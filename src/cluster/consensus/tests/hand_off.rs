@@ -35,19 +35,6 @@ fn hand_off_steps() -> usize {
 }
 
 #[test]
-fn a_slot_moves_to_its_target_without_losing_grants() {
-    let mut world = before_hand_off(3);
-    world.run_for(Duration::from_secs(2));
-    assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
-    assert_eq!(world.node(1).serves(), [4, 5]);
-    world.check_settled();
-    assert!(
-        !world.node(1).data.keys().any(|slot| slot.number() < 4),
-        "R8: the old owner must drop the data"
-    );
-}
-
-#[test]
 fn a_hand_off_recovers_from_a_crash_at_any_step() {
     for interrupt_at in 0..=hand_off_steps() {
         for crashed in [vec![1], vec![2], vec![1, 2]] {

@@ -92,7 +92,7 @@ pub(super) struct World {
     pub(super) messages: VecDeque<(NodeId, NodeId, Packet)>,
     pub(super) now: MonoTime,
     /// The ids of the acknowledged grants.
-    pub(super) acknowledged: BTreeMap<Slot, BTreeSet<u64>>,
+    acknowledged: BTreeMap<Slot, BTreeSet<u64>>,
     grants_made: u64,
     history: History,
     /// Nodes that neither run nor send heartbeats.

@@ -1,5 +1,8 @@
 //! Tests of [`Consensus`](super::Consensus). Most run on the in-memory cluster in [`harness`].
 //!
+//! A test belongs here if it needs single steps, forged messages, or a state that no fault of the
+//! simulator produces. Any other scenario is a script in `src/sim/scripts.rs`.
+//!
 //! Assertion messages cite the protocol rules (O1 to T9, see the parent module) and these
 //! invariants:
 //! - **I2** A new epoch starts with every grant that was acknowledged before.
