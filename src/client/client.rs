@@ -209,7 +209,11 @@ impl Client {
     /// ```no_run
     /// # use ratelimit_client::{Client, Error};
     /// # async fn example(client: Client) -> Result<(), Error> {
-    /// let checks = [("requests", "user-7", 1), ("requests", "team-3", 1), ("bytes", "user-7", 500)];
+    /// let checks = [
+    ///     ("requests", "user-7", 1),
+    ///     ("requests", "team-3", 1),
+    ///     ("bytes", "user-7", 500),
+    /// ];
     /// let decision = client.check_all(checks).await?;
     /// if !decision.allowed {
     ///     println!("retry in {:?}", decision.retry_after);

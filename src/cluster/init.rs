@@ -5,9 +5,9 @@
 //!
 //! 1. Any node passes the request on to the *founder*, the node whose address sorts first in its
 //!    join list. Concurrent requests therefore meet at one node, which creates the cluster once.
-//! 2. The founder first asks *every* other seed to confirm that it belongs to no cluster and has the
-//!    same founder. A founder whose disk was replaced thus learns of the existing cluster, or waits
-//!    for the seeds that it cannot reach.
+//! 2. The founder first asks *every* other seed to confirm that it belongs to no cluster and has
+//!    the same founder. A founder whose disk was replaced thus learns of the existing cluster, or
+//!    waits for the seeds that it cannot reach.
 //! 3. In case the cluster lives on only in nodes that are not seeds, a node also reports that the
 //!    cluster exists while one of its members keeps dialling it.
 //!

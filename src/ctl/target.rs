@@ -10,8 +10,8 @@ use crate::format::{NodeId, join};
 /// The `--node` option of the commands that otherwise query every node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct OneNodeArgs {
-    /// Ask only this node: its host:port, or a prefix of its ID (if omitted, the first endpoint that
-    /// responds)
+    /// Ask only this node: its host:port, or a prefix of its ID (if omitted, the first endpoint
+    /// that responds)
     #[arg(long, value_name = "NODE")]
     #[expect(clippy::option_option, reason = "clap's type for an optional value")]
     node: Option<Option<String>>,

@@ -222,7 +222,8 @@ impl Decider {
         self.decide_from_counts(check, context)
     }
 
-    /// Decides for a key that is blocked for `blocked_ms`, or with `None` for one that is unlimited.
+    /// Decides for a key that is blocked for `blocked_ms`, or with `None` for one that is
+    /// unlimited.
     #[inline(never)]
     fn decide_uncounted(
         &self,
@@ -434,7 +435,8 @@ impl Decider {
         (!needs_disk(outcome)).then_some(outcome)
     }
 
-    /// In shadow mode, a check that can never be granted is reported like any other would-be denial.
+    /// In shadow mode, a check that can never be granted is reported like any other would-be
+    /// denial.
     #[cold]
     fn shadow_rejection(&self, check: &ResolvedCheck<'_>, mode: CheckMode) -> PendingDecision {
         let now = self.states.now();

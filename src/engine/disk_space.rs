@@ -22,7 +22,8 @@ use crate::storage::store::DiskUsage;
 /// written to the log twice and to an SST file, and other owners send their keys too.
 const BYTES_PER_NEW_KEY: u64 = 1024;
 
-/// The size of the row that the next checkpoint writes for a changed key, in the log and an SST file.
+/// The size of the row that the next checkpoint writes for a changed key, in the log and an SST
+/// file.
 const BYTES_PER_UNSAVED_KEY: u64 = 200;
 
 /// More keys than a node can create between two measurements. Such a bound is not enforced.

@@ -81,8 +81,8 @@ impl BudgetUpdater {
             .max()
             .unwrap_or(0);
         for estimate in &estimates {
-            // A policy with half as many keys as the largest is large too. Otherwise a flood that is
-            // spread over several policies would be stopped in only one of them.
+            // A policy with half as many keys as the largest is large too. Otherwise a flood that
+            // is spread over several policies would be stopped in only one of them.
             let is_large = 2 * estimate.keys >= most_keys;
             let new_keys = if is_large {
                 room.large_policy

@@ -16,16 +16,16 @@
 //! The [`executor`] handles the other operations on keys, such as refunds and overrides, and
 //! [`commands`] runs them against the table.
 //!
-//! Beneath all this, [`algorithm`] has the types of limit, [`table`] holds the key states in memory,
-//! and [`storage`] makes them durable. [`config`] reads the configuration files.
+//! Beneath all this, [`algorithm`] has the types of limit, [`table`] holds the key states in
+//! memory, and [`storage`] makes them durable. [`config`] reads the configuration files.
 //!
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
 //! runs the [`checkpointer`] in the background, and updates the [`key_budgets`] from the
 //! [`disk_space`].
 //!
-//! Applications get [`Limiter`] and [`config`] from the `distributed-rate-limiter` crate. Everything
-//! else is internal to the workspace.
+//! Applications get [`Limiter`] and [`config`] from the `distributed-rate-limiter` crate.
+//! Everything else is internal to the workspace.
 
 #![allow(
     missing_docs,

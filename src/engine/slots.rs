@@ -413,7 +413,8 @@ impl SlotManager {
     }
 }
 
-/// Adds the quarantine of a slot that lost data at slot time `lost_at`. It replaces any earlier one.
+/// Adds the quarantine of a slot that lost data at slot time `lost_at`. It replaces any earlier
+/// one.
 fn with_quarantine(slot: Slot, rows: Vec<Row>, lost_at: SlotTime) -> Vec<Row> {
     let id = StateId::first_in_slot(slot);
     let quarantine = Quarantine::new(lost_at).with_overrides_lost(true);

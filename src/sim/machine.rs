@@ -204,8 +204,8 @@ impl Machine {
         self.wall_base.set(self.wall_base.get() + span);
     }
 
-    /// Puts the wall clock ahead, or with a negative `offset_ms` behind, until this is called again.
-    /// That excuses no excess of a quota.
+    /// Puts the wall clock ahead, or with a negative `offset_ms` behind, until this is called
+    /// again. That excuses no excess of a quota.
     pub(crate) fn set_wall_clock_offset(&self, offset_ms: i64) {
         self.wall_offset_ms.set(offset_ms);
     }

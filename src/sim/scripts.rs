@@ -130,7 +130,8 @@ fn truncated_replica(world: &mut World) {
     world.run_for(4 * SECOND);
 }
 
-/// The backup is of the current boot. Node 3 is down meanwhile, so only node 1 knows that it is old.
+/// The backup is of the current boot. Node 3 is down meanwhile, so only node 1 knows that it is
+/// old.
 fn restored_backup(world: &mut World) {
     world.crash(3, Crash::Kill);
     world.run_for(SECOND);
@@ -256,7 +257,8 @@ fn paused_owner(world: &mut World) {
     world.unpause(1);
 }
 
-/// Asserts that once `fault` has stopped node 1, each of its slots goes to the next replica by rank.
+/// Asserts that once `fault` has stopped node 1, each of its slots goes to the next replica by
+/// rank.
 fn expect_failover(world: &mut World, fault: impl FnOnce(&mut World)) {
     let slots = owned_by(world, 1);
     let view = world.node(1).expect("the node is running").cluster.view();

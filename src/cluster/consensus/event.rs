@@ -90,7 +90,8 @@ pub(crate) enum ConsensusEvent {
     /// Part of the local data of these slots cannot be read (R5).
     Damaged { slots: SlotSet },
     /// The operator declares a node permanently lost. Slots that have no other replica left restart
-    /// on this node, from its copy and quarantined. Must be sent to one node only, and may be repeated.
+    /// on this node, from its copy and quarantined. Must be sent to one node only, and may be
+    /// repeated.
     ForceRecover { lost: NodeId },
 }
 

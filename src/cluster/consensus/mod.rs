@@ -47,13 +47,14 @@
 //! A *position* `(epoch, index)` counts a slot's commits within an epoch. An *incarnation* is one
 //! run of a node's process. Timeouts affect liveness only.
 //!
-//! Only some of the rules are model-checked. `tests/model` checks T5 and the rules that it relies on,
-//! in every order of a few failovers, power losses and damaged disks, for one slot on three fixed
-//! replicas. It is a model of the rules, and does not run this code. It omits changes of the replica
-//! set, refunds, clocks and forced recovery, which only the simulator samples.
+//! Only some of the rules are model-checked. `tests/model` checks T5 and the rules that it relies
+//! on, in every order of a few failovers, power losses and damaged disks, for one slot on three
+//! fixed replicas. It is a model of the rules, and does not run this code. It omits changes of the
+//! replica set, refunds, clocks and forced recovery, which only the simulator samples.
 //!
-//! Change a rule only with a model that shows the change to be safe. Comments cite the rules by their
-//! codes. The states of a slot and of a replica are defined in `src/docs/internals/consensus.md`.
+//! Change a rule only with a model that shows the change to be safe. Comments cite the rules by
+//! their codes. The states of a slot and of a replica are defined in
+//! `src/docs/internals/consensus.md`.
 //!
 //! Owner:
 //! - **O1** It grants only at an epoch that it started to serve in this incarnation, and only while
@@ -88,10 +89,9 @@
 //!   Enforced by `startup::record_data_loss` and `Consensus::on_damaged`.
 //! - **R6** A message belongs to one connection between two incarnations and never outlives it.
 //!   Enforced by `Consensus::on_disconnected` and `InboundStreams::register`.
-//! - **R7** A node whose disk was wiped, damaged or restored gets a new id. A restarted node takes no
-//!   part until its peers have checked its [generation](crate::gossip::generations).
-//!   Enforced by `startup::join_cluster`, `PeerAdmission::admit` and
-//!   `PeerAdmission::wait_until_checked`.
+//! - **R7** A node whose disk was wiped, damaged or restored gets a new id. A restarted node takes
+//!   no part until its peers have checked its [generation](crate::gossip::generations). Enforced by
+//!   `startup::join_cluster`, `PeerAdmission::admit` and `PeerAdmission::wait_until_checked`.
 //! - **R8** A node that is no longer a replica may delete the slot's data, but never its acceptor
 //!   state.
 //!   Enforced by `Consensus::write_tombstone_if_obsolete`.

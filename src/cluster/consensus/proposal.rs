@@ -146,9 +146,10 @@ enum PrepareResult {
 /// If no quorum has complete data, this waits for every replica that was not `removed`, and then
 /// settles for a quorum with truncated data.
 ///
-/// Suppose that all three replicas lose power, and come back with commits up to 7, 9 and 8. A commit
-/// that a quorum had synced has survived on that quorum, so the copy at 9 has it. Only unsynced
-/// grants can be missing, which a single node would have lost too. `tests/model` checks this.
+/// Suppose that all three replicas lose power, and come back with commits up to 7, 9 and 8. A
+/// commit that a quorum had synced has survived on that quorum, so the copy at 9 has it. Only
+/// unsynced grants can be missing, which a single node would have lost too. `tests/model` checks
+/// this.
 fn evaluate_promises(
     base: &SlotConfig,
     promises: &[(NodeId, SlotPromise)],
@@ -434,8 +435,8 @@ impl SlotProposal {
         }
     }
 
-    /// Restarts the slot in quarantine, from the copy of `survivor` or else from what is left of the
-    /// local one (T5).
+    /// Restarts the slot in quarantine, from the copy of `survivor` or else from what is left of
+    /// the local one (T5).
     fn recover_from_loss(
         &mut self,
         cx: &mut RoleContext,

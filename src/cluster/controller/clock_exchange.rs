@@ -1,4 +1,5 @@
-//! Exchanges clock readings with peers, from which the engine tells whether to trust its wall clock.
+//! Exchanges clock readings with peers, from which the engine tells whether to trust its wall
+//! clock.
 
 use std::sync::Arc;
 

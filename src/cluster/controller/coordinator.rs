@@ -406,8 +406,8 @@ impl Coordinator {
                 let reason = rejection.to_string();
                 let will_rejoin =
                     can_rejoin && quorums::is_replicated(self.consensus()) != Some(false);
-                // Persisted too, so that the next start sets the directory aside, or fails before it
-                // serves anything. But the only copy of a slot is not given up for a clone that
+                // Persisted too, so that the next start sets the directory aside, or fails before
+                // it serves anything. But the only copy of a slot is not given up for a clone that
                 // started later.
                 let is_stored = (will_rejoin || !self.members.was_admitted())
                     && self.engine.put_meta(REMOVED_KEY, reason.as_bytes()).is_ok();

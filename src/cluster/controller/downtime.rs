@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, Slot, SlotSet};
 
-/// After this long without being served, a slot counts as unavailable and its checks stop waiting for
-/// it. Longer than an owner needs to take a slot back after a failed hand-off.
+/// After this long without being served, a slot counts as unavailable and its checks stop waiting
+/// for it. Longer than an owner needs to take a slot back after a failed hand-off.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The freezes that have ended.

@@ -303,7 +303,8 @@ impl ClusterHandle {
                     engine.put_meta(HISTORY_META_NAME, &history.encode()).ok();
                 }
                 PolicyEffect::Activate(change) => {
-                    // The set has been validated, so only the storage can fail. That stops the node.
+                    // The set has been validated, so only the storage can fail. That stops the
+                    // node.
                     if let Err(error) = engine.activate_policies(&change.set.set) {
                         tracing::error!(%error, "failed to activate policies");
                         return;

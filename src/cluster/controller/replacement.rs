@@ -2,9 +2,9 @@
 //! directory was wiped or set aside.
 //!
 //! [Placement](super::placement) stops waiting for a predecessor, so its slots move by ordinary
-//! reconfiguration, which needs a quorum of complete replicas. Once it holds no slot, this node marks
-//! it as having left. It is never marked as removed, because that would let consensus give up on its
-//! data (T5). Only an operator may do that.
+//! reconfiguration, which needs a quorum of complete replicas. Once it holds no slot, this node
+//! marks it as having left. It is never marked as removed, because that would let consensus give up
+//! on its data (T5). Only an operator may do that.
 
 use std::time::Duration;
 

@@ -6,8 +6,8 @@
 //!
 //! Each hello states the generation at which its process started. Suppose that a snapshot is taken
 //! at generation 50, and that the node runs on until 60. After a crash or a power loss it starts at
-//! 60 or more, because it announced only what it had synced. Restored from the snapshot it starts at
-//! 50, and is rejected. Restarting does not help it, since a node without peers does not count.
+//! 60 or more, because it announced only what it had synced. Restored from the snapshot it starts
+//! at 50, and is rejected. Restarting does not help it, since a node without peers does not count.
 
 use std::collections::BTreeMap;
 

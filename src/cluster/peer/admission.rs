@@ -178,8 +178,8 @@ impl PeerAdmission {
     /// Rejects a peer that has this node's id.
     ///
     /// If the peer also has this node's address, this node has dialled itself. Otherwise one of the
-    /// two runs on a copy of the other's data directory, and the other members decide which. If there
-    /// are no other members, the process that dials is the one that must stop.
+    /// two runs on a copy of the other's data directory, and the other members decide which. If
+    /// there are no other members, the process that dials is the one that must stop.
     fn reject_duplicate_id(&self, identity: MemberId, hello: &PeerHello) -> PeerRejection {
         let local = &self.local.identity;
         if identity.address == local.address {

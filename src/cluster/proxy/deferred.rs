@@ -29,7 +29,8 @@ pub struct DeferredCheck<'a> {
     pub mode: CheckMode,
     /// Time left until the caller's deadline.
     pub timeout: Duration,
-    /// The checks that the caller has outstanding. See [`has_room`](ratelimit_core::types::has_room).
+    /// The checks that the caller has outstanding. See
+    /// [`has_room`](ratelimit_core::types::has_room).
     pub load: usize,
 }
 

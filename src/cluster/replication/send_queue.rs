@@ -1,8 +1,8 @@
 //! Send queues of the replication streams. The committer fills them, and each stream's task drains
 //! its own.
 //!
-//! A slow replica never blocks a commit: its send queue overflows and its stream is closed. A frame is
-//! written on the stream that it was queued for, or not at all (R6).
+//! A slow replica never blocks a commit: its send queue overflows and its stream is closed. A frame
+//! is written on the stream that it was queued for, or not at all (R6).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -53,7 +53,8 @@ impl SendQueue {
         }
     }
 
-    /// Queues an encoded frame. Returns `false` if the send queue overflows, or has overflowed before.
+    /// Queues an encoded frame. Returns `false` if the send queue overflows, or has overflowed
+    /// before.
     fn push(&self, frame: Vec<u8>) -> bool {
         let queued = self.queue.lock().push(frame, self.max_bytes);
         self.ready.notify_one();
@@ -69,8 +70,8 @@ impl SendQueue {
         self.overflowed.notify_one();
     }
 
-    /// Resolves once the send queue has overflowed, even if the writer is blocked. Supports a single
-    /// waiter. Cancel safe.
+    /// Resolves once the send queue has overflowed, even if the writer is blocked. Supports a
+    /// single waiter. Cancel safe.
     pub(super) async fn overflowed(&self) {
         while !self.queue.lock().overflowed {
             self.overflowed.notified().await;
@@ -158,7 +159,8 @@ impl SendQueues {
     }
 
     /// Encodes a frame and queues it for one stream, without blocking. Returns `false` if the frame
-    /// was dropped, which normally means that the stream has ended or its send queue has overflowed.
+    /// was dropped, which normally means that the stream has ended or its send queue has
+    /// overflowed.
     pub(super) fn send(&self, peer: NodeId, stream_id: u64, frame: &OwnerFrame<'_>) -> bool {
         let mut bytes = Vec::new();
         if let OwnerFrame::Commit { groups, .. } = frame {

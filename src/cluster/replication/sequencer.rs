@@ -2,8 +2,9 @@
 //! buffered or rejected. Sans-IO.
 //!
 //! A slot is either *following* or *behind*. While it is behind, the groups of the newest epoch are
-//! buffered until a snapshot is installed; [`CommitSequencer::follow`] then returns them for replay. The
-//! buffer is bounded: when it is full, the slot's groups are rejected until catch-up restarts.
+//! buffered until a snapshot is installed; [`CommitSequencer::follow`] then returns them for
+//! replay. The buffer is bounded: when it is full, the slot's groups are rejected until catch-up
+//! restarts.
 //!
 //! An acknowledgement covers every group except those of the slots that it lists as rejected. Slots
 //! with buffered groups are listed too, or an owner that believes the slot to be in sync would

@@ -39,7 +39,10 @@ const MAX_JITTER: Duration = Duration::from_secs(1);
 ///     fn decide(&self, _: Check<'_>, _: CheckOptions) -> BoxFuture<'_, Result<Decision, Error>> {
 ///         Box::pin(async { Ok(Decision::deny(10, Duration::from_secs(1))) })
 ///     }
-///     fn check_all(&self, checks: Vec<Check<'_>>) -> BoxFuture<'_, Result<AtomicDecision, Error>> {
+///     fn check_all(
+///         &self,
+///         checks: Vec<Check<'_>>,
+///     ) -> BoxFuture<'_, Result<AtomicDecision, Error>> {
 ///         let decisions = vec![Decision::deny(10, Duration::from_secs(1)); checks.len()];
 ///         Box::pin(async { Ok(decisions.into()) })
 ///     }

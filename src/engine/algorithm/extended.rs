@@ -256,7 +256,8 @@ impl ExtendedState {
         });
     }
 
-    /// See [`LowWaterMarks::track_reservations`](super::low_water::LowWaterMarks::track_reservations).
+    /// See
+    /// [`LowWaterMarks::track_reservations`](super::low_water::LowWaterMarks::track_reservations).
     pub(super) fn track_reservations(
         &mut self,
         first_open_since: impl Fn(SlotTime) -> Option<SlotTime>,
@@ -296,8 +297,8 @@ impl ExtendedState {
         for counter in &mut self.counters {
             let mut grant = grant;
             if !is_time_known {
-                // The grant may be among those that only the other limits still count. If they count
-                // 10 permits and this one 7, then a refund of 5 returns only 2 here.
+                // The grant may be among those that only the other limits still count. If they
+                // count 10 permits and this one 7, then a refund of 5 returns only 2 here.
                 let lapsed = max_used.saturating_sub(counter.get().used(context));
                 grant.cost = grant.cost.saturating_sub(lapsed);
             }
@@ -405,7 +406,8 @@ impl ExtendedState {
         self.key_override.is_some()
     }
 
-    /// How long a grant counts under the state's sliding windows or its override's own limits, or 0.
+    /// How long a grant counts under the state's sliding windows or its override's own limits,
+    /// or 0.
     pub(crate) fn longest_window_ms(&self) -> u64 {
         let override_limits = self
             .key_override

@@ -306,7 +306,8 @@ impl LayoutRegistry {
         });
     }
 
-    /// Notes the longest window of an extended state that has come from the store or from another node.
+    /// Notes the longest window of an extended state that has come from the store or from another
+    /// node.
     pub(crate) fn record_extended_window(&self, window_ms: u64) {
         self.longest_extended_ms
             .fetch_max(window_ms, Ordering::Relaxed);

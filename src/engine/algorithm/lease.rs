@@ -3,7 +3,8 @@
 //! A [sliding window](super::window) counts a bucket in full until one window after the bucket's
 //! *end*. Its invariant therefore also holds for a permit that is spent at any time before its
 //! bucket ends, and a lease needs no state of its own. Two other rules keep that true: a change of
-//! window moves counts to the end of their bucket, and a quarantine also outlasts the longest lease.
+//! window moves counts to the end of their bucket, and a quarantine also outlasts the longest
+//! lease.
 
 use ratelimit_core::policy::{Limit, LimitKind, Limits, MAX_LEASE_MS};
 use ratelimit_core::types::SlotTime;

@@ -1,13 +1,13 @@
 //! The low-water marks of a [token bucket](super::token_bucket): how much a refund may return.
 //!
 //! A grant's mark is the bucket's lowest usage since the millisecond of the grant. Suppose that
-//! 4,000 permits are reserved, and that the usage falls to 1,000 before other grants raise it again.
-//! Without the reservation the bucket would have been full for a while, and gained nothing. The
-//! usage would now be only 1,000 lower, so that is all that cancelling may return.
+//! 4,000 permits are reserved, and that the usage falls to 1,000 before other grants raise it
+//! again. Without the reservation the bucket would have been full for a while, and gained nothing.
+//! The usage would now be only 1,000 lower, so that is all that cancelling may return.
 //!
 //! A later grant's mark is never below an earlier one's, so the marks form a staircase. A grant
-//! without a step of its own uses the one before it. That is always safe, and it is exact if the two
-//! would have had the same height.
+//! without a step of its own uses the one before it. That is always safe, and it is exact if the
+//! two would have had the same height.
 
 use ratelimit_core::types::SlotTime;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,8 @@
 //! The state is the *theoretical arrival time* (TAT): when the bucket will be full again. A grant
 //! moves it to `max(TAT, now) + cost / rate`, and is allowed only if the result is at most
 //! `now + burst / rate`. Times are counted in ticks so small that a millisecond and a permit are
-//! both whole numbers of them, so nothing is rounded.
+//! both whole numbers of them, so nothing is rounded. For example, at 3 permits per 1,000 ms, a
+//! millisecond is 3 ticks and a permit is 1,000.
 //!
 //! **Invariant**: the permits granted in any interval of length `d` are at most
 //! `burst + rate × (d + 1 ms)`. Proof: let the first and last of these grants happen at slot times
@@ -23,7 +24,8 @@ use super::context::LimitContext;
 use super::counter::Counter;
 use super::low_water::LowWaterMarks;
 
-/// A settlement above its estimate leaves a bucket at most this many refill times from full.
+/// Caps the debt from settling a reservation above its estimate, in multiples of the burst. With a
+/// burst of 100, such a settlement raises the usage to at most 400.
 const MAX_DEBT_REFILLS: u64 = 4;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -32,8 +34,8 @@ pub(super) struct TokenBucket {
     rate: RefillRate,
     /// The theoretical arrival time, in ticks.
     full_at: u128,
-    /// Since when the bucket has been refilling at this rate, without being full or forgiven any
-    /// usage.
+    /// The start of the current, uninterrupted refill. A new one starts when a full bucket is drawn
+    /// from, when the rate changes, and when usage is forgiven.
     since: SlotTime,
     /// The burst that last applied. It only caps debt, which a settlement can cause even while the
     /// key has other limits, or is blocked.
@@ -92,8 +94,8 @@ impl TokenBucket {
         self.cap_ticks(self.ticks_for(permits), now);
     }
 
-    /// Forgives any usage beyond `ticks`. That may include any of the grants so far, so none of them
-    /// can be refunded afterwards.
+    /// Forgives any usage beyond `ticks`. That may include any of the grants so far, so none of
+    /// them can be refunded afterwards.
     fn cap_ticks(&mut self, ticks: u128, now: SlotTime) {
         let latest = self.ticks_at(now).saturating_add(ticks);
         if self.full_at > latest {
@@ -159,15 +161,15 @@ impl Counter for TokenBucket {
         self.cap_ticks(most, context.now);
     }
 
-    /// A grant of unknown time is taken to have just been made.
+    /// A grant of unknown time (`SlotTime::MAX`) is treated as if it had just been made.
     fn refund(&mut self, grant: Grant, &LimitContext { now, .. }: &LimitContext<'_>) -> u64 {
         let usage = self.ticks_until_full(now);
         let wanted = self.ticks_for(grant.cost).min(usage);
         self.marks.record_usage(usage);
 
-        // The part of the grant that cannot have refilled yet is refunded in any case. At 10 permits
-        // a second, that is 70 of a grant of 100 after 3 s. It leaves the marks of earlier grants
-        // alone. The rest is refunded only as far as the grant's own mark allows.
+        // The part of the grant that cannot have refilled yet is refunded in any case. At 10
+        // permits a second, that is 70 of a grant of 100 after 3 s. It leaves the marks of earlier
+        // grants alone. The rest is refunded only as far as the grant's own mark allows.
         let mut ticks = 0;
         if grant.at >= self.since {
             let age_ms = now.ms_since(grant.at);

@@ -4,8 +4,9 @@
 //! [`Committer::wait_durable`]. One of the waiting tasks is elected to write the commit for all of
 //! them (see [`super::group_commit`]). Syncs run on a dedicated thread.
 //!
-//! Records replicated from other nodes are queued, and the next leader appends them before its own
-//! commit. Neither kind waits for more than one round, and one sync covers both.
+//! The elected task is the *leader*, and its turn is a *round*. Records replicated from other nodes
+//! are queued, and the next leader appends them before its own commit. So neither local changes nor
+//! replicated records wait for more than one round, and one sync covers both.
 //!
 //! Invariant: a `process` grant is not released before its record is appended, and an `fsync` grant
 //! not before its record is synced.
@@ -52,7 +53,8 @@ pub trait CommitSource: Send + Sync + 'static {
     fn assist_commit(&self) {}
 
     /// Reserves a sequence number for a replicated record. Local changes may have been given the
-    /// same number, so the caller must call [`Self::take_commit`] before it publishes it.
+    /// same number, so the caller must call [`Self::take_commit`] before it reports that number as
+    /// committed.
     fn reserve_seq(&self) -> u64;
 }
 
@@ -290,6 +292,7 @@ impl<C: CommitSource> Committer<C> {
         let queued = self.replicated.take();
         for run in mergeable_runs(&queued) {
             let seq = self.source.reserve_seq();
+            // A run has one owner, and is merged into a single journal record.
             let (first, _) = &run[0];
             record::begin(buffer);
             first.encode(seq, &run[1..], buffer);
@@ -359,8 +362,8 @@ impl JournalState {
         // `committed` during a round, and becomes the watermark, so it needs the sync too.
         //
         // But only `committed` is published as synced. Suppose that a local change waits for commit
-        // 7, and that a replicated record then takes that number. The change is written in record 8,
-        // so a sync of record 7 alone must not release it.
+        // 7, and that a replicated record then takes that number. The change is written in record
+        // 8, so a sync of record 7 alone must not release it.
         let written = self.last_written.load(Ordering::Acquire);
         let committed = self.group.committed();
         if committed.max(written) > self.group.synced() {
@@ -414,7 +417,10 @@ impl SyncThread {
         })
     }
 
-    /// The watermark is written at most once per tick, after a sync and never ahead of it.
+    /// Syncs on every request and tick, until storage fails.
+    ///
+    /// The watermark is the stored number of a synced record, from which recovery can tell that
+    /// commits are missing. It is written at most once per tick, and only after the sync.
     async fn run(shared: &JournalState, requests: &Notify, interval: Duration, mut watermark: u64) {
         let mut ticks = tokio::time::interval(interval.max(MIN_SYNC_INTERVAL));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -58,8 +58,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Fails with [`StoreError::Unreadable`] if a file of meta values is damaged, even in a part that
-    /// has been superseded. That would fail a later compaction, and with it all writes.
+    /// Fails with [`StoreError::Unreadable`] if a file of meta values is damaged, even in a part
+    /// that has been superseded. That would fail a later compaction, and with it all writes.
     fn check_meta_files(&self) -> Result<(), StoreError> {
         Ok(())
     }
@@ -199,7 +199,8 @@ impl DiskUsage {
         })
     }
 
-    /// How large the log may grow. On a small disk, the usual bounds would let existing keys fill it.
+    /// How large the log may grow. On a small disk, the usual bounds would let existing keys fill
+    /// it.
     pub(crate) const fn max_log_bytes(self) -> u64 {
         self.total_bytes / 8
     }

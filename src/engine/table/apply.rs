@@ -2,7 +2,8 @@
 //! the WAL at startup.
 //!
 //! A replica applies a group atomically, under its stripe's lock, and only if it is the next one of
-//! the epoch that the slot follows (rule R1). Applied states are marked unsaved but not dirty,
+//! the epoch that the slot follows (rule R1). Applied states are marked *unsaved*, so that the next
+//! checkpoint writes them. They are not marked *dirty*, which would put them in the next commit,
 //! because the caller appends the group itself to the WAL.
 //!
 //! The caller must apply a group *before* appending it. A checkpoint notes the last appended
@@ -100,7 +101,8 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
                         self.apply_entries(group, own)
                     }
                     DecodedGroup::Invalid(error) => {
-                        // A group that would not have been applied anyway is no reason for a snapshot.
+                        // An error makes the slot need a snapshot. If the group would be rejected
+                        // anyway, for example as a duplicate, report that instead.
                         rejection(&self.stripes.lock(group.slot), group).ok_or(error)
                     }
                 };
@@ -110,8 +112,8 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
     }
 
     fn decode(&mut self, group: &SlotGroup<'_>, entries: &mut Vec<InternedEntry>) -> DecodedGroup {
-        // The fast path needs no lookup in the registry, so it applies only if the layout is the one
-        // that was pinned last.
+        // The fast path avoids a lookup in the layout registry by reusing the id that was pinned
+        // last. That works only if this group has the same layout.
         if let Some(update) = group.as_single_bucket()
             && let Some((layout, id)) = self.pins.last()
             && layout.specs() == [update.spec]
@@ -319,7 +321,9 @@ fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
         .reservations
         .was_reset_after(quarantine.since, time);
     let is_superseded = match &entry.state.extended {
+        // An admin has set the key's usage since the loss.
         Some(state) => entry.is_full() && state.exempted_at() >= Some(quarantine.since),
+        // The lost counts have expired.
         None => quarantine.left_ms(entry.state.layout.longest_window_ms(), time) == 0,
     };
     is_newer_full_state || is_reset || is_superseded
@@ -360,6 +364,7 @@ fn replay_group(
     let slots = stripe.slots_mut();
     slots.observe_epoch(group.position.epoch);
     let replay_after = slots.replay_after(group.slot);
+    // Skip the group if the slot is absent, or if its installed rows supersede the group.
     if replay_after.is_none_or(|position| group.position <= position) {
         return Ok(());
     }
@@ -394,8 +399,9 @@ fn replay_group(
             continue;
         }
 
-        // A delta builds on the key's row, which may not have fitted in the table. A row that cannot
-        // be decoded is ignored: loading the rows has found it already, and quarantines its key.
+        // A delta builds on the key's row, which may not have fitted in the table. A row that
+        // cannot be decoded is ignored: loading the rows has found it already, and quarantines its
+        // key.
         if has_evicted
             && !entry.is_full()
             && !stripe.records().contains(entry.id)

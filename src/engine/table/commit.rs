@@ -7,8 +7,8 @@
 //! `shuttle`.
 //!
 //! Several threads can encode one commit, each a range of stripes. The committer goes through the
-//! ranges in ascending order, and threads that wait for it help in descending order. They start only
-//! after the sequence number was incremented, so the argument above holds for them too.
+//! ranges in ascending order, and threads that wait for it help in descending order. They start
+//! only after the sequence number was incremented, so the argument above holds for them too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;

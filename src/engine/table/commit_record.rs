@@ -2,7 +2,8 @@
 //! previous commit, in one *group* per slot.
 //!
 //! ```text
-//! record = crc32 (4; of the rest) version (1) seq (8) stamp_ms (8) owner (16), then groups to the end
+//! record = crc32 (4; of the rest) version (1) seq (8) stamp_ms (8) owner (16),
+//!          then groups to the end
 //! group  = slot (2) epoch counter (varint) index (varint) clock_ms (varint) length (4),
 //!          then `length` bytes of entries
 //! entry  = state id (16, big-endian) kind (1) body
@@ -10,8 +11,9 @@
 //!        | the slot's first state id (16, big-endian) QUARANTINE (1) quarantine
 //! ```
 //!
-//! See [`super::codec`] for `body`, `reservations`, `patch` and `quarantine`. A group's epoch is
-//! its counter plus the record's `owner`.
+//! Sizes are in bytes. See [`super::codec`] for `body`, `reservations`, `patch` and `quarantine`.
+//! An epoch consists of a counter and a node. A group stores only the counter, because the node is
+//! the record's `owner`.
 //!
 //! Counts are absolute, so replaying a record twice is harmless. Groups are also the unit of
 //! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of

@@ -220,9 +220,10 @@ impl<'a> LockedKey<'a> {
         };
 
         // A leased permit must be spent before its bucket ends. Suppose that an override has
-        // replaced a limit whose buckets are 10 ms wide with one whose buckets are 1 s wide. The old
-        // counter is retired: it keeps counting, and applies again when the override ends. A lease
-        // would last for the wide bucket, so the old counter would forget its permits too early.
+        // replaced a limit whose buckets are 10 ms wide with one whose buckets are 1 s wide. The
+        // old counter is retired: it keeps counting, and applies again when the override ends. A
+        // lease would last for the wide bucket, so the old counter would forget its permits too
+        // early.
         let extended = self.extended(Some(index));
         if extended.is_some_and(|state| state.has_retired_counters(self.now)) {
             return Err(outcome);
@@ -415,8 +416,8 @@ impl<'a> LockedKey<'a> {
     /// acknowledged counts, and would deny the key too. So a denial waits only until the slot's
     /// changes are acknowledged.
     ///
-    /// But the new owner may have counted more since, or settled the key's reservations. So a grant,
-    /// or any verdict on a key with open reservations, needs a quorum's confirmation.
+    /// But the new owner may have counted more since, or settled the key's reservations. So a
+    /// grant, or any verdict on a key with open reservations, needs a quorum's confirmation.
     #[inline]
     fn decided_without_change(&mut self, verdict: Verdict) -> CheckOutcome {
         let id = self.query.id;
@@ -521,7 +522,8 @@ impl<'a> LockedKey<'a> {
             None => return AppliedUpdate::NO_CHANGE,
         };
 
-        // The reset marker must also outlast the grants that were lost, which the state does not show.
+        // The reset marker must also outlast the grants that were lost, which the state does not
+        // show.
         let lost_until = if was_quarantined {
             now.plus_ms(effective.limits().longest_window_ms() + 1)
         } else {
@@ -858,7 +860,8 @@ impl<'a> LockedKey<'a> {
 
     // Converting the key to its limits
 
-    /// The key's state under its effective limits. If that takes a conversion, this converts a copy.
+    /// The key's state under its effective limits. If that takes a conversion, this converts a
+    /// copy.
     fn state(
         &self,
         found: Option<RecordIndex>,

@@ -143,8 +143,8 @@ pub(crate) fn load_at_startup(
 /// Loads an evicted state after [`super::CheckOutcome::NotLoaded`]. `row` is `None` if the store
 /// has none.
 ///
-/// The row is ignored if the state is in memory by now. It is also ignored if the stripe has evicted
-/// anything since `generation` was returned, because the row could then be stale.
+/// The row is ignored if the state is in memory by now. It is also ignored if the stripe has
+/// evicted anything since `generation` was returned, because the row could then be stale.
 pub(crate) fn reload_evicted(
     table: &Table,
     id: StateId,

@@ -25,8 +25,8 @@
 //! reverse.
 //!
 //! **Serving.** Whether a slot is served is checked under its stripe's lock, so nothing is granted
-//! in a slot after [`slots::Slots::freeze`] returns. A slot is served at most once per installation: it
-//! must be installed again after a freeze or a restart.
+//! in a slot after [`slots::Slots::freeze`] returns. A slot is served at most once per
+//! installation: it must be installed again after a freeze or a restart.
 //!
 //! **Time.** Callers pass the node's clock, and the table converts it to the slot's. Each stripe
 //! remembers the latest time it has seen and never uses an earlier one, so a caller may read the

@@ -67,7 +67,8 @@ impl BitOr for StateFlags {
 pub(super) struct StateRecord {
     pub(super) id: StateId,
     pub(super) state: KeyState,
-    /// The layout under which `state` was counted: [`LayoutId::EXTENDED`] exactly if it is extended.
+    /// The layout under which `state` was counted: [`LayoutId::EXTENDED`] exactly if it is
+    /// extended.
     pub(super) layout: LayoutId,
     pub(super) flags: StateFlags,
 }

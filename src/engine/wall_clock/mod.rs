@@ -30,8 +30,8 @@ pub struct WallClockMonitor {
     baseline_ms: AtomicI64,
     /// A copy of [`ClockTrust::is_confirmed`].
     is_confirmed: AtomicBool,
-    /// Whether a configured policy has a calendar quota, or one has been unavailable since the
-    /// policies were loaded.
+    /// Whether this node has a use for its wall clock: either a configured policy has a calendar
+    /// quota, or a read has found the clock untrusted since the policies were loaded.
     is_needed: AtomicBool,
     log: Mutex<HealthLog>,
 }
@@ -57,6 +57,7 @@ impl WallClockMonitor {
 
     pub(crate) fn health(&self) -> ClockHealth {
         match self.max_error_ms {
+            // An empty change, to evaluate the clock as it is now.
             Some(_) => self.update(|_, _| ()),
             None if self.is_needed.load(Ordering::Relaxed) => ClockHealth::Off,
             None => ClockHealth::Ok,

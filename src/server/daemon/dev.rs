@@ -428,6 +428,7 @@ async fn example_key(admins: &[Admin]) -> Option<(String, String)> {
     for number in 42..1000 {
         let key = format!("user-{number}");
         let owner = first.owner(&key).await.ok()?;
+        // `served` means that the node that was asked, here the first, serves the key.
         if !owner.served || admins.len() == 1 {
             return Some((key, owner.owner_address));
         }
@@ -449,8 +450,11 @@ fn is_settled(ring: &RingStatus, nodes: usize) -> bool {
         && in_sync.all(|count| count >= u32::from(replicas.possible))
 }
 
-/// By default, the HTTP ports are at a fixed distance from the QUIC ports, or after the Redis ports
-/// if they would overlap. If the QUIC port is 0, which picks a free port, so is the HTTP port.
+/// The first node's HTTP address. By default, its port is the QUIC port plus 80, such as 7480.
+///
+/// If the nodes' HTTP ports would then overlap their Redis ports, they follow those instead: with
+/// Redis on 7479 to 7481, HTTP starts at 7482. If the QUIC port is 0, which picks a free port, so
+/// is the HTTP port.
 fn first_http_address(arguments: &Dev) -> SocketAddr {
     let quic = arguments.listen.port();
     let nodes = arguments.nodes;

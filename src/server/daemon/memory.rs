@@ -51,7 +51,7 @@ pub(crate) fn table_budget(config: &NodeConfig, default: u64) -> u64 {
 fn available_for_table(limit: u64, checkpoint_bytes: u64) -> u64 {
     let commits = checkpoint_bytes.min(MAX_WAL_BUFFER_BYTES);
     let remaining = limit.saturating_sub(BASE_BYTES).saturating_sub(commits);
-    // The table can temporarily exceed its limit by an eighth.
+    // The table can temporarily grow to 9/8 of its limit, and even that must fit.
     remaining / 9 * 8
 }
 

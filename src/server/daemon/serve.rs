@@ -194,8 +194,8 @@ fn warn(warnings: &[Diagnostic]) {
     }
 }
 
-/// Blocks until a stop signal arrives or the node steps down. Meanwhile reloads policies and secrets,
-/// and warns about expiring certificates.
+/// Blocks until a stop signal arrives or the node steps down. Meanwhile reloads policies and
+/// secrets, and warns about expiring certificates.
 fn run_until_stopped(
     node: &Node,
     watcher: &mut PolicyFileWatcher,

@@ -109,7 +109,8 @@ impl FastPath {
                 biased;
                 () = poll_fn(|cx| pipeline.poll(cx)), if !pipeline.is_empty() => {
                     idle_ticks = 0;
-                    // Reads have priority, so a busy client could starve the shutdown branch.
+                    // The shutdown branch runs only while the connection is idle, so a busy client
+                    // could starve it.
                     if next == Next::Read && shutdown.is_triggered() {
                         next = if input.is_empty() { Next::Close } else { Next::HandOver };
                     }

@@ -56,8 +56,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node and blocks until it serves requests. With an empty data directory and a join
-    /// list, that is once it has joined a cluster or been told to create one, however long it takes.
+    /// Starts a node and blocks until it serves requests. A node with an empty data directory and a
+    /// join list first waits, without a timeout, until it joins a cluster or is told to create one.
     ///
     /// In a cluster with three replicas, a node with a join list sets a damaged or stale data
     /// directory aside, and joins as a new member.
@@ -164,11 +164,12 @@ impl Node {
             &**engine.store(),
         )?;
 
-        // The kernel accepts TCP connections as soon as a port is bound, so that has to wait until
-        // the node has joined and recovered. But it must precede the controller, or a node that
-        // cannot bind would announce itself to the cluster.
+        // The TCP ports are bound only now that the node has joined and recovered, because the
+        // kernel accepts connections at once. They are bound before the controller starts, so that
+        // a node that cannot bind them never announces itself to the cluster.
         let mut listeners = Listeners::new(worker_count);
         let resp = RespHandle::bind(&options.resp, resp_password.as_ref(), &mut listeners)?;
+        // The metrics need the cluster handle, which exists only once the controller has started.
         let cluster_cell = Arc::new(OnceLock::new());
         let metrics = NodeMetricsSource::new(&engine, &cluster_cell, &certificates);
         let http = HttpHandle::bind(&options.http, &certificates, metrics, &mut listeners)?;
@@ -326,8 +327,9 @@ impl Node {
         self.controller.cluster.stepped_down()
     }
 
-    /// Resolves when peers have found that the node's data directory is an old copy. The node grants
-    /// nothing. Stop it and start it again, and it rebuilds itself from its peers. Cancel safe.
+    /// Resolves when peers have found that the node's data directory is an old copy. The node
+    /// grants nothing. Stop it and start it again, and it rebuilds itself from its peers. Cancel
+    /// safe.
     pub fn must_rejoin(&self) -> impl Future<Output = ()> + Send + use<> {
         self.controller.cluster.must_rejoin()
     }

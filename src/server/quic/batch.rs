@@ -43,8 +43,8 @@ pub(super) struct RequestBatch {
     /// How long the batch may have been queued before it was read. It is deducted from each
     /// request's timeout.
     queued_ms: u64,
-    /// Empty between batches and kept only for their capacity, because the items borrow from the
-    /// input.
+    /// Empty vectors whose allocations the next batch reuses. The checks themselves borrow from the
+    /// input, so they cannot be kept here.
     spare: Checks<'static>,
     decisions: BatchDecisions,
     requests: Vec<AdmittedRequest>,
@@ -193,8 +193,8 @@ impl RequestBatch {
         Ok(())
     }
 
-    /// Only nodes, which forward requests, and operators may manage overrides, set usage, or use the
-    /// inline policies of other frontends.
+    /// Only nodes, which forward requests, and operators may manage overrides, set usage, or use
+    /// the inline policies of other frontends.
     fn authorize(
         &self,
         request: &BatchedRequest<'_>,
@@ -206,7 +206,7 @@ impl RequestBatch {
             _ => (None, false),
         };
         let targets = checks.iter().chain(peeks).map(|check| &check.target);
-        let is_foreign = targets.chain(command).any(|target| match target.policy {
+        let uses_other_namespace = targets.chain(command).any(|target| match target.policy {
             PolicyRef::Inline { namespace, .. } => namespace != Namespace::Native,
             PolicyRef::Named(_) => false,
         });
@@ -214,7 +214,7 @@ impl RequestBatch {
             self.remote,
             RemoteIdentity::Authenticated(Role::Node | Role::Admin)
         );
-        if (is_foreign || is_admin_command) && !is_privileged {
+        if (uses_other_namespace || is_admin_command) && !is_privileged {
             let needed = Role::Admin.to_string();
             return Err(WireError::RoleRefused { needed });
         }
@@ -240,7 +240,8 @@ impl RequestBatch {
         }
 
         let admission = self.dispatcher.admission();
-        // A peer's stream carries the requests of many callers.
+        // The higher a caller's load, the sooner a busy node refuses it. A peer's stream carries
+        // the requests of many callers, so it is not treated as one large caller.
         let load = if self.hop == Hop::Client {
             in_flight
         } else {
@@ -315,6 +316,7 @@ impl RequestBatch {
         let read_at = self.arrived.plus(Duration::from_millis(self.queued_ms));
         let mut deferred = Vec::new();
         let mut destinations = Vec::new();
+        // The closure returns `false` for a request that it has moved to `pending`.
         self.requests.retain(|request| {
             let id = request.id;
             let timeout = request.timeout;

@@ -182,7 +182,8 @@ fn split_inline(line: &mut [u8], arguments: &mut Vec<Range<usize>>) -> Result<()
                     quote = None;
                     (None, 1)
                 }
-                // Double quotes allow escapes such as `\n` and `\x41`. Single quotes allow only `\'`.
+                // Double quotes allow escapes such as `\n` and `\x41`. Single quotes allow only
+                // `\'`.
                 (Some(b'"'), &[b'\\', escape, ref rest @ ..]) => match (escape, hex_byte(rest)) {
                     (b'x', Some(byte)) => (Some(byte), 4),
                     _ => (Some(unescape(escape)), 2),

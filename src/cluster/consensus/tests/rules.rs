@@ -1,5 +1,5 @@
-//! The list of rules in `consensus/mod.rs` must name functions that exist. Most of them are private,
-//! so rustdoc cannot check links to them.
+//! The list of rules in `consensus/mod.rs` must name functions that exist. Most of them are
+//! private, so rustdoc cannot check links to them.
 
 use std::fs;
 use std::path::Path;

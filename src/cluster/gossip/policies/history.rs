@@ -14,8 +14,9 @@ const MAX_MISSED_SETS: usize = 64;
 ///
 /// Sets are identified by their hash, so comments and formatting do not count as changes.
 ///
-/// Suppose that all files change from A to B to C, and that this node's file lags. The node receives
-/// B and C from its peers. When its own file then becomes B, it must not take the cluster back to B.
+/// Suppose that all files change from A to B to C, and that this node's file lags. The node
+/// receives B and C from its peers. When its own file then becomes B, it must not take the cluster
+/// back to B.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileHistory {
     /// The last usable contents of the file.

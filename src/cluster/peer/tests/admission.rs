@@ -212,7 +212,8 @@ async fn untrusted_certificates_and_other_roles_are_rejected() {
     let authority = CertificateAuthority::create("test").unwrap();
     let foreign = CertificateAuthority::create("test").unwrap();
 
-    // The QUIC server checks certificates before the listener sees them, so this takes a whole node.
+    // The QUIC server checks certificates before the listener sees them, so this takes a whole
+    // node.
     let mut options = NodeOptions::new(credentials(&authority, Role::Node, &node_name(1)));
     options.workers = 1;
     let node = Node::start(&options, &PolicySet::default()).unwrap();

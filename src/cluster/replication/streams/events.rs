@@ -27,6 +27,8 @@ struct PeerEvents {
     behind: SlotSet,
     in_sync: SlotSet,
     out_of_sync: SlotSet,
+    /// The slots for which the peer has promised a newer epoch than this node's, each with the
+    /// highest such epoch.
     stale_epoch: BTreeMap<Slot, Epoch>,
 }
 

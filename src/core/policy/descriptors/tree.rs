@@ -125,7 +125,8 @@ impl DomainRules {
                 ValueMatch::Exact(value) => branches.exact.get(value)?,
                 ValueMatch::Range(range) => branches.ranges.get(range)?,
                 ValueMatch::Any => branches.any.as_deref()?,
-                // Only a `*` matches a `*`, so a pattern that matches this text covers it.
+                // Look up the pattern's own text as if it were a value. If `/api/*` matches the
+                // text `/api/v1/*`, it also matches every value that `/api/v1/*` does.
                 ValueMatch::Wildcard(pattern) => match branches.first_wildcard(pattern)? {
                     first if first == pattern => branches.wildcards.get(pattern)?,
                     earlier => return Some(earlier),
@@ -159,7 +160,8 @@ impl RuleBranches {
     fn matching(&self, value: &str) -> Option<&RuleNode> {
         self.exact
             .get(value)
-            // A pattern's own text is an exact match. Envoy Gateway sends route names with a `*`.
+            // A value that is spelled exactly like a pattern selects that pattern, even if an
+            // earlier one matches too. Envoy Gateway sends route names that contain a `*`.
             .or_else(|| self.wildcards.get(value))
             .or_else(|| longest_range(&self.ranges, value))
             .or_else(|| self.wildcards.get(self.first_wildcard(value)?))

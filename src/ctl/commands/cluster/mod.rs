@@ -41,18 +41,20 @@ pub(crate) struct ClusterArgs {
 enum ClusterCommand {
     /// Create a cluster from nodes that were started with the same --join list
     ///
-    /// Run this once, at any of the nodes. Every node in the list must be running with an empty data
-    /// directory. The command returns when all of them have joined and the replicas are in sync.
+    /// Run this once, at any of the nodes. Every node in the list must be running with an empty
+    /// data directory. The command returns when all of them have joined and the replicas are in
+    /// sync.
     ///
     /// If the cluster already exists, it changes nothing and exits with 0.
     Init(InitArgs),
     /// Show the health of the cluster, or with --node the health and counters of one node
     ///
-    /// Queries every node. The first line says how the cluster is, and what to do next. Exits with 0
-    /// if all keys are available and the cluster can lose a node, and otherwise with 1.
+    /// Queries every node. The first line says how the cluster is, and what to do next. Exits with
+    /// 0 if all keys are available and the cluster can lose a node, and otherwise with 1.
     ///
     /// A slot survives the loss of a node if a quorum of in-sync replicas remains. Lagging replicas
-    /// do not count, even if they are about to catch up. A single node exits with 0 if it is healthy.
+    /// do not count, even if they are about to catch up. A single node exits with 0 if it is
+    /// healthy.
     Status(StatusArgs),
     /// Change a cluster-wide setting
     #[command(subcommand)]

@@ -119,7 +119,8 @@ impl PolicySetBuilder {
         // envoyproxy/ratelimit counts each IPv6 address separately.
         set.ipv6_prefix = Ipv6Prefix::MAX;
         for (domain, mut rules) in self.domains {
-            // Replacing a name that no rule has is harmless in the input, but an error in the output.
+            // Replacing a name that no rule has is harmless in the input, but an error in the
+            // output.
             let names: BTreeSet<_> = rules.iter().filter_map(|r| r.name.clone()).collect();
             for rule in &mut rules {
                 rule.replaces.retain(|name| names.contains(name));

@@ -29,8 +29,8 @@ pub(super) struct ImportNote {
 
 /// The notes of an import.
 ///
-/// The methods that read a field, such as [`Self::text`], note a value of the wrong type as an error
-/// and then treat the field as absent. One run therefore reports all errors.
+/// The methods that read a field, such as [`Self::text`], note a value of the wrong type as an
+/// error and then treat the field as absent. One run therefore reports all errors.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     current_file: String,

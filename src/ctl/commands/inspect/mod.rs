@@ -39,13 +39,15 @@ Requires an admin certificate.";
 const CHART_ROWS: usize = 12;
 const CHART_WIDTH: u16 = 40;
 
-/// The timeout of a request to the owner, if all that it would add is which replicas are in sync.
+/// How long to wait for the owner if no policy is named. It is short, because the owner is then
+/// asked only which replicas are in sync, and the output can do without that.
 const SYNC_STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP, override_usage = "ratelimitctl inspect [OPTIONS] [POLICY] <KEY>")]
 pub(crate) struct InspectArgs {
-    /// Policy name, or NAMESPACE/NAME for an inline policy; omit it to see only the owner and replicas
+    /// Policy name, or NAMESPACE/NAME for an inline policy; omit it to see only the owner and
+    /// replicas
     policy: Option<String>,
     /// Key to inspect
     key: Option<String>,
@@ -180,8 +182,8 @@ pub(super) async fn inspect_key(
         .await
 }
 
-/// Sends `request` to the `owner` that `endpoint` has named. If the endpoint knows no owner, it gets
-/// the request itself, so that its error explains the outage.
+/// Sends `request` to the `owner` that `endpoint` has named. If the endpoint knows no owner, it
+/// gets the request itself, so that its error explains the outage.
 async fn with_owner<T>(
     connector: &Connector,
     endpoint: &Admin,
@@ -229,7 +231,8 @@ impl KeyExceptions {
 #[derive(Debug, Serialize)]
 struct InspectOutput {
     policy: Option<String>,
-    /// With `state`, what the key is counted as: for an IPv6 address, its network.
+    /// The key as the owner counts it: for an IPv6 address, its network. If `state` is `None`, the
+    /// key as the user gave it.
     key: String,
     #[serde(flatten)]
     placement: Placement,

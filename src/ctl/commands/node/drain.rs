@@ -55,7 +55,7 @@ pub(super) enum DrainOutcome {
     },
 }
 
-/// Fails unless another node can take the slots of the node whose view `ring` is.
+/// Fails unless another node can take the slots of the node that reported `ring`.
 pub(super) fn check_other_node_exists(ring: &RingStatus) -> Result<(), CliError> {
     let mut others = ring.nodes.iter().filter(|other| other.node != ring.node);
     if others.any(|other| matches!(other.state, NodeState::Alive | NodeState::Suspect)) {

@@ -215,9 +215,9 @@ impl WindowCounts {
         let max_used = usage.max().unwrap_or(0);
         let mut max_refunded = 0;
         for (list, limit) in limits {
-            // All limits count the same grants. If the longest window counts 10 permits and this one
-            // 7, then 3 have already expired here. The refunded grant may include those, so a refund
-            // of 5 returns only 2.
+            // All limits count the same grants. If the longest window counts 10 permits and this
+            // one 7, then 3 have already expired here. The refunded grant may include those, so a
+            // refund of 5 returns only 2.
             let already_expired = max_used - self.used(list, limit, now);
             let refundable = permits.saturating_sub(already_expired);
             let oldest = window::oldest_live_start(limit, now);

@@ -90,7 +90,8 @@ impl Origins {
                 message = format!("{message} (`{key}` is set by {name})");
             }
 
-            // A flag or variable sets a whole array, so `cluster.join.0` is found as `cluster.join`.
+            // A flag or variable sets a whole array, so `cluster.join.0` is found as
+            // `cluster.join`.
             let without_index = problem.key.trim_end_matches(|c: char| c.is_ascii_digit());
             let name = self.set_by.get(without_index.trim_end_matches('.'));
             if name.is_none()

@@ -32,12 +32,12 @@ pub struct NodeFlags {
     /// are none
     #[arg(long)]
     pub create: bool,
-    /// The cluster's first nodes, at least three; the same list on every node. A node with an empty data
-    /// directory waits until it can join one of them, or for `ratelimitctl cluster init`
+    /// The cluster's first nodes, at least three; the same list on every node. A node with an empty
+    /// data directory waits until it can join one of them, or for `ratelimitctl cluster init`
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// The host:port at which clients and other nodes reach this node [default: --listen, or if that
-    /// is a wildcard, this machine's address in --join]
+    /// The host:port at which clients and other nodes reach this node [default: --listen, or if
+    /// that is a wildcard, this machine's address in --join]
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<String>,
     /// This node's share of the slots relative to other nodes, 1 to 16 [default: 1]

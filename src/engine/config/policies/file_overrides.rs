@@ -34,7 +34,8 @@ impl FileOverrideTarget {
     }
 
     fn parse(text: &str, ipv6_prefix: Ipv6Prefix) -> Result<Self, String> {
-        // A single address is a range too if it has several spellings.
+        // An IPv6 address has many spellings, so it is parsed like a range to get the canonical
+        // one. For an IPv4-mapped address, that is the plain IPv4 address, an ordinary key.
         if AddressRange::is_range_syntax(text) || is_groupable(text) {
             let range: AddressRange = text.parse().map_err(|error| format!("{error}"))?;
             if ipv6_prefix.widen(range) != range {
@@ -79,12 +80,15 @@ impl FileOverrideTarget {
     }
 }
 
+/// Whether `text` is an IPv6 address that grouping can rewrite, such as `2001:db8::1`.
 fn is_groupable(text: &str) -> bool {
     Ipv6Prefix::MIN.group(text) != text
 }
 
-/// Whether `key` is like `ip:10.0.0.0/8`. A key that ends with a grouped address is not, because
-/// Envoy rules compose such keys.
+/// Whether `key` is some text followed by an address range, such as `ip:10.0.0.0/8`.
+///
+/// A range whose length is `ipv6_prefix`, such as `ip:2001:db8::/64`, does not count. It is a
+/// grouped address, and Envoy rules do compose keys that end with one.
 fn ends_with_range(key: &str, ipv6_prefix: Ipv6Prefix) -> bool {
     let tails = key.match_indices([':', '=', '-', '_', '|']);
     let mut tails = tails.map(|(at, _)| &key[at + 1..]);
