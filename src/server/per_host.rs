@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_connection_of_the_largest_host_is_wait_until_shed() {
+    fn oldest_connection_of_the_largest_host_is_shed() {
         assert_survivors("aaaab", "-aaab");
         assert_survivors("aaaabb", "--aabb");
         assert_survivors("baaac", "b-aac");
