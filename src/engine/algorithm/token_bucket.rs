@@ -167,9 +167,17 @@ impl Counter for TokenBucket {
         let wanted = self.ticks_for(grant.cost).min(usage);
         self.marks.record_usage(usage);
 
-        // The part of the grant that cannot have refilled yet is refunded in any case. At 10
-        // permits a second, that is 70 of a grant of 100 after 3 s. It leaves the marks of earlier
-        // grants alone. The rest is refunded only as far as the grant's own mark allows.
+        // A grant's mark is the bucket's lowest usage since that grant. The refund has two parts.
+        // What cannot have refilled yet is returned whatever the mark is, and is subtracted from
+        // the marks that start at or after the grant. The rest is returned only up to what is then
+        // left of the grant's mark.
+        //
+        // For example, at 10 permits a second, a grant of 100 is refunded after 3 s. At most 30
+        // have refilled, so the first part is 70. The other 30 depend on the mark:
+        // - If the bucket was full before the grant, and nothing else was granted, the mark is 70.
+        //   The first part uses it up. The refill has already given the other 30 back.
+        // - If 50 were in use before the grant, the mark is 120, and the first part leaves 50. The
+        //   other 30 are returned too. The usage ends at 20, as it would have without the grant.
         let mut ticks = 0;
         if grant.at >= self.since {
             let age_ms = now.ms_since(grant.at);
@@ -180,7 +188,7 @@ impl Counter for TokenBucket {
                 .min(wanted);
         }
         if grant.at == SlotTime::MAX {
-            // The grant may precede every mark.
+            // The grant's time is unknown and may precede every mark, so lower them all.
             self.marks.lower_since(SlotTime::ZERO, ticks);
         } else {
             self.marks.lower_since(grant.at, ticks);

@@ -80,7 +80,8 @@ impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
         assist: impl Fn(),
     ) -> Result<(), StorageFailed> {
         // Let the other ready tasks make their changes first, so that one commit covers them all.
-        // Yielding before the election means that it does not delay tasks on other threads.
+        // Yield before a leader is elected, because a leader that yields would delay the tasks on
+        // other threads that wait for its commit.
         let yields = match level {
             DurabilityLevel::Appended => 1,
             DurabilityLevel::Synced => YIELDS_BEFORE_SYNC,

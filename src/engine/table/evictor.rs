@@ -216,7 +216,8 @@ impl Evictor {
                     return;
                 }
 
-                // If only the bytes are above their target, there is no excess of keys to go by.
+                // `excess` is 0 if only the bytes are above their target, so aim for at least a
+                // sixteenth of the keys. No stripe gives up more keys than an average stripe holds.
                 let wanted = excess.max(keys / 16);
                 let keys_per_stripe = keys.div_ceil(STRIPE_COUNT as u64);
                 let quota = usize::try_from(wanted.min(keys_per_stripe))

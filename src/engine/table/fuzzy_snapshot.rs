@@ -146,7 +146,8 @@ impl FuzzySnapshot {
             }
         }
         drop(stripe);
-        // These were evicted or dropped since the scan, so the store has whatever is live of them.
+        // These states were evicted or dropped since the scan. Any that are still live are in the
+        // store.
         for id in removed {
             if let Some(row) = store.row(id)? {
                 self.send_stored(stripes, id, row, rows);

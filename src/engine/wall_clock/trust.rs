@@ -64,7 +64,9 @@ impl PeerClock {
     /// Compares the peer's wall clock with this node's. `None` until both directions are measured.
     fn vote(&self, offset_ms: i64, tolerance_ms: u64) -> Option<Vote> {
         let peer_lag_ms = self.report.lag_ms?;
-        // No report arrives before it was sent, which bounds how far the peer is ahead.
+        // A lag is a report's travel time plus how far the receiver's boot clock is ahead of the
+        // sender's. Travel times are never negative, so the two lags bound how far the peer is
+        // ahead, one from below and one from above.
         let difference_ms = self.report.offset_ms.saturating_sub(offset_ms);
         let min_ahead_ms = difference_ms.saturating_sub(self.lag_ms);
         let max_ahead_ms = difference_ms.saturating_add(peer_lag_ms);

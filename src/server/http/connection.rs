@@ -98,7 +98,8 @@ impl HyperServer {
             activity: Arc::clone(&activity),
         });
 
-        // The guard is created here because an HTTP/2 request runs in a task that starts later.
+        // Mark the connection as busy here rather than in `handle`, because an HTTP/2 request runs
+        // in a task that starts later.
         let service = service_fn(move |request| {
             Arc::clone(&handler).handle(request, BusyGuard::new(&handler.activity))
         });

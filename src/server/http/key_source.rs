@@ -157,7 +157,7 @@ impl KeySource {
         let names = names.collect::<Vec<_>>().join(" or ");
         let error = Problem::KeyEmpty.with_detail(format!("missing key header {names}"));
 
-        // The client sends a key header, whereas a missing address header is the proxy's fault.
+        // A missing key header is the client's fault. A missing address header is the proxy's.
         match self.sources.last() {
             Some(KeyOrigin::Header(_)) => self.blame_client(error),
             Some(_) => error,

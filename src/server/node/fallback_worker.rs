@@ -78,7 +78,7 @@ async fn serve_while_slow(
     listeners: Vec<ServeFn>,
 ) -> Infallible {
     let disk_is_slow = || backend.engine().committer().disk_is_slow();
-    // A failure has already been logged, and is the more important message.
+    // A storage failure is logged when it happens. A warning about slowness would distract from it.
     let storage_failed = || backend.engine().fail_stop().is_tripped();
     loop {
         while !disk_is_slow() {

@@ -26,7 +26,8 @@ pub async fn launch_or_rejoin(
         result => return result,
     };
 
-    // Nothing is bound now, and a hello needs a valid port. The seed does not dial it.
+    // The hello to a seed must state a nonzero port, but the configured one may be 0 and no socket
+    // is bound. Any port will do, because the seed does not dial this address.
     let mut address = options.listen;
     address.set_port(address.port().max(1));
     let cluster = options.cluster_options(address);

@@ -338,18 +338,18 @@ impl Node {
     ///
     /// 1. Hands its slots off, for at most [`NodeOptions::drain_timeout`].
     /// 2. Forwards requests until health checks have had time to notice.
-    /// 3. Stops accepting requests and finishes those in flight, for at most `drain`.
+    /// 3. Stops accepting requests and finishes those in flight, for at most `grace_period`.
     /// 4. Syncs all counts.
     ///
     /// # Errors
     /// [`WireError::StorageFailed`]: the latest grants may not survive a power loss.
-    pub fn stop(self, drain: Duration) -> Result<(), WireError> {
-        block_on(async || self.shut_down(drain).await).unwrap_or(Err(WireError::Unavailable))
+    pub fn stop(self, grace_period: Duration) -> Result<(), WireError> {
+        block_on(async || self.shut_down(grace_period).await).unwrap_or(Err(WireError::Unavailable))
     }
 
     /// The implementation of [`Node::stop`].
     #[doc(hidden)]
-    pub async fn shut_down(mut self, drain: Duration) -> Result<(), WireError> {
+    pub async fn shut_down(mut self, grace_period: Duration) -> Result<(), WireError> {
         let started = clock::mono_now();
         let handed_off = self.controller.drain(self.drain_timeout).await;
         if handed_off && self.http.is_some() {
@@ -357,7 +357,7 @@ impl Node {
             tokio::time::sleep(grace.saturating_sub(clock::mono_now().since(started))).await;
         }
         self.controller.announce_leave().await;
-        self.server.shutdown(drain);
+        self.server.shutdown(grace_period);
         self.workers.join().await;
         self.controller.stop().await;
         self.maintenance.stop();

@@ -338,7 +338,8 @@ impl PendingResponses {
             } => {
                 let time_left = self.release_grants(grants, all_durable, output);
                 let interval = (interval * 2).clamp(MAX_COUPLING, MAX_GRANT_INTERVAL);
-                // An answer by `on_failure` is useless once the client has timed out.
+                // Wait no longer than `time_left`: if a grant's commit is late, the policy's
+                // `on_failure` must answer the check before the client times out.
                 self.watch_grants(interval.min(time_left));
             }
             Completion::Command(key, body) => {

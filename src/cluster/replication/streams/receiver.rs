@@ -105,8 +105,9 @@ impl LinkHandler for StreamAcceptor {
                 if old.id() > link.id {
                     return Some(CloseCode::Replaced);
                 }
-                // The old stream may be reading from disk under its lock. Wait for that off this
-                // worker, or `register` would block it.
+                // The old stream may hold its lock while it reads from disk. End the stream on a
+                // blocking thread, or `register` would block this worker while waiting for the
+                // lock.
                 drop(spawn_blocking(move || old.end()).await);
             }
             // The owner may have opened yet another stream in the meantime.
@@ -116,7 +117,8 @@ impl LinkHandler for StreamAcceptor {
                 return Some(CloseCode::Replaced);
             };
 
-            // A node with a stalled disk plays dead, so that its replicas fail over.
+            // A node with a stalled disk stops answering pings, so that its peers consider it dead
+            // and its slots fail over.
             let is_healthy =
                 || !(self.engine.committer().disk_blocks_grants() && self.replicator.is_active());
             let connection = link.connection.clone();

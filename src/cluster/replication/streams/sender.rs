@@ -116,7 +116,8 @@ impl Senders {
                     stream_id,
                     slots,
                 } => {
-                    // If this is dropped the stream is closing, and the next one starts behind.
+                    // The frame is dropped only if the stream is closing. That is harmless, because
+                    // the next stream starts with all slots behind.
                     let frame = OwnerFrame::Behind { slots };
                     self.replicator.send_queues().send(peer, stream_id, &frame);
                 }

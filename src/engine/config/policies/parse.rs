@@ -193,7 +193,7 @@ impl<'a> PolicyParser<'a> {
             .subtable(table, "override")
             .map_or_else(BTreeMap::new, |table| self.file_overrides(&table));
 
-        // Invalid limits end the policy only here, so that its other errors are reported too.
+        // Return for invalid limits only now, so that the policy's other errors are reported too.
         let mut policy = Policy::new(limits?);
         policy.on_failure = on_failure.unwrap_or_default();
         policy.durability = durability.unwrap_or_default();
