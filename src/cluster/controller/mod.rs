@@ -48,11 +48,9 @@ mod timers;
 mod unsynced;
 
 pub use handle::ClusterHandle;
-#[cfg(feature = "test-util")]
-pub use startup::GENERATIONS_KEY;
 pub use startup::{
-    ClusterOptions, ClusterStartError, LoadedPolicyFile, is_cluster_replicated, join_cluster,
-    to_versioned_set,
+    ClusterOptions, ClusterStartError, GENERATIONS_KEY, LoadedPolicyFile, is_cluster_replicated,
+    join_cluster, to_versioned_set,
 };
 pub(crate) use status::{key_owner, ring_status};
 pub use thread::ControllerThread;
