@@ -107,11 +107,21 @@ async fn incomplete_slots_are_reported_until_they_are_cleared() {
 }
 
 #[tokio::test]
-async fn a_copy_at_another_nodes_epoch_is_replicated_whatever_the_acceptor_state_says() {
+async fn a_slot_is_classified_by_the_epoch_of_its_data() {
+    // The cluster's rule: a copy at another node's epoch is replicated, whatever its state says.
+    fn decode(_state: &[u8], node: NodeId, data_epoch: Epoch) -> Option<StoredSlotState> {
+        let state = StoredSlotState {
+            is_replicated: data_epoch.node != node,
+            has_data: true,
+            is_complete: true,
+        };
+        (data_epoch != Epoch::ZERO).then_some(state)
+    }
+
     let pair = ReplicaPair::new();
     for (engine, follows) in [(&pair.owner, false), (&pair.replica, true)] {
         let node = engine.info().node;
-        let held = classify(engine, node, &[(slot(5), acceptor_state(&[node]))]);
+        let held = HeldSlots::classify(node, &[(slot(5), Vec::new())], engine.table(), decode);
         assert_eq!(held.replicated.contains(slot(5)), follows);
         assert_eq!(held.unreplicated.contains(slot(5)), !follows);
     }
