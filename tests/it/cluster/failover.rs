@@ -304,7 +304,7 @@ async fn served_by_two(client: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_are_rebuilt_for_a_node_that_never_returns_after_a_full_restart() {
-    let settings = "[cluster]\nrepair_after = \"3s\"\n";
+    let settings = "[cluster]\nrepair_after = \"10s\"\n";
     let mut cluster = Cluster::start_with(4, 3, &policies(), settings).await;
     cluster.wait_in_sync().await;
     (0..4).for_each(|index| cluster.kill(index));
