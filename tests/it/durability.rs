@@ -21,10 +21,10 @@ durability = \"fsync\"
 limit = \"5/hour\"
 durability = \"none\"
 [policy.soon]
-limit = \"5/4s\"
+limit = \"5/8s\"
 ";
 
-const WINDOW_NS: u64 = 4_000_000_000;
+const WINDOW_NS: u64 = 8_000_000_000;
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
     sandbox
