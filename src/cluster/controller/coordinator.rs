@@ -42,6 +42,8 @@ pub(super) struct Coordinator {
     removal_reason: Option<String>,
     /// Whether the published [`ClusterView`] is out of date.
     view_changed: bool,
+    /// What connecting nodes are told: the last result of [`quorums::can_spare_a_node`].
+    can_spare_a_node: Option<bool>,
 }
 
 impl Coordinator {
@@ -64,6 +66,7 @@ impl Coordinator {
             placement,
             removal_reason: None,
             view_changed: true,
+            can_spare_a_node: None,
         }
     }
 
@@ -192,9 +195,16 @@ impl Coordinator {
     }
 
     /// Updates what a connecting node is told about setting its data directory aside.
-    pub(super) fn refresh_welcome(&self) {
-        let can_spare = quorums::can_spare_a_node(self.consensus(), &self.members);
-        self.network.set_replicated(can_spare);
+    pub(super) fn refresh_welcome(&mut self) {
+        self.can_spare_a_node = quorums::can_spare_a_node(self.consensus(), &self.members);
+        self.network.set_replicated(self.can_spare_a_node);
+    }
+
+    /// Whether connecting nodes are still told that some slot has only one replica, although none
+    /// has. A damaged node stops on that answer, so it cannot wait for the periodic refresh.
+    pub(super) fn is_welcome_outdated(&self) -> bool {
+        let mut configs = self.consensus().chosen_configs();
+        self.can_spare_a_node == Some(false) && configs.all(|config| config.replicas.quorum() > 1)
     }
 
     // Peers.

@@ -210,6 +210,9 @@ impl Controller {
             }
 
             self.policies.reap_fetches();
+            if self.coordinator.is_welcome_outdated() {
+                self.coordinator.refresh_welcome();
+            }
             if self.coordinator.take_view_changed() {
                 self.coordinator.publish_view(self.replacement.obstacle());
             }
