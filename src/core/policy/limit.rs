@@ -710,6 +710,7 @@ impl Limits {
     }
 
     /// The limits, in their original order. Empty unless [`Limits::is_counted`].
+    #[inline]
     pub fn as_slice(&self) -> &[Limit] {
         &self.all[..self.len]
     }

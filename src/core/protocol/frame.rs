@@ -88,10 +88,12 @@ struct BoundedVec<'a> {
 impl Flavor for BoundedVec<'_> {
     type Output = ();
 
+    #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
         self.try_extend(&[byte])
     }
 
+    #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
         if self.out.len() + bytes.len() > self.max_len {
             return Err(postcard::Error::SerializeBufferFull);

@@ -108,6 +108,7 @@ impl<'a> ByteReader<'a> {
 }
 
 /// Appends `value` as an unsigned LEB128 integer (at most 10 bytes).
+#[inline]
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push((value & 0x7f) as u8 | 0x80);

@@ -119,6 +119,7 @@ fn ietf_values<N: Display + PartialEq>(
 
 /// Converts milliseconds to seconds, rounding up so that a client that waits this long is not
 /// early.
+#[inline]
 pub const fn ceil_seconds(ms: u64) -> u64 {
     ms.div_ceil(1000)
 }

@@ -134,6 +134,7 @@ impl Replicas {
         replicas
     }
 
+    #[inline]
     pub fn as_slice(&self) -> &[NodeId] {
         &self.nodes[..usize::from(self.len)]
     }

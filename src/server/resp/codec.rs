@@ -249,6 +249,7 @@ impl<'input, 'parser> Arguments<'input, 'parser> {
     }
 
     /// Whether an argument equals `keyword`, ignoring case.
+    #[inline]
     pub(super) fn is(&self, index: usize, keyword: &str) -> bool {
         self.get(index).eq_ignore_ascii_case(keyword.as_bytes())
     }

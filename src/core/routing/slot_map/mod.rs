@@ -78,6 +78,7 @@ impl SlotMap {
         self.is_local[slot].load(Ordering::Acquire)
     }
 
+    #[inline]
     pub fn owner(&self, slot: Slot) -> Option<NodeId> {
         self.owner_info(slot).map(|owner| owner.node)
     }
