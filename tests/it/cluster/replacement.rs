@@ -113,11 +113,9 @@ async fn an_unknown_format_stops_the_node_and_leaves_its_directory_in_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_full_or_read_only_disk_stops_the_node_and_leaves_its_directory_in_place() {
     let mut cluster = Cluster::start_on_disks(3, 3, 64, &policies()).await;
-    if cluster.disk(2).is_none() {
-        return;
-    }
     cluster.wait_in_sync().await;
     let identity = cluster.admin(2).await.ring().await.unwrap().node;
 
