@@ -5,11 +5,12 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use distributed_rate_limiter::KeyOverride;
-use futures_util::stream::{
-    StreamExt, {self},
-};
+use futures_util::stream::{self, StreamExt};
 
-use crate::support::{Cluster, HANG_TIMEOUT, connected, eventually, rows_file, until_available};
+use crate::support::http::get;
+use crate::support::{
+    Cluster, HANG_TIMEOUT, connected, eventually, field, rows_file, until_available,
+};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"100/hour\"\n";
 
@@ -27,9 +28,11 @@ fn keys() -> impl Iterator<Item = String> {
     (0..KEYS).map(|n| format!("key-{n}"))
 }
 
-/// Blocks every key, and then changes one byte of a running node's rows, at `offset` in their file.
-/// The rows take up its first 60 kB or more.
-async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
+/// Blocks every key, and restarts all nodes, so that the victim has the blocks only in an SST file.
+///
+/// Returns `None` if the victim was stopped in the middle of a checkpoint. It then replays the keys
+/// from its journal and writes their rows again, so it would never read that file.
+async fn cluster_with_rows_in_a_file(victim: usize) -> Option<Cluster> {
     let mut cluster = Cluster::start_with(3, 3, POLICIES, SETTINGS).await;
     cluster.wait_in_sync().await;
     let admin = &cluster.client_as_admin().await;
@@ -44,9 +47,14 @@ async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
     let keys = stream::iter(keys());
     keys.for_each_concurrent(CONCURRENCY, block).await;
 
+    cluster.wait_in_sync().await;
+    eventually("the victim has written every row", || {
+        let metrics = get(cluster.http(victim), "/metrics", &[]).body;
+        metrics.contains("\nratelimit_unsaved_keys 0\n")
+    });
+
     // A start moves the rows from the WAL to an SST file. The other nodes must not go on meanwhile,
     // or the victim would catch up, and so replace that file's rows.
-    cluster.wait_in_sync().await;
     for node in 0..3 {
         cluster.node(node).signal("STOP");
     }
@@ -58,6 +66,20 @@ async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
     }
     cluster.wait_balanced().await;
     cluster.wait_in_sync().await;
+
+    let recovery = cluster.node(victim).log().wait_for("counts recovered");
+    let replayed_records = field(&recovery.unwrap(), "records");
+    (replayed_records == "0").then_some(cluster)
+}
+
+/// Blocks every key, and then changes one byte of a running node's rows, at `offset` in their file.
+/// The rows take up its first 60 kB or more.
+async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
+    let cluster = loop {
+        if let Some(cluster) = cluster_with_rows_in_a_file(victim).await {
+            break cluster;
+        }
+    };
 
     let path = rows_file(&cluster.data(victim));
     let file = File::options().read(true).write(true).open(path).unwrap();
