@@ -13,9 +13,7 @@ use ratelimit_core::types::{SLOT_COUNT, Slot};
 use ratelimit_engine::{Engine, clock};
 
 use super::activity::ActivityHistory;
-use super::controller::{
-    ClusterHandle, {self},
-};
+use super::controller::{self, ClusterHandle};
 use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
 use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
 

@@ -12,12 +12,8 @@
 //! | `client.pem`, `client.key` | a client's | 0644, 0600 |
 //! | `admin.pem`, `admin.key` | an admin's, for `ratelimitctl` | 0644, 0600 |
 
-use std::fs::{
-    DirBuilder, File, {self},
-};
-use std::io::{
-    Write as _, {self},
-};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,9 +26,7 @@ use rcgen::{
 };
 use rustls::pki_types::UnixTime;
 
-use super::files::{
-    CA_CERT, {self},
-};
+use super::files::{self, CA_CERT};
 use super::subject::is_valid_name;
 
 /// A CA is valid for ten years, since replacing it means updating every machine.

@@ -1,8 +1,6 @@
 //! Formats numbers, IDs and untrusted text for operators.
 
-use std::fmt::{
-    Display, {self},
-};
+use std::fmt::{self, Display};
 
 use serde::{Serialize, Serializer};
 

@@ -13,9 +13,7 @@ use ratelimit_engine::clock;
 use super::dial::{
     Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, more_informative, try_each_address,
 };
-use super::local::{
-    ClusterIdentity, {self},
-};
+use super::local::{self, ClusterIdentity};
 use crate::gossip::identity::{Address, MemberId};
 
 /// The identity that a new node will have.

@@ -4,9 +4,7 @@
 //! follow `draft-ietf-httpapi-ratelimit-headers-10`.
 
 use std::cmp::Reverse;
-use std::fmt::{
-    Display, Write as _, {self},
-};
+use std::fmt::{self, Display, Write as _};
 
 use super::HeaderStyle;
 

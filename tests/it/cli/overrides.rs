@@ -1,8 +1,6 @@
 //! `override`, `block` and `unblock`.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -3,9 +3,7 @@
 //! `RATELIMIT_TEST_OVERRIDES=1000000` sets their number.
 
 use distributed_rate_limiter::{KeyOverride, Limit};
-use futures_util::stream::{
-    StreamExt, {self},
-};
+use futures_util::stream::{self, StreamExt};
 
 use crate::support::{Cluster, HANG_TIMEOUT, until_available};
 
