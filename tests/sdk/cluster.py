@@ -9,22 +9,31 @@ Once the cluster is ready, this prints one line of JSON:
     certs          a directory with ca.pem and the QUIC client and admin certificates
     admin_token    the token for admin requests
     client_token   with --secure, the token that every check needs
+    control        without --secure, the URL that sets up fault cases; see README.md
 
 With --secure the endpoints use HTTPS, with certificates from the same CA. The binaries are taken
 from $RATELIMIT_BIN_DIR, or else from target/debug.
 """
 
 import argparse
+import asyncio
+import contextlib
+import functools
+import itertools
 import json
 import os
 import random
 import secrets
+import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+
+from proxy import ExpectationError, Listener, Message, Proxy
 
 HERE = Path(__file__).resolve().parent
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", HERE.parents[1] / "target/debug"))
@@ -49,16 +58,17 @@ def ratelimitctl(*arguments, check=True):
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
-def write_config(secure):
-    """Writes certificates, tokens and node.toml to the current directory, and returns the tokens."""
+def write_config(https, needs_token):
+    """Writes certificates, tokens and node.toml to the current directory. Returns the tokens."""
     ratelimitctl("certs", "init", "--dir", "certs")
     for role in ("client", "admin"):
         ratelimitctl("certs", role, role, "--dir", "certs")
+    ratelimitctl("certs", "node", "web", "--dir", "web", "--ca", "certs")
     tokens = {"admin": secrets.token_hex(16)}
     config = '[http]\nlisten = "127.0.0.1:0"\n'
-    if secure:
+    if needs_token:
         tokens["client"] = secrets.token_hex(16)
-        ratelimitctl("certs", "node", "web", "--dir", "web", "--ca", "certs")
+    if https:
         config += 'tls_cert = "web/node.pem"\ntls_key = "web/node.key"\n'
     for role, token in tokens.items():
         Path(f"{role}.token").write_text(token)
@@ -93,38 +103,134 @@ def is_ready(status, node_count):
     return is_serving and (node_count == 1 or status["may_lose_one"])
 
 
-def main():
+@contextlib.contextmanager
+def run_cluster(node_count, https=False, needs_token=False):
+    """Runs a cluster, and yields its description once it is ready."""
+    with contextlib.ExitStack() as cleanup:
+        directory = cleanup.enter_context(tempfile.TemporaryDirectory())
+        ports = [free_port() for _ in range(node_count)]
+        quic = [f"127.0.0.1:{port}" for port in ports]
+        create = ["--create", "--replicas", str(node_count)]
+        join = ["--join", quic[0]]
+        nodes = []
+
+        with contextlib.chdir(directory):
+            tokens = write_config(https, needs_token)
+            Path("limits.toml").write_text((HERE / "limits.toml").read_text())
+            for index, port in enumerate(ports):
+                node = start_node(f"node-{index}", port, join if index else create)
+                cleanup.callback(node.wait)
+                cleanup.callback(node.kill)
+                nodes.append(node)
+            wait_until_ready(nodes, quic[0])
+
+        scheme = "https" if https else "http"
+        yield {
+            "endpoints": [f"{scheme}://{address}" for address in quic],
+            "quic": quic,
+            "pids": [node.pid for node in nodes],
+            "certs": f"{directory}/certs",
+            **{f"{role}_token": token for role, token in tokens.items()},
+        }
+
+
+def with_key_suffix(value, suffix):
+    """Returns a copy of some steps in which the keys have a suffix."""
+    if isinstance(value, list):
+        return [with_key_suffix(item, suffix) for item in value]
+    if not isinstance(value, dict):
+        return value
+    copy = {name: with_key_suffix(item, suffix) for name, item in value.items()}
+    if copy.get("key") not in (None, "", "*"):
+        copy["key"] += suffix
+    return copy
+
+
+class Control:
+    """The HTTP API that gives each fault case a proxy, and runs the proxy's steps."""
+
+    def __init__(self, cluster, cleanup):
+        self._cluster = cluster
+        self._cleanup = cleanup
+        self._proxies = []
+        self._starting = asyncio.Lock()
+        self.listener = Listener(self._respond, tls=None)
+
+    async def _respond(self, request):
+        body = json.loads(request.body)
+        proxy_index = request.url.path.strip("/")
+        if not proxy_index:
+            return Message.response(200, json.dumps(await self._set_up(body)))
+
+        proxy = self._proxies[int(proxy_index)]
+        operations = {"fault": proxy.set_fault, "requests": proxy.expect_requests}
+        try:
+            await operations[body["op"]](body)
+        except ExpectationError as error:
+            return Message.response(417, str(error), "text/plain")
+        return Message.response(200, "{}")
+
+    async def _set_up(self, case):
+        setup = case.get("setup")
+        async with self._starting:
+            cluster = await asyncio.to_thread(self._cluster_for, setup)
+        tls = self._tls_context() if setup == "untrusted-certificate" else None
+
+        nodes = itertools.cycle(cluster["endpoints"])
+        proxy = Proxy([next(nodes) for _ in range(case.get("endpoints", 1))], tls)
+        await proxy.start()
+        index = len(self._proxies)
+        self._proxies.append(proxy)
+        return {
+            "endpoints": proxy.endpoints,
+            "token": "wrong-secret" if setup == "wrong-credentials" else cluster["admin_token"],
+            "proxy": f"{self.listener.url}/{index}",
+            "steps": with_key_suffix(case.get("steps", []), f"-{index}"),
+        }
+
+    def _cluster_for(self, setup):
+        match setup:
+            case "no-quorum":
+                return self._cluster_without_quorum
+            case "wrong-credentials":
+                return self._cluster_with_token
+            case _:
+                return self._cluster
+
+    @functools.cached_property
+    def _cluster_with_token(self):
+        return self._cleanup.enter_context(run_cluster(1, needs_token=True))
+
+    @functools.cached_property
+    def _cluster_without_quorum(self):
+        cluster = self._cleanup.enter_context(run_cluster(3))
+        for pid in cluster["pids"][1:]:
+            os.kill(pid, signal.SIGKILL)
+        return {**cluster, "endpoints": cluster["endpoints"][:1]}
+
+    def _tls_context(self):
+        directory = Path(self._cluster["certs"]).with_name("web")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(directory / "node.pem", directory / "node.key")
+        return context
+
+
+async def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3)
     parser.add_argument("--secure", action="store_true", help="use HTTPS and require a token")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        os.chdir(directory)
-        tokens = write_config(options.secure)
-        Path("limits.toml").write_text((HERE / "limits.toml").read_text())
-        ports = [free_port() for _ in range(options.nodes)]
-        quic = [f"127.0.0.1:{port}" for port in ports]
-        nodes = []
-        try:
-            create, join = ["--create", "--replicas", str(options.nodes)], ["--join", quic[0]]
-            for index, port in enumerate(ports):
-                nodes.append(start_node(f"node-{index}", port, join if index else create))
-            wait_until_ready(nodes, quic[0])
-            scheme = "https" if options.secure else "http"
-            cluster = {
-                "endpoints": [f"{scheme}://{address}" for address in quic],
-                "quic": quic,
-                "pids": [node.pid for node in nodes],
-                "certs": os.path.abspath("certs"),
-                **{f"{role}_token": token for role, token in tokens.items()},
-            }
-            print(json.dumps(cluster), flush=True)
-            sys.stdin.read()
-        finally:
-            for node in nodes:
-                node.kill()
-                node.wait()
+
+    with contextlib.ExitStack() as cleanup:
+        nodes = run_cluster(options.nodes, https=options.secure, needs_token=options.secure)
+        cluster = cleanup.enter_context(nodes)
+        if not options.secure:
+            control = Control(cluster, cleanup)
+            await control.listener.accept()
+            cluster["control"] = control.listener.url
+        print(json.dumps(cluster), flush=True)
+        await asyncio.to_thread(sys.stdin.read)
 
 
 if __name__ == "__main__":
-    main()
+    asyncio.run(main())
