@@ -31,6 +31,7 @@ impl Document {
                 .clone()
                 .for_deserialize()
                 .with_transform(RecursiveTransform(add_u64_maximum))
+                .with_transform(RecursiveTransform(remove_union_default))
                 .with_transform(RecursiveTransform(use_standard_format))
                 .into_generator(),
             responses: settings
@@ -220,6 +221,16 @@ fn use_standard_format(schema: &mut Schema) {
         _ => return,
     };
     schema.insert("format".to_owned(), json!(format));
+}
+
+/// Client generators make a class of a union such as "integer or string". Initializing that with a
+/// default of `0` does not compile.
+fn remove_union_default(schema: &mut Schema) {
+    let types = schema.get("type").and_then(Value::as_array);
+    let non_null_types = types.into_iter().flatten().filter(|name| *name != "null");
+    if non_null_types.count() > 1 || schema.get("anyOf").is_some() {
+        schema.remove("default");
+    }
 }
 
 /// Removes the line breaks of a doc comment.

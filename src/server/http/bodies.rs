@@ -8,7 +8,7 @@ use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideEntry, OverrideLimit
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, WireDecision, WireUsage};
 use ratelimit_core::protocol::object::objects;
 use ratelimit_core::types::{MAX_KEY_BYTES, Source};
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -39,15 +39,34 @@ const SOURCES: [Source; 6] = [
 pub(crate) struct KeyField<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
 /// Inline limits, or those of an override.
-#[derive(Debug, Deserialize, JsonSchema)]
-#[schemars(rename = "Limits")]
+#[derive(Debug, Deserialize)]
 #[serde(
     untagged,
     expecting = "expected a string such as \"100/min\", or a list of them"
 )]
 pub(crate) enum LimitField {
-    One(#[schemars(length(min = 1))] String),
-    Several(#[schemars(length(min = 1, max = MAX_LIMITS), inner(length(min = 1)))] Vec<String>),
+    One(String),
+    Several(Vec<String>),
+}
+
+/// Describes only the list. Generated Java clients cannot write a union of a string and a list.
+impl JsonSchema for LimitField {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        "Limits".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({
+            "type": "array",
+            "minItems": 1,
+            "maxItems": MAX_LIMITS,
+            "items": {"type": "string", "minLength": 1},
+        })
+    }
 }
 
 impl LimitField {

@@ -205,6 +205,14 @@ fn schemas_suit_client_generators() {
     // It would shadow Java's annotation.
     assert!(document["components"]["schemas"].get("Override").is_none());
     assert!(!document.to_string().contains(r#""format":"uint"#));
+
+    let schemas = &document["components"]["schemas"];
+    let limit = &schemas["Check"]["properties"]["limit"];
+    assert_eq!(limit["type"], json!(["array", "null"]));
+    for name in ["hits", "algorithm"] {
+        let union = &schemas["RateLimitRequest"]["properties"][name];
+        assert!(!union.as_object().unwrap().contains_key("default"));
+    }
 }
 
 #[tokio::test]
