@@ -32,6 +32,7 @@ pages! {
     llm_gateway: "guides/llm-gateway.md",
     login: "guides/login.md",
     migrating: "guides/migrating.md",
+    other_languages: "guides/other-languages.md",
     overrides: "guides/overrides.md",
     redis: "guides/redis.md",
     reverse_proxies: "guides/reverse-proxies.md",

@@ -37,6 +37,7 @@ from proxy import ExpectationError, Listener, Message, Proxy
 
 HERE = Path(__file__).resolve().parent
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", HERE.parents[1] / "target/debug"))
+POLICIES = (HERE / "limits.toml").read_text()
 START_TIMEOUT_S = 120
 
 
@@ -104,7 +105,7 @@ def is_ready(status, node_count):
 
 
 @contextlib.contextmanager
-def run_cluster(node_count, https=False, needs_token=False):
+def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False):
     """Runs a cluster, and yields its description once it is ready."""
     with contextlib.ExitStack() as cleanup:
         directory = cleanup.enter_context(tempfile.TemporaryDirectory())
@@ -116,7 +117,7 @@ def run_cluster(node_count, https=False, needs_token=False):
 
         with contextlib.chdir(directory):
             tokens = write_config(https, needs_token)
-            Path("limits.toml").write_text((HERE / "limits.toml").read_text())
+            Path("limits.toml").write_text(policies)
             for index, port in enumerate(ports):
                 node = start_node(f"node-{index}", port, join if index else create)
                 cleanup.callback(node.wait)
