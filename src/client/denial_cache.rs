@@ -37,6 +37,7 @@ struct CachedDenial {
     expires_at: Duration,
     retry_at: Duration,
     reset_at: Duration,
+    replenish_at: Duration,
     limit: u64,
     window: Duration,
     remaining: u64,
@@ -102,6 +103,7 @@ impl DenialCache {
         Some(Decision {
             window: denial.window,
             reset_after: denial.reset_at.saturating_sub(now),
+            replenish_after: denial.replenish_at.saturating_sub(now),
             retry_after: denial.retry_at.saturating_sub(now),
             ..Decision::new(false, denial.limit, denial.remaining, Source::Cached)
         })
@@ -143,6 +145,7 @@ impl DenialCache {
             expires_at: started_at.saturating_add(decision.retry_after.min(validity.max_ttl)),
             retry_at: started_at.saturating_add(decision.retry_after),
             reset_at: started_at.saturating_add(decision.reset_after),
+            replenish_at: started_at.saturating_add(decision.replenish_after),
             limit: decision.limit,
             window: decision.window,
             remaining: decision.remaining,

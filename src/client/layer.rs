@@ -479,6 +479,7 @@ fn add_decision_headers<'a>(
             usage: Some(QuotaUsage {
                 remaining: decision.remaining,
                 reset_after_ms: ceil_millis(decision.reset_after),
+                replenish_after_ms: ceil_millis(decision.replenish_after),
                 retry_after_ms: retry_after(decision).map(ceil_millis),
             }),
         })

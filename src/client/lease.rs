@@ -353,6 +353,7 @@ impl Lease {
         Some(Decision {
             remaining: terms.decision.remaining.saturating_add(left),
             reset_after: terms.decision.reset_after.saturating_sub(age),
+            replenish_after: terms.decision.replenish_after.saturating_sub(age),
             source: Source::Leased,
             grant: terms.decision.grant.map(|grant| Grant { cost, ..grant }),
             ..terms.decision

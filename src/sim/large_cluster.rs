@@ -55,6 +55,7 @@ const GRANTED: WireDecision = WireDecision {
     window_ms: 60_000,
     remaining: 99,
     reset_after_ms: 60_000,
+    replenish_after_ms: 60_000,
     retry_after_ms: 0,
     source: WireSource::Owner,
     granted_at_ms: Some(0),

@@ -343,6 +343,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         window_ms: 60_000,
         remaining,
         reset_after_ms: 7,
+        replenish_after_ms: 7,
         retry_after_ms: 0,
         source: WireSource::Owner,
         granted_at_ms: Some(5),

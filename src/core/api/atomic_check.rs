@@ -549,6 +549,7 @@ impl<E> Part<E> {
                 .min(decision.limit);
             if decision.remaining == decision.limit {
                 decision.reset_after_ms = 0;
+                decision.replenish_after_ms = 0;
             }
         }
     }

@@ -420,6 +420,8 @@ pub struct WireDecision {
     pub remaining: u64,
     /// The time until the whole limit is available again.
     pub reset_after_ms: u64,
+    /// See [`Decision::replenish_after`].
+    pub replenish_after_ms: u64,
     /// The time until the same request would be granted.
     pub retry_after_ms: u64,
     pub source: WireSource,
@@ -440,6 +442,7 @@ impl WireDecision {
         Decision {
             window: Duration::from_millis(self.window_ms),
             reset_after: Duration::from_millis(self.reset_after_ms),
+            replenish_after: Duration::from_millis(self.replenish_after_ms),
             retry_after: Duration::from_millis(self.retry_after_ms),
             shadow_denied: self.shadow_denied,
             grant: self.granted_at_ms.map(|at_ms| Grant {
@@ -460,6 +463,7 @@ impl From<&Decision> for WireDecision {
             window_ms: ceil_millis(decision.window),
             remaining: decision.remaining,
             reset_after_ms: ceil_millis(decision.reset_after),
+            replenish_after_ms: ceil_millis(decision.replenish_after),
             retry_after_ms: ceil_millis(decision.retry_after),
             source: decision.source.into(),
             granted_at_ms: decision.grant.map(|grant| grant.at.as_ms()),

@@ -27,6 +27,12 @@ pub struct Decision {
     pub remaining: u64,
     /// The time until all of that limit is available again, if nothing more is granted.
     pub reset_after: Duration,
+    /// The time until more than `remaining` permits are available, or zero if none are in use. For
+    /// a concurrency limit it is a hint of at most 1 s.
+    ///
+    /// After a grant it is at most the window, or the time that a token bucket takes to gain one
+    /// permit. The permit can then come slightly later, because limits round against the caller.
+    pub replenish_after: Duration,
     /// The time after which the same request would be allowed, if there is no other traffic on the
     /// key. Zero if the request is allowed. For a concurrency limit it is a hint of at most 1 s.
     pub retry_after: Duration,
@@ -49,6 +55,7 @@ impl Decision {
             window: Duration::ZERO,
             remaining,
             reset_after: Duration::ZERO,
+            replenish_after: Duration::ZERO,
             retry_after: Duration::ZERO,
             source,
             shadow_denied: false,
@@ -67,6 +74,7 @@ impl Decision {
     pub const fn deny(limit: u64, retry_after: Duration) -> Self {
         Self {
             reset_after: retry_after,
+            replenish_after: retry_after,
             retry_after,
             ..Self::new(false, limit, 0, Source::Owner)
         }

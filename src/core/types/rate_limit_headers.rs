@@ -33,7 +33,10 @@ pub struct Quota<N> {
 #[derive(Debug, Clone, Copy)]
 pub struct QuotaUsage {
     pub remaining: u64,
+    /// The time until the whole quota is available again, for `X-RateLimit-Reset`.
     pub reset_after_ms: u64,
+    /// The time until more of the quota is available, for the `t` of `RateLimit`.
+    pub replenish_after_ms: u64,
     /// Set if the request was denied.
     pub retry_after_ms: Option<u64>,
 }
@@ -107,7 +110,7 @@ fn ietf_values<N: Display + PartialEq>(
         if let Some(usage) = quota.usage {
             let remaining = usage.remaining.min(MAX_INTEGER);
             // The draft says that `Retry-After` should not be earlier than `t`.
-            let seconds = ceil_seconds(usage.retry_after_ms.unwrap_or(usage.reset_after_ms));
+            let seconds = ceil_seconds(usage.retry_after_ms.unwrap_or(usage.replenish_after_ms));
             usages.push_str(separator(&usages));
             write!(usages, "\"{name}\";r={remaining};t={seconds}")?;
         }
@@ -135,6 +138,7 @@ mod tests {
             usage: Some(QuotaUsage {
                 remaining,
                 reset_after_ms: 59_001,
+                replenish_after_ms: 5001,
                 retry_after_ms,
             }),
         }
@@ -211,7 +215,7 @@ mod tests {
             render(HeaderStyle::Both, &quotas),
             [
                 "ratelimit-policy: \"user\";q=5;w=60, \"team\";q=5;w=60",
-                "ratelimit: \"user\";r=1;t=60, \"team\";r=2;t=7",
+                "ratelimit: \"user\";r=1;t=6, \"team\";r=2;t=7",
                 "x-ratelimit-limit: 5",
                 "x-ratelimit-remaining: 2",
                 "x-ratelimit-reset: 60",

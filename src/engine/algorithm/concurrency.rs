@@ -29,6 +29,10 @@ impl Counter for Concurrency {
 
     /// Only a hint, since it is not known when a holder will finish.
     fn wait_ms(&self, _max_used: u64, context: &LimitContext<'_>) -> u64 {
+        // The only holder is the request that is being granted, whose reservation is not open yet.
+        if context.open.count == 0 {
+            return MAX_WAIT_MS;
+        }
         MAX_WAIT_MS.min(context.open.first_expiry.ms_since(context.now))
     }
 

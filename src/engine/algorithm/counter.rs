@@ -23,6 +23,15 @@ pub(super) trait Counter {
         self.expires_at().ms_since(context.now)
     }
 
+    /// The time until more than `remaining` of the limit's `permits` are available, or 0 if all
+    /// are.
+    fn replenish_after_ms(&self, permits: u64, remaining: u64, context: &LimitContext<'_>) -> u64 {
+        match permits - remaining {
+            0 => 0,
+            taken => self.wait_ms(taken - 1, context),
+        }
+    }
+
     /// The permits that a request of this `cost` takes.
     fn demand(&self, cost: u64) -> u64 {
         cost
@@ -56,6 +65,7 @@ pub(super) trait Counter {
             kind: limit.kind(),
             remaining,
             reset_after_ms: self.reset_after_ms(context),
+            replenish_after_ms: self.replenish_after_ms(permits, remaining, context),
             retry_after_ms: if granted {
                 0
             } else {

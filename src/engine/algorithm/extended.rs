@@ -196,6 +196,8 @@ impl ExtendedState {
             let counter = self.counters[index].get();
             verdict.remaining -= counter.demand(cost);
             verdict.reset_after_ms = counter.reset_after_ms(context);
+            verdict.replenish_after_ms =
+                counter.replenish_after_ms(verdict.limit, verdict.remaining, context);
         }
         Ok(verdict)
     }

@@ -23,6 +23,8 @@ pub struct Verdict {
     pub remaining: u64,
     /// Milliseconds until everything counted under the deciding limit has expired.
     pub reset_after_ms: u64,
+    /// Milliseconds until `remaining` grows. Zero if no permits are in use.
+    pub replenish_after_ms: u64,
     /// Milliseconds until the same request would be granted, assuming no other grants. Zero if it
     /// was granted.
     pub retry_after_ms: u64,
@@ -44,12 +46,36 @@ impl Verdict {
         )
     }
 
+    /// Converts `replenish_after_ms` to real time.
+    ///
+    /// After a grant it is at most what the limit nominally takes to return a permit. The margins
+    /// that keep a limit safe would otherwise show as a whole second: `1/min` would report 61 s,
+    /// and `10/min burst 100` 7 s instead of 6.
+    #[inline]
+    pub(crate) fn real_replenish_after_ms(&self) -> u64 {
+        let real_ms = to_real_ms(self.kind, self.replenish_after_ms);
+        if !self.granted {
+            return real_ms;
+        }
+        match self.kind {
+            LimitKind::SlidingWindow | LimitKind::CalendarQuota => real_ms.min(self.window_ms),
+            LimitKind::TokenBucket => real_ms.min(self.window_ms.div_ceil(self.limit)),
+            LimitKind::Concurrency => real_ms,
+        }
+    }
+
     /// Turns the verdict into a denial for a key that is blocked for `blocked_ms`.
     pub(crate) fn blocked_for(self, blocked_ms: u64) -> Self {
+        let replenish_after_ms = if self.remaining > 0 {
+            blocked_ms
+        } else {
+            self.replenish_after_ms.max(blocked_ms)
+        };
         Self {
             granted: false,
             remaining: 0,
             reset_after_ms: self.reset_after_ms.max(blocked_ms),
+            replenish_after_ms,
             retry_after_ms: self.retry_after_ms.max(blocked_ms),
             ..self
         }

@@ -213,6 +213,9 @@ pub(crate) struct DecisionBody<'a> {
     remaining: u64,
     /// Time until the whole limit is available again, if nothing more is granted.
     reset_after_ms: u64,
+    /// Time until more permits are available; 0 if none are in use. After a grant, at most the
+    /// window. For a concurrency limit, a hint of at most 1 s.
+    replenish_after_ms: u64,
     /// 0 if allowed. Otherwise, the time until the same check would be allowed, assuming no other
     /// traffic.
     retry_after_ms: u64,
@@ -238,6 +241,7 @@ impl<'a> DecisionBody<'a> {
             window_ms: decision.window_ms,
             remaining: decision.remaining,
             reset_after_ms: decision.reset_after_ms,
+            replenish_after_ms: decision.replenish_after_ms,
             retry_after_ms: decision.retry_after_ms,
             source: decision.source.into(),
             shadow_denied: decision.shadow_denied,

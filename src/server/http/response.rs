@@ -219,6 +219,7 @@ impl<'a> DecisionView<'a> {
         let usage = (decision.source != WireSource::Degraded).then_some(QuotaUsage {
             remaining: decision.remaining,
             reset_after_ms: decision.reset_after_ms,
+            replenish_after_ms: decision.replenish_after_ms,
             retry_after_ms: (!decision.allowed).then_some(decision.retry_after_ms),
         });
 

@@ -351,6 +351,7 @@ mod tests {
             window_ms: verdict.window_ms,
             remaining: verdict.remaining,
             reset_after_ms: slot_to_real_ms(verdict.reset_after_ms),
+            replenish_after_ms: slot_to_real_ms(verdict.replenish_after_ms),
             retry_after_ms: slot_to_real_ms(verdict.retry_after_ms),
             source: WireSource::Owner,
             granted_at_ms: None,

@@ -129,7 +129,10 @@ class Connection:
         reply = await self.request(varint(CHECK) + varint(1) + check)
         assert reply.varint() == 1
         reply.raise_if(reply.varint() == 1)
-        fields = "allowed shadow_denied limit window_ms remaining reset_after_ms retry_after_ms"
+        fields = (
+            "allowed shadow_denied limit window_ms remaining "
+            "reset_after_ms replenish_after_ms retry_after_ms"
+        )
         decision = {field: reply.varint() for field in fields.split()}
         return decision | {"source": SOURCES[reply.varint()]}
 

@@ -93,22 +93,31 @@ fn an_empty_buffer_frees_the_memory_of_a_large_frame() {
 
 #[test]
 fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
-    let decision = WireDecision {
+    let grant = WireDecision {
         allowed: true,
         shadow_denied: true,
         limit: u64::MAX,
         window_ms: crate::policy::MAX_WINDOW_MS,
         remaining: u64::MAX,
         reset_after_ms: u64::MAX,
-        retry_after_ms: u64::MAX,
+        replenish_after_ms: u64::MAX,
+        retry_after_ms: 0,
         source: WireSource::Degraded,
         granted_at_ms: Some(u64::MAX),
     };
-    let response = Response {
-        id: u64::MAX,
-        body: ResponseBody::Decisions(vec![Ok(decision); MAX_BATCH_SIZE]),
+    let denial = WireDecision {
+        allowed: false,
+        retry_after_ms: u64::MAX,
+        granted_at_ms: None,
+        ..grant
     };
-    assert_eq!(encode(&response, &mut Vec::new()), Ok(()));
+    for decision in [grant, denial] {
+        let response = Response {
+            id: u64::MAX,
+            body: ResponseBody::Decisions(vec![Ok(decision); MAX_BATCH_SIZE]),
+        };
+        assert_eq!(encode(&response, &mut Vec::new()), Ok(()));
+    }
 }
 
 #[test]
@@ -166,6 +175,7 @@ fn a_decision_round_trips() {
     let sent = Decision {
         window: Duration::from_secs(60),
         reset_after: Duration::from_micros(1500),
+        replenish_after: Duration::from_millis(1),
         retry_after: Duration::from_nanos(1),
         shadow_denied: true,
         grant: Some(Grant {

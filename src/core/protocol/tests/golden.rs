@@ -239,6 +239,7 @@ fn lease_encodings_are_stable() {
         window_ms: 60_000,
         remaining: 99,
         reset_after_ms: 60_000,
+        replenish_after_ms: 7,
         retry_after_ms: 0,
         source: WireSource::Owner,
         granted_at_ms: Some(1),
@@ -250,7 +251,7 @@ fn lease_encodings_are_stable() {
     };
     assert_golden(
         &Response { id: 200, body },
-        "13000000c80109010064e0d40363e0d403000001014d05",
+        "14000000c80109010064e0d40363e0d40307000001014d05",
     );
 }
 
@@ -263,6 +264,7 @@ fn response_encodings_are_stable() {
         window_ms: 60_000,
         remaining: 99,
         reset_after_ms: 60_000,
+        replenish_after_ms: 7,
         retry_after_ms: 0,
         source,
         granted_at_ms,
@@ -276,7 +278,7 @@ fn response_encodings_are_stable() {
                 Ok(decision(WireSource::Degraded, None)),
                 Err(WireError::KeyEmpty),
             ]),
-            "40000000c801000500010064e0d40363e0d403000001b96000010064e0d40363e0d40300010000010064e0d40363e0d40300020000010064e0d40363e0d4030003000101",
+            "44000000c801000500010064e0d40363e0d40307000001b96000010064e0d40363e0d4030700010000010064e0d40363e0d4030700020000010064e0d40363e0d403070003000101",
         ),
         (ResponseBody::Refunded { permits: 2 }, "04000000c8010102"),
         (
@@ -284,7 +286,7 @@ fn response_encodings_are_stable() {
                 decision: decision(WireSource::Owner, Some(1)),
                 reservation: Some(77),
             },
-            "13000000c80102010064e0d40363e0d40300000101014d",
+            "14000000c80102010064e0d40363e0d4030700000101014d",
         ),
         (ResponseBody::Done, "03000000c80103"),
         (

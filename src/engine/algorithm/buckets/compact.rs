@@ -68,6 +68,11 @@ impl CompactBuckets {
         self.newest_start
     }
 
+    #[inline]
+    pub(crate) fn oldest_start(&self) -> SlotTime {
+        self.start_of(self.oldest())
+    }
+
     /// Returns the `index`-th oldest bucket.
     #[inline]
     pub(super) fn bucket_at(&self, index: usize) -> Bucket {

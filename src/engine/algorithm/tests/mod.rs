@@ -3,6 +3,7 @@
 mod calendar;
 mod concurrency;
 mod extended;
+mod replenish;
 mod token_bucket;
 
 use proptest::prelude::*;

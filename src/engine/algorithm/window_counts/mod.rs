@@ -80,6 +80,7 @@ impl WindowCounts {
             kind: LimitKind::SlidingWindow,
             remaining,
             reset_after_ms: window::bucket_expiry(limit, start).ms_since(now),
+            replenish_after_ms: window::bucket_expiry(limit, buckets.oldest_start()).ms_since(now),
             retry_after_ms: 0,
             starts_block: false,
         })
@@ -101,14 +102,16 @@ impl WindowCounts {
         verdict.remaining -= cost;
 
         for (list, &limit) in limits.as_slice().iter().enumerate() {
+            let used = self.used(list, limit, now);
             assert!(
-                self.used(list, limit, now) <= limit.permits(),
+                used <= limit.permits(),
                 "a grant exceeded the limit {limit}"
             );
             let is_deciding_limit =
                 limit.permits() == verdict.limit && limit.window_ms() == verdict.window_ms;
             if is_deciding_limit {
                 verdict.reset_after_ms = self.reset_after_ms(list, limit, now);
+                verdict.replenish_after_ms = self.replenish_after_ms(list, limit, used, now);
             }
         }
         Ok(verdict)
@@ -160,6 +163,7 @@ impl WindowCounts {
             kind: LimitKind::SlidingWindow,
             remaining,
             reset_after_ms: self.reset_after_ms(list, limit, now),
+            replenish_after_ms: self.replenish_after_ms(list, limit, used, now),
             retry_after_ms,
             starts_block: false,
         }
@@ -171,6 +175,16 @@ impl WindowCounts {
         newest.map_or(0, |newest| {
             window::bucket_expiry(limit, newest.start).ms_since(now)
         })
+    }
+
+    /// Milliseconds until one more permit is available. That is when the oldest live bucket
+    /// expires, unless `used` exceeds the limit.
+    fn replenish_after_ms(&self, list: usize, limit: Limit, used: u64, now: SlotTime) -> u64 {
+        if used == 0 {
+            return 0;
+        }
+        let excess = used.saturating_sub(limit.permits()) + 1;
+        window::retry_after_ms(limit, self.buckets(list), excess, now)
     }
 
     /// The sum of one limit's live buckets.

@@ -34,6 +34,7 @@ struct DecidingLimit {
     /// The key's counts were unavailable, so its usage is unknown.
     degraded: bool,
     reset_after_ms: u64,
+    replenish_after_ms: u64,
     /// Set if the descriptor is denied and can be retried.
     retry_after_ms: Option<u64>,
 }
@@ -69,6 +70,7 @@ impl DescriptorOutcome {
                 window_ms: DAY_MS,
                 degraded: false,
                 reset_after_ms: retry_after_ms.unwrap_or(DAY_MS),
+                replenish_after_ms: retry_after_ms.unwrap_or(DAY_MS),
                 retry_after_ms,
             }),
         }
@@ -92,6 +94,7 @@ impl DescriptorOutcome {
                 window_ms: 0,
                 degraded: true,
                 reset_after_ms: 0,
+                replenish_after_ms: 0,
                 retry_after_ms: error.retry_after_ms(),
             }),
         };
@@ -142,6 +145,7 @@ impl DecidingLimit {
             window_ms: decision.window_ms,
             degraded: decision.source == WireSource::Degraded,
             reset_after_ms,
+            replenish_after_ms: decision.replenish_after_ms,
             retry_after_ms: Some(decision.retry_after_ms).filter(|&ms| ms > 0),
         }
     }
@@ -240,6 +244,7 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
             usage: Some(QuotaUsage {
                 remaining: outcome.remaining,
                 reset_after_ms: limit.reset_after_ms,
+                replenish_after_ms: limit.replenish_after_ms,
                 retry_after_ms: outcome
                     .over_limit
                     .then(|| limit.retry_after_ms.unwrap_or(limit.reset_after_ms)),

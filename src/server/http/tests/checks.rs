@@ -20,7 +20,8 @@ async fn check_response_has_the_decision_and_headers() {
     assert_eq!(reply.status, 200);
     let expected = json!({
         "policy": "free", "allowed": true, "limit": 4, "window_ms": 60_000, "remaining": 0,
-        "reset_after_ms": 0, "retry_after_ms": 0, "source": "owner", "shadow_denied": false,
+        "reset_after_ms": 0, "replenish_after_ms": 0, "retry_after_ms": 0, "source": "owner",
+        "shadow_denied": false,
     });
     assert_eq!(reply.json(), expected);
     assert_eq!(reply.header("content-type"), Some("application/json"));
@@ -45,8 +46,8 @@ fn headers_and_body_name_the_limit_that_decided() {
     let limits = ["100/min", "100/hour"].map(|limit| limit.parse::<Limit>().unwrap());
     let renderer = ResponseRenderer::new(HeaderStyle::Ietf, http::StatusCode::TOO_MANY_REQUESTS);
     for (window_ms, retry_after_ms, usage, retry, violated) in [
-        (60_000, 0, "\"two:100/min\";r=0;t=60", None, None),
-        (3_600_000, 0, "\"two:100/hour\";r=0;t=60", None, None),
+        (60_000, 0, "\"two:100/min\";r=0;t=5", None, None),
+        (3_600_000, 0, "\"two:100/hour\";r=0;t=5", None, None),
         (
             60_000,
             13_500,
@@ -62,6 +63,7 @@ fn headers_and_body_name_the_limit_that_decided() {
             window_ms,
             remaining: 0,
             reset_after_ms: 60_000,
+            replenish_after_ms: 4500,
             retry_after_ms,
             source: WireSource::Owner,
             granted_at_ms: None,

@@ -108,3 +108,25 @@ async fn rolled_back_reservation_frees_one_concurrency_permit_whatever_its_cost(
     assert_eq!(denied.status, 429);
     assert_eq!(denied.json()["decisions"][0]["remaining"], 2);
 }
+
+#[tokio::test]
+async fn header_says_when_more_permits_are_available() {
+    let node = TestNode::start(POLICIES);
+    for (limit, cost, replenish_after_ms, usage) in [
+        ("10/min burst 100", 100, 6000, "r=0;t=6"),
+        ("1/min", 1, 60_000, "r=0;t=60"),
+        ("5/min", 0, 0, "r=5;t=0"),
+        ("2 concurrent", 1, 1000, "r=1;t=1"),
+    ] {
+        let check = json!({"policy": "p", "key": limit, "limit": limit, "cost": cost});
+        let reply = node
+            .post("/v1/reservations", &json!({"checks": [check]}))
+            .await;
+        let decision = &reply.json()["decisions"][0];
+        assert_eq!(
+            decision["replenish_after_ms"], replenish_after_ms,
+            "{limit}"
+        );
+        assert_eq!(reply.header("ratelimit").unwrap(), format!("\"p\";{usage}"));
+    }
+}

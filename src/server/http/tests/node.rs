@@ -47,8 +47,8 @@ async fn limits_are_enforced_and_reported() {
         assert_eq!(reply.header("ratelimit-policy"), Some("\"api\";q=3;w=3600"));
         assert_eq!(number(&reply, "ratelimit", "r="), remaining);
         let body = reply.json();
-        let reset = body["reset_after_ms"].as_u64().unwrap().div_ceil(1000);
-        assert_eq!(number(&reply, "ratelimit", "t="), reset);
+        let replenish = body["replenish_after_ms"].as_u64().unwrap().div_ceil(1000);
+        assert_eq!(number(&reply, "ratelimit", "t="), replenish);
         assert_eq!(
             reply.header("x-ratelimit-remaining").unwrap(),
             remaining.to_string()

@@ -78,6 +78,7 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
         window_ms: 60_000,
         remaining: 0,
         reset_after_ms: 0,
+        replenish_after_ms: 0,
         retry_after_ms: 0,
         source: WireSource::Owner,
         granted_at_ms: None,
