@@ -19,8 +19,11 @@ use ratelimit_core::types::{DurabilityLevel, Slot};
 /// The final result of a check.
 pub type CheckResult = Result<WireDecision, WireError>;
 
-/// Retry hint for an outage that a failover may end.
-pub(crate) const OUTAGE_RETRY_MS: u64 = 1000;
+/// Retry hint for an outage that a failover may end, which takes about half a second.
+///
+/// A client gives up if the hint exceeds its time left, or after four retries. So the hint must be
+/// well below a usual timeout, and four of them must outlast the failover.
+pub(crate) const OUTAGE_RETRY_MS: u64 = 200;
 
 /// The error when no owner of a key has answered, and nothing was counted.
 pub const OWNER_UNREACHABLE: WireError = WireError::CountsUnavailable {
@@ -230,6 +233,8 @@ pub fn release_command_response(
         ResponseBody::Leased { decision, .. } => {
             replace(decision).map_or_else(ResponseBody::Failed, ResponseBody::unleased)
         }
+        // This refuses a check, and `Unavailable` would let its caller fail open.
+        ResponseBody::Failed(WireError::TooManyReservations { .. }) => ResponseBody::Failed(error),
         ResponseBody::Failed(_) | ResponseBody::Usage(_) | ResponseBody::Overrides { .. } => {
             ResponseBody::Failed(unconfirmed(error))
         }

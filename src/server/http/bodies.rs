@@ -399,6 +399,10 @@ pub(crate) struct ProblemBody<T> {
     pub(crate) code: &'static str,
     /// Whether the request may have changed counts in spite of the problem.
     pub(crate) may_have_counted: bool,
+    /// How long to wait before retrying, if the node can say. More precise than `Retry-After`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub(crate) retry_after_ms: Option<u64>,
     /// Further members, which depend on the problem.
     #[serde(flatten)]
     #[schemars(skip)]

@@ -51,6 +51,7 @@ pub(super) const INVALID_CHECK: &[Problem] = &[
 pub(super) const OUTAGE: &[Problem] = &[
     Problem::Overloaded,
     Problem::Unavailable,
+    Problem::CountsUnavailable,
     Problem::StorageFailed,
     Problem::ResponseLost,
     Problem::DeadlineExceeded,

@@ -22,8 +22,9 @@ pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 /// The problem type that the IETF rate limit headers draft registers for a denial.
 const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#quota-exceeded";
 
-/// The retry delay sent with [`Problem::Unavailable`] if the error has none.
-const UNAVAILABLE_RETRY_MS: u64 = 1000;
+/// The retry delay sent with [`Problem::Unavailable`] if the error has none. It is short, because
+/// behind a load balancer the retry may reach another node.
+const UNAVAILABLE_RETRY_MS: u64 = 200;
 
 /// Enough for a decision.
 const BODY_CAPACITY: usize = 256;
@@ -108,6 +109,7 @@ problems! {
     DeadlineExceeded => ("deadline-exceeded", GATEWAY_TIMEOUT, "Deadline exceeded"),
     Overloaded => ("overloaded", SERVICE_UNAVAILABLE, "Node overloaded"),
     Unavailable => ("unavailable", SERVICE_UNAVAILABLE, "Rate limiter unavailable"),
+    CountsUnavailable => ("counts-unavailable", SERVICE_UNAVAILABLE, "The key's counts are unavailable"),
     StorageFailed => ("storage-failed", SERVICE_UNAVAILABLE, "Storage failed"),
     ResponseLost => ("response-lost", SERVICE_UNAVAILABLE, "Outcome unknown: the request may have been counted"),
     CommandRefused => ("command-refused", CONFLICT, "Command refused"),
@@ -160,8 +162,8 @@ impl From<&WireError> for Problem {
             WireError::StorageFailed => Self::StorageFailed,
             WireError::ResponseLost => Self::ResponseLost,
             WireError::CommandRefused { .. } => Self::CommandRefused,
+            WireError::CountsUnavailable { .. } => Self::CountsUnavailable,
             WireError::Unavailable
-            | WireError::CountsUnavailable { .. }
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
             WireError::Malformed { .. } | WireError::RoleRefused { .. } => Self::BadRequest,
@@ -229,6 +231,10 @@ impl ApiError {
             detail: self.detail,
             code: info.code,
             may_have_counted: self.may_have_counted,
+            // A denial gets this member from its decision.
+            retry_after_ms: self
+                .retry_after_ms
+                .filter(|_| self.problem != Problem::Denied),
             extensions,
         }
     }
@@ -277,8 +283,11 @@ impl From<WireError> for ApiError {
 impl From<AtomicError<WireError>> for ApiError {
     fn from(failure: AtomicError<WireError>) -> Self {
         let mut error = Self::from(failure.error).in_check(failure.index);
-        // `unavailable` promises that nothing was counted.
-        if error.problem == Problem::Unavailable && failure.unrefunded > 0 {
+        let promises_nothing_counted = matches!(
+            error.problem,
+            Problem::Unavailable | Problem::CountsUnavailable
+        );
+        if promises_nothing_counted && failure.unrefunded > 0 {
             error.problem = Problem::ResponseLost;
         }
         error.with_unrefunded(failure.unrefunded)

@@ -63,7 +63,7 @@ async fn checks_that_a_paused_owner_does_not_answer_are_lost_and_not_denied() {
     assert_eq!(first.status, 503, "{first:?}");
     eventually_async("checks are no longer sent", || {
         let reply = get(node, &format!("/v1/check/closed?key={key}"), &[]);
-        is_outage(&reply, "unavailable") && reply.number("retry-after") == 1
+        is_outage(&reply, "counts-unavailable") && reply.number("retry-after") == 1
     })
     .await;
     let ready = get(node, "/readyz", &[]);
@@ -99,7 +99,8 @@ async fn checks_at_a_survivor_wait_for_the_failover_and_are_never_denied() {
         assert!(!is_degraded_grant(&patient), "{patient:?}");
         assert_eq!(open.status, 200, "{open:?}");
         if hasty.status != 200 {
-            let is_outage = is_outage(&hasty, "unavailable") || is_outage(&hasty, "response-lost");
+            let is_outage =
+                is_outage(&hasty, "counts-unavailable") || is_outage(&hasty, "response-lost");
             assert!(is_outage, "{hasty:?}");
             outages += 1;
         }
@@ -117,7 +118,7 @@ async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected
     cluster.isolate(2);
     eventually_async("the node is not ready", || readiness(2) == 503).await;
     for reply in join_all(keys.iter().map(|key| check(node, "closed", key, 250))).await {
-        assert!(is_outage(&reply, "unavailable"), "{reply:?}");
+        assert!(is_outage(&reply, "counts-unavailable"), "{reply:?}");
     }
     for reply in join_all(keys.iter().map(|key| check(node, "open", key, 250))).await {
         assert!(is_degraded_grant(&reply), "{reply:?}");

@@ -5,6 +5,7 @@ use ratelimit_core::policy::Limit;
 use ratelimit_core::protocol::client::{WireDecision, WireSource};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::TokenRole;
+use ratelimit_engine::OWNER_UNREACHABLE;
 use serde_json::json;
 
 use super::*;
@@ -319,6 +320,7 @@ fn wire_errors_map_to_statuses_and_retry_delays() {
         let body: Value = serde_json::from_slice(response.body()).unwrap();
         let in_doubt = matches!(error, WireError::StorageFailed | WireError::ResponseLost);
         assert_eq!(body["may_have_counted"], in_doubt, "{error}");
+        assert_eq!(body.get("retry_after_ms").is_some(), retry.is_some());
         let retry_after = response.headers().get("retry-after");
         assert_eq!(
             retry_after.map(|value| value.to_str().unwrap()),
@@ -332,12 +334,33 @@ fn wire_errors_map_to_statuses_and_retry_delays() {
     assert_eq!(codes.len(), Problem::ALL.len(), "codes are unique");
 }
 
+#[tokio::test]
+async fn problems_have_their_retry_time_once_in_the_body() {
+    let server = TestServer::start().await;
+    let single = server.post("/v1/check/degraded", r#"{"key":"k"}"#).await;
+    let batch = json!({"requests": [{"checks": [{"policy": "degraded", "key": "k"}]}]});
+    let batch = server.post("/v1/batch", &batch.to_string()).await;
+    for problem in [&single.json(), &batch.json()["results"][0]] {
+        assert_eq!(problem["code"], "counts-unavailable");
+        assert_eq!(problem["retry_after_ms"], 200);
+    }
+
+    let denied = server.post("/v1/check/deny", r#"{"key":"k"}"#).await;
+    let body = String::from_utf8(denied.body).unwrap();
+    assert_eq!(body.matches("retry_after_ms").count(), 1, "{body}");
+}
+
 #[test]
 fn outage_after_a_failed_rollback_may_have_counted() {
-    for (unrefunded, code) in [(0, "unavailable"), (3, "response-lost")] {
+    for (error, unrefunded, code) in [
+        (WireError::Unavailable, 0, "unavailable"),
+        (WireError::Unavailable, 3, "response-lost"),
+        (OWNER_UNREACHABLE, 0, "counts-unavailable"),
+        (OWNER_UNREACHABLE, 3, "response-lost"),
+    ] {
         let failure = AtomicError {
             index: 1,
-            error: WireError::Unavailable,
+            error,
             unrefunded,
         };
         let body = ApiError::from(failure).into_body(());

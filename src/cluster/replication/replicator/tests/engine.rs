@@ -134,7 +134,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
     assert_eq!((full.allowed, full.source), (false, WireSource::Owner));
     let no_quorum = WireError::CountsUnavailable {
         cause: ratelimit_core::protocol::error::Outage::NoQuorum,
-        retry_ms: 1000,
+        retry_ms: 200,
     };
     let half = engine.check_one("api", "half", 1).decision;
     assert_eq!(half, Err(no_quorum.clone()));
