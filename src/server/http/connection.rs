@@ -19,7 +19,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::response::Response;
-use http::Request;
+use futures_util::FutureExt as _;
+use http::header::{CONNECTION, HeaderValue};
+use http::{Request, Version};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::rt::Executor;
 use hyper::service::{Service as _, service_fn};
@@ -28,9 +30,11 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
+use tokio::sync::Notify;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep;
 
+use super::expiry::ConnectionExpiry;
 use super::problem::HttpCounters;
 use super::request::{HttpLimits, MAX_HEAD_BYTES, MAX_HEADERS};
 use crate::admission::Admission;
@@ -88,12 +92,14 @@ impl HyperServer {
         reader: impl AsyncRead + Unpin + Send + 'static,
         writer: impl AsyncWrite + Unpin + Send + 'static,
         peer: SocketAddr,
+        expiry: ConnectionExpiry,
         shutdown: &ShutdownSignal,
     ) {
         let activity = Arc::new(Activity::default());
         let handler = Arc::new(RequestHandler {
             router: TowerToHyperService::new(self.router.clone()),
             remote: peer.ip(),
+            expiry,
             counters: Arc::clone(&self.counters),
             activity: Arc::clone(&activity),
         });
@@ -115,6 +121,7 @@ impl HyperServer {
         let mut connection = pin!(builder.serve_connection(io, service));
 
         let mut shutting_down = pin!(shutdown.triggered());
+        let mut expired = pin!(activity.expired.notified().fuse());
         let mut tick = pin!(sleep(self.limits.idle_timeout));
         let mut watchdog = Watchdog::default();
         let mut closing = false;
@@ -152,6 +159,9 @@ impl HyperServer {
                     closing = true;
                     connection.as_mut().graceful_shutdown();
                 }
+                // Sends GOAWAY. Nothing is waiting for this connection to end, so its streams keep
+                // their usual time.
+                () = &mut expired => connection.as_mut().graceful_shutdown(),
                 () = &mut tick => {
                     executor.reap();
                     // The cancellation quota applies per tick.
@@ -204,6 +214,7 @@ impl HyperServer {
 struct RequestHandler {
     router: TowerToHyperService<Router>,
     remote: IpAddr,
+    expiry: ConnectionExpiry,
     counters: Arc<HttpCounters>,
     activity: Arc<Activity>,
 }
@@ -221,7 +232,16 @@ impl RequestHandler {
             yield_now().await;
         }
         request.extensions_mut().insert(RemoteAddress(self.remote));
-        let response = self.route(request).await?;
+        let version = request.version();
+        let mut response = self.route(request).await?;
+        if self.expiry.has_passed() {
+            if version == Version::HTTP_2 {
+                self.activity.expired.notify_one();
+            } else {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(CONNECTION, close);
+            }
+        }
         self.counters.record_response(&response);
         Ok(response.map(|inner| {
             Body::new(TrackedBody {
@@ -262,6 +282,8 @@ struct Activity {
     /// Requests that were probably cancelled before they started, and are not yet charged to the
     /// host's quota.
     cancelled: AtomicUsize,
+    /// Notified by an HTTP/2 request that finds the connection past its maximum age.
+    expired: Notify,
     bytes_this_poll: AtomicUsize,
     next_chunk_id: AtomicU64,
     /// Response chunks that hyper has not sent yet, oldest first.

@@ -24,6 +24,7 @@ use tokio::time::sleep;
 
 use super::api::RestApi;
 use super::api::checks::SingleCheck;
+use super::expiry::ConnectionExpiry;
 use super::problem::{ApiError, BufferedResponse, HttpCounters};
 use super::request::{MAX_HEAD_BYTES, MAX_HEADERS, QueryParams};
 use crate::dispatch::poll_once;
@@ -91,6 +92,7 @@ impl FastPath {
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         peer: SocketAddr,
+        expiry: ConnectionExpiry,
         shutdown: &ShutdownSignal,
     ) -> Option<Vec<u8>> {
         let mut input = Vec::with_capacity(READ_BUFFER_BYTES);
@@ -113,6 +115,9 @@ impl FastPath {
                     // could starve it.
                     if next == Next::Read && shutdown.is_triggered() {
                         next = if input.is_empty() { Next::Close } else { Next::HandOver };
+                    }
+                    if next == Next::Read && input.is_empty() && expiry.has_passed() {
+                        next = Next::Close;
                     }
                     let date = date.format((self.wall_ms)());
                     while let Some((response, method)) = pipeline.pop() {

@@ -10,6 +10,7 @@ mod bodies;
 mod cluster;
 mod connection;
 mod console;
+mod expiry;
 pub(crate) mod fast_path;
 mod health;
 mod key_source;
@@ -47,6 +48,7 @@ use tokio_rustls::server::TlsStream;
 use self::api::{RestApi, checks, keys, overrides, policies, reservations};
 use self::cluster::ClusterMonitor;
 use self::connection::HyperServer;
+use self::expiry::ConnectionExpiry;
 use self::fast_path::FastPath;
 pub(crate) use self::health::{MetricsSource, NodeMetrics};
 use self::health::{Readiness, StatusProbe};
@@ -88,6 +90,8 @@ pub(crate) struct HttpSettings {
     pub(crate) tokens: Vec<AccessToken>,
     /// The timeout of a request without `timeout_ms`.
     pub(crate) timeout: Duration,
+    /// `None` keeps connections for as long as they are used.
+    pub(crate) max_connection_age: Option<Duration>,
     /// `None` serves plain HTTP.
     pub(crate) tls: Option<Arc<WebTls>>,
     /// Whether a [`ProbeFrontend`] serves the metrics instead.
@@ -114,6 +118,7 @@ pub(crate) struct HttpFrontend {
     key_source: KeySource,
     auth: Authenticator,
     default_timeout: Duration,
+    max_connection_age: Option<Duration>,
     tls: Option<Arc<WebTls>>,
     handshake_log: Mutex<LogThrottle>,
     has_probe_listener: bool,
@@ -176,6 +181,7 @@ impl HttpFrontend {
             key_source,
             auth: Authenticator::new(&settings.tokens),
             default_timeout: settings.timeout.min(MAX_TIMEOUT),
+            max_connection_age: settings.max_connection_age,
             tls: settings.tls.clone(),
             handshake_log: Mutex::default(),
             has_probe_listener: settings.has_probe_listener,
@@ -331,8 +337,11 @@ impl TcpFrontend for HttpFrontend {
         shutdown: ShutdownSignal,
     ) {
         let services = self.services(&dispatcher, &shutdown);
+        let expiry = self
+            .max_connection_age
+            .map_or(ConnectionExpiry::NEVER, ConnectionExpiry::after);
         let Some(tls) = &self.tls else {
-            return services.serve(stream, peer, &shutdown).await;
+            return services.serve(stream, peer, expiry, &shutdown).await;
         };
         let result = tokio::select! {
             biased;
@@ -340,7 +349,7 @@ impl TcpFrontend for HttpFrontend {
             result = timeout(self.limits.handshake_timeout, accept_tls(tls, stream)) => result,
         };
         match result {
-            Ok(Ok(Some(stream))) => return services.serve(stream, peer, &shutdown).await,
+            Ok(Ok(Some(stream))) => return services.serve(stream, peer, expiry, &shutdown).await,
             Ok(Ok(None)) => return,
             Ok(Err(error)) => self.log_failed_handshake(peer, &error, &dispatcher),
             Err(_) => tracing::debug!(address = %peer, "TLS handshake timed out"),
@@ -377,7 +386,9 @@ impl TcpFrontend for ProbeFrontend {
     ) {
         let (reader, writer) = stream.into_split();
         let server = &self.0.services(&dispatcher, &shutdown).probes;
-        server.serve(reader, writer, peer, &shutdown).await;
+        server
+            .serve(reader, writer, peer, ConnectionExpiry::NEVER, &shutdown)
+            .await;
     }
 }
 
@@ -386,14 +397,21 @@ impl Services {
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         peer: SocketAddr,
+        expiry: ConnectionExpiry,
         shutdown: &ShutdownSignal,
     ) {
-        let Some(unhandled) = self.fast_path.serve(&mut stream, peer, shutdown).await else {
+        let Some(unhandled) = self
+            .fast_path
+            .serve(&mut stream, peer, expiry, shutdown)
+            .await
+        else {
             return;
         };
         let (reader, writer) = split(stream);
         let reader = Cursor::new(unhandled).chain(reader);
-        self.hyper.serve(reader, writer, peer, shutdown).await;
+        self.hyper
+            .serve(reader, writer, peer, expiry, shutdown)
+            .await;
     }
 }
 

@@ -45,6 +45,7 @@ impl HttpHandle {
             trusted_proxies: config.trusted_proxies,
             tokens: load_tokens(config)?,
             timeout: config.timeout,
+            max_connection_age: config.max_connection_age,
             tls: certificates.https().cloned(),
             has_probe_listener: config.probe_listen.is_some(),
             node_credentials: certificates.node().clone(),

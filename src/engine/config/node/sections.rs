@@ -249,6 +249,10 @@ pub struct HttpConfig {
     /// The timeout of requests that do not specify one, 1 ms to 1 min. Default: 1 s.
     #[serde(deserialize_with = "values::duration::<_, 1, MINUTE>")]
     pub timeout: Duration,
+    /// The age at which a connection is asked to close, give or take 10 %, so that clients spread
+    /// over the nodes behind a load balancer. 100 ms to 1 day, or `"off"`. Default: 5 min.
+    #[serde(deserialize_with = "values::duration_or_off::<_, 100, DAY>")]
+    pub max_connection_age: Option<Duration>,
     /// A PEM file with the certificate chain for HTTPS. Default: plain HTTP.
     #[serde(deserialize_with = "values::path")]
     pub tls_cert: Option<PathBuf>,
@@ -274,6 +278,7 @@ impl Default for HttpConfig {
             token_file: None,
             tokens: Vec::new(),
             timeout: Duration::from_secs(1),
+            max_connection_age: Some(Duration::from_secs(300)),
             tls_cert: None,
             tls_key: None,
             tls_client_ca: None,

@@ -109,6 +109,7 @@ const EVERY_KEY: &str = r#"
     tokens = [{ file = "search", role = "client", policies = ["search-*"] }]
     probe_listen = "127.0.0.1:9"
     timeout = "250ms"
+    max_connection_age = "off"
     tls_cert = "tls/own.pem"
     tls_key = "/run/own.key"
     tls_client_ca = "clients.pem"
@@ -175,6 +176,7 @@ fn a_file_can_set_every_key() {
             }],
             token_file: Some(dir.path().join("token")),
             timeout: Duration::from_millis(250),
+            max_connection_age: None,
             tls_cert: Some(dir.path().join("tls/own.pem")),
             tls_key: Some("/run/own.key".into()),
             tls_client_ca: Some(dir.path().join("clients.pem")),

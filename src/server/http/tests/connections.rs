@@ -22,6 +22,61 @@ async fn connection_supports_keep_alive_and_pipelining() {
     }
 }
 
+async fn server_with_max_age(max_age: Duration) -> TestServer {
+    let settings = HttpSettings {
+        max_connection_age: Some(max_age),
+        ..settings()
+    };
+    TestServer::with(&settings, HttpLimits::default()).await
+}
+
+#[tokio::test]
+async fn old_http1_connection_closes_after_a_response_that_says_so() {
+    let young = server_with_max_age(LONG).await;
+    let old = server_with_max_age(Duration::ZERO).await;
+    // The fast path, and hyper.
+    for start in ["GET /v1/check/free?key=k", "GET /healthz"] {
+        let request = bodiless(start, &[]);
+        assert_eq!(young.request(&request).await.header("connection"), None);
+
+        let mut connection = old.connect().await;
+        let reply = connection.request(&request).await;
+        assert_eq!(reply.status, 200);
+        assert_eq!(reply.header("connection"), Some("close"), "{start}");
+        assert!(connection.closed().await.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn old_http2_connection_gets_goaway_and_finishes_its_requests() {
+    const DATA: u8 = 0;
+    const PING: u8 = 6;
+    const GOAWAY: u8 = 7;
+    const ACK: u8 = 1;
+
+    let server = server_with_max_age(Duration::ZERO).await;
+    let mut connection = server.connect().await;
+    connection.start_http2(&[]).await;
+    connection.send(&get(1, "/v1/check/deferred?key=a")).await;
+    server.backend.wait_for_batch(1).await;
+    connection.send(&get(3, "/healthz")).await;
+
+    // The second GOAWAY follows a round trip, and names the last stream that will be served.
+    let mut goaways = Vec::new();
+    while goaways.len() < 2 {
+        match next_frame(&mut connection).await {
+            (PING, _, payload) => connection.send(&frame(PING, ACK, 0, &payload)).await,
+            (GOAWAY, _, payload) => goaways.push(payload),
+            _ => {}
+        }
+    }
+    assert_eq!(goaways[1], [0, 0, 0, 3, 0, 0, 0, 0], "stream 3, no error");
+
+    server.backend.open_gate("a");
+    while !matches!(next_frame(&mut connection).await, (DATA, 1, _)) {}
+    connection.closed().await;
+}
+
 #[tokio::test]
 async fn half_closed_connection_still_gets_its_response() {
     let server = TestServer::start().await;

@@ -58,6 +58,7 @@ fn settings() -> HttpSettings {
             BearerToken::parse(TOKEN).unwrap(),
         )],
         timeout: Duration::from_secs(30),
+        max_connection_age: None,
         tls: None,
         has_probe_listener: false,
         node_credentials: Credentials::issued(&authority, &issued).unwrap(),
