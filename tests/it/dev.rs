@@ -1,11 +1,13 @@
 //! `ratelimitd dev` supervises its nodes, and the commands in its banner work.
 
+use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::http::{get, is_reachable};
+use crate::support::http::{get, is_reachable, send};
 use crate::support::{DevCluster, Node, eventually};
 
 #[test]
@@ -97,4 +99,52 @@ fn a_node_that_cannot_start_reports_its_error() {
     let log = supervisor.log().wait_for_end();
     assert!(log.contains(&address.to_string()), "{log}");
     assert!(log.contains("cannot start node 1"), "{log}");
+}
+
+#[test]
+fn a_test_suite_resets_and_stops_the_node_through_stdin() {
+    let (stdin, mut commands) = std::io::pipe().unwrap();
+    let listen = "127.0.0.1:0";
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    command
+        .args(["dev", "--listen", listen, "--json"])
+        .stdin(stdin);
+    let (mut supervisor, stdout) = Node::spawn_with_stdout(command, listen.parse().unwrap());
+    let line = stdout.wait_for("endpoints").unwrap();
+    let description: Value = serde_json::from_str(&line).unwrap();
+    let url = description["endpoints"][0].as_str().unwrap();
+    let http = url.strip_prefix("http://").unwrap().parse().unwrap();
+    let certs = Path::new(description["certs"].as_str().unwrap());
+    assert!(certs.join("client.pem").exists());
+    let token = description["admin_token"].as_str().unwrap();
+    let authorization = format!("Authorization: Bearer {token}");
+
+    let check = |query| {
+        get(
+            http,
+            &format!("/v1/check/demo?timeout_ms=60000&{query}"),
+            &[],
+        )
+        .status
+    };
+    let checks = ["key=a&cost=10", "key=b&limit=1/day", "key=c"];
+    assert_eq!(checks.map(check), [200; 3]);
+    let block = "PUT /v1/overrides/demo/c?timeout_ms=60000";
+    let headers = [&authorization, "Content-Type: application/json"];
+    assert_eq!(
+        send(http, block, &headers, r#"{"limits":"blocked"}"#).status,
+        204
+    );
+    assert_eq!(checks.map(check), [429; 3]);
+
+    writeln!(commands, "reset").unwrap();
+    eventually("the same line is printed again", || {
+        stdout.snapshot().lines().eq([line.trim_end(); 2])
+    });
+    assert_eq!(checks.map(check), [200; 3]);
+
+    drop(commands);
+    assert_eq!(supervisor.wait(), Some(0));
+    supervisor.log().wait_for_end();
+    assert!(!certs.exists());
 }

@@ -67,9 +67,15 @@ SIGTERM stops all nodes. After SIGKILL the nodes stop too, but the directory rem
 
 The nodes apply changes of the policy file, and ignore RATELIMITD_* environment variables.
 
+With --json, this prints one line when the cluster is ready: an object with `endpoints` (HTTP URLs),
+`quic` (addresses), `certs` (a directory) and `admin_token`. The line `reset` on stdin discards all
+counts, overrides and reservations, closes all connections, and prints the same line again when the
+cluster is ready. Closing stdin stops all nodes. Port 0 in --listen picks free ports.
+
 Examples:
   ratelimitd dev --policies my-limits.toml
-  ratelimitd dev --nodes 3";
+  ratelimitd dev --nodes 3
+  ratelimitd dev --policies my-limits.toml --listen 127.0.0.1:0 --json";
 
 /// Options of `dev`.
 #[derive(Debug, Args)]
@@ -92,7 +98,8 @@ pub(crate) struct Dev {
     /// Read policies from this file instead of the sample policies
     #[arg(long, value_name = "FILE")]
     pub(crate) policies: Option<PathBuf>,
-    /// Worker threads per node [default: number of cores minus one, or 1 with several nodes]
+    /// Worker threads per node [default: number of cores minus one, or 1 with several nodes or
+    /// --json]
     #[arg(long, value_name = "N")]
     pub(crate) workers: Option<usize>,
     /// Serve the Redis protocol on this address; further nodes use the following ports
@@ -108,4 +115,7 @@ pub(crate) struct Dev {
     /// the --listen port plus 80, skipping the --resp ports]
     #[arg(long, value_name = "ADDR")]
     pub(crate) http: Option<SocketAddr>,
+    /// For test suites: print the addresses as JSON, and take commands from stdin
+    #[arg(long)]
+    pub(crate) json: bool,
 }

@@ -19,6 +19,7 @@ use rustix::process::{Pid, Signal, getpid, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use toml_writer::ToTomlValue as _;
 
@@ -35,7 +36,7 @@ const DEMO_PERMITS: u64 = 10;
 /// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The sample policies, with inline limits enabled so that every feature can be tried.
@@ -47,7 +48,7 @@ fn sample() -> String {
     format!("{sample}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
 }
 
-/// Runs the nodes until a signal stops them.
+/// Runs the nodes until a signal stops them, or with `--json` until stdin closes.
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
     let format = arguments.log_format.unwrap_or_default();
     telemetry::init(format, &arguments.log_level)?;
@@ -68,6 +69,21 @@ pub(crate) fn exit_with_supervisor() -> anyhow::Result<()> {
     };
     let thread = thread::Builder::new().name("supervisor".to_owned());
     thread.spawn(watch).context("cannot start a thread")?;
+    Ok(())
+}
+
+/// Sends each line of stdin to `lines`. It takes a thread of its own, because the runtime would
+/// wait for a blocked read when it shuts down.
+fn forward_stdin(lines: mpsc::Sender<String>) -> anyhow::Result<()> {
+    let forward = move || {
+        for line in io::stdin().lines().map_while(Result::ok) {
+            if lines.blocking_send(line.trim().to_owned()).is_err() {
+                break;
+            }
+        }
+    };
+    let thread = thread::Builder::new().name("stdin".to_owned());
+    thread.spawn(forward).context("cannot start a thread")?;
     Ok(())
 }
 
@@ -141,39 +157,64 @@ impl<'a> DevCluster<'a> {
     async fn supervise(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
         let mut exits = signal(SignalKind::child())?;
         let mut restarts = signal(SignalKind::user_defined1())?;
-        tokio::select! {
-            banner = timeout(STARTUP_TIMEOUT, self.start()) => {
-                let hint = "the cluster did not become ready; try again with --log-level info";
-                print(&banner.context(hint)??);
-            }
-            signal = signals.next_stop() => {
-                tracing::info!(signal, "startup interrupted");
-                return Ok(());
-            }
+        let takes_commands = self.arguments.json;
+        let (sender, mut commands) = mpsc::channel(1);
+        if takes_commands {
+            forward_stdin(sender)?;
         }
 
+        // Each round runs a new, empty cluster until it is reset.
         loop {
             tokio::select! {
-                action = signals.next() => match action {
-                    SignalAction::Reload => self.nodes.iter().for_each(DevNode::reload),
-                    SignalAction::Stop(_) => return Ok(()),
-                },
-                _ = exits.recv() => self.report_exits(),
-                _ = restarts.recv() => self.restart(),
+                announcement = timeout(STARTUP_TIMEOUT, self.start()) => {
+                    let hint = "the cluster did not become ready; try again with --log-level info";
+                    print(&announcement.context(hint)??);
+                }
+                signal = signals.next_stop() => {
+                    tracing::info!(signal, "startup interrupted");
+                    return Ok(());
+                }
+            }
+
+            loop {
+                tokio::select! {
+                    action = signals.next() => match action {
+                        SignalAction::Reload => self.nodes.iter().for_each(DevNode::reload),
+                        SignalAction::Stop(_) => return Ok(()),
+                    },
+                    line = commands.recv(), if takes_commands => match line.as_deref() {
+                        Some("reset") => break,
+                        Some("") => {}
+                        Some(other) => anyhow::bail!("unknown command {other:?}; send `reset`"),
+                        None => return Ok(()),
+                    },
+                    _ = exits.recv() => self.report_exits(),
+                    _ = restarts.recv() => self.restart(),
+                }
+            }
+
+            self.kill_nodes();
+            for node in &self.nodes {
+                let data_dir = self.dir.path().join(format!("node-{}", node.number));
+                fs::remove_dir_all(&data_dir)
+                    .with_context(|| format!("cannot delete {}", data_dir.display()))?;
             }
         }
     }
 
-    /// Starts the nodes one by one, waits until the cluster has settled, and returns the banner.
+    /// Starts the nodes one by one, waits until the cluster has settled, and returns what to print.
     async fn start(&mut self) -> anyhow::Result<String> {
         let credentials = Credentials::load(self.dir.path().join("certs"), Role::Admin)?;
         let mut admins = Vec::new();
         for index in 0..self.arguments.nodes {
-            let mut node = self.configure(index)?;
+            // After a reset, the node keeps its addresses.
+            if self.nodes.len() == usize::from(index) {
+                self.nodes.push(self.configure(index)?);
+            }
+            let node = &mut self.nodes[usize::from(index)];
             node.spawn(&self.program)?;
             let quic = connect_address(node.quic);
             let http = connect_address(node.http);
-            self.nodes.push(node);
             let client = Client::builder()
                 .seeds([quic.to_string()])
                 .tls(credentials.clone());
@@ -188,6 +229,9 @@ impl<'a> DevCluster<'a> {
         let (key, owner) = self.poll(async || example_key(&admins).await).await?;
         for admin in admins {
             admin.close().await;
+        }
+        if self.arguments.json {
+            return Ok(self.to_json());
         }
         Ok(self.banner(&key, &owner))
     }
@@ -223,8 +267,8 @@ impl<'a> DevCluster<'a> {
         let seed = self.nodes.first().map(|first| connect_address(first.quic));
         let number = index + 1;
 
-        // Several nodes share the cores. A single one gets 0, which selects the usual number.
-        let default_workers = usize::from(arguments.nodes > 1);
+        // Several nodes, or parallel test suites, share the cores. 0 selects the usual number.
+        let default_workers = usize::from(arguments.nodes > 1 || arguments.json);
         let settings = format!(
             "data_dir = \"node-{number}\"\n\
              listen = \"{quic}\"\n\
@@ -265,14 +309,30 @@ impl<'a> DevCluster<'a> {
         })
     }
 
+    fn kill_nodes(&mut self) {
+        // The data is discarded, so a graceful shutdown would only take longer.
+        let mut processes: Vec<_> = self
+            .nodes
+            .iter_mut()
+            .filter_map(|node| node.process.take())
+            .collect();
+        for process in &mut processes {
+            process.kill().ok();
+        }
+        for process in &mut processes {
+            process.wait().ok();
+        }
+    }
+
     fn report_exits(&mut self) {
         for node in &mut self.nodes {
             if let Some(status) = node.take_exit() {
                 let number = node.number;
                 let restart = restart_command();
-                print(&format!(
-                    "Node {number} has stopped ({status}). To restart it: {restart}"
-                ));
+                report(
+                    self.arguments,
+                    &format!("Node {number} has stopped ({status}). To restart it: {restart}"),
+                );
             }
         }
     }
@@ -282,14 +342,26 @@ impl<'a> DevCluster<'a> {
         self.report_exits();
         for node in self.nodes.iter_mut().filter(|node| node.process.is_none()) {
             match node.spawn(&self.program) {
-                Ok(()) => print(&format!(
-                    "Node {} is restarting: {}",
-                    node.number,
-                    node.describe()
-                )),
+                Ok(()) => report(
+                    self.arguments,
+                    &format!("Node {} is restarting: {}", node.number, node.describe()),
+                ),
                 Err(error) => tracing::error!("{error:#}"),
             }
         }
+    }
+
+    /// What a test suite needs to reach the nodes, on one line.
+    fn to_json(&self) -> String {
+        let url = |node: &DevNode| format!("http://{}", connect_address(node.http));
+        let quic = |node: &DevNode| connect_address(node.quic);
+        let description = serde_json::json!({
+            "endpoints": self.nodes.iter().map(url).collect::<Vec<_>>(),
+            "quic": self.nodes.iter().map(quic).collect::<Vec<_>>(),
+            "certs": self.dir.path().join("certs").to_string_lossy(),
+            "admin_token": self.token,
+        });
+        description.to_string()
     }
 
     /// Commands are indented and have no comments, so that any shell accepts them as they are.
@@ -354,18 +426,7 @@ impl<'a> DevCluster<'a> {
 
 impl Drop for DevCluster<'_> {
     fn drop(&mut self) {
-        // The data is discarded, so a graceful shutdown would only take longer.
-        let mut processes: Vec<_> = self
-            .nodes
-            .iter_mut()
-            .filter_map(|node| node.process.take())
-            .collect();
-        for process in &mut processes {
-            process.kill().ok();
-        }
-        for process in &mut processes {
-            process.wait().ok();
-        }
+        self.kill_nodes();
     }
 }
 
@@ -504,6 +565,15 @@ fn quote(path: &Path) -> String {
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Tells the user what has happened to a node. With `--json`, stdout is for the JSON lines alone.
+fn report(arguments: &Dev, event: &str) {
+    if arguments.json {
+        tracing::warn!("{event}");
+    } else {
+        print(event);
+    }
 }
 
 /// Ignores errors, because a closed pipe, as with `| head`, must not stop the nodes.
