@@ -355,10 +355,11 @@ impl Client {
     }
 
     /// Clears the counts of `key` under `policy`, and lifts a `block_for` block. The key keeps its
-    /// override. This requires a client certificate, even on nodes that accept checks without one.
+    /// override. For a configured policy, this requires an admin certificate.
     ///
-    /// For an inline policy, pass its full name: `native/NAME` for this client's own. Those of
-    /// other frontends, such as `redis/throttle`, require an admin certificate.
+    /// For an inline policy, pass its full name: `native/NAME` for this client's own, for which a
+    /// client certificate is enough. Those of other frontends, such as `redis/throttle`, require an
+    /// admin certificate. An inline key that is quarantined stays so.
     ///
     /// # Errors
     /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused),

@@ -169,8 +169,8 @@ impl Caller {
             .clone()
     }
 
-    /// Permits checks, reservations and reading usage. For an inline limit, `policy` is the name
-    /// that the caller gave it.
+    /// Permits checks, reservations, reading usage and resetting inline keys. For an inline limit,
+    /// `policy` is the name that the caller gave it.
     pub(crate) fn may_check(&self, policy: &str) -> Result<(), AccessError> {
         match &self.0 {
             Identity::Token(token) if !token.covers(policy) => {
@@ -181,7 +181,7 @@ impl Caller {
         }
     }
 
-    /// Permits changing the keys of `policy`, such as resetting one.
+    /// Permits changing the keys of `policy`, such as setting their usage.
     pub(crate) fn may_administer(&self, policy: &str) -> Result<(), AccessError> {
         self.admin_token()?;
         self.may_check(policy)

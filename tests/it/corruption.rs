@@ -139,7 +139,8 @@ async fn assert_quarantined(sandbox: &Sandbox) {
     }
     let open = client.check("open", "any").await.unwrap();
     assert!(open.allowed && open.is_degraded(), "{open:?}");
-    let refused = client.reset("api", "any").await.unwrap_err();
+    let operator = sandbox.client_as_admin(node).await;
+    let refused = operator.reset("api", "any").await.unwrap_err();
     assert!(refused.to_string().contains("stays denied"), "{refused}");
     let admin = sandbox.admin(node).await;
     let status = admin.status().await.unwrap();

@@ -285,7 +285,8 @@ async fn assert_reset_and_refund_outlive_a_kill(policy: &str) {
     let api_client = client(&sandbox, &node).await;
     exhaust(&api_client, policy, "reset").await;
     let granted = api_client.check(policy, "refund").cost(3).await.unwrap();
-    api_client.reset(policy, "reset").await.unwrap();
+    let operator = sandbox.client_as_admin(&node).await;
+    operator.reset(policy, "reset").await.unwrap();
     assert_eq!(
         api_client
             .refund(policy, "refund", granted.grant.unwrap())

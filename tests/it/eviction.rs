@@ -47,7 +47,8 @@ async fn evicted_keys_keep_their_counts() {
     // Concurrent inserts into different stripes can overshoot the limit slightly.
     assert!(status.evictions > 0 && status.keys < 1010, "{status:?}");
     // Commands also load evicted states.
-    client.reset("api", &keys[0]).await.unwrap();
+    let operator = sandbox.client_as_admin(&node).await;
+    operator.reset("api", &keys[0]).await.unwrap();
     assert!(client.check("api", &keys[0]).await.unwrap().allowed);
     assert!(!client.check("api", &keys[0]).await.unwrap().allowed);
 }

@@ -78,7 +78,7 @@ pub enum RequestBody<'a> {
         reservation: u64,
     },
     /// Clears a key's counts under one policy. Returns [`ResponseBody::Refunded`] with the number
-    /// of permits that were still counted.
+    /// of permits that were still counted. A configured policy needs the admin role.
     Reset {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -149,6 +149,10 @@ pub enum RequestBody<'a> {
 impl<'a> RequestBody<'a> {
     /// Whether the request needs the admin role.
     pub const fn is_admin_command(&self) -> bool {
+        // Whoever chooses a key's limits gains nothing by resetting it.
+        if let Self::Reset { target } = self {
+            return matches!(target.policy, PolicyRef::Named(_));
+        }
         matches!(
             self,
             Self::SetOverride { .. }

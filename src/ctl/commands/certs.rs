@@ -47,7 +47,7 @@ enum CertsCommand {
         #[arg(long, value_name = "HOST")]
         host: Vec<String>,
     },
-    /// Issue a client certificate, which permits checks, refunds, reservations and resets
+    /// Issue a client certificate, which permits checks, refunds and reservations
     Client(IssueArgs),
     /// Issue an admin certificate, which permits client requests and all admin commands
     Admin(IssueArgs),

@@ -18,11 +18,11 @@ reset. Its open reservations are dropped too, and a block by `block_for` is lift
 Its override stays.
 
 The full name of an inline policy starts with the frontend that received its requests: native/NAME,
-http/NAME, envoy/UNIT, gubernator/NAME or redis/throttle. All but native/NAME require an admin
-certificate.
+http/NAME, envoy/UNIT, gubernator/NAME or redis/throttle. A client certificate can reset only
+native/NAME; every other policy requires an admin certificate.
 
-A reset cannot lift the quarantine of a whole slot. In that case it fails and reports the
-remaining time; see `usage --set` and `cluster end-quarantine`.";
+A reset cannot lift the quarantine of a whole slot, or of an inline policy's key.
+See `usage --set` and `cluster end-quarantine`.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -37,8 +37,8 @@ impl ResetArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Self { policy, key } = self;
         let reset = async |client: &Client| client.reset(&policy, &key).await;
-        let belongs_to_other_frontend = policy.contains('/') && !policy.starts_with("native/");
-        if belongs_to_other_frontend {
+        let needs_admin = !policy.starts_with("native/");
+        if needs_admin {
             connector.with_admin_client(reset).await?;
         } else {
             connector.with_client(REQUEST_TIMEOUT, reset).await?;

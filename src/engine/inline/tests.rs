@@ -259,3 +259,30 @@ async fn different_limits_under_one_name_are_cached_side_by_side_until_they_are_
     engine.activate_policies(&disabled).unwrap();
     assert_eq!(resolve(5).unwrap_err(), WireError::InlineLimitsDisabled);
 }
+
+#[tokio::test]
+async fn a_reset_does_not_end_a_quarantine_whichever_limit_it_names() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    let hourly = native("login", &[(3, HOUR)]);
+    let policy = engine.resolver().find_policy(&hourly.policy).unwrap();
+    let id = engine.state_id(&policy, hourly.key);
+    engine.table().quarantines().add_key(id, engine.now());
+    let executor = engine.executor();
+
+    assert!(
+        executor
+            .update(&hourly, KeyUpdate::Reset, OnEvicted::Load)
+            .is_err()
+    );
+
+    // Under a short window, the quarantine soon appears to be over.
+    let brief = native("login", &[(1, 1)]);
+    while executor
+        .update(&brief, KeyUpdate::Reset, OnEvicted::Load)
+        .is_err()
+    {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    assert!(executor.usage(&hourly, OnEvicted::Load).is_err());
+}

@@ -451,6 +451,9 @@ impl<'a> LockedKey<'a> {
         let effective = self.effective_limits(found);
         self.follow_policy_change(found, &effective);
         if update == KeyUpdate::Reset {
+            if self.query.is_inline && self.stripe.quarantine().contains(self.query.id) {
+                return self.keep_quarantine(found, &effective);
+            }
             return Ok(self.reset(found, &effective));
         }
         match found {
@@ -505,6 +508,24 @@ impl<'a> LockedKey<'a> {
             permits: refunded,
             commit_seq: self.record_rewrite(index),
         })
+    }
+
+    /// Answers the reset of an inline key whose counts were lost. Any client can send that, so it
+    /// must not end the quarantine, even by naming a window that has already passed.
+    fn keep_quarantine(
+        &self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<AppliedUpdate, UpdateError> {
+        let limits = effective.limits().as_slice();
+        match self
+            .quarantine_left(found, limits, &effective.context)
+            .key_ms
+        {
+            // Nothing was counted since the loss, or that check would have removed the entry.
+            0 => Ok(AppliedUpdate::NO_CHANGE),
+            retry_after_ms => Err(UpdateError::Quarantined { retry_after_ms }),
+        }
     }
 
     fn reset(

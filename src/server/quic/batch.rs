@@ -193,8 +193,8 @@ impl RequestBatch {
         Ok(())
     }
 
-    /// Only nodes, which forward requests, and operators may manage overrides, set usage, or use
-    /// the inline policies of other frontends.
+    /// Only nodes, which forward requests, and operators may manage overrides, set usage, reset
+    /// the keys of configured policies, or use the inline policies of other frontends.
     fn authorize(
         &self,
         request: &BatchedRequest<'_>,
@@ -223,8 +223,7 @@ impl RequestBatch {
 
     /// Checks authorization, deadline and capacity, and returns the remaining timeout.
     fn admit(&self, request: &BatchedRequest<'_>, in_flight: usize) -> Result<Duration, WireError> {
-        // A reset lets a key exceed its limit, so it needs a certificate, just as it needs the
-        // token over HTTP.
+        // Even the reset of an inline key needs a certificate.
         let is_reset = matches!(
             request.body,
             BatchedBody::Command(RequestBody::Reset { .. })

@@ -17,6 +17,13 @@ use super::{TestClient, TestNode, advance_ms, check, request, single_check};
 use crate::ServerLimits;
 use crate::dispatch::Frontend;
 
+/// A reset that a client certificate permits.
+fn inline_reset() -> RequestBody<'static> {
+    let policy = PolicyRef::for_reset(Namespace::Native, "free");
+    let target = PolicyKey { policy, key: "k" };
+    RequestBody::Reset { target }
+}
+
 fn decisions(id: u64, allowed: &[bool]) -> Response {
     let results = allowed.iter().map(|allowed| Ok(decision(*allowed, 1)));
     Response {
@@ -60,7 +67,6 @@ async fn frames_that_arrive_together_are_one_batch_and_one_write() {
 async fn checks_peeks_and_commands_of_one_batch_get_their_own_responses() {
     let node = TestNode::start(ServerLimits::default());
     let mut client = node.client().await;
-    let target = PolicyKey::named("free", "k");
     client
         .send_frames(&[
             check(1, &["free"]),
@@ -68,7 +74,7 @@ async fn checks_peeks_and_commands_of_one_batch_get_their_own_responses() {
                 2,
                 RequestBody::Peek(vec![single_check("deny", "k"), single_check("fsync", "k")]),
             ),
-            request(3, RequestBody::Reset { target }),
+            request(3, inline_reset()),
             check(4, &["deny"]),
             request(5, RequestBody::Check(vec![])),
         ])
@@ -206,10 +212,7 @@ async fn only_grants_in_slots_without_quorum_are_withheld() {
             ResponseBody::Refunded { permits: 0 },
             ResponseBody::Failed(WireError::ResponseLost),
         ] {
-            let target = single_check("free", "k").target;
-            client
-                .send_frames(&[request(9, RequestBody::Reset { target })])
-                .await;
+            client.send_frames(&[request(9, inline_reset())]).await;
             assert_eq!(client.response().await.body, expected);
             node.backend.in_doubt_slots.lock().insert(0);
         }
@@ -251,7 +254,7 @@ async fn client_may_not_use_the_inline_policies_of_other_frontends() {
 }
 
 #[tokio::test]
-async fn overrides_and_setting_usage_need_the_admin_role() {
+async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admin_role() {
     let node = TestNode::start(ServerLimits::default());
     let anonymous = Credentials::anonymous(&node.authority).unwrap();
     let target = || single_check("free", "k").target;
@@ -260,6 +263,7 @@ async fn overrides_and_setting_usage_need_the_admin_role() {
             target: target(),
             value: None,
         },
+        RequestBody::Reset { target: target() },
         RequestBody::GetOverride { target: target() },
         RequestBody::ListOverrides { cursor: 0 },
         RequestBody::SetUsage {
@@ -291,8 +295,7 @@ async fn anonymous_client_may_check_but_not_reset() {
     let anonymous = Credentials::anonymous(&node.authority).unwrap();
     let config = client_config(&anonymous, ALPN_CLIENT).unwrap();
     let mut client = TestClient::handshake(node.try_connect(config).await.unwrap()).await;
-    let target = single_check("free", "k").target;
-    let reset = request(1, RequestBody::Reset { target });
+    let reset = request(1, inline_reset());
     client.send_frames(&[reset, check(2, &["free"])]).await;
     let needed = "client".to_owned();
     let refused = failed(1, WireError::RoleRefused { needed });

@@ -125,6 +125,15 @@ impl Sandbox {
             .denial_cache(0)
     }
 
+    /// Connects a client that has an admin certificate.
+    pub(crate) async fn client_as_admin(&self, node: &Node) -> Client {
+        let builder = self
+            .client(node)
+            .tls(self.credentials(Role::Admin))
+            .timeout(super::HANG_TIMEOUT);
+        connected(async || builder.clone().connect().await).await
+    }
+
     /// Connects an admin client to the node.
     pub(crate) async fn admin(&self, node: &Node) -> Admin {
         let address = node.address();

@@ -100,10 +100,13 @@ pub(in crate::http) async fn set_usage(
 
 /// `DELETE /v1/keys/{policy}/{key}`.
 pub(in crate::http) async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_administer)?;
+    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_check)?;
     let reset = RequestBody::Reset {
         target: key.target(),
     };
+    if reset.is_admin_command() {
+        request.caller.may_administer(&key.policy)?;
+    }
     request.change(&reset, key.timeout).await
 }
 
@@ -145,9 +148,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
                 "delete",
                 PATH,
                 "reset",
-                "Reset all counts of a key",
+                "Reset all counts of a key (without `limit`, this needs an admin token)",
             )
-            .admin_token()
+            .client_token()
             .query(PARAMS)
             .response(204, "The key was reset durably")
             .problems(INVALID_CHECK)

@@ -128,6 +128,26 @@ impl TestNode {
 }
 
 #[tokio::test]
+async fn a_client_token_resets_an_inline_key_but_not_the_policy_of_the_same_name() {
+    let (node, _dir) = TestNode::with_tokens();
+    let configured = "GET /v1/check/search-eu?key=k&cost=2";
+    let inline = "GET /v1/check/search-eu?key=k&cost=2&limit=2/hour";
+    for (start, status) in [
+        (configured, 200),
+        (inline, 200),
+        (inline, 429),
+        ("DELETE /v1/keys/search-eu/k?limit=2/hour", 204),
+        ("DELETE /v1/keys/search-eu/k?limit=", 400),
+        ("DELETE /v1/keys/search-eu?key=k", 403),
+        (inline, 200),
+        (configured, 429),
+    ] {
+        let reply = node.send(start, Some(SEARCH), None).await;
+        assert_eq!(reply.status, status, "{start}");
+    }
+}
+
+#[tokio::test]
 async fn a_client_token_is_required_and_limited_on_every_http_route() {
     let (node, _dir) = TestNode::with_tokens();
     let checks = json!({ "checks": [
@@ -151,6 +171,7 @@ async fn a_client_token_is_required_and_limited_on_every_http_route() {
         ("POST /v1/reservations", Some(&checks)),
         ("GET /v1/keys/billing/k", None),
         ("DELETE /v1/keys/search-eu/k", None),
+        ("DELETE /v1/keys/other/k?limit=1/min", None),
         ("GET /v1/policies", None),
         ("POST /v1/GetRateLimits", Some(&gubernator)),
         ("POST /json", Some(&envoy)),

@@ -186,7 +186,7 @@ async fn admin_endpoints_require_the_token() {
     let authorization = &[ADMIN];
     for start in [
         "DELETE /v1/keys/free/a%2Fb",
-        "DELETE /v1/keys/free?limit=invalid",
+        "PUT /v1/keys/free?limit=invalid",
         "GET /v1/policies",
         "PUT /v1/policies",
     ] {
