@@ -51,7 +51,8 @@ impl<E: BackendError> AtomicOutcome<E> {
     }
 
     /// Combines the results. An invalid check comes first, because the request can never succeed.
-    /// A denial comes before an outage, because it holds whatever the missing counts are.
+    /// A denial comes before an outage, because it holds whatever the missing counts are. Among
+    /// outages, that of a policy that fails closed comes first, or the caller might fail open.
     pub fn into_result(self) -> Result<WireAtomicDecision, AtomicError<E>> {
         let unrefunded = self.unrefunded;
         let decided = || self.results.iter().flatten();
@@ -64,8 +65,13 @@ impl<E: BackendError> AtomicOutcome<E> {
         let invalid = errors
             .clone()
             .find(|(_, error)| !error.to_error().is_unavailable());
-        let outage = || if allowed { errors.clone().next() } else { None };
-        if let Some((index, error)) = invalid.or_else(outage) {
+        let failed_closed = errors
+            .clone()
+            .find(|(_, error)| error.to_error().is_counting_failure());
+        let outage = failed_closed
+            .or_else(|| errors.clone().next())
+            .filter(|_| allowed);
+        if let Some((index, error)) = invalid.or(outage) {
             return Err(AtomicError {
                 index,
                 error: error.clone(),
@@ -91,4 +97,21 @@ impl<E: BackendError> AtomicOutcome<E> {
 /// check.
 fn undecided() -> WireDecision {
     WireDecision::from(&Decision::new(true, 0, 0, Source::Degraded))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::error::WireError;
+
+    #[test]
+    fn another_outage_does_not_hide_a_policy_that_fails_closed() {
+        let overloaded = WireError::Overloaded { retry_ms: 20 };
+        let outcome = AtomicOutcome {
+            results: vec![Err(overloaded), Err(WireError::ResponseLost)],
+            unrefunded: 0,
+        };
+        let failure = outcome.into_result().unwrap_err();
+        assert_eq!((failure.index, failure.error), (1, WireError::ResponseLost));
+    }
 }
