@@ -22,7 +22,10 @@ def asgi_apps() -> Any:
     from distributed_rate_limiter.fastapi import RateLimit
 
     app = FastAPI()
-    up, down = AsyncClient(ENDPOINTS, timeout=TIMEOUT), AsyncClient("http://127.0.0.1:1")
+    up, down = (
+        AsyncClient(ENDPOINTS, timeout=TIMEOUT),
+        AsyncClient("http://127.0.0.1:1", timeout=0.1),
+    )
     rule = Rule("five", key=lambda scope: dict(scope["headers"])[b"x-user"].decode())
     hello = PlainTextResponse("hello")
 
@@ -61,7 +64,7 @@ def wsgi_apps() -> Any:
     from distributed_rate_limiter.wsgi import RateLimitMiddleware
 
     up = Client(ENDPOINTS, timeout=TIMEOUT)
-    down = Client("http://127.0.0.1:1", on_unavailable="deny")
+    down = Client("http://127.0.0.1:1", timeout=0.1, on_unavailable="deny")
     up.check("load", "before-fork")  # The workers inherit this connection.
 
     app = flask.Flask(__name__)

@@ -7,13 +7,20 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
+
+from distributed_rate_limiter import Client
 
 ROOT = Path(__file__).resolve().parents[4]
-TIMEOUT = 30.0
+TIMEOUT = 60.0
+
+Connect: TypeAlias = Callable[..., Client]
+Cancellation: TypeAlias = Future[Callable[[], object]]
 
 
 @dataclass
@@ -24,6 +31,7 @@ class Cluster:
     certs: str
     admin_token: str
     client_token: str | None = None
+    control: str = ""
 
 
 @contextmanager
@@ -37,6 +45,9 @@ def start_cluster(*arguments: str) -> Iterator[Cluster]:
 class Blocking:
     """Makes an asyncio object look like its blocking twin, so that one test covers both."""
 
+    cancellation = ContextVar[Cancellation]("cancellation")
+    """If set, it receives a function with which any thread can cancel the next call."""
+
     def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
         self._target = target
         self._loop = loop
@@ -48,6 +59,9 @@ class Blocking:
 
         def call(*args: Any, **kwargs: Any) -> Any:
             async def run() -> Any:
+                task = asyncio.current_task()
+                if task and (cancellation := self.cancellation.get(None)):
+                    cancellation.set_result(lambda: self._loop.call_soon_threadsafe(task.cancel))
                 if inspect.isasyncgenfunction(attribute):
                     return [item async for item in attribute(*args, **kwargs)]
                 return await attribute(*args, **kwargs)

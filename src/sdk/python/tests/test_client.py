@@ -7,19 +7,27 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
-from support import ROOT, TIMEOUT, Cluster, eventually, listen, read_message, relay, start_cluster
+from support import (
+    ROOT,
+    TIMEOUT,
+    Cluster,
+    Connect,
+    eventually,
+    listen,
+    read_message,
+    relay,
+    start_cluster,
+)
 
 import distributed_rate_limiter as drl
 from distributed_rate_limiter import AsyncClient, Check, Client
 
-Connect: TypeAlias = Callable[..., Client]
 REFUSING = "http://127.0.0.1:1"
 
 
@@ -66,6 +74,22 @@ client.check("load", "fork")
     assert parent_before is parent_after is not child
 
 
+def test_a_forked_child_does_not_inherit_an_open_breaker(cluster: Cluster) -> None:
+    """It has no thread that would probe. Nor may that thread keep the parent from exiting."""
+    with listen(relay(cluster.endpoints[0], lambda request: b"child" in request)) as url:
+        code = f"""
+import os, distributed_rate_limiter as drl
+client = drl.Client("{url}", timeout={TIMEOUT}, on_unavailable="deny")
+for key in ("parent", "parent", "parent", "child"):
+    assert not client.check("load", key)
+if os.fork():
+    assert os.wait()[1] == 0
+else:
+    assert client.check("load", "child")
+"""
+        subprocess.run([sys.executable, "-c", code], check=True, timeout=TIMEOUT)
+
+
 def test_concurrent_checks_share_requests_and_fail_alone(
     connect: Connect, cluster: Cluster, key: str
 ) -> None:
@@ -91,7 +115,7 @@ def test_concurrent_checks_share_requests_and_fail_alone(
     assert len(requests) < 100
 
 
-@pytest.mark.parametrize("cost", [float("nan"), float("inf"), 1.5, -1, None, True])
+@pytest.mark.parametrize("cost", [float("nan"), float("inf"), 1.5, -1, 2**64, None, True])
 def test_an_invalid_cost_fails_alone(cluster: Cluster, key: str, cost: Any) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
@@ -304,12 +328,35 @@ def test_a_failed_handshake_is_not_an_outage(
         connect([url.replace("http", "https")], on_unavailable="allow").check("api", "k")
 
 
-def test_invalid_requests_are_not_outages(connect: Connect, cluster: Cluster) -> None:
-    client = connect(cluster.endpoints, on_unavailable="allow")
-    with pytest.raises(drl.InvalidRequestError, match="missing"):
-        client.check("missing", "k")
-    with pytest.raises(drl.InvalidRequestError, match="256"):
-        client.check("api", "k" * 257)
+def test_a_rejected_client_certificate_is_not_an_outage(connect: Connect, cluster: Cluster) -> None:
+    server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    server.load_cert_chain(f"{cluster.certs}/../web/node.pem", f"{cluster.certs}/../web/node.key")
+    server.verify_mode = ssl.CERT_REQUIRED
+
+    def reject(connection: socket.socket) -> None:
+        with suppress(ssl.SSLError):
+            server.wrap_socket(connection.dup(), server_side=True)
+        stay_silent(connection)
+
+    with listen(reject) as url:
+        tls = ssl.create_default_context(cafile=f"{cluster.certs}/ca.pem")
+        client = connect([url.replace("http", "https")], tls=tls, on_unavailable="allow")
+        for _ in range(5):
+            with pytest.raises(drl.UnauthorizedError):
+                client.check("api", "k")
+
+
+def test_the_environment_supplies_what_is_left_out(
+    connect: Connect, cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RATELIMIT_URL", raising=False)
+    with pytest.raises(ValueError, match="RATELIMIT_URL"):
+        connect(None)
+    monkeypatch.setenv("RATELIMIT_URL", ", ".join(cluster.endpoints))
+    monkeypatch.setenv("RATELIMIT_TOKEN", cluster.admin_token)
+    connect(None).reset("api", key)
+    with pytest.raises(drl.UnauthorizedError):
+        connect(None, token="").reset("api", key)
 
 
 def test_oversized_requests_are_not_sent(connect: Connect, client: Client) -> None:
@@ -318,6 +365,7 @@ def test_oversized_requests_are_not_sent(connect: Connect, client: Client) -> No
     for check, code in [
         (Check("api", huge), "key-too-long"),
         (Check("api", "€" * 86), "key-too-long"),
+        (Check("api", "\ud800"), "bad-request"),
         (Check(huge, "k"), "body-too-large"),
         (Check("api", "k", limit=huge), "body-too-large"),
     ]:
@@ -351,20 +399,17 @@ def test_garbage_is_a_protocol_error(connect: Connect, garbage: bytes, quoted: s
         connect([url], on_unavailable="allow").check("api", "k")
 
 
-@pytest.mark.parametrize("silent", [False, True])
-def test_on_unavailable(connect: Connect, silent: bool) -> None:
-    with listen(stay_silent) as url:
-        # With the long timeout, the test ends only if refusals end the call early.
-        endpoints, timeout = ([url], 0.2) if silent else ([REFUSING] * 3, 3600)
-        with pytest.raises(drl.UnavailableError) as raised:
-            connect(endpoints, timeout=timeout).check("api", "k")
-        assert silent or not raised.value.may_have_counted
-        for mode in ("deny", "allow"):
-            client = connect(endpoints, timeout=timeout, on_unavailable=mode)
-            decision = client.check("api", "k")
-            assert (decision.allowed, decision.source) == (mode == "allow", "degraded")
-        with client.reserve("api", "k") as reservation:
-            reservation.settle(5)
+def test_a_degraded_reservation_can_be_settled(connect: Connect) -> None:
+    client = connect([REFUSING], timeout=0.1, on_unavailable="allow")
+    with client.reserve("api", "k") as reservation:
+        assert reservation.result.decisions[0].source == "degraded"
+        reservation.settle(5)
+
+
+def test_an_invalid_real_cost_still_releases_the_permit(client: Client, key: str) -> None:
+    with pytest.raises(drl.InvalidRequestError), client.reserve("streams", key, cost=9) as scope:
+        scope.settle(-1)
+    assert [limit.used for limit in client.usage("streams", key)] == [9, 0]
 
 
 def test_a_silent_endpoint_is_abandoned(

@@ -5,17 +5,18 @@ import socket
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 import pytest
-from support import TIMEOUT, eventually, listen, read_message
+from support import TIMEOUT, Connect, eventually, listen, read_message
 
 import distributed_rate_limiter as drl
-from distributed_rate_limiter._core import Core, Operation
+from distributed_rate_limiter._core import Core
 from distributed_rate_limiter._http import Response
+from distributed_rate_limiter._operation import Operation
+from distributed_rate_limiter._reservation import ReservationState
 
 T = TypeVar("T")
-Connect: TypeAlias = Callable[..., drl.Client]
 
 
 @dataclass
@@ -35,15 +36,23 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in ("_core", "_cache"):
+    for module in ("_core", "_cache", "_report", "_reservation", "_retry"):
         monkeypatch.setattr(f"distributed_rate_limiter.{module}.monotonic", lambda: clock.now)
+    monkeypatch.setattr("distributed_rate_limiter._cache.DenialCache._all_cleared_at", 0)
     return clock
 
 
 def result(allowed: bool, window_ms: int = 0) -> dict[str, Any]:
     outcome = {"allowed": allowed, "retry_after_ms": 0 if allowed else 30_000}
     counts = {"limit": 2, "window_ms": window_ms, "remaining": 0, "reset_after_ms": 60_000}
-    decision = {"policy": "p", "source": "owner", "shadow_denied": False, **outcome, **counts}
+    decision = {
+        "policy": "p",
+        "source": "owner",
+        "replenish_after_ms": 30_000,
+        "shadow_denied": False,
+        **outcome,
+        **counts,
+    }
     return {**outcome, "decisions": [decision]}
 
 
@@ -65,20 +74,45 @@ def stub(respond: Callable[[bytes], object]) -> Callable[[socket.socket], None]:
 
 def test_the_time_to_live_counts_from_before_each_request(clock: Clock) -> None:
     errors: list[drl.RateLimiterError] = []
-    reserve = Core("http://node").reserve([("p", "k")], 30, None)
-    state = clock.answer(reserve, Response(201, RESERVED), delay=2)
+    state = ReservationState(Core("http://node"), [("p", "k")], 30, 3600, None, errors.append)
+    clock.answer(state.open(), Response(201, RESERVED), delay=2)
     assert state.time_to_tick() == 8
     clock.now = 110
-    assert state.tick(errors.append)
-    clock.answer(state.keep_alive(errors.append), Response(204, None), delay=2)
+    assert state.tick()
+    clock.answer(state.keep_alive(), Response(204, None), delay=2)
     ticks = []
     while not errors:
         clock.now += state.time_to_tick()
-        ticks.append((clock.now, state.tick(errors.append)))
+        ticks.append((clock.now, state.tick()))
     assert ticks == [(120, True), (130, True), (137, False)]
     # A late success does not undo the loss.
-    clock.answer(state.keep_alive(errors.append), Response(204, None), delay=0)
+    clock.answer(state.keep_alive(), Response(204, None), delay=0)
     assert errors == [state.renewal_error]
+
+
+def test_reaching_max_hold_is_reported_as_a_loss(clock: Clock) -> None:
+    errors: list[drl.RateLimiterError] = []
+    state = ReservationState(Core("http://node"), [("p", "k")], 30, 5, None, errors.append)
+    clock.answer(state.open(), Response(201, RESERVED), delay=0)
+    assert state.time_to_tick() == 5
+    clock.now += 5
+    assert not state.tick()
+    assert [type(error) for error in errors] == [drl.UnknownReservationError]
+
+
+def test_a_lasting_failure_is_logged_once_a_minute(
+    clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    core = Core("http://node", on_unavailable="deny")
+    problem = {"code": "counts-unavailable", "detail": "no quorum", "may_have_counted": False}
+    for _ in range(7):
+        clock.answer(core.check(drl.Check("p", "k")), Response(503, problem), delay=10)
+        clock.answer(core.check(drl.Check("other", "k")), Response(200, result(True)), delay=0)
+    clock.answer(core.check(drl.Check("p", "k")), Response(200, result(True)), delay=0)
+    warning = "rate limiter check failed for 'p': counts-unavailable: no quorum"
+    repeated = f"{warning} (5 suppressed since the last warning)"
+    assert caplog.messages == [warning, repeated, "rate limiter recovered"]
 
 
 def test_a_loss_is_reported_while_the_renewal_hangs(connect: Connect) -> None:
@@ -105,19 +139,19 @@ def test_a_loss_is_reported_while_the_renewal_hangs(connect: Connect) -> None:
 def test_a_denial_is_cached_for_a_second_and_keeps_its_retry_time(clock: Clock) -> None:
     core, checks = Core("http://node"), [drl.Check("p", "k")]
     denial = Response(429, {**result(False, 60_000), "code": "denied"})
-    clock.answer(core.check(checks), denial, delay=0.25)
+    clock.answer(core.check_all(checks), denial, delay=0.25)
     clock.now += 0.5
     with pytest.raises(StopIteration) as cached:
-        next(core.check(checks))
+        next(core.check_all(checks))
     assert cached.value.value.retry_after == 29.5
     clock.now += 0.25
-    assert clock.answer(core.check(checks), denial, delay=0).decisions[0].source == "owner"
+    assert clock.answer(core.check_all(checks), denial, delay=0).decisions[0].source == "owner"
 
 
 def test_a_concurrency_denial_has_no_window_and_is_not_cached(clock: Clock) -> None:
     core, denial = Core("http://node"), Response(429, {**result(False), "code": "denied"})
     for _ in range(2):
-        denied = clock.answer(core.check([drl.Check("p", "k")]), denial, delay=0)
+        denied = clock.answer(core.check_all([drl.Check("p", "k")]), denial, delay=0)
         assert denied.headers()["RateLimit-Policy"] == '"p";q=2;qu="concurrent-requests"'
 
 

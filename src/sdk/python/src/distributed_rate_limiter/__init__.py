@@ -1,7 +1,6 @@
 """Exact, durable, cluster-wide rate limits."""
 
 from ._async import AsyncClient, AsyncReservation
-from ._core import Options
 from ._errors import (
     InvalidRequestError,
     PoliciesChangedError,
@@ -12,20 +11,25 @@ from ._errors import (
     UnavailableError,
     UnknownReservationError,
 )
-from ._middleware import Rule, Verdict
+from ._middleware import AsyncLimiter, Limiter, Rule, Verdict
+from ._options import Options
+from ._report import Outcome
 from ._sync import Client, Reservation
 from ._types import AtomicDecision, Check, Decision, NamedLimit, Override, Policies, Usage
 
 __all__ = [
     "AsyncClient",
+    "AsyncLimiter",
     "AsyncReservation",
     "AtomicDecision",
     "Check",
     "Client",
     "Decision",
     "InvalidRequestError",
+    "Limiter",
     "NamedLimit",
     "Options",
+    "Outcome",
     "Override",
     "Policies",
     "PoliciesChangedError",

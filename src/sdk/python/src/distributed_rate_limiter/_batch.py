@@ -79,6 +79,7 @@ def merge(attempts: list[Attempt]) -> Attempt:
 
 def split(attempts: list[Attempt], response: Response) -> list[Response]:
     """Returns the response that each of the merged attempts would have had alone."""
+    response.raise_for_gateway_error()
     if len(attempts) == 1 or response.status != 200:
         return [response] * len(attempts)
     try:

@@ -1,17 +1,26 @@
 from ._types import AtomicDecision
 
+SENDER_ERRORS = ("key-empty", "key-too-long", "cost-above-limit")
+"""Keys and costs come from the application's incoming requests, so any end user can cause these."""
+
+_FAIL_OPEN_CODES = ("unavailable", "deadline-exceeded", "body-timeout", "overloaded")
+
 
 class RateLimiterError(Exception):
     """The base class of this package's errors.
 
     `code` is the HTTP API's name for the problem, such as "unknown-policy". If `may_have_counted`
-    is false, repeating the call cannot count twice.
+    is false, repeating the call cannot count twice. `retry_after` is the seconds that the node
+    asked to wait before that, or 0.
     """
 
-    def __init__(self, message: str, code: str = "", may_have_counted: bool = False) -> None:
+    def __init__(
+        self, message: str, code: str = "", may_have_counted: bool = False, retry_after: float = 0
+    ) -> None:
         super().__init__(message)
         self.code = code
         self.may_have_counted = may_have_counted
+        self.retry_after = retry_after
 
     def __str__(self) -> str:
         note = " (the request may have been counted)" if self.may_have_counted else ""
@@ -49,6 +58,10 @@ class ProtocolError(RateLimiterError):
     """The endpoint's response was not that of a rate limiter node."""
 
 
+class AbandonedError(RateLimiterError):
+    """The caller was cancelled or interrupted. It gets its own exception, never this one."""
+
+
 class RateLimitExceededError(RateLimiterError):
     """A reservation was denied. `result` has the decisions and the retry time."""
 
@@ -56,6 +69,12 @@ class RateLimitExceededError(RateLimiterError):
         policies = ", ".join(d.policy for d in result.decisions if not d.allowed)
         super().__init__(f"denied by {policies}; retry in {result.retry_after:g} s", "denied")
         self.result = result
+        self.retry_after = result.retry_after
 
     def __reduce__(self) -> tuple[type["RateLimitExceededError"], tuple[AtomicDecision]]:
         return type(self), (self.result,)
+
+
+def may_fail_open(error: RateLimiterError) -> bool:
+    """Whether on_unavailable="allow" covers `error`. It never overrides a node's fail-closed."""
+    return isinstance(error, UnavailableError) and error.code in _FAIL_OPEN_CODES

@@ -24,9 +24,9 @@ JSON = "Content-Type: application/json\r\n"
 
 
 class AttemptFailed(Exception):
-    """A request got no response. If it was `sent`, the node may have executed it."""
+    """A request got no response from a node. If it was `sent`, the node may have executed it."""
 
-    def __init__(self, cause: BaseException, *, sent: bool) -> None:
+    def __init__(self, cause: BaseException, *, sent: bool, retry_after: float = 0) -> None:
         super().__init__(str(cause) or type(cause).__name__)
         reason = getattr(cause, "reason", None) or ""  # OpenSSL's, if it is an SSLError.
         self.tls_rejected = isinstance(cause, ssl.SSLCertVerificationError) or "ALERT" in reason
@@ -34,6 +34,12 @@ class AttemptFailed(Exception):
         # In TLS 1.3, the rejection of a client certificate arrives in place of the response.
         self.sent = sent and not self.tls_rejected
         self.timed_out = isinstance(cause, TimeoutError)
+        self.retry_after = retry_after
+        self.recorded = isinstance(cause, InterruptedError)
+        """Whether the circuit breaker is done with it.
+
+        The calls of a batch share one failure, and an interrupted caller is no fault of the node.
+        """
 
 
 @dataclass(slots=True)
@@ -56,6 +62,19 @@ class Response:
     headers: dict[str, str] = field(default_factory=dict)
     keep_alive: bool = False
 
+    @property
+    def retry_after(self) -> float:
+        """The seconds in the `Retry-After` header, or 0."""
+        value = self.headers.get("retry-after", "")
+        return float(value) if value.isdecimal() else 0
+
+    def raise_for_gateway_error(self) -> None:
+        """Raises `AttemptFailed` if this is a proxy's report that no node has answered it."""
+        is_problem = isinstance(self.json, dict) and "may_have_counted" in self.json
+        if self.status in (502, 503, 504) and not is_problem:
+            cause = ConnectionError(f"a proxy answered {self.status}")
+            raise AttemptFailed(cause, sent=True, retry_after=self.retry_after)
+
 
 class Endpoint:
     def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
@@ -75,8 +94,8 @@ class Endpoint:
             self._headers += f"Authorization: Bearer {token}\r\n"
 
     def encode(self, request: Request, deadline: float) -> bytes:
-        # The node gives up a little earlier than we do, so that its answer arrives.
-        timeout_ms = min(max(int((deadline - monotonic()) * 900), 1), MAX_NODE_TIMEOUT_MS)
+        # The node gives up earlier than we do, so that its answer arrives.
+        timeout_ms = min(max(int((deadline - monotonic()) * 800), 1), MAX_NODE_TIMEOUT_MS)
         separator = "&" if "?" in request.target else "?"
         return (
             f"{request.method} {self._prefix}{request.target}{separator}timeout_ms={timeout_ms}"

@@ -4,16 +4,23 @@ import json
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any
+from math import ceil
+from typing import Any, Protocol
 
-from ._async import AsyncClient
-from ._core import logger
-from ._errors import InvalidRequestError, UnavailableError
-from ._sync import Client
+from ._errors import SENDER_ERRORS, InvalidRequestError, UnavailableError
 from ._types import AtomicDecision, Check, InlineLimit
 
-# Keys and costs come from the incoming request, so these are its sender's fault.
-_SENDER_ERRORS = ("key-empty", "key-too-long", "cost-above-limit")
+
+class Limiter(Protocol):
+    """What middleware needs of a `Client`. A test can pass a stub."""
+
+    def check_all(self, checks: list[Check], /) -> AtomicDecision: ...
+
+
+class AsyncLimiter(Protocol):
+    """What middleware needs of an `AsyncClient`. A test can pass a stub."""
+
+    async def check_all(self, checks: list[Check], /) -> AtomicDecision: ...
 
 
 @dataclass(frozen=True)
@@ -24,7 +31,8 @@ class Rule:
     key: Callable[[Any], str | None] | None = None
     """Returns the key, or None to skip this rule. The default is the client's address."""
     cost: int | Callable[[Any], int] = 1
-    limit: InlineLimit = None
+    limit: InlineLimit | Callable[[Any], InlineLimit] = None
+    """An inline limit such as "100/min". With None, `policy` must be in the policy file."""
 
 
 @dataclass(frozen=True)
@@ -46,22 +54,31 @@ class Verdict:
 
 
 def evaluate(
-    client: Client, rules: Iterable[Rule], request: object, address: str | None
+    client: Limiter,
+    rules: Iterable[Rule],
+    request: object,
+    address: str | None,
+    headers: bool = True,
 ) -> Verdict:
-    checks = _checks(rules, request, address)
+    if not (checks := _checks(rules, request, address)):
+        return Verdict(HTTPStatus.OK, {})
     try:
-        return _from_result(client.check_all(checks)) if checks else Verdict(HTTPStatus.OK, {})
+        return _from_result(client.check_all(checks), headers)
     except (InvalidRequestError, UnavailableError) as error:
         return _from_error(error)
 
 
 async def evaluate_async(
-    client: AsyncClient, rules: Iterable[Rule], request: object, address: str | None
+    client: AsyncLimiter,
+    rules: Iterable[Rule],
+    request: object,
+    address: str | None,
+    headers: bool = True,
 ) -> Verdict:
     if not (checks := _checks(rules, request, address)):
         return Verdict(HTTPStatus.OK, {})
     try:
-        return _from_result(await client.check_all(checks))
+        return _from_result(await client.check_all(checks), headers)
     except (InvalidRequestError, UnavailableError) as error:
         return _from_error(error)
 
@@ -73,24 +90,28 @@ def _checks(rules: Iterable[Rule], request: object, address: str | None) -> list
         key = rule.key(request) if rule.key else address or "unknown"
         if key is not None:
             cost = rule.cost(request) if callable(rule.cost) else rule.cost
-            checks.append(Check(rule.policy, key, cost, rule.limit))
+            limit = rule.limit(request) if callable(rule.limit) else rule.limit
+            checks.append(Check(rule.policy, key, cost, limit))
     return checks
 
 
-def _from_result(result: AtomicDecision) -> Verdict:
+def _from_result(result: AtomicDecision, with_headers: bool) -> Verdict:
     if result.allowed:
         status = HTTPStatus.OK
     elif all(d.allowed or d.source == "degraded" for d in result.decisions):
         status = HTTPStatus.SERVICE_UNAVAILABLE
     else:
         status = HTTPStatus.TOO_MANY_REQUESTS
-    return Verdict(status, result.headers(), result)
+    headers = result.headers()
+    if not with_headers:
+        headers = {name: value for name, value in headers.items() if name == "Retry-After"}
+    return Verdict(status, headers, result)
 
 
 def _from_error(error: InvalidRequestError | UnavailableError) -> Verdict:
-    if isinstance(error, UnavailableError):
-        logger.warning("answering 503: %s", error)
-        return Verdict(HTTPStatus.SERVICE_UNAVAILABLE, {"Retry-After": "1"})
-    if error.code in _SENDER_ERRORS:
+    if isinstance(error, UnavailableError) or error.code == "new-key-refused":
+        retry_after = max(1, ceil(error.retry_after))
+        return Verdict(HTTPStatus.SERVICE_UNAVAILABLE, {"Retry-After": str(retry_after)})
+    if error.code in SENDER_ERRORS:
         return Verdict(HTTPStatus.BAD_REQUEST, {})
     raise error

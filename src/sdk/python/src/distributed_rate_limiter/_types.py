@@ -54,6 +54,8 @@ class Decision:
     """Whether a policy in shadow mode would have denied."""
     limits: tuple[NamedLimit, ...] = ()
     """The key's limits, if it has several."""
+    replenish_after: float = 0
+    """The time until more permits are available, or 0 if none are used."""
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -143,7 +145,7 @@ def _quotas(decision: Decision) -> list[_Quota]:
         if (item.limit, item.window) != (decision.limit, decision.window):
             quotas.append(_Quota(item.name, policy, "", (1, item.limit)))
             continue
-        seconds = decision.reset_after if decision.allowed else decision.retry_after
+        seconds = decision.replenish_after if decision.allowed else decision.retry_after
         usage = f'"{item.name}";r={min(decision.remaining, _MAX_INTEGER)};t={ceil(seconds)}'
         slack = (0, 1 if decision.allowed else -seconds, decision.remaining, item.limit)
         quotas.append(_Quota(item.name, policy, usage, slack))

@@ -3,8 +3,7 @@
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any, TypeAlias
 
-from ._async import AsyncClient
-from ._middleware import Rule, Verdict, evaluate_async
+from ._middleware import AsyncLimiter, Rule, Verdict, evaluate_async
 
 __all__ = ["RateLimitMiddleware"]
 
@@ -13,6 +12,8 @@ Message: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
 App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+
+_RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
 
 
 def _problem(_scope: Scope, verdict: Verdict) -> App:
@@ -30,35 +31,58 @@ def _problem(_scope: Scope, verdict: Verdict) -> App:
 
 
 class RateLimitMiddleware:
-    """Counts each HTTP request against all `rules` or none. Their functions receive the scope.
+    """Counts each HTTP request and WebSocket handshake against all `rules` or none.
 
-    `on_reject` returns the application that answers a rejected request, such as a Starlette
-    response. The rate limit headers are added to every response.
+    The rules' functions receive the scope. `on_reject` returns the application that answers a
+    rejected request, such as a Starlette response. A server without the `websocket.http.response`
+    extension answers a rejected handshake with 403 instead.
+
+    Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
     """
 
     def __init__(
         self,
         app: App,
-        client: AsyncClient,
+        client: AsyncLimiter,
         rules: Iterable[Rule],
         on_reject: Callable[[Scope, Verdict], App] = _problem,
+        *,
+        headers: bool = True,
     ) -> None:
         self.app = app
         self._client = client
         self._rules = tuple(rules)
         self._on_reject = on_reject
+        self._headers = headers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
+        if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
         address = scope["client"][0] if scope.get("client") else None
-        verdict = await evaluate_async(self._client, self._rules, scope, address)
+        verdict = await evaluate_async(self._client, self._rules, scope, address, self._headers)
         headers = [(name.lower().encode(), v.encode()) for name, v in verdict.headers.items()]
 
         async def send_with_headers(message: Message) -> None:
-            if message["type"] == "http.response.start":
+            if message["type"] in _RESPONSE_STARTS:
                 message = {**message, "headers": [*message.get("headers", ()), *headers]}
             await send(message)
 
-        app = self.app if verdict.allowed else self._on_reject(scope, verdict)
-        await app(scope, receive, send_with_headers)
+        if verdict.allowed:
+            await self.app(scope, receive, send_with_headers)
+        elif scope["type"] == "http":
+            await self._on_reject(scope, verdict)(scope, receive, send_with_headers)
+        else:
+            await self._reject_handshake(verdict, scope, receive, send_with_headers)
+
+    async def _reject_handshake(
+        self, verdict: Verdict, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        if "websocket.http.response" not in (scope.get("extensions") or ()):
+            return await send({"type": "websocket.close"})
+
+        async def send_as_handshake_response(message: Message) -> None:
+            if message["type"].startswith("http."):
+                message = {**message, "type": "websocket." + message["type"]}
+            await send(message)
+
+        await self._on_reject(scope, verdict)(scope, receive, send_as_handshake_response)

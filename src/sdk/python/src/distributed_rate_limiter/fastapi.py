@@ -2,40 +2,47 @@
 
 from collections.abc import Callable
 
-from fastapi import HTTPException, Response
+from fastapi import HTTPException, Response, WebSocketException, status
 from fastapi.requests import HTTPConnection
 
-from ._async import AsyncClient
-from ._middleware import Rule, Verdict, evaluate_async
+from ._middleware import AsyncLimiter, Rule, Verdict, evaluate_async
 from ._types import AtomicDecision
 
 __all__ = ["RateLimit"]
 
 
-def _http_exception(_request: HTTPConnection, verdict: Verdict) -> Exception:
+def _rejection(request: HTTPConnection, verdict: Verdict) -> Exception:
+    extensions = request.scope.get("extensions") or ()
+    if request.scope["type"] == "websocket" and "websocket.http.response" not in extensions:
+        return WebSocketException(status.WS_1013_TRY_AGAIN_LATER)  # The server answers 403.
     return HTTPException(verdict.status.value, headers=verdict.headers)
 
 
 class RateLimit:
-    """Counts each request against all `rules` or none. Their functions receive the `Request`.
+    """Counts each HTTP request and WebSocket handshake against all `rules` or none.
 
-    `on_reject` returns the exception to raise. FastAPI drops a dependency's headers if the route
-    returns a `Response` of its own: pass it `result.headers()`, or use the ASGI middleware.
+    The rules' functions receive the `Request` or the `WebSocket`. `on_reject` returns the exception
+    to raise. With `headers=False`, only `Retry-After` remains of the rate limit headers.
+
+    FastAPI drops a dependency's headers if the route accepts a WebSocket or returns a `Response` of
+    its own: pass it `result.headers()`, or use the ASGI middleware.
     """
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: AsyncLimiter,
         *rules: Rule,
-        on_reject: Callable[[HTTPConnection, Verdict], Exception] = _http_exception,
+        on_reject: Callable[[HTTPConnection, Verdict], Exception] = _rejection,
+        headers: bool = True,
     ) -> None:
         self._client = client
         self._rules = rules
         self._on_reject = on_reject
+        self._headers = headers
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AtomicDecision | None:
         address = request.client.host if request.client else None
-        verdict = await evaluate_async(self._client, self._rules, request, address)
+        verdict = await evaluate_async(self._client, self._rules, request, address, self._headers)
         if not verdict.allowed:
             raise self._on_reject(request, verdict)
         for name, value in verdict.headers.items():

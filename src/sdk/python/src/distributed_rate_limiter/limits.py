@@ -14,8 +14,9 @@ from urllib.parse import unquote, urlsplit
 from limits.limits import TIME_TYPES
 from limits.storage import MovingWindowSupport, Storage
 
-from ._core import MAX_KEY_SIZE, Options
+from ._codec import MAX_KEY_SIZE
 from ._errors import RateLimiterError
+from ._options import Options
 from ._sync import Client
 
 __all__ = ["RateLimiterStorage"]

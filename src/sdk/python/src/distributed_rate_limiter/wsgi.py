@@ -4,8 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from ._middleware import Rule, Verdict, evaluate
-from ._sync import Client
+from ._middleware import Limiter, Rule, Verdict, evaluate
 
 __all__ = ["RateLimitMiddleware"]
 
@@ -24,23 +23,27 @@ class RateLimitMiddleware:
     """Counts each request against all `rules` or none. Their functions receive the environ.
 
     `on_reject` returns the application that answers a rejected request, such as a Flask response.
-    The rate limit headers are added to every response.
+    Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
     """
 
     def __init__(
         self,
         app: WSGIApplication,
-        client: Client,
+        client: Limiter,
         rules: Iterable[Rule],
         on_reject: Callable[[WSGIEnvironment, Verdict], WSGIApplication] = _problem,
+        *,
+        headers: bool = True,
     ) -> None:
         self.app = app
         self._client = client
         self._rules = tuple(rules)
         self._on_reject = on_reject
+        self._headers = headers
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        verdict = evaluate(self._client, self._rules, environ, environ.get("REMOTE_ADDR"))
+        address = environ.get("REMOTE_ADDR")
+        verdict = evaluate(self._client, self._rules, environ, address, self._headers)
 
         def start_with_headers(
             status: str, headers: list[tuple[str, str]], exc_info: Any = None

@@ -1,0 +1,102 @@
+"""Reads and changes usage, overrides and policies."""
+
+from collections.abc import Sequence
+from math import ceil
+from urllib.parse import quote, urlencode
+
+from ._cache import DenialCache
+from ._codec import encode_body, expect_no_content, parse_override, parse_usage
+from ._errors import InvalidRequestError
+from ._http import JSON, Request
+from ._operation import Operation
+from ._retry import Channel
+from ._types import InlineLimit, Override, Policies, Usage
+
+
+class Admin:
+    def __init__(self, channel: Channel, denials: DenialCache) -> None:
+        self._channel = channel
+        self._denials = denials
+
+    def usage(self, policy: str, key: str, limit: InlineLimit) -> Operation[list[Usage]]:
+        return self._channel.call(Request("GET", _key_target(policy, key, limit)), parse_usage)
+
+    def reset(self, policy: str, key: str, limit: InlineLimit) -> Operation[None]:
+        return self._change("DELETE", _key_target(policy, key, limit))
+
+    def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> Operation[None]:
+        return self._change("PUT", _key_target(policy, key, None), {"used": list(used)})
+
+    def set_override(
+        self,
+        policy: str,
+        key: str,
+        limits: str | Sequence[str] | None,
+        tier: str | None,
+        expires_in: float | None,
+        reset_day: int | None,
+    ) -> Operation[None]:
+        fields = {
+            "limits": limits,
+            "tier": tier,
+            "expires_in_ms": None if expires_in is None else ceil(expires_in * 1000),
+            "reset_day": reset_day,
+        }
+        present = {name: value for name, value in fields.items() if value is not None}
+        return self._change("PUT", _override_target(policy, key), present)
+
+    def get_override(self, policy: str, key: str) -> Operation[Override | None]:
+        request = Request("GET", _override_target(policy, key))
+        try:
+            return (yield from self._channel.call(request, lambda r: parse_override(r.json)))
+        except InvalidRequestError as error:
+            if error.code != "no-override":
+                raise
+            return None
+
+    def delete_override(self, policy: str, key: str) -> Operation[None]:
+        return self._change("DELETE", _override_target(policy, key))
+
+    def list_overrides(
+        self, policy: str | None, cursor: str | None
+    ) -> Operation[tuple[list[Override], str | None]]:
+        """Returns one page, which may be empty, and the cursor of the next if there is one."""
+        fields = {"policy": policy, "cursor": cursor}
+        query = urlencode({name: value for name, value in fields.items() if value is not None})
+        return self._channel.call(
+            Request("GET", f"/v1/overrides?{query}" if query else "/v1/overrides"),
+            lambda r: ([*map(parse_override, r.json["overrides"])], r.json["next_cursor"]),
+        )
+
+    def get_policies(self) -> Operation[Policies]:
+        request = Request("GET", "/v1/policies")
+        return self._channel.call(request, lambda r: Policies(r.body.decode(), r.headers["etag"]))
+
+    def put_policies(self, text: str, etag: str) -> Operation[str]:
+        if not etag.isprintable():
+            raise ValueError(f"invalid etag {etag!r}: pass the one from get_policies()")
+        headers = f"Content-Type: application/toml\r\nIf-Match: {etag}\r\n"
+        request = Request("PUT", "/v1/policies", text.encode(), headers, resendable=False)
+        try:
+            return (yield from self._channel.call(request, lambda r: r.headers["etag"]))
+        finally:
+            self._denials.clear()
+
+    def _change(self, method: str, target: str, fields: object = None) -> Operation[None]:
+        """Changes a key. Resending the request could undo somebody else's later change."""
+        body = b"" if fields is None else encode_body(fields)
+        headers = "" if fields is None else JSON
+        request = Request(method, target, body, headers, resendable=False)
+        try:
+            yield from self._channel.call(request, expect_no_content)
+        finally:
+            self._denials.clear()
+
+
+def _key_target(policy: str, key: str, limit: InlineLimit) -> str:
+    query = urlencode({"key": key, "limit": limit or ()}, doseq=True)
+    return f"/v1/keys/{quote(policy, safe='')}?{query}"
+
+
+def _override_target(policy: str, key: str) -> str:
+    return f"/v1/overrides/{quote(policy, safe='')}?{urlencode({'key': key})}"

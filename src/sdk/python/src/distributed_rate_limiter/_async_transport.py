@@ -1,0 +1,178 @@
+"""Runs operations in one asyncio event loop."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from time import monotonic
+from typing import TypeAlias
+
+from ._batch import Attempt, Batcher, merge, split
+from ._errors import ProtocolError
+from ._http import (
+    MAX_IDLE_CONNECTIONS,
+    MAX_IDLE_TIME,
+    READ_SIZE,
+    AttemptFailed,
+    Endpoint,
+    Response,
+    ResponseParser,
+)
+from ._operation import Operation, Reply, T, abandon
+
+_Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class AsyncTransport:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._idle = defaultdict[Endpoint, list[tuple[_Connection, float]]](list)
+        self._batcher = Batcher[asyncio.Future[Reply]]()
+        self._overtake: asyncio.TimerHandle | None = None
+        self._batches: dict[asyncio.Task[None], list[asyncio.Future[Reply]]] = {}
+        self._detached: set[asyncio.Task[None]] = set()
+
+    async def run(self, operation: Operation[T]) -> T:
+        reply: Reply | None = None
+        while True:
+            try:
+                step = operation.send(reply)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            try:
+                if isinstance(step, Attempt):
+                    reply = await self.send(step)
+                else:
+                    await asyncio.sleep(step)
+            except asyncio.CancelledError:
+                abandon(operation)
+                raise
+
+    async def run_shielded(
+        self, operation: Operation[None], if_abandoned: Callable[[BaseException | None], object]
+    ) -> None:
+        """Finishes `operation` even if the caller is cancelled, and then calls `if_abandoned`.
+
+        That function receives the operation's exception, if any. A cancelled caller does not wait,
+        because an anyio cancel scope would interrupt every further `await` too.
+        """
+
+        def finish(task: asyncio.Task[None]) -> None:
+            if not task.cancelled():
+                if_abandoned(task.exception())
+
+        task = self.loop.create_task(self.run(operation))
+        self._detached.add(task)
+        task.add_done_callback(self._detached.discard)
+        try:
+            await asyncio.wait([task])  # Unlike `await task`, this does not pass a cancellation on.
+        except asyncio.CancelledError:
+            if task.done():
+                finish(task)
+            else:
+                task.add_done_callback(finish)
+            raise
+        task.result()
+
+    async def send(self, attempt: Attempt) -> Reply:
+        if not attempt.request.batch_size:
+            return (await self._send_batch([attempt]))[0]
+        queue_time = self._batcher.queue_time(attempt)
+        if not queue_time and not self._batcher.queue:
+            self._batcher.start(attempt)
+            try:
+                return (await self._send_batch([attempt]))[0]
+            finally:
+                self._finish(attempt)
+        waiter: asyncio.Future[Reply] = self.loop.create_future()
+        self._batcher.queue[attempt] = waiter
+        self._overtake = self._overtake or self.loop.call_later(queue_time, self._flush)
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            if self._batcher.queue.pop(attempt, None) is None:
+                self._cancel_abandoned_batches()
+            raise
+
+    async def close(self) -> None:
+        if in_flight := [*self._batches, *self._detached]:
+            await asyncio.wait(in_flight)
+        for endpoint in self._idle:
+            self._close_idle(endpoint)
+        await asyncio.sleep(0)  # Transports release their sockets in the loop's next iteration.
+
+    def _finish(self, leader: Attempt) -> None:
+        if self._batcher.finish(leader):
+            self._flush()
+
+    def _flush(self) -> None:
+        """Sends the queue. A batch has its own task, so that it outlives a cancelled caller."""
+        if self._overtake:
+            self._overtake.cancel()
+            self._overtake = None
+        while self._batcher.queue:
+            leader, waiter = next(iter(self._batcher.queue.items()))
+            batch = {leader: waiter, **self._batcher.start(leader)}
+            task = self.loop.create_task(self._deliver(batch))
+            self._batches[task] = list(batch.values())
+            task.add_done_callback(self._batches.pop)
+
+    async def _deliver(self, batch: dict[Attempt, asyncio.Future[Reply]]) -> None:
+        attempts = list(batch)
+        replies: list[Reply] = [AttemptFailed(InterruptedError(), sent=True)] * len(batch)
+        try:
+            replies = await self._send_batch(attempts)
+        finally:
+            for waiter, reply in zip(batch.values(), replies, strict=True):
+                if not waiter.done():
+                    waiter.set_result(reply)
+            self._finish(attempts[0])
+
+    def _cancel_abandoned_batches(self) -> None:
+        for task, waiters in self._batches.items():
+            if not task.cancelling() and all(waiter.done() for waiter in reversed(waiters)):
+                task.cancel()
+
+    async def _send_batch(self, attempts: list[Attempt]) -> list[Reply]:
+        try:
+            return [*split(attempts, await self._exchange(merge(attempts)))]
+        except (AttemptFailed, ProtocolError) as failure:
+            self._close_idle(attempts[0].endpoint)
+            return [failure] * len(attempts)
+
+    async def _exchange(self, attempt: Attempt) -> Response:
+        endpoint = attempt.endpoint
+        # A request that cannot be resent must not risk a stale connection.
+        connection = self._take_idle(endpoint) if attempt.request.resendable else None
+        response = None
+        try:
+            async with asyncio.timeout(attempt.deadline - monotonic()):
+                reader, writer = connection = connection or await asyncio.open_connection(
+                    endpoint.host, endpoint.port, ssl=endpoint.tls
+                )
+                writer.write(endpoint.encode(attempt.request, attempt.deadline))
+                parser = ResponseParser(endpoint)
+                while response is None:
+                    response = parser.feed(await reader.read(READ_SIZE))
+                return response
+        except OSError as error:
+            raise AttemptFailed(error, sent=connection is not None) from error
+        finally:
+            idle = self._idle[endpoint]
+            if connection and response and response.keep_alive and len(idle) < MAX_IDLE_CONNECTIONS:
+                idle.append((connection, monotonic() + MAX_IDLE_TIME))
+            elif connection:
+                connection[1].transport.abort()
+
+    def _take_idle(self, endpoint: Endpoint) -> _Connection | None:
+        idle = self._idle[endpoint]
+        while idle:
+            (reader, writer), expiry = idle.pop()
+            if monotonic() < expiry and not reader.at_eof() and not writer.is_closing():
+                return reader, writer
+            writer.transport.abort()
+        return None
+
+    def _close_idle(self, endpoint: Endpoint) -> None:
+        while connection := self._take_idle(endpoint):
+            connection[1].transport.abort()

@@ -1,0 +1,194 @@
+"""Converts between this package's types and the JSON of the HTTP API."""
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ._errors import (
+    InvalidRequestError,
+    PoliciesChangedError,
+    ProtocolError,
+    RateLimiterError,
+    UnauthorizedError,
+    UnavailableError,
+    UnknownReservationError,
+)
+from ._http import AttemptFailed, Endpoint, Response
+from ._operation import Reply, T
+from ._types import (
+    AtomicDecision,
+    Check,
+    Decision,
+    NamedLimit,
+    Override,
+    Usage,
+)
+
+MAX_KEY_SIZE = 256
+MAX_BODY_SIZE = 64 * 1024
+MAX_COST = 2**64 - 1
+
+_encode_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+
+
+def encode_body(fields: object) -> bytes:
+    body = _encode_json(fields).encode()
+    # A node may close the connection on an oversized request, which would look like an outage and
+    # pass under on_unavailable="allow".
+    if len(body) > MAX_BODY_SIZE:
+        message = f"the request has {len(body)} bytes, but at most {MAX_BODY_SIZE} are allowed"
+        raise InvalidRequestError(message, "body-too-large")
+    return body
+
+
+def encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:
+    """Rejects what a node could not parse, which would fail the other checks of a batch too."""
+    encoded: list[dict[str, object]] = []
+    for policy, key, cost, limit in checks:
+        _validate_key(policy, key)
+        validate_cost(policy, cost)
+        encoded.append({"policy": policy, "key": key, "cost": cost})
+        if limit is not None:
+            _validate_limit(policy, limit)
+            encoded[-1]["limit"] = limit
+    return encoded
+
+
+def validate_cost(policy: str, cost: object) -> None:
+    if isinstance(cost, bool) or not isinstance(cost, int) or cost < 0:
+        message = f"the cost for {policy!r} must be a non-negative int, not {cost!r}"
+        raise InvalidRequestError(message, "bad-request")
+    if cost > MAX_COST:
+        message = f"the cost for {policy!r} is above any limit"
+        raise InvalidRequestError(message, "cost-above-limit")
+
+
+def _validate_key(policy: str, key: object) -> None:
+    # A null key would make the node fall back on the address of this client.
+    if not isinstance(key, str):
+        raise TypeError(f"the key for {policy!r} must be a str, not {type(key).__name__}")
+    try:
+        size = len(key.encode())
+    except UnicodeEncodeError:
+        message = f"the key for {policy!r} has a lone surrogate, so it is not valid Unicode"
+        raise InvalidRequestError(message, "bad-request") from None
+    if size == 0:
+        raise InvalidRequestError(f"the key for {policy!r} is empty", "key-empty")
+    if size > MAX_KEY_SIZE:
+        message = f"the key for {policy!r} has more than {MAX_KEY_SIZE} bytes; hash it"
+        raise InvalidRequestError(message, "key-too-long")
+
+
+def _validate_limit(policy: str, limit: object) -> None:
+    items = limit if isinstance(limit, list | tuple) else [limit]
+    if not all(isinstance(item, str) for item in items):
+        message = f'the limit for {policy!r} must be like "100/min", or a list, not {limit!r}'
+        raise InvalidRequestError(message, "invalid-limit")
+
+
+def interpret(endpoint: Endpoint, reply: Reply, parse: Callable[[Response], T]) -> T:
+    """Returns the parsed response, or raises the error that `reply` stands for."""
+    # Errors are created anew, because the calls of a batch share the reply.
+    if isinstance(reply, ProtocolError):
+        raise ProtocolError(reply.args[0], reply.code, reply.may_have_counted)
+    if isinstance(reply, AttemptFailed):
+        # A TLS misconfiguration is no outage: if outages are allowed, it would disable all limits.
+        if reply.tls_rejected:
+            advice = "check the CA and the client certificate"
+            message = f"TLS with {endpoint.url} failed: {reply}; {advice}"
+            raise UnauthorizedError(message, "tls-failed")
+        if reply.not_tls:
+            raise endpoint.protocol_error("expected TLS")
+        code = "deadline-exceeded" if reply.timed_out else "unavailable"
+        message = f"no node answered; the last one tried was {endpoint.url}: {reply}"
+        raise UnavailableError(message, code, reply.sent, reply.retry_after)
+
+    status = reply.status
+    try:
+        if 200 <= status < 300 or (status == 429 and reply.json["code"] == "denied"):
+            return parse(reply)
+        raise _parse_problem(reply)
+    except (AttributeError, KeyError, TypeError, ValueError):
+        body = reply.body or reply.json
+        raise endpoint.protocol_error(f"status {status} with {body!r:.80}") from None
+
+
+def _parse_problem(response: Response) -> RateLimiterError:
+    status = response.status
+    problem = response.json
+    code = problem["code"]
+    message = problem["detail"]
+    for error in problem.get("errors", ()):
+        message += f"\nline {error['line']}: {error['message']}"
+    kind: type[RateLimiterError] = InvalidRequestError
+    if status >= 500 or status == 408:
+        kind = UnavailableError
+    elif status in (401, 403):
+        kind = UnauthorizedError
+    elif code == "unknown-reservation":
+        kind = UnknownReservationError
+    elif code == "policies-changed":
+        kind = PoliciesChangedError
+    retry_after = response.retry_after
+    if "retry_after_ms" in problem:
+        retry_after = problem["retry_after_ms"] / 1000
+    return kind(message, code, bool(problem["may_have_counted"]), retry_after)
+
+
+def parse_result(response: Response, count: int) -> AtomicDecision:
+    body = response.json
+    decisions = tuple(map(_parse_decision, body["decisions"]))
+    if len(decisions) != count or not isinstance(body["allowed"], bool):
+        raise ValueError
+    return AtomicDecision(body["allowed"], body["retry_after_ms"] / 1000, decisions)
+
+
+def _parse_decision(body: Any) -> Decision:
+    decision = Decision(
+        body["policy"],
+        body["allowed"] is True,
+        body["source"],
+        body["limit"],
+        body["window_ms"] / 1000,
+        body["remaining"],
+        body["reset_after_ms"] / 1000,
+        body["retry_after_ms"] / 1000,
+        body["shadow_denied"],
+        replenish_after=body["replenish_after_ms"] / 1000,
+    )
+    if "limits" in body:
+        decision.limits = tuple(
+            NamedLimit(item["name"], item["limit"], item["window_ms"] / 1000)
+            for item in body["limits"]
+        )
+    return decision
+
+
+def parse_usage(response: Response) -> list[Usage]:
+    return [
+        Usage(
+            item["type"],
+            item["limit"],
+            item["window_ms"] / 1000,
+            item["used"],
+            item["remaining"],
+            item["reset_after_ms"] / 1000,
+        )
+        for item in response.json["limits"]
+    ]
+
+
+def parse_override(body: Any) -> Override:
+    return Override(
+        body["policy"],
+        body["key"],
+        tuple(body["limits"]) if "limits" in body else None,
+        body.get("tier"),
+        body["expires_in_ms"] / 1000 if "expires_in_ms" in body else None,
+        body.get("reset_day"),
+    )
+
+
+def expect_no_content(response: Response) -> None:
+    if response.status != 204:
+        raise ValueError

@@ -1,0 +1,25 @@
+"""How the blocking client and the asyncio client share their logic.
+
+An operation is a generator. It yields an `Attempt` and is resumed with the `Reply`, or it yields a
+number of seconds to sleep. A transport does the sending and the sleeping, with blocking calls or
+with asyncio. So read `yield` and `yield from` as `await`.
+"""
+
+from collections.abc import Generator
+from contextlib import suppress
+from typing import TypeAlias, TypeVar
+
+from ._batch import Attempt
+from ._errors import AbandonedError, ProtocolError
+from ._http import AttemptFailed, Response
+
+T = TypeVar("T")
+Reply: TypeAlias = Response | AttemptFailed | ProtocolError
+Operation: TypeAlias = Generator[Attempt | float, Reply | None, T]
+
+
+def abandon(operation: Operation[object]) -> None:
+    """Ends an operation whose caller was interrupted, and lets it arrange its clean-up."""
+    error = AbandonedError("the caller gave up", "cancelled", may_have_counted=True)
+    with suppress(AbandonedError):
+        operation.throw(error)

@@ -1,0 +1,221 @@
+"""The life of a reservation: opening, renewing and closing it."""
+
+import secrets
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from math import ceil
+from time import monotonic
+from typing import TypeAlias
+from urllib.parse import quote
+
+from ._codec import encode_body, encode_checks, expect_no_content, parse_result, validate_cost
+from ._core import Core
+from ._errors import (
+    AbandonedError,
+    RateLimiterError,
+    RateLimitExceededError,
+    UnavailableError,
+    UnknownReservationError,
+)
+from ._http import JSON, Request, Response
+from ._operation import Operation
+from ._types import AtomicDecision, Check, CheckLike
+
+RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
+
+DEFAULT_TTL = 60.0
+DEFAULT_MAX_HOLD = 3600.0
+TTL_SHARE = 0.9
+"""The part of a time to live that a holder relies on. The rest allows for a late timer."""
+
+
+class ReservationState:
+    """One reservation. Its other operations may be used once `open` has succeeded.
+
+    Its time to live counts from before the request that the node last confirmed was sent, so the
+    holder gives it up before the node does.
+    """
+
+    result: AtomicDecision
+
+    def __init__(
+        self,
+        core: Core,
+        checks: Iterable[CheckLike],
+        ttl: float,
+        max_hold: float,
+        id: str | None,
+        on_error: RenewalErrorHandler | None,
+    ) -> None:
+        if not max_hold > 0:
+            raise ValueError(f"max_hold must be a positive number of seconds, not {max_hold}")
+        self._core = core
+        self._checks = [Check(*check) for check in checks]
+        self._ttl = ttl
+        self._max_hold = max_hold
+        self._id = secrets.token_hex(16) if id is None else id  # Makes resending safe.
+        # An application that chose the id may be repeating the call, and get this reservation.
+        self._may_undo = id is None
+        self._on_error = on_error
+        self._path: str | None = None  # Stays None if a fallback allows the reservation.
+        self._opened_at = 0.0
+        self._confirmed_at = 0.0
+        self._attempted_at = 0.0
+        self._closed = False
+        self._failure: RateLimiterError | None = None
+        self._loss: UnknownReservationError | None = None
+
+    @property
+    def renewal_error(self) -> RateLimiterError | None:
+        return self._loss or self._failure
+
+    def open(self) -> Operation[None]:
+        self._opened_at = monotonic()
+        self._confirmed_at = self._opened_at
+        self._attempted_at = self._opened_at
+        self.result = yield from self._core.decide("reserve", self._checks, self._ask())
+        if not self.result.allowed:
+            raise RateLimitExceededError(self.result)
+
+    def abandon(self) -> None:
+        """Cancels whatever `open` has obtained for a caller that is gone."""
+        if self._path and self._may_undo:
+            self._close_in_background(Request("DELETE", self._path))
+
+    def settle(self, costs: Sequence[int]) -> Operation[None]:
+        if len(costs) != len(self._checks):
+            raise ValueError(f"expected {len(self._checks)} costs, one for each check")
+        for check, cost in zip(self._checks, costs, strict=True):
+            validate_cost(check.policy, cost)
+        self._closed = True
+        body = encode_body({"costs": costs})
+        return self._close(Request("POST", f"{self._path}/settle", body, JSON))
+
+    def cancel(self) -> Operation[None]:
+        self._closed = True
+        return self._close(Request("DELETE", f"{self._path}"))
+
+    def leave_scope(self) -> Operation[None]:
+        if self._closed:
+            return
+        try:
+            yield from self.settle([check.cost for check in self._checks])
+        except AbandonedError:
+            raise
+        except RateLimiterError as error:
+            # Raising would discard the result, or hide the exception, of the scope's body.
+            self.log_close_failure(error)
+
+    def log_close_failure(self, error: RateLimiterError) -> None:
+        self._core.reporter.get().reservation_failed("close", error)
+
+    def renew(self, *, background: bool = False) -> Operation[None]:
+        if self._path:
+            sent_at = monotonic()
+            request = Request("POST", f"{self._path}/renew")
+            yield from self._core.channel.call(request, expect_no_content, background=background)
+            self._confirmed_at = max(self._confirmed_at, sent_at)
+
+    def time_to_tick(self) -> float:
+        """Returns the time until the next renewal or the loss, whichever is first."""
+        next_renewal = self._attempted_at + self._ttl / 3
+        end_of_hold = self._opened_at + self._max_hold
+        return max(0, min(next_renewal, end_of_hold, self._deadline()) - monotonic())
+
+    def tick(self) -> bool:
+        """Reports a loss that is due, and returns whether to start `keep_alive` and tick again.
+
+        The caller must not wait for `keep_alive`, which could hang beyond the deadline.
+        """
+        if not self._path:
+            return False
+        self._attempted_at = monotonic()
+        if self._attempted_at >= self._opened_at + self._max_hold:
+            message = "the reservation has reached max_hold; stop its work, or raise max_hold"
+            self._report(UnknownReservationError(message, "reservation-expired"))
+        elif self._attempted_at >= self._deadline():
+            message = "the reservation was not renewed within its time to live; stop its work"
+            self._report(UnknownReservationError(message, "reservation-expired"))
+        return not (self._closed or self._loss)
+
+    def keep_alive(self) -> Operation[None]:
+        """Renews once, and reports any failure."""
+        sent_at = monotonic()
+        try:
+            yield from self.renew(background=True)
+        except AbandonedError:
+            raise
+        except RateLimiterError as error:
+            if sent_at >= self._confirmed_at:  # Otherwise a later renewal has succeeded.
+                self._report(error)
+        else:
+            self._failure = None
+
+    def _ask(self) -> Operation[AtomicDecision]:
+        fields = {
+            "checks": encode_checks(self._checks),
+            "ttl_ms": ceil(self._ttl * 1000),
+            "id": self._id,
+        }
+        request = Request("POST", "/v1/reservations", encode_body(fields), JSON)
+        try:
+            result, self._path = yield from self._core.channel.call(request, self._parse)
+        except (AbandonedError, UnavailableError) as error:
+            if error.may_have_counted and self._may_undo:
+                self._core.cleanup.get().submit(self._undo(request))
+            raise
+        return result
+
+    def _parse(self, response: Response) -> tuple[AtomicDecision, str | None]:
+        result = parse_result(response, len(self._checks))
+        token = response.json.get("reservation")
+        path = f"/v1/reservations/{quote(token, safe='')}" if token else None
+        return result, path
+
+    def _undo(self, request: Request) -> Operation[None]:
+        """Repeats a request whose response was lost, to learn the token that cancels it."""
+        _, path = yield from self._core.channel.call(request, self._parse, background=True)
+        if path:
+            yield from self._ensure_closed(Request("DELETE", path))
+
+    def _deadline(self) -> float:
+        return self._confirmed_at + self._ttl * TTL_SHARE
+
+    def _report(self, error: RateLimiterError) -> None:
+        if self._closed or self._loss:
+            return
+        if isinstance(error, UnknownReservationError):
+            self._loss = error
+        else:
+            self._failure = error
+        reporter = self._core.reporter.get()
+        reporter.reservation_failed("renew", error)
+        if self._on_error:
+            reporter.call_back("on_renewal_error", self._on_error, error)
+
+    def _close(self, request: Request) -> Operation[None]:
+        if not self._path:
+            return
+        if self._core.channel.is_down():
+            self._close_in_background(request)
+            return
+        try:
+            yield from self._core.channel.call(request, expect_no_content)
+        except (AbandonedError, UnavailableError) as error:
+            if error.code in ("cancelled", "deadline-exceeded"):
+                self._close_in_background(request)
+            raise
+        except UnknownReservationError as error:
+            # An earlier attempt whose response was lost may have closed the reservation.
+            if not error.may_have_counted:
+                raise
+        finally:
+            self._core.denials.invalidate(self._checks)
+
+    def _close_in_background(self, request: Request) -> None:
+        self._core.cleanup.get().submit(self._ensure_closed(request))
+
+    def _ensure_closed(self, request: Request) -> Operation[None]:
+        with suppress(UnknownReservationError):
+            yield from self._core.channel.call(request, expect_no_content, background=True)
+        self._core.denials.invalidate(self._checks)

@@ -1,0 +1,158 @@
+"""Turns one call into attempts.
+
+| failure               | next attempt, at the next endpoint        | bound                  |
+|-----------------------|-------------------------------------------|------------------------|
+| not sent              | at once; backs off when all were tried    | the deadline           |
+| may have been counted | likewise, if the request is resendable    | `MAX_RESENDS`          |
+| 503 `unavailable`     | likewise, since it is about one node      | `MAX_REQUESTS`         |
+| any other 503         | after the backoff and the retry time      | `MAX_REQUESTS`         |
+| TLS rejected          | at once: another certificate may be valid | once for each endpoint |
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from time import monotonic
+
+from ._balancer import Balancer, is_transport_failure
+from ._batch import Attempt
+from ._codec import interpret
+from ._errors import ProtocolError, RateLimiterError, UnavailableError, may_fail_open
+from ._fork import PerProcess
+from ._http import AttemptFailed, Endpoint, Request, Response
+from ._operation import Operation, Reply, T
+
+MAX_REQUESTS = 5
+MAX_RESENDS = 2
+FIRST_BACKOFF = 0.05
+MAX_BACKOFF = 1.0
+MIN_ATTEMPT_SHARE = 0.05
+"""An attempt is not worth starting with less than this part of the timeout left."""
+MIN_BACKGROUND_TIMEOUT = 10.0
+"""A short timeout protects callers. It need not apply when nobody is waiting."""
+
+
+class Channel:
+    """Makes calls to a cluster."""
+
+    def __init__(
+        self, endpoints: Sequence[Endpoint], timeout: float, rebalance_interval: float
+    ) -> None:
+        self.background_timeout = max(timeout, MIN_BACKGROUND_TIMEOUT)
+        self._timeout = timeout
+        self._can_fail_over = len(endpoints) > 1
+        self._balancer = PerProcess(partial(Balancer, endpoints, rebalance_interval))
+
+    def is_down(self) -> bool:
+        """Whether the circuit breakers of all endpoints are open."""
+        return self._balancer.get().all_open()
+
+    def close(self) -> None:
+        self._balancer.get().reset()
+
+    def call(
+        self, request: Request, parse: Callable[[Response], T], *, background: bool = False
+    ) -> Operation[T]:
+        """Sends `request` until it is answered. In the `background`, even if `is_down()`."""
+        balancer = self._balancer.get()
+        if balancer.all_open() and not background:
+            message = "no endpoint is responding; calls fail at once until a probe reaches one"
+            raise UnavailableError(message, "unavailable")
+
+        timeout = self.background_timeout if background else self._timeout
+        deadline = monotonic() + timeout
+        # A silent endpoint must leave time to try another.
+        max_wait = timeout / 2 if self._can_fail_over and request.resendable else timeout
+        endpoint = balancer.first()
+        retries = None
+
+        while True:
+            reply = yield Attempt(endpoint, request, min(deadline, monotonic() + max_wait))
+            assert reply is not None
+            if not is_transport_failure(reply):
+                balancer.record_response(endpoint)
+            try:
+                return interpret(endpoint, reply, parse)
+            except RateLimiterError as error:
+                last_start = deadline - timeout * MIN_ATTEMPT_SHARE
+                retries = retries or _Retries(balancer, request, last_start)
+                endpoint, pause = retries.plan(endpoint, reply, error)
+            if pause:
+                yield pause
+
+
+class _Retries:
+    """What one call has tried so far."""
+
+    def __init__(self, balancer: Balancer, request: Request, last_start: float) -> None:
+        self._balancer = balancer
+        self._request = request
+        self._last_start = last_start
+        self._backoff = FIRST_BACKOFF
+        self._requests = 0
+        self._maybe_executed = 0
+        self._tried: set[Endpoint] = set()
+        self._round: set[Endpoint] = set()  # Tried since the last pause.
+        self._unreachable: set[Endpoint] = set()
+        self._fail_closed: RateLimiterError | None = None
+
+    def plan(
+        self, endpoint: Endpoint, reply: Reply, error: RateLimiterError
+    ) -> tuple[Endpoint, float]:
+        """Returns the next endpoint and the pause before it, or raises the call's error."""
+        self._record(endpoint, reply, error)
+        following = self._balancer.after(endpoint, avoid=self._round)
+        if self._may_retry(error, following):
+            pause = self._pause(reply, error, following)
+            if monotonic() + pause < self._last_start:
+                return following, pause
+
+        # Suppose that a node says that the policy fails closed, and the retry then times out.
+        # Reporting the timeout would let on_unavailable="allow" override the policy.
+        final = self._fail_closed or error
+        final.may_have_counted = self._maybe_executed > 0 and self._request.method != "GET"
+        raise final
+
+    def _record(self, endpoint: Endpoint, reply: Reply, error: RateLimiterError) -> None:
+        self._tried.add(endpoint)
+        self._round.add(endpoint)
+        if _was_sent(reply):
+            self._requests += 1
+        if error.may_have_counted:
+            self._maybe_executed += 1
+        if not may_fail_open(error):
+            self._fail_closed = error
+
+        # A call counts once for each endpoint, so that it cannot open a breaker on its own.
+        if is_transport_failure(reply) and endpoint not in self._unreachable:
+            assert isinstance(reply, AttemptFailed)
+            self._unreachable.add(endpoint)
+            self._balancer.record_failure(endpoint, reply)
+        if _is_about_endpoint(reply, error) or error.code == "overloaded":
+            self._balancer.leave(endpoint)
+
+    def _may_retry(self, error: RateLimiterError, following: Endpoint) -> bool:
+        if error.code == "tls-failed":
+            return following not in self._tried
+        max_resends = MAX_RESENDS if self._request.resendable else 0
+        within_bounds = self._requests < MAX_REQUESTS and self._maybe_executed <= max_resends
+        return isinstance(error, UnavailableError) and within_bounds
+
+    def _pause(self, reply: Reply, error: RateLimiterError, following: Endpoint) -> float:
+        tried = self._tried if _was_sent(reply) else self._round
+        if _is_about_endpoint(reply, error) and following not in tried:
+            return 0
+        backoff = self._backoff * random.uniform(1, 1.5)
+        self._backoff = min(2 * self._backoff, MAX_BACKOFF)
+        self._round.clear()
+        return max(backoff, error.retry_after)
+
+
+def _was_sent(reply: Reply) -> bool:
+    return not isinstance(reply, AttemptFailed) or reply.sent
+
+
+def _is_about_endpoint(reply: Reply, error: RateLimiterError) -> bool:
+    """Whether another endpoint may well succeed right now."""
+    no_node_answered = isinstance(reply, AttemptFailed) or isinstance(error, ProtocolError)
+    return no_node_answered or error.code == "unavailable"

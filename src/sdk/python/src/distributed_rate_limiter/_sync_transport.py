@@ -1,0 +1,193 @@
+"""Runs operations with blocking I/O, in the calling threads."""
+
+import socket
+import ssl
+import threading
+import time
+from collections import defaultdict, deque
+from contextlib import suppress
+
+from ._batch import Attempt, Batcher, merge, split
+from ._errors import ProtocolError
+from ._http import (
+    MAX_IDLE_CONNECTIONS,
+    MAX_IDLE_TIME,
+    READ_SIZE,
+    AttemptFailed,
+    Endpoint,
+    Response,
+    ResponseParser,
+)
+from ._operation import Operation, Reply, T, abandon
+
+
+class _Waiter:
+    """Where a queued thread sleeps until it has a reply, or must lead the next batch."""
+
+    def __init__(self) -> None:
+        self.reply: Reply | None = None
+        self._signal = threading.Lock()  # Much cheaper than an Event.
+        self._signal.acquire()
+
+    def wake(self) -> None:
+        with suppress(RuntimeError):  # Already woken.
+            self._signal.release()
+
+    def sleep(self, timeout: float) -> bool:
+        return timeout > 0 and self._signal.acquire(timeout=timeout)
+
+
+class SyncTransport:
+    def __init__(self) -> None:
+        self._idle = defaultdict[Endpoint, deque[tuple[socket.socket, float]]](deque)
+        self._batcher = Batcher[_Waiter]()
+        self._lock = threading.Lock()
+
+    def __del__(self) -> None:
+        self.close()
+
+    def run(self, operation: Operation[T]) -> T:
+        reply: Reply | None = None
+        while True:
+            try:
+                step = operation.send(reply)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            try:
+                if isinstance(step, Attempt):
+                    reply = self.send(step)
+                else:
+                    time.sleep(step)
+            except BaseException:  # From a signal handler, for example.
+                abandon(operation)
+                raise
+
+    def send(self, attempt: Attempt) -> Reply:
+        if not attempt.request.batch_size:
+            return self._send_batch([attempt])[0]
+        waiter = _Waiter()
+        try:
+            with self._lock:
+                self._batcher.queue[attempt] = waiter
+                queue_time = self._batcher.queue_time(attempt)
+                followers = None if queue_time else self._batcher.start(attempt)
+            if followers is None:
+                waiter.sleep(queue_time)
+                with self._lock:
+                    if attempt in self._batcher.queue:
+                        followers = self._batcher.start(attempt)
+        except BaseException:
+            with self._lock:
+                self._batcher.queue.pop(attempt, None)
+            raise
+        if followers is not None:
+            return self._lead(attempt, followers)
+        while waiter.reply is None and waiter.sleep(attempt.deadline - time.monotonic()):
+            pass
+        if waiter.reply is not None:
+            return waiter.reply
+        timeout = AttemptFailed(TimeoutError(), sent=True)
+        timeout.recorded = True  # The leader records the fate of the batch.
+        return timeout
+
+    def close(self) -> None:
+        for endpoint in list(self._idle):
+            self._close_idle(endpoint)
+
+    def _lead(self, leader: Attempt, followers: dict[Attempt, _Waiter]) -> Reply:
+        replies: list[Reply] = []
+        try:
+            replies = self._send_batch([leader, *followers])
+            return replies[0]
+        finally:
+            for index, waiter in enumerate(followers.values(), 1):
+                waiter.reply = (
+                    replies[index] if replies else AttemptFailed(InterruptedError(), sent=True)
+                )
+                waiter.wake()
+            with self._lock:
+                if self._batcher.finish(leader) and self._batcher.queue:
+                    next(iter(self._batcher.queue.values())).wake()
+
+    def _send_batch(self, attempts: list[Attempt]) -> list[Reply]:
+        try:
+            return [*split(attempts, self._exchange(merge(attempts)))]
+        except (AttemptFailed, ProtocolError) as failure:
+            self._close_idle(attempts[0].endpoint)
+            return [failure] * len(attempts)
+
+    def _exchange(self, attempt: Attempt) -> Response:
+        endpoint = attempt.endpoint
+        deadline = attempt.deadline
+        try:
+            # A request that cannot be resent must not risk a stale connection.
+            connection = self._take_idle(endpoint) if attempt.request.resendable else None
+            connection = connection or _connect(endpoint, deadline)
+        except OSError as error:
+            raise AttemptFailed(error, sent=False) from error
+        response = None
+        try:
+            connection.settimeout(_time_left(deadline))
+            # If the peer has hung up, reading may reveal why: a rejected certificate, for example.
+            with suppress(ConnectionError, ssl.SSLEOFError):
+                connection.sendall(endpoint.encode(attempt.request, deadline))
+            parser = ResponseParser(endpoint)
+            while response is None:
+                connection.settimeout(_time_left(deadline))
+                response = parser.feed(connection.recv(READ_SIZE))
+            return response
+        except OSError as error:
+            raise AttemptFailed(error, sent=True) from error
+        finally:
+            idle = self._idle[endpoint]
+            if response and response.keep_alive and len(idle) < MAX_IDLE_CONNECTIONS:
+                idle.append((connection, time.monotonic() + MAX_IDLE_TIME))
+            else:
+                connection.close()
+
+    def _take_idle(self, endpoint: Endpoint) -> socket.socket | None:
+        while True:
+            try:
+                connection, expiry = self._idle[endpoint].pop()
+            except IndexError:
+                return None
+            if time.monotonic() < expiry and _is_open(connection):
+                return connection
+            connection.close()
+
+    def _close_idle(self, endpoint: Endpoint) -> None:
+        # This must not read: after a fork, the parent is still using these connections.
+        with suppress(IndexError):
+            while True:
+                connection, _ = self._idle[endpoint].pop()
+                connection.close()
+
+
+def _connect(endpoint: Endpoint, deadline: float) -> socket.socket:
+    connection = socket.create_connection((endpoint.host, endpoint.port), _time_left(deadline))
+    try:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if endpoint.tls:
+            connection.settimeout(_time_left(deadline))
+            return endpoint.tls.wrap_socket(connection, server_hostname=endpoint.host)
+        return connection
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _is_open(idle: socket.socket) -> bool:
+    """A request on a connection that the node has closed would look as if it may have counted."""
+    try:
+        idle.setblocking(False)
+        idle.recv(1)
+    except OSError as error:
+        return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
+    return False
+
+
+def _time_left(deadline: float) -> float:
+    if (seconds := deadline - time.monotonic()) <= 0:
+        raise TimeoutError("timed out")
+    return seconds

@@ -1,0 +1,213 @@
+"""Runs the steps of the shared conformance table, which tests/sdk/README.md specifies."""
+
+import dataclasses
+import json
+import secrets
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+from support import TIMEOUT, Blocking, Cancellation, Cluster, Connect
+
+from distributed_rate_limiter import (
+    Check,
+    Client,
+    Outcome,
+    Override,
+    RateLimiterError,
+    RateLimitExceededError,
+    Reservation,
+)
+
+
+def post(url: str, body: object) -> Any:
+    parts = urlsplit(url)
+    with closing(HTTPConnection(parts.netloc)) as connection:
+        connection.request("POST", parts.path or "/", json.dumps(body))
+        response = connection.getresponse()
+        text = response.read()
+    assert response.status == 200, text
+    return json.loads(text)
+
+
+def keyword_arguments(fields: Any, *names: str) -> dict[str, Any]:
+    """Picks the fields that are present, and turns `ttl_ms=500` into `ttl=0.5`."""
+    plain = {name: fields[name] for name in names if name in fields}
+    durations = {name: fields[f"{name}_ms"] / 1000 for name in names if f"{name}_ms" in fields}
+    return plain | durations
+
+
+def describe_override(override: Override) -> dict[str, Any]:
+    return {**dataclasses.asdict(override), "expires": override.expires_in is not None}
+
+
+def describe_outcome(outcome: Outcome) -> dict[str, Any]:
+    return {**dataclasses.asdict(outcome), "error": outcome.error and outcome.error.code}
+
+
+def assert_subset(expected: Any, actual: Any) -> None:
+    if isinstance(expected, list):
+        for pair in zip(expected, actual, strict=True):
+            assert_subset(*pair)
+    elif isinstance(expected, dict) and expected.keys() == {"min", "max"}:
+        assert expected["min"] <= actual <= expected["max"], (expected, actual)
+    elif isinstance(expected, dict):
+        fields = actual if isinstance(actual, dict) else dataclasses.asdict(actual)
+        for name, value in expected.items():
+            field = fields[name.removesuffix("_ms")]
+            assert_subset(value, round(field * 1000) if name.endswith("_ms") else field)
+    else:
+        assert actual == expected, (expected, actual)
+
+
+class Runner:
+    """Runs an ordinary case."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self._direct_client = client
+        self._reservations: dict[str, Reservation] = {}
+        self._scopes = ExitStack()
+
+    def close(self) -> None:
+        self._scopes.close()
+
+    def run(self, steps: list[Any]) -> None:
+        for step in steps:
+            try:
+                actual = self.execute(step)
+            except RateLimiterError as error:
+                assert step.get("error") in (True, error.code), step
+                if "may_have_counted" in step:
+                    assert error.may_have_counted == step["may_have_counted"], step
+            else:
+                assert "error" not in step, (step, actual)
+                if "expect" in step:
+                    assert_subset(step["expect"], actual)
+
+    def execute(self, step: Any) -> Any:
+        client = self.client
+        key = secrets.token_hex(8) if step.get("key") == "*" else step.get("key")
+        names = ("cost", "limit", "limits", "tier", "reset_day", "used", "expires_in")
+        options = keyword_arguments(step, *names)
+        match step["op"]:
+            case "usage":
+                return {"limits": self._direct_client.usage(step["policy"], key, **options)}
+            case "get_override":
+                override = client.get_override(step["policy"], key)
+                return {"override": override and describe_override(override)}
+            case "list_overrides":
+                overrides = sorted(client.list_overrides(step.get("policy")), key=lambda o: o.key)
+                return {"overrides": [describe_override(override) for override in overrides]}
+            case "sleep":
+                time.sleep(step["ms"] / 1000)
+            case "repeat":
+                self.run(step["steps"] * step["times"])
+            case "eventually":
+                self._run_until_passed(step["steps"])
+            case "check_all":
+                return client.check_all(Check(**check) for check in step["checks"])
+            case "reserve":
+                return self._reserve(step)
+            case "settle" | "renew" | "cancel" as method:
+                getattr(self._reservations[step["reservation"]], method)(*step.get("costs", ()))
+            case method:
+                return getattr(client, method)(step["policy"], key, **options)
+
+    def _reserve(self, step: Any) -> Any:
+        checks = [Check(**check) for check in step["checks"]]
+        options = keyword_arguments(step, "id", "ttl", "max_hold")
+        try:
+            reservation = self.client.reserve_all(checks, **options)
+        except RateLimitExceededError as error:
+            return error.result
+        if "max_hold" in options:
+            self._scopes.enter_context(reservation)  # Only a scope renews.
+        self._reservations[step.get("as")] = reservation
+        return reservation.result
+
+    def _run_until_passed(self, steps: list[Any]) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while True:
+            try:
+                return self.run(steps)
+            except AssertionError:
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(0.02)
+
+
+class FaultRunner(Runner):
+    """Runs a case with a client of its own, behind the faulty proxy."""
+
+    def __init__(
+        self, case: Any, cluster: Cluster, connect: Connect, log: pytest.LogCaptureFixture
+    ) -> None:
+        super().__init__(connect(cluster.endpoints))
+        self.setup = post(cluster.control, case)
+        self._options = case["client"]
+        self._connect = connect
+        self._log = log
+        self._outcomes: list[Outcome] = []
+        self._pool = self._scopes.enter_context(ThreadPoolExecutor(16))
+        self._calls: dict[str, Future[Any]] = {}
+        self._cancellations: dict[str, Cancellation] = {}
+        self._open()
+
+    def execute(self, step: Any) -> Any:
+        match step["op"]:
+            case "fault" | "requests":
+                post(self.setup["proxy"], step)
+            case "join":
+                return self._calls[step["call"]].result(TIMEOUT)
+            case "abandon":
+                self._cancellations[step["call"]].result(TIMEOUT)()
+                self._calls[step["call"]].exception(TIMEOUT)
+            case "reopen":
+                self.client.close()
+                self._open()
+            case "logs":
+                return self._count_log_lines()
+            case "clear_logs":
+                self._log.clear()
+            case "outcomes":
+                return {"outcomes": [describe_outcome(outcome) for outcome in self._outcomes]}
+            case _ if "start" in step:
+                self._start(step)
+            case _:
+                return super().execute(step)
+
+    def _open(self) -> None:
+        self.client = self._connect(
+            self.setup["endpoints"],
+            token=self.setup["token"],
+            on_outcome=self._record,
+            **keyword_arguments(self._options, "on_unavailable", "timeout", "rebalance_interval"),
+        )
+
+    def _record(self, outcome: Outcome) -> None:
+        self._outcomes.append(outcome)
+        if self._options.get("callback_fails"):
+            raise RuntimeError("the callback is broken")
+
+    def _start(self, step: Any) -> None:
+        cancellation: Cancellation = Future()
+
+        def call() -> Any:
+            Blocking.cancellation.set(cancellation)
+            return Runner.execute(self, step)
+
+        self._cancellations[step["start"]] = cancellation
+        self._calls[step["start"]] = self._pool.submit(call)
+
+    def _count_log_lines(self) -> dict[str, int]:
+        assert "secret" not in self._log.text
+        lines = self._log.messages
+        return {
+            "warnings": sum(line.startswith("rate limiter check failed") for line in lines),
+            "recoveries": sum(line.startswith("rate limiter recovered") for line in lines),
+        }
