@@ -1,3 +1,5 @@
+import { IS_REQUEST_SCOPED } from "#runtime";
+import { Attempts } from "./attempts.js";
 import type { Endpoints } from "./endpoints.js";
 import { UnavailableError } from "./errors.js";
 import { decodeAtomicDecision, decodeBody, decodeProblem, objects } from "./protocol.js";
@@ -9,6 +11,8 @@ const MAX_BATCH_CHECKS = 1024;
 const MAX_BATCH_LENGTH = 340_000;
 /** How long calls wait behind a slow request before they are sent on another connection. */
 const MAX_QUEUE_MS = 20;
+/** Failed calls are retried together if their retry times differ by less than about this. */
+const RETRY_TIME_STEP_MS = 100;
 
 interface Call {
   /** The JSON body of `POST /v1/check`. */
@@ -24,7 +28,16 @@ interface Call {
   reject(error: unknown): void;
 }
 
-/** Sends a lone call at once, and the calls that arrive in the meantime as one batch. */
+/** Calls of a batch that failed in the same way. */
+interface FailedCalls {
+  batch: Set<Call>;
+  error: UnavailableError;
+}
+
+/**
+ * Sends a lone call at once, and the calls that arrive in the meantime as one batch. Where calls must
+ * not wait for each other, each is sent alone.
+ */
 export class Batcher {
   readonly #endpoints: Endpoints;
   readonly #timeoutMs: number;
@@ -66,7 +79,7 @@ export class Batcher {
 
       signal?.addEventListener("abort", abort);
       this.#queue.add(call);
-      if (this.#latest) {
+      if (this.#latest && !IS_REQUEST_SCOPED) {
         const delayMs = Math.min(MAX_QUEUE_MS, this.#timeoutMs / 4);
         this.#queueTimer ??= setTimeout(() => this.#flush(), delayMs);
       } else {
@@ -78,7 +91,7 @@ export class Batcher {
   #flush(): void {
     clearTimeout(this.#queueTimer);
     this.#queueTimer = undefined;
-    while (this.#queue.size > 0) void this.#send(this.#takeBatch());
+    while (this.#queue.size > 0) void this.#start(this.#takeBatch());
   }
 
   /** Takes at least one call, so that one with too many checks is sent alone and fails alone. */
@@ -101,8 +114,17 @@ export class Batcher {
     return batch;
   }
 
-  async #send(batch: Set<Call>): Promise<void> {
+  async #start(batch: Set<Call>): Promise<void> {
+    const [oldest] = batch;
     this.#latest = batch;
+    await this.#send(batch, new Attempts((oldest as Call).deadline));
+    if (this.#latest === batch) {
+      this.#latest = undefined;
+      this.#flush();
+    }
+  }
+
+  async #send(batch: Set<Call>, attempts: Attempts): Promise<void> {
     let sent = [...batch];
 
     // The request is aborted once all of its calls are, so each of them must have a signal.
@@ -114,18 +136,22 @@ export class Batcher {
         sent = [...batch];
         return encodeCalls(sent);
       },
-      decode: (response: HttpResponse) => settleCalls(sent, response),
+      decode: (response: HttpResponse, url: URL) => {
+        // One key's failure must not decide whether, or when, another key is retried.
+        for (const failed of settleCalls(sent, response)) {
+          for (const call of failed.batch) call.batch = failed.batch;
+          const fork = attempts.fork();
+          fork.record(url, failed.error);
+          void this.#send(failed.batch, fork);
+        }
+      },
       signal: controller?.signal,
     };
 
     try {
-      await this.#endpoints.run(operation, (sent[0] as Call).deadline);
+      await this.#endpoints.run(operation, attempts);
     } catch (error) {
       for (const call of batch) call.reject(error);
-    }
-    if (this.#latest === batch) {
-      this.#latest = undefined;
-      this.#flush();
     }
   }
 }
@@ -137,11 +163,11 @@ function encodeCalls(calls: Call[]): HttpRequest {
     : { method: "POST", path: "/v1/batch", body: `{"requests":[${bodies}]}` };
 }
 
-/** Settles the calls that have an outcome. Throws if any must be sent again. */
-function settleCalls(calls: Call[], response: HttpResponse): void {
+/** Settles the calls that have an outcome, and returns the others. */
+function settleCalls(calls: Call[], response: HttpResponse): Iterable<FailedCalls> {
   const body = decodeBody(response, 200);
   const results = calls.length === 1 ? [body] : objects(body, "results", calls.length);
-  let outage: UnavailableError | undefined;
+  const groups = new Map<string, FailedCalls>();
   for (const [index, result] of results.entries()) {
     const call = calls[index] as Call;
     if ("decisions" in result || !("code" in result)) {
@@ -151,10 +177,14 @@ function settleCalls(calls: Call[], response: HttpResponse): void {
     const error = decodeProblem(result);
     if (!(error instanceof UnavailableError)) {
       call.reject(error);
-    } else if (call.batch.has(call) && !outage?.mayHaveCounted) {
-      // The call stays in the batch for a retry. Of several errors, keep one that may have counted.
-      outage = error;
+    } else if (call.batch.has(call)) {
+      const retryStep = Math.ceil(error.retryAfterMs / RETRY_TIME_STEP_MS);
+      const kind = `${error.code} ${error.mayHaveCounted} ${retryStep}`;
+      const group = groups.get(kind) ?? { batch: new Set<Call>(), error };
+      if (error.retryAfterMs > group.error.retryAfterMs) group.error = error;
+      group.batch.add(call);
+      groups.set(kind, group);
     }
   }
-  if (outage) throw outage;
+  return groups.values();
 }

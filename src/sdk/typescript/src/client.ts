@@ -1,16 +1,16 @@
-import { createTransport } from "#transport";
+import { Attempts } from "./attempts.js";
 import { Batcher } from "./batcher.js";
 import { DenialCache } from "./denial-cache.js";
 import { Endpoints, type Operation } from "./endpoints.js";
 import {
+  closedError,
   InvalidRequestError,
+  mayFailOpen,
   ProtocolError,
   UnavailableError,
-  UnknownReservationError,
 } from "./errors.js";
-import { createTransport as createFetchTransport } from "./fetch-transport.js";
+import { type ClientOptions, resolveOptions } from "./options.js";
 import {
-  decodeAtomicDecision,
   decodeBody,
   decodeOverride,
   decodeOverridePage,
@@ -18,13 +18,16 @@ import {
   encodeBody,
   encodeOverride,
   encodeUsage,
+  expectNoContent,
   expectStatus,
-  field,
   normalizeChecks,
 } from "./protocol.js";
-import { Reservation } from "./reservation.js";
+import { type Outcome, Reporter } from "./reporter.js";
+import { Reservation, type ReserveOptions } from "./reservation.js";
+import { Reserver } from "./reserver.js";
+import { resetCount } from "./resets.js";
 import { sleep } from "./timers.js";
-import type { HttpRequest, HttpResponse, TlsOptions } from "./transport.js";
+import type { HttpRequest, HttpResponse } from "./transport.js";
 import type {
   AtomicDecision,
   CallOptions,
@@ -35,27 +38,7 @@ import type {
   Usage,
 } from "./types.js";
 
-const DEFAULT_TTL_MS = 60_000;
 const DEGRADED_RETRY_AFTER_MS = 1000;
-
-export interface ClientOptions {
-  /** The HTTP addresses of some or all nodes, such as `http://127.0.0.1:7480`. */
-  endpoints: readonly string[];
-  /** The bearer token, if the nodes require one. */
-  token?: string;
-  tls?: TlsOptions;
-  /** The deadline of each call, including retries. The default of 3000 outlasts a failover. */
-  timeoutMs?: number;
-  /**
-   * What checks and reservations do during an outage: reject with an `UnavailableError` (the
-   * default), or return a decision whose source is `degraded`.
-   */
-  onUnavailable?: "throw" | "allow" | "deny";
-  /** The number of denials to remember, each for up to a second. Defaults to 10,000; 0 disables. */
-  denialCacheSize?: number;
-  /** Replaces the default transport, which is `node:http` on Node and `fetch` elsewhere. */
-  fetch?: typeof fetch;
-}
 
 export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
@@ -71,18 +54,6 @@ export interface WaitOptions extends CheckOptions {
   maxWaitMs?: number;
 }
 
-export interface ReserveOptions extends CallOptions {
-  /**
-   * How long the reservation stays open without renewal. Defaults to a minute; at most a day,
-   * or the policy's `max_ttl`.
-   */
-  ttlMs?: number;
-  /** Repeating a request with the same id returns the same open reservation. Random by default. */
-  id?: string;
-  /** Whether to renew at a third of the time to live. Defaults to true. */
-  autoRenew?: boolean;
-}
-
 /** The cluster's policy file. */
 export interface PolicyFile {
   toml: string;
@@ -91,52 +62,44 @@ export interface PolicyFile {
 }
 
 /** A client of a rate limiter cluster. Create one and share it: concurrent checks are batched. */
-export class Client implements Disposable {
+export class Client implements AsyncDisposable {
   readonly #endpoints: Endpoints;
   readonly #batcher: Batcher;
   readonly #denials: DenialCache;
+  readonly #reserver: Reserver;
+  readonly #reporter: Reporter;
   readonly #timeoutMs: number;
   readonly #onUnavailable: ClientOptions["onUnavailable"];
+  #resetCount = resetCount();
+  #isClosed = false;
 
-  constructor(options: ClientOptions) {
-    const { tls, fetch, timeoutMs = 3000, onUnavailable = "throw" } = options;
-    if (!(timeoutMs > 0 && timeoutMs < 2 ** 31)) {
-      throw new RangeError(`timeoutMs must be positive and below 2^31, but is ${timeoutMs}`);
-    }
-    if (!["throw", "allow", "deny"].includes(onUnavailable)) {
-      throw new TypeError(
-        `onUnavailable must be "throw", "allow" or "deny", not "${onUnavailable}"`,
-      );
-    }
-    const transport = fetch ? createFetchTransport(tls, fetch) : createTransport(tls);
-    this.#endpoints = new Endpoints(options.endpoints, transport, options.token);
-    this.#batcher = new Batcher(this.#endpoints, timeoutMs);
+  /**
+   * Connects on first use.
+   *
+   * @throws {TypeError | RangeError} If there are no endpoints, or an option is invalid.
+   */
+  constructor(options: ClientOptions = {}) {
+    const settings = resolveOptions(options);
+    this.#endpoints = new Endpoints(settings);
+    this.#batcher = new Batcher(this.#endpoints, settings.timeoutMs);
     this.#denials = new DenialCache(options.denialCacheSize ?? 10_000);
-    this.#timeoutMs = timeoutMs;
-    this.#onUnavailable = onUnavailable;
+    this.#reserver = new Reserver(this.#endpoints, this.#denials, settings.timeoutMs);
+    this.#reporter = new Reporter(options.logger ?? console, options.onOutcome);
+    this.#timeoutMs = settings.timeoutMs;
+    this.#onUnavailable = settings.onUnavailable;
   }
 
   /** Counts a request against a policy if it is within the limit. A denial is not an error. */
   async check(policy: string, key: string, options: CheckOptions = {}): Promise<Decision> {
-    const { cost, limit } = options;
-    const { decisions } = await this.checkAll([{ policy, key, cost, limit }], options);
-    return decisions[0] as Decision;
+    const { cost, limit, signal } = options;
+    const checks = [{ policy, key, cost, limit }];
+    const result = await this.#decide("check", checks, signal, () => this.#check(checks, signal));
+    return result.decisions[0] as Decision;
   }
 
   /** Counts all of up to 16 checks, or none if any is denied. */
-  async checkAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<AtomicDecision> {
-    signal?.throwIfAborted();
-    const body = encodeBody({ checks: normalizeChecks(checks) });
-    const now = performance.now();
-    const cached = this.#denials.get(body, now);
-    if (cached) return cached;
-    try {
-      const result = await this.#batcher.submit(body, checks.length, signal);
-      this.#denials.add(body, result, now);
-      return result;
-    } catch (error) {
-      return this.#degrade(checks, error);
-    }
+  checkAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<AtomicDecision> {
+    return this.#decide("check_all", checks, signal, () => this.#check(checks, signal));
   }
 
   /**
@@ -158,6 +121,9 @@ export class Client implements Disposable {
   /**
    * Counts an estimated cost, to be replaced by the real one, and holds one permit of each
    * concurrency limit. Test the result's `allowed`.
+   *
+   * If the call is aborted or times out, the reservation is cancelled in the background, unless the
+   * caller chose its `id`.
    */
   reserve(
     policy: string,
@@ -169,38 +135,9 @@ export class Client implements Disposable {
 
   /** Reserves all of up to 16 checks, or none if any is denied. */
   async reserveAll(checks: readonly Check[], options: ReserveOptions = {}): Promise<Reservation> {
-    const { ttlMs = DEFAULT_TTL_MS, id = crypto.randomUUID(), autoRenew = true, signal } = options;
-    const estimated = normalizeChecks(checks);
-    const body = encodeBody({ checks: estimated, ttl_ms: ttlMs, id });
-    const sentAt = performance.now();
-    const decode = (response: HttpResponse) => {
-      const result = decodeBody(response, 201);
-      const decision = decodeAtomicDecision(result, checks.length);
-      if (result.reservation === undefined) return new Reservation(decision);
-      const path = `/v1/reservations/${encodeURIComponent(field(result, "reservation", "string"))}`;
-      return new Reservation(decision, {
-        estimates: estimated.map((check) => check.cost),
-        ttlMs,
-        sentAt,
-        autoRenew,
-        settle: (costs, signal) =>
-          this.#release(
-            { method: "POST", path: `${path}/settle`, body: JSON.stringify({ costs }) },
-            signal,
-          ),
-        cancel: (signal) => this.#release({ method: "DELETE", path }, signal),
-        renew: (signal) =>
-          this.#run({ method: "POST", path: `${path}/renew` }, { decode: expectNoContent, signal }),
-      });
-    };
-    try {
-      return await this.#run(
-        { method: "POST", path: "/v1/reservations", body },
-        { decode, signal },
-      );
-    } catch (error) {
-      return new Reservation(this.#degrade(checks, error));
-    }
+    const reserve = () => this.#reserver.reserve(normalizeChecks(checks), options);
+    const result = await this.#decide("reserve", checks, options.signal, reserve);
+    return result instanceof Reservation ? result : new Reservation(result);
   }
 
   /** Returns the usage of each of a key's limits, without counting anything. */
@@ -209,7 +146,7 @@ export class Client implements Disposable {
     return this.#run({ method: "GET", path: keyPath(policy, key, limit) }, { decode, signal });
   }
 
-  /** Clears a key's counts. Needs an admin token. */
+  /** Clears a key's counts. Needs an admin token, unless the key has an inline `limit`. */
   async reset(policy: string, key: string, { limit, signal }: KeyOptions = {}): Promise<void> {
     await this.#changeKey({ method: "DELETE", path: keyPath(policy, key, limit) }, signal);
   }
@@ -296,19 +233,67 @@ export class Client implements Disposable {
     return this.#change(request, { decode: decodePolicies, atMostOnce: true, signal });
   }
 
-  /** Closes the connections; further calls fail. Idle connections do not keep a process alive. */
-  close(): void {
+  /**
+   * Waits up to ten seconds for reservations that are being settled or cancelled, and closes the
+   * connections. Further calls fail. Idle connections do not keep a process alive.
+   */
+  async close(): Promise<void> {
+    this.#isClosed = true;
+    await this.#reserver.close();
     this.#endpoints.close();
-    this.#denials.clear();
   }
 
-  [Symbol.dispose](): void {
-    this.close();
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
   }
 
-  #run<T>(request: HttpRequest, operation: Omit<Operation<T>, "request">): Promise<T> {
-    const deadline = performance.now() + this.#timeoutMs;
-    return this.#endpoints.run({ ...operation, request: () => request }, deadline);
+  #beginCall(signal: AbortSignal | undefined): void {
+    signal?.throwIfAborted();
+    if (this.#isClosed) throw closedError(false);
+    if (this.#resetCount !== resetCount()) {
+      this.#resetCount = resetCount();
+      this.#denials.clear();
+      this.#endpoints.closeBreakers();
+    }
+  }
+
+  /** Runs a check or a reservation, applies `onUnavailable`, and reports the outcome. */
+  async #decide(
+    operation: Outcome["operation"],
+    checks: readonly Check[],
+    signal: AbortSignal | undefined,
+    request: () => Promise<AtomicDecision>,
+  ): Promise<AtomicDecision> {
+    const call = { operation, checks, signal, startedAt: performance.now() };
+    try {
+      this.#beginCall(signal);
+      const decision = await request();
+      this.#reporter.report(call, decision);
+      return decision;
+    } catch (error) {
+      const decision = signal?.aborted ? undefined : this.#degrade(checks, error);
+      this.#reporter.report(call, decision, error);
+      if (!decision) throw error;
+      return decision;
+    }
+  }
+
+  async #check(checks: readonly Check[], signal?: AbortSignal): Promise<AtomicDecision> {
+    const body = encodeBody({ checks: normalizeChecks(checks) });
+    const now = performance.now();
+    const cached = this.#denials.get(body, checks, now);
+    if (cached) return cached;
+    this.#endpoints.requireReachable();
+    const result = await this.#batcher.submit(body, checks.length, signal);
+    this.#denials.add(body, result, now);
+    return result;
+  }
+
+  async #run<T>(request: HttpRequest, operation: Omit<Operation<T>, "request">): Promise<T> {
+    this.#beginCall(operation.signal);
+    this.#endpoints.requireReachable();
+    const attempts = new Attempts(performance.now() + this.#timeoutMs);
+    return this.#endpoints.run({ ...operation, request: () => request }, attempts);
   }
 
   /** Runs a request that may make cached denials obsolete. */
@@ -321,23 +306,11 @@ export class Client implements Disposable {
     return this.#change(request, { decode: expectNoContent, atMostOnce: true, signal });
   }
 
-  /** Settles or cancels a reservation. */
-  async #release(request: HttpRequest, signal?: AbortSignal): Promise<void> {
-    let mayBeDone = false;
-    const onOutage = (error: UnavailableError) => {
-      mayBeDone ||= error.mayHaveCounted;
-    };
-    try {
-      await this.#change(request, { decode: expectNoContent, onOutage, signal });
-    } catch (error) {
-      if (!(mayBeDone && error instanceof UnknownReservationError)) throw error;
-    }
-  }
-
-  /** Applies `onUnavailable` to an outage, and rethrows any other error. */
-  #degrade(checks: readonly Check[], error: unknown): AtomicDecision {
-    if (this.#onUnavailable === "throw" || !(error instanceof UnavailableError)) throw error;
+  /** Returns the decision of `onUnavailable`, if it applies to `error`. */
+  #degrade(checks: readonly Check[], error: unknown): AtomicDecision | undefined {
+    if (this.#onUnavailable === "throw" || !(error instanceof UnavailableError)) return undefined;
     const allowed = this.#onUnavailable === "allow";
+    if (allowed && !mayFailOpen(error)) return undefined;
     const retryAfterMs = allowed ? 0 : DEGRADED_RETRY_AFTER_MS;
     const decisions = checks.map(
       ({ policy }): Decision => ({
@@ -346,6 +319,7 @@ export class Client implements Disposable {
         limit: 0,
         windowMs: 0,
         remaining: 0,
+        replenishAfterMs: 0,
         resetAfterMs: 0,
         retryAfterMs,
         source: "degraded",
@@ -366,10 +340,6 @@ function keyPath(policy: string, key: string, limits: Check["limit"] = []): stri
 
 function overridePath(policy: string, key: string): string {
   return `/v1/overrides/${encodeURIComponent(policy)}?${new URLSearchParams({ key })}`;
-}
-
-function expectNoContent(response: HttpResponse): void {
-  expectStatus(response, 204);
 }
 
 function decodePolicies(response: HttpResponse): PolicyFile {

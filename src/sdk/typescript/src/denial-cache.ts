@@ -1,28 +1,43 @@
-import type { AtomicDecision, Decision } from "./types.js";
+import type { AtomicDecision, Check, Decision } from "./types.js";
 
 /** Bounds how long a reset, refund or override by another client goes unnoticed. */
 const MAX_AGE_MS = 1000;
 
+/** The times are those of `performance.now()`. */
+interface Entry {
+  denial: AtomicDecision;
+  requestedAt: number;
+  receivedAt: number;
+  expiry: number;
+}
+
 /** Remembers denials by request body, so that a client over its limit costs no round trips. */
 export class DenialCache {
   readonly #capacity: number;
-  readonly #entries = new Map<string, { denial: AtomicDecision; at: number; expiry: number }>();
+  readonly #entries = new Map<string, Entry>();
+  /** When each key was last invalidated, oldest first. */
+  readonly #invalidatedAt = new Map<string, number>();
   #clearedAt = Number.NEGATIVE_INFINITY;
 
   constructor(capacity: number) {
     this.#capacity = capacity;
   }
 
-  get(request: string, now: number): AtomicDecision | undefined {
+  get(request: string, checks: readonly Check[], now: number): AtomicDecision | undefined {
     const entry = this.#entries.get(request);
     if (!entry) return undefined;
-    if (now >= entry.expiry) {
+    const isInvalidated = checks.some((check) => {
+      const invalidatedAt = this.#invalidatedAt.get(keyOf(check));
+      return invalidatedAt !== undefined && invalidatedAt >= entry.requestedAt;
+    });
+    if (now >= entry.expiry || isInvalidated) {
       this.#entries.delete(request);
       return undefined;
     }
-    const age = (ms: number) => Math.max(0, ms - Math.floor(now - entry.at));
+    const age = (ms: number) => Math.max(0, ms - Math.floor(now - entry.receivedAt));
     const decisions = entry.denial.decisions.map((decision) => ({
       ...decision,
+      replenishAfterMs: age(decision.replenishAfterMs),
       resetAfterMs: age(decision.resetAfterMs),
       retryAfterMs: age(decision.retryAfterMs),
       source: isCounted(decision) ? "cached" : decision.source,
@@ -40,7 +55,26 @@ export class DenialCache {
       this.#entries.delete(oldest);
     }
     const expiry = requestedAt + Math.min(result.retryAfterMs, MAX_AGE_MS);
-    this.#entries.set(request, { denial: result, at: performance.now(), expiry });
+    this.#entries.set(request, {
+      denial: result,
+      requestedAt,
+      receivedAt: performance.now(),
+      expiry,
+    });
+  }
+
+  /** Forgets the denials that involve the keys of `checks`, including those still in flight. */
+  invalidate(checks: readonly Check[]): void {
+    const now = performance.now();
+    for (const [key, invalidatedAt] of this.#invalidatedAt) {
+      if (now - invalidatedAt < MAX_AGE_MS) break;
+      // Every denial from before that time has expired.
+      this.#invalidatedAt.delete(key);
+    }
+    for (const key of checks.map(keyOf)) {
+      this.#invalidatedAt.delete(key);
+      this.#invalidatedAt.set(key, now);
+    }
   }
 
   /** Forgets all keys, since different ones can share a count, as the addresses of a network do. */
@@ -48,6 +82,10 @@ export class DenialCache {
     this.#entries.clear();
     this.#clearedAt = performance.now();
   }
+}
+
+function keyOf({ policy, key }: Check): string {
+  return `${policy} ${key}`;
 }
 
 /** A concurrency limit has no window: any holder may release its permit at any moment. */

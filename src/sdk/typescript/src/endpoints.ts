@@ -1,135 +1,176 @@
-import {
-  outageError,
-  ProtocolError,
-  RateLimiterError,
-  UnauthorizedError,
-  UnavailableError,
-} from "./errors.js";
+import { type Attempts, isRetryable } from "./attempts.js";
+import { CircuitBreaker } from "./circuit-breaker.js";
+import { closedError, outageError, ProtocolError, TransportError } from "./errors.js";
+import type { Settings } from "./options.js";
+import { rejectProxyFailure } from "./protocol.js";
 import { sleep } from "./timers.js";
 import type { HttpRequest, HttpResponse, Transport } from "./transport.js";
 
-/** The mean pause after every endpoint has failed once. */
-const BACKOFF_MS = 50;
 /** The part of an attempt's time that the node may use. The rest is for its response to arrive. */
-const NODE_TIME_SHARE = 0.9;
+const NODE_TIME_SHARE = 0.8;
 /** The largest `timeout_ms` that a node accepts. */
 const MAX_NODE_TIMEOUT_MS = 60_000;
 
 export interface Operation<T> {
   /** Builds the request for the next attempt. */
   request(): HttpRequest;
-  /** Interprets a response. Throwing an `UnavailableError` leads to another attempt. */
-  decode(response: HttpResponse): T;
-  /** Called with the error of each attempt that failed because of an outage. */
-  onOutage?(error: UnavailableError): void;
+  /** Interprets a response from `url`. Throwing an `UnavailableError` may lead to a retry. */
+  decode(response: HttpResponse, url: URL): T;
   /** Forbids resending a request that may have been executed. */
   atMostOnce?: boolean;
   signal?: AbortSignal;
 }
 
+interface Endpoint {
+  readonly url: URL;
+  readonly breaker: CircuitBreaker;
+}
+
 /** Sends requests to one node, and moves on to the next when it fails. */
 export class Endpoints {
-  readonly #urls: URL[];
+  readonly #all: Endpoint[];
   readonly #transport: Transport;
   readonly #headers: Record<string, string>;
-  #preferred: number;
+  readonly #rebalanceIntervalMs: number;
+  #preferred: Endpoint | undefined;
+  #rebalanceAt = 0;
+  #lastFailure: TransportError | undefined;
   #isClosed = false;
 
-  constructor(endpoints: readonly string[], transport: Transport, token?: string) {
-    if (!Array.isArray(endpoints) || endpoints.length === 0) {
-      throw new TypeError('endpoints must be a list of URLs, such as ["http://127.0.0.1:7480"]');
-    }
-    this.#urls = endpoints.map((endpoint) => {
-      if (!/^https?:\/\//.test(endpoint)) {
-        throw new TypeError(`endpoint "${endpoint}" must start with http:// or https://`);
-      }
-      return new URL(endpoint);
-    });
+  constructor({ urls, transport, token, rebalanceIntervalMs }: Settings) {
+    this.#all = urls.map((url) => ({
+      url,
+      breaker: new CircuitBreaker((timeoutMs) => this.#probe(url, timeoutMs)),
+    }));
     this.#transport = transport;
     this.#headers = { "content-type": "application/json" };
-    // A token that was read from a file usually ends with a newline.
-    if (token) this.#headers.authorization = `Bearer ${token.trim()}`;
-    this.#preferred = Math.floor(Math.random() * endpoints.length);
+    if (token) this.#headers.authorization = `Bearer ${token}`;
+    this.#rebalanceIntervalMs = rebalanceIntervalMs;
   }
 
-  /** Tries `operation` until `deadline`, a `performance.now()` time, or until all nodes refuse. */
-  async run<T>(operation: Operation<T>, deadline: number): Promise<T> {
-    const { signal, atMostOnce } = operation;
-    const count = this.#urls.length;
-    let index = this.#preferred;
-    let refusals = 0;
-    let mayHaveCounted = false;
-    let failure: { url: URL; error: RateLimiterError } | undefined;
+  /** Whether any circuit breaker admits calls. */
+  isReachable(): boolean {
+    return this.#all.some(({ breaker }) => breaker.admits());
+  }
 
-    for (let attempt = 1; ; attempt++) {
+  /** Fails a new call at once if every circuit breaker is open. */
+  requireReachable(): void {
+    if (this.isReachable()) return;
+    const cause = this.#lastFailure;
+    const reason = `every endpoint has failed repeatedly, most recently with: ${cause?.message}`;
+    throw outageError(reason, { code: "unavailable", cause });
+  }
+
+  /** Tries `operation` until it succeeds or `attempts` gives up, even if all breakers are open. */
+  async run<T>(operation: Operation<T>, attempts: Attempts): Promise<T> {
+    const { signal, atMostOnce } = operation;
+    let isReadOnly = false;
+
+    while (!this.#isClosed) {
+      const candidates = this.#candidates();
+      const { lastUrl } = attempts;
+      const endpoint = lastUrl ? this.#after(lastUrl, candidates) : this.#first(candidates);
+      const { url } = endpoint;
+
+      const pauseMs = attempts.pauseBefore(url, !atMostOnce);
+      if (pauseMs === undefined) break;
+      if (pauseMs > 0) await sleep(pauseMs, signal);
       signal?.throwIfAborted();
-      if (this.#isClosed) {
-        throw new RateLimiterError("the client is closed", { code: "closed", mayHaveCounted });
-      }
-      const remainingMs = deadline - performance.now();
-      if (remainingMs <= 0) break;
+      const remainingMs = attempts.deadline - performance.now();
+      if (remainingMs <= 0 || this.#isClosed) break;
 
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
-      const timeoutMs = attempt < count && !atMostOnce ? remainingMs / 2 : remainingMs;
-      const url = this.#urls[index] as URL;
+      const hasSpare = candidates.some((each) => each !== endpoint && !attempts.hasTried(each.url));
+      const timeoutMs = hasSpare && !atMostOnce ? remainingMs / 2 : remainingMs;
       const request = operation.request();
+      isReadOnly = request.method === "GET";
       try {
-        return operation.decode(await this.#send(url, request, timeoutMs, signal));
+        const response = await this.#send(url, withTimeout(request, timeoutMs), timeoutMs, signal);
+        endpoint.breaker.close();
+        return operation.decode(response, url);
       } catch (error) {
         signal?.throwIfAborted();
-        if (error instanceof ProtocolError) this.#moveOn(index);
-        // After a TLS failure, another node's certificate may be in order.
-        const tlsFailed = error instanceof UnauthorizedError && error.code === "tls-failed";
-        if (error instanceof UnavailableError) operation.onOutage?.(error);
-        else if (!tlsFailed) throw error;
-
-        index = this.#moveOn(index);
-        failure = { url, error };
-        mayHaveCounted ||= error.mayHaveCounted && request.method !== "GET";
-        refusals = tlsFailed || error.code === "unreachable" ? refusals + 1 : 0;
-      }
-
-      const allRefused = refusals === count;
-      const mustNotResend = atMostOnce && mayHaveCounted;
-      if (allRefused || mustNotResend) break;
-
-      // Pause after each round of the endpoints.
-      if (attempt % count === 0) {
-        const pauseMs = BACKOFF_MS * (0.5 + Math.random());
-        if (performance.now() + pauseMs >= deadline) break;
-        await sleep(pauseMs, signal);
+        this.#noteFailure(endpoint, error, attempts);
+        if (!isRetryable(error)) throw error;
+        attempts.record(url, error);
       }
     }
 
-    // Report the last failure, and whether any of the attempts may have counted.
-    if (failure?.error instanceof UnauthorizedError) {
-      const { message, code, cause } = failure.error;
-      throw new UnauthorizedError(message, { code, cause, mayHaveCounted });
-    }
-    const reason = failure ? `${failure.url.origin}: ${failure.error.message}` : "timed out";
-    const details = { code: failure?.error.code ?? "deadline-exceeded", cause: failure?.error };
-    throw outageError(reason, { ...details, mayHaveCounted });
+    const mayHaveCounted = attempts.mayHaveCounted && !isReadOnly;
+    throw this.#isClosed ? closedError(mayHaveCounted) : attempts.toError(mayHaveCounted);
+  }
+
+  closeBreakers(): void {
+    for (const { breaker } of this.#all) breaker.close();
   }
 
   close(): void {
     this.#isClosed = true;
+    this.closeBreakers();
     this.#transport.close();
   }
 
-  /** Returns the endpoint after `failed`, and prefers it unless another call has moved on. */
-  #moveOn(failed: number): number {
-    const next = (failed + 1) % this.#urls.length;
-    if (this.#preferred === failed) this.#preferred = next;
-    return next;
+  /** Returns the endpoints whose breakers admit calls, or all of them if there are none. */
+  #candidates(): Endpoint[] {
+    const admitting = this.#all.filter(({ breaker }) => breaker.admits());
+    return admitting.length > 0 ? admitting : this.#all;
   }
 
-  #send(url: URL, request: HttpRequest, timeoutMs: number, signal?: AbortSignal) {
-    const { method, body } = request;
-    const nodeTimeoutMs = Math.min(Math.ceil(timeoutMs * NODE_TIME_SHARE), MAX_NODE_TIMEOUT_MS);
-    const prefix = url.pathname.replace(/\/$/, "");
-    const separator = request.path.includes("?") ? "&" : "?";
-    const path = `${prefix}${request.path}${separator}timeout_ms=${nodeTimeoutMs}`;
-    const headers = { ...this.#headers, ...request.headers };
-    return this.#transport.send(url, { method, path, headers, body }, timeoutMs, signal);
+  /** Returns the endpoint for a first attempt, which is chosen anew from time to time. */
+  #first(candidates: Endpoint[]): Endpoint {
+    const now = performance.now();
+    if (!this.#preferred || !candidates.includes(this.#preferred) || now >= this.#rebalanceAt) {
+      this.#preferred = candidates[Math.floor(Math.random() * candidates.length)] as Endpoint;
+      this.#rebalanceAt = now + this.#rebalanceIntervalMs;
+    }
+    return this.#preferred;
   }
+
+  /** Returns the candidate that follows `url` in the list of endpoints, wrapping around. */
+  #after(url: URL, candidates: Endpoint[]): Endpoint {
+    const index = this.#all.findIndex((endpoint) => endpoint.url === url);
+    const next = this.#all.slice(index + 1).find((endpoint) => candidates.includes(endpoint));
+    return next ?? (candidates[0] as Endpoint);
+  }
+
+  #noteFailure(endpoint: Endpoint, error: unknown, attempts: Attempts): void {
+    if (this.#isClosed) return;
+    if (!(error instanceof TransportError)) {
+      // Something responded. An open breaker would turn a rejected certificate into an outage.
+      endpoint.breaker.close();
+    } else if (!attempts.hasTried(endpoint.url)) {
+      this.#lastFailure = error;
+      endpoint.breaker.recordFailure();
+    }
+
+    const isEndpointAtFault = isRetryable(error) || error instanceof ProtocolError;
+    if (isEndpointAtFault && this.#preferred === endpoint) {
+      this.#preferred = this.#after(endpoint.url, this.#candidates());
+    }
+  }
+
+  async #probe(url: URL, timeoutMs: number): Promise<boolean> {
+    try {
+      await this.#send(url, { method: "GET", path: "/healthz", isProbe: true }, timeoutMs);
+      return true;
+    } catch (error) {
+      return !(error instanceof TransportError);
+    }
+  }
+
+  async #send(url: URL, request: HttpRequest, timeoutMs: number, signal?: AbortSignal) {
+    const path = url.pathname.replace(/\/$/, "") + request.path;
+    const headers = { ...this.#headers, ...request.headers };
+    const complete = { ...request, path, headers };
+    const response = await this.#transport.send(url, complete, timeoutMs, signal);
+    rejectProxyFailure(response);
+    return response;
+  }
+}
+
+/** Tells the node to respond before an attempt of `timeoutMs` ends. */
+function withTimeout(request: HttpRequest, timeoutMs: number): HttpRequest {
+  const nodeTimeoutMs = Math.min(Math.ceil(timeoutMs * NODE_TIME_SHARE), MAX_NODE_TIMEOUT_MS);
+  const separator = request.path.includes("?") ? "&" : "?";
+  return { ...request, path: `${request.path}${separator}timeout_ms=${nodeTimeoutMs}` };
 }

@@ -3,6 +3,27 @@ export interface ErrorDetails extends ErrorOptions {
   mayHaveCounted?: boolean;
 }
 
+export interface OutageDetails extends ErrorDetails {
+  retryAfterMs?: number;
+  failsClosed?: boolean;
+}
+
+/**
+ * Makes `instanceof` recognise the errors of every copy of this package. A process has two if some
+ * of its modules use `import` and others `require`.
+ */
+function brand(type: { prototype: object }, name: string): void {
+  const mark = Symbol.for(`distributed-rate-limiter.${name}`);
+  Object.defineProperty(type.prototype, mark, { value: true });
+  Object.defineProperty(type, Symbol.hasInstance, {
+    value(this: unknown, candidate: unknown) {
+      if (this === type) return mark in Object(candidate);
+      // A subclass without a mark of its own has inherited this method.
+      return Function.prototype[Symbol.hasInstance].call(this, candidate);
+    },
+  });
+}
+
 /** The base class of this package's errors. */
 export class RateLimiterError extends Error {
   override name = "RateLimiterError";
@@ -26,6 +47,29 @@ export class UnavailableError extends RateLimiterError {
   override name = "UnavailableError";
   /** Makes the default error handlers of Express and Fastify respond with 503. */
   readonly statusCode = 503;
+  /** The time until a retry can succeed, or 0 if that is unknown. */
+  readonly retryAfterMs: number;
+  /**
+   * Whether a node responded that it could not count the key, as for a policy that fails closed.
+   * `onUnavailable: "allow"` does not apply then.
+   */
+  readonly failsClosed: boolean;
+
+  constructor(message: string, details: OutageDetails) {
+    super(message, details);
+    this.retryAfterMs = details.retryAfterMs ?? 0;
+    this.failsClosed = details.failsClosed ?? false;
+  }
+}
+
+/** One attempt got no response from a node. Only this opens a circuit breaker. */
+export class TransportError extends UnavailableError {
+  readonly wasSent: boolean;
+
+  constructor(message: string, details: OutageDetails & { wasSent: boolean }) {
+    super(message, { mayHaveCounted: details.wasSent, ...details });
+    this.wasSent = details.wasSent;
+  }
 }
 
 /**
@@ -65,9 +109,26 @@ export class ProtocolError extends RateLimiterError {
   }
 }
 
+brand(RateLimiterError, "RateLimiterError");
+brand(UnavailableError, "UnavailableError");
+brand(InvalidRequestError, "InvalidRequestError");
+brand(UnauthorizedError, "UnauthorizedError");
+brand(UnknownReservationError, "UnknownReservationError");
+brand(PoliciesChangedError, "PoliciesChangedError");
+brand(ProtocolError, "ProtocolError");
+
+export function closedError(mayHaveCounted: boolean): RateLimiterError {
+  return new RateLimiterError("the client is closed", { code: "closed", mayHaveCounted });
+}
+
 /** Returns the error of a call that has run out of time or of nodes to try. */
-export function outageError(reason: string, details: ErrorDetails): UnavailableError {
+export function outageError(reason: string, details: OutageDetails): UnavailableError {
   const effect = details.mayHaveCounted ? "may have been counted" : "was not counted";
   const message = `the rate limiter is unavailable, and the request ${effect} (${reason})`;
   return new UnavailableError(message, details);
+}
+
+/** Whether `onUnavailable: "allow"` applies to `error`. */
+export function mayFailOpen(error: unknown): boolean {
+  return error instanceof UnavailableError && !error.failsClosed;
 }

@@ -3,7 +3,8 @@ import { connectionError, type TlsOptions, type Transport, timeoutError } from "
 
 // `fetch` has no standard way to say that a request was never sent. These are the error codes of
 // Node and Bun. Any other failure is assumed to have reached the node.
-const NOT_SENT = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|ConnectionRefused)$/;
+const NOT_SENT =
+  /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|UND_ERR_CONNECT_TIMEOUT|ConnectionRefused)$/;
 
 export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Transport {
   if (tls) {
@@ -19,7 +20,8 @@ export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Tra
         const init = { method, headers, body, signal: controller.signal };
         const response = await fetch(url.origin + path, { ...init, redirect: "manual" });
         const etag = response.headers.get("etag") ?? undefined;
-        return { status: response.status, etag, body: await response.text() };
+        const retryAfter = response.headers.get("retry-after") ?? undefined;
+        return { status: response.status, etag, retryAfter, body: await response.text() };
       } catch (error) {
         if (controller.signal.aborted) throw timeoutError(timeoutMs, true);
         const cause = ((error as Error).cause ?? error) as Error & { code?: string };

@@ -24,7 +24,7 @@ export function rateLimitHeaders(result: Decision | AtomicDecision): Record<stri
   for (const { name, limit, windowMs, decision } of tightest.values()) {
     policies.push(`"${name}";q=${Math.min(limit, MAX_INTEGER)}${windowParameter(windowMs)}`);
     if (decision) {
-      const time = seconds(decision.allowed ? decision.resetAfterMs : decision.retryAfterMs);
+      const time = seconds(decision.allowed ? decision.replenishAfterMs : decision.retryAfterMs);
       usages.push(`"${name}";r=${Math.min(decision.remaining, MAX_INTEGER)};t=${time}`);
     }
   }

@@ -1,11 +1,9 @@
 export type {
   BlockOptions,
   CheckOptions,
-  ClientOptions,
   KeyOptions,
   ListOptions,
   PolicyFile,
-  ReserveOptions,
   WaitOptions,
 } from "./client.js";
 export { Client } from "./client.js";
@@ -19,6 +17,8 @@ export {
   UnknownReservationError,
 } from "./errors.js";
 export { rateLimitHeaders } from "./headers.js";
-export type { Reservation } from "./reservation.js";
+export type { ClientOptions } from "./options.js";
+export type { Logger, Outcome } from "./reporter.js";
+export type { Reservation, ReserveOptions } from "./reservation.js";
 export type { TlsOptions } from "./transport.js";
 export type * from "./types.js";

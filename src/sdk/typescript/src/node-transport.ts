@@ -15,7 +15,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
   const plainAgent = new http.Agent(POOL);
   const secureAgent = new https.Agent({ ...POOL, ca, cert, key });
   return {
-    send: (url, { method, path, headers, body }, timeoutMs, signal) =>
+    send: (url, { method, path, headers, body, isProbe }, timeoutMs, signal) =>
       new Promise((resolve, reject) => {
         const isSecure = url.protocol === "https:";
         const request = (isSecure ? https : http).request({
@@ -43,6 +43,10 @@ export function createTransport(tls: TlsOptions = {}): Transport {
           reject(timeoutError(timeoutMs, wasSent));
           request.destroy();
         }, timeoutMs);
+        if (isProbe) {
+          timer.unref();
+          request.once("socket", (socket) => socket.unref());
+        }
         const fail = (cause: NodeJS.ErrnoException) => {
           clearTimeout(timer);
           reject(
@@ -59,7 +63,8 @@ export function createTransport(tls: TlsOptions = {}): Transport {
           });
           response.on("end", () => {
             clearTimeout(timer);
-            resolve({ status: response.statusCode ?? 0, etag: response.headers.etag, body: text });
+            const { etag, "retry-after": retryAfter } = response.headers;
+            resolve({ status: response.statusCode ?? 0, etag, retryAfter, body: text });
           });
         });
         request.end(body);

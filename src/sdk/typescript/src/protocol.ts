@@ -6,6 +6,7 @@ import {
   PoliciesChangedError,
   ProtocolError,
   type RateLimiterError,
+  TransportError,
   UnauthorizedError,
   UnavailableError,
   UnknownReservationError,
@@ -24,6 +25,8 @@ import type {
 
 export const MAX_KEY_BYTES = 256;
 const MAX_BODY_BYTES = 64 * 1024;
+/** The outages that say nothing about a key's counts. Any other one fails closed. */
+const MAY_FAIL_OPEN = ["unavailable", "overloaded", "deadline-exceeded", "body-timeout"];
 
 type Json = Record<string, unknown>;
 
@@ -69,17 +72,38 @@ function unexpected({ status, body }: HttpResponse): ProtocolError {
   return new ProtocolError(`unexpected response ${status} ${JSON.stringify(body.slice(0, 80))}`);
 }
 
+/** Returns the body if it is a node's problem. A gateway's own JSON errors may have a `code` too. */
+function parseProblem({ body }: HttpResponse): Json | undefined {
+  const problem = parseObject(body);
+  return problem && "code" in problem && "may_have_counted" in problem ? problem : undefined;
+}
+
+/** Returns the `Retry-After` header in milliseconds, or 0 unless it is a number of seconds. */
+function retryAfterHeader({ retryAfter = "" }: HttpResponse): number {
+  return /^\d+$/.test(retryAfter) ? Number(retryAfter) * 1000 : 0;
+}
+
+/** Throws if `response` is a proxy's report that it got no response from a node. */
+export function rejectProxyFailure(response: HttpResponse): void {
+  const { status } = response;
+  if (status < 502 || status > 504 || parseProblem(response)) return;
+  throw new TransportError(`a proxy responded with ${status}`, {
+    code: "unavailable",
+    wasSent: true,
+    retryAfterMs: retryAfterHeader(response),
+  });
+}
+
 /** Throws the error that `response` describes, unless it has the expected status. */
 export function expectStatus(response: HttpResponse, expected: number): void {
-  const { status } = response;
-  if (status === expected) return;
-  const problem = parseObject(response.body);
-  if (problem && "code" in problem) throw decodeProblem(problem);
-  if (status >= 502 && status <= 504) {
-    const details = { code: "unavailable", mayHaveCounted: true };
-    throw new UnavailableError(`a proxy responded with ${status}`, details);
-  }
-  throw unexpected(response);
+  if (response.status === expected) return;
+  const problem = parseProblem(response);
+  if (!problem) throw unexpected(response);
+  throw decodeProblem({ retry_after_ms: retryAfterHeader(response), ...problem });
+}
+
+export function expectNoContent(response: HttpResponse): void {
+  expectStatus(response, 204);
 }
 
 /** Returns the body of a response that has the expected status, or is a denial. */
@@ -99,7 +123,11 @@ export function decodeProblem(problem: Json): RateLimiterError {
     const place = error.line ? `line ${error.line}, column ${error.column}: ` : "";
     message += `\n${place}${error.message}${error.hint ? ` (${error.hint})` : ""}`;
   }
-  if (status >= 500 || status === 408) return new UnavailableError(message, details);
+  if (status >= 500 || status === 408) {
+    const retryAfterMs = problem.retry_after_ms ? field(problem, "retry_after_ms", "number") : 0;
+    const failsClosed = !MAY_FAIL_OPEN.includes(code);
+    return new UnavailableError(message, { ...details, retryAfterMs, failsClosed });
+  }
   if (status === 401 || status === 403) return new UnauthorizedError(message, details);
   if (code === "unknown-reservation") return new UnknownReservationError(message, details);
   if (code === "policies-changed") return new PoliciesChangedError(message, details);
@@ -172,6 +200,7 @@ function decodeDecision(body: Json): Decision {
     limit: field(body, "limit", "number"),
     windowMs: field(body, "window_ms", "number"),
     remaining: field(body, "remaining", "number"),
+    replenishAfterMs: field({ replenish_after_ms: 0, ...body }, "replenish_after_ms", "number"),
     resetAfterMs: field(body, "reset_after_ms", "number"),
     retryAfterMs: field(body, "retry_after_ms", "number"),
     source: field(body, "source", "string") as Source,

@@ -1,19 +1,37 @@
-import { UnavailableError, UnknownReservationError } from "./errors.js";
+import { InvalidRequestError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { backgroundTimer, type Timer } from "./timers.js";
 import type { AtomicDecision, CallOptions, Decision } from "./types.js";
 
 /** The part of a time to live that a holder relies on. The rest allows for a late timer. */
 const TTL_SHARE = 0.9;
 
+export interface ReserveOptions extends CallOptions {
+  /**
+   * How long the reservation stays open without renewal. Defaults to a minute; at most a day,
+   * or the policy's `max_ttl`.
+   */
+  ttlMs?: number;
+  /** Repeating a request with the same id returns the same open reservation. Random by default. */
+  id?: string;
+  /** Whether to renew at a third of the time to live. Defaults to true. */
+  autoRenew?: boolean;
+  /**
+   * When to stop renewing automatically and abort the reservation's `signal`, so that a forgotten
+   * reservation expires. Defaults to an hour; may be `Infinity`.
+   */
+  maxHoldMs?: number;
+}
+
 /** The requests that apply to an open reservation. */
 export interface ReservationHandle {
   readonly estimates: readonly number[];
   readonly ttlMs: number;
+  readonly maxHoldMs: number;
   /** The `performance.now()` from before the reservation was requested. */
   readonly sentAt: number;
   readonly autoRenew: boolean;
-  settle(costs: readonly number[], signal?: AbortSignal): Promise<void>;
-  cancel(signal?: AbortSignal): Promise<void>;
+  settle(costs: readonly number[]): Promise<void>;
+  cancel(): Promise<void>;
   renew(signal?: AbortSignal): Promise<void>;
 }
 
@@ -23,6 +41,9 @@ export interface ReservationHandle {
  * A reservation renews itself until it is settled, cancelled or closed, so declare it with
  * `await using`, or call `close()` in a `finally` block. If it was denied or is degraded, nothing
  * is reserved and its methods do nothing.
+ *
+ * Settling, cancelling and closing take no signal, since they must also happen after the caller has
+ * left. While every circuit breaker is open, they return at once and continue in the background.
  */
 export class Reservation implements AtomicDecision, AsyncDisposable {
   readonly allowed: boolean;
@@ -33,6 +54,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
   readonly #ended = new AbortController();
   /** When the latest request that the node confirmed was sent. The node counts from later. */
   #confirmedAt: number;
+  #needsRelease = true;
   #lastFailure: unknown;
   #renewalTimer: Timer | undefined;
   #deadlineTimer: Timer | undefined;
@@ -52,7 +74,8 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
 
   /**
    * Aborts with an `UnknownReservationError` if the reservation and its concurrency permits are
-   * lost, and before its time to live runs out without a renewal. Pass it to the reserved work.
+   * lost, before its time to live runs out without a renewal, and after `maxHoldMs`.
+   * Pass it to the reserved work.
    */
   get signal(): AbortSignal {
     this.#watchDeadline();
@@ -63,15 +86,21 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
    * Replaces the estimates with the real costs, one for each check. They may be lower or higher.
    * After an `UnavailableError`, it is safe to call this again.
    */
-  async settle(costs: number | readonly number[], options: CallOptions = {}): Promise<void> {
+  async settle(costs: number | readonly number[]): Promise<void> {
     this.#end();
-    await this.#handle?.settle([costs].flat(), options.signal);
+    try {
+      await this.#handle?.settle([costs].flat());
+    } catch (error) {
+      // Invalid costs leave the reservation open, and `close` must still release its permits.
+      this.#needsRelease = error instanceof InvalidRequestError;
+      throw error;
+    }
   }
 
   /** Refunds the estimates. After an `UnavailableError`, it is safe to call this again. */
-  async cancel(options: CallOptions = {}): Promise<void> {
+  async cancel(): Promise<void> {
     this.#end();
-    await this.#handle?.cancel(options.signal);
+    await this.#handle?.cancel();
   }
 
   /** Restarts the time to live. This is only needed with `autoRenew: false`. */
@@ -90,7 +119,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
 
   /** Settles at the estimates, unless `settle` or `cancel` has been called. */
   async close(): Promise<void> {
-    if (!this.#handle || this.#ended.signal.aborted) return;
+    if (!this.#handle || !this.#needsRelease) return;
     try {
       await this.settle(this.#handle.estimates);
     } catch (error) {
@@ -106,6 +135,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
   }
 
   #end(): void {
+    this.#needsRelease = false;
     this.#stopTimers();
     this.#ended.abort();
   }
@@ -131,12 +161,17 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
 
   #watchDeadline(): void {
     if (!this.#handle || this.#ended.signal.aborted || this.#lost.signal.aborted) return;
-    const deadline = this.#confirmedAt + this.#handle.ttlMs * TTL_SHARE;
+    const { ttlMs, maxHoldMs, sentAt, autoRenew } = this.#handle;
+    const expiry = this.#confirmedAt + ttlMs * TTL_SHARE;
+    const deadline = autoRenew ? Math.min(expiry, sentAt + maxHoldMs) : expiry;
     if (performance.now() < deadline) {
       clearTimeout(this.#deadlineTimer);
       this.#deadlineTimer = backgroundTimer(deadline, () => this.#watchDeadline());
     } else {
-      const message = "the reservation was not renewed within its time to live; stop its work";
+      const message =
+        deadline < expiry
+          ? `the reservation is still open after ${maxHoldMs} ms; close it, or raise maxHoldMs`
+          : "the reservation was not renewed within its time to live; stop its work";
       const details = { code: "reservation-expired", cause: this.#lastFailure };
       this.#lose(new UnknownReservationError(message, details));
     }

@@ -1,5 +1,5 @@
 /** Longer delays overflow `setTimeout`, which then fires at once. */
-const MAX_DELAY_MS = 2 ** 31 - 1;
+export const MAX_DELAY_MS = 2 ** 31 - 1;
 
 /** Resolves after `ms`, or rejects with the signal's reason. */
 export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
@@ -15,6 +15,17 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
     };
     const timer = setTimeout(wake, Math.min(ms, MAX_DELAY_MS));
     signal?.addEventListener("abort", abort, { once: true });
+  });
+}
+
+/** Waits for `task`, or rejects with the signal's reason. The task continues in either case. */
+export function abortable<T>(task: Promise<T>, signal?: AbortSignal): Promise<T> {
+  if (!signal) return task;
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal.reason);
+    if (signal.aborted) abort();
+    else signal.addEventListener("abort", abort, { once: true });
+    task.finally(() => signal.removeEventListener("abort", abort)).then(resolve, reject);
   });
 }
 

@@ -1,8 +1,8 @@
 import {
   ProtocolError,
   type RateLimiterError,
+  TransportError,
   UnauthorizedError,
-  UnavailableError,
 } from "./errors.js";
 
 /** The codes that Node gives to OpenSSL's certificate verification errors. */
@@ -27,11 +27,14 @@ export interface HttpRequest {
   path: string;
   headers?: Record<string, string>;
   body?: string;
+  /** A probe must not keep the process alive. */
+  isProbe?: boolean;
 }
 
 export interface HttpResponse {
   status: number;
   etag: string | undefined;
+  retryAfter: string | undefined;
   body: string;
 }
 
@@ -61,12 +64,12 @@ export function connectionError(
   if (NOT_TLS.test(message))
     return new ProtocolError(`${url.origin} does not speak TLS`, { cause });
   const code = wasSent ? "response-lost" : "unreachable";
-  return new UnavailableError(message, { code, mayHaveCounted: wasSent, cause });
+  return new TransportError(message, { code, wasSent, cause });
 }
 
-export function timeoutError(timeoutMs: number, wasSent: boolean): UnavailableError {
-  return new UnavailableError(`no response within ${Math.round(timeoutMs)} ms`, {
+export function timeoutError(timeoutMs: number, wasSent: boolean): TransportError {
+  return new TransportError(`no response within ${Math.round(timeoutMs)} ms`, {
     code: "deadline-exceeded",
-    mayHaveCounted: wasSent,
+    wasSent,
   });
 }

@@ -27,6 +27,8 @@ export interface Decision {
   /** For a token bucket, the time to refill it. For a concurrency limit, 0. */
   readonly windowMs: number;
   readonly remaining: number;
+  /** The time until more permits are available, or 0 if none are used. */
+  readonly replenishAfterMs: number;
   /** The time until the whole limit is available again. */
   readonly resetAfterMs: number;
   /** The time until a retry can succeed, or 0 if the check was allowed. */

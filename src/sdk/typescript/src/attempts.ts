@@ -1,0 +1,112 @@
+// The retry rules, without any I/O.
+//
+// | failure               | retries            | pause                                      |
+// |-----------------------|--------------------|--------------------------------------------|
+// | not sent              | until the deadline | once every endpoint has failed             |
+// | may have been counted | 2, if repeatable   | likewise, or always if a node reported it  |
+// | 503 `unavailable`     | 4                  | once every endpoint has failed             |
+// | any other 503         | 4                  | always                                     |
+// | TLS handshake         | each endpoint once | none                                       |
+
+import { outageError, TransportError, UnauthorizedError, UnavailableError } from "./errors.js";
+
+const MAX_REQUESTS = 5;
+const MAX_RESENDS = 2;
+const FIRST_BACKOFF_MS = 50;
+const MAX_BACKOFF_MS = 1000;
+
+/** An outage, or a failed TLS handshake: another node's certificate may be in order. */
+export type Failure = UnavailableError | UnauthorizedError;
+
+export function isRetryable(error: unknown): error is Failure {
+  if (error instanceof UnauthorizedError) return error.code === "tls-failed";
+  return error instanceof UnavailableError;
+}
+
+/** The failed attempts of one call or batch. Endpoints are identified by their URLs. */
+export class Attempts {
+  /** A `performance.now()` time. */
+  readonly deadline: number;
+  #failures: { url: URL; error: Failure }[] = [];
+  #backoffMs = FIRST_BACKOFF_MS;
+  /** The index in `#failures` of the first attempt since the last pause. */
+  #roundStart = 0;
+
+  constructor(deadline: number) {
+    this.deadline = deadline;
+  }
+
+  /** Returns a copy, for those calls of a batch that are retried apart from the others. */
+  fork(): Attempts {
+    const copy = new Attempts(this.deadline);
+    copy.#failures = [...this.#failures];
+    copy.#backoffMs = this.#backoffMs;
+    copy.#roundStart = this.#roundStart;
+    return copy;
+  }
+
+  record(url: URL, error: Failure): void {
+    this.#failures.push({ url, error });
+  }
+
+  get lastUrl(): URL | undefined {
+    return this.#failures.at(-1)?.url;
+  }
+
+  get mayHaveCounted(): boolean {
+    return this.#failures.some(({ error }) => error.mayHaveCounted);
+  }
+
+  hasTried(url: URL): boolean {
+    return this.#failures.some((failure) => failure.url === url);
+  }
+
+  /** Returns the milliseconds to wait before an attempt at `url`, or `undefined` to give up. */
+  pauseBefore(url: URL, isRepeatable: boolean): number | undefined {
+    const last = this.#failures.at(-1)?.error;
+    if (!last) return 0;
+
+    const errors = this.#failures.map(({ error }) => error);
+    const requests = errors.filter(wasSent).length;
+    const unknownOutcomes = errors.filter((error) => error.mayHaveCounted).length;
+    const maxResends = isRepeatable ? MAX_RESENDS : 0;
+    if (requests >= MAX_REQUESTS || unknownOutcomes > maxResends) return undefined;
+
+    const isUntried = !this.hasTried(url);
+    if (!(last instanceof UnavailableError)) return isUntried ? 0 : undefined;
+    const concernsOneNode = last instanceof TransportError || last.code === "unavailable";
+    if (concernsOneNode && isUntried) return 0;
+    const round = this.#failures.slice(this.#roundStart);
+    if (!wasSent(last) && round.every((failure) => failure.url !== url)) return 0;
+
+    const jitteredMs = this.#backoffMs * (1 + Math.random() / 2);
+    const pauseMs = Math.max(jitteredMs, last.retryAfterMs);
+    this.#backoffMs = Math.min(2 * this.#backoffMs, MAX_BACKOFF_MS);
+    this.#roundStart = this.#failures.length;
+    return performance.now() + pauseMs < this.deadline ? pauseMs : undefined;
+  }
+
+  /**
+   * Returns the error of a call that has given up. A failure that must not fail open takes
+   * precedence: `counts-unavailable` followed by a timeout is still `counts-unavailable`.
+   */
+  toError(mayHaveCounted: boolean): Failure {
+    const failures = this.#failures;
+    const failure =
+      failures.findLast(({ error }) => error instanceof UnauthorizedError) ??
+      failures.findLast(({ error }) => error instanceof UnavailableError && error.failsClosed) ??
+      failures.at(-1);
+    if (!failure) return outageError("timed out", { code: "deadline-exceeded" });
+
+    const { url, error } = failure;
+    const details = { code: error.code, cause: error, mayHaveCounted };
+    if (!(error instanceof UnavailableError)) return new UnauthorizedError(error.message, details);
+    const { retryAfterMs, failsClosed } = error;
+    const reason = `${url.origin}: ${error.message}`;
+    return outageError(reason, { ...details, retryAfterMs, failsClosed });
+  }
+}
+
+function wasSent(error: Failure): boolean {
+  return error instanceof TransportError ? error.wasSent : error instanceof UnavailableError;
+}

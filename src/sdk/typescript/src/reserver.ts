@@ -1,0 +1,156 @@
+import { IS_REQUEST_SCOPED, waitUntil } from "#runtime";
+import { Attempts } from "./attempts.js";
+import type { DenialCache } from "./denial-cache.js";
+import type { Endpoints } from "./endpoints.js";
+import { closedError, UnavailableError, UnknownReservationError } from "./errors.js";
+import { requirePositive } from "./options.js";
+import {
+  decodeAtomicDecision,
+  decodeBody,
+  encodeBody,
+  expectNoContent,
+  field,
+} from "./protocol.js";
+import { Reservation, type ReserveOptions } from "./reservation.js";
+import { abortable } from "./timers.js";
+import type { HttpRequest, HttpResponse } from "./transport.js";
+import type { AtomicDecision, Check } from "./types.js";
+
+const DEFAULT_TTL_MS = 60_000;
+const DEFAULT_MAX_HOLD_MS = 3_600_000;
+/** The deadline of a request that no caller waits for, and the longest that `close` waits. */
+const CLEAN_UP_TIMEOUT_MS = 10_000;
+
+interface Reserved {
+  decision: AtomicDecision;
+  /** The path of the reservation, if one was opened. */
+  path?: string;
+}
+
+/** Opens and releases reservations, and finishes that work for callers that have given up. */
+export class Reserver {
+  readonly #endpoints: Endpoints;
+  readonly #denials: DenialCache;
+  readonly #timeoutMs: number;
+  readonly #tasks = new Set<Promise<unknown>>();
+  #isClosed = false;
+
+  constructor(endpoints: Endpoints, denials: DenialCache, timeoutMs: number) {
+    this.#endpoints = endpoints;
+    this.#denials = denials;
+    this.#timeoutMs = timeoutMs;
+  }
+
+  async reserve(checks: (Check & { cost: number })[], options: ReserveOptions) {
+    const { ttlMs = DEFAULT_TTL_MS, maxHoldMs = DEFAULT_MAX_HOLD_MS } = options;
+    const { id, autoRenew = true, signal } = options;
+    requirePositive(maxHoldMs, "maxHoldMs");
+    const body = encodeBody({ checks, ttl_ms: ttlMs, id: id ?? crypto.randomUUID() });
+    this.#endpoints.requireReachable();
+
+    // An application that chose the id may repeat the call, and expects the reservation to be open.
+    const sentAt = performance.now();
+    const { decision, path } = await (id === undefined
+      ? this.#track(this.#openOrUndo(checks, body, signal))
+      : this.#open(checks, body, this.#timeoutMs, signal));
+    if (path === undefined) return new Reservation(decision);
+
+    return new Reservation(decision, {
+      estimates: checks.map((check) => check.cost),
+      ttlMs,
+      maxHoldMs,
+      sentAt,
+      autoRenew,
+      settle: (costs) => {
+        const body = JSON.stringify({ costs });
+        return this.#finish(checks, { method: "POST", path: `${path}/settle`, body });
+      },
+      cancel: () => this.#finish(checks, { method: "DELETE", path }),
+      renew: (signal) => this.#renew(path, signal),
+    });
+  }
+
+  /** Waits for the work in progress, for a bounded time. */
+  async close(): Promise<void> {
+    this.#isClosed = true;
+    const timeout = AbortSignal.timeout(CLEAN_UP_TIMEOUT_MS);
+    // One task can start another.
+    while (this.#tasks.size > 0 && !timeout.aborted) {
+      await abortable(Promise.all(this.#tasks), timeout).catch(() => {});
+    }
+  }
+
+  #open(checks: Check[], body: string, timeoutMs: number, signal?: AbortSignal): Promise<Reserved> {
+    const request = (): HttpRequest => ({ method: "POST", path: "/v1/reservations", body });
+    const decode = (response: HttpResponse) => decodeReserved(response, checks.length);
+    const attempts = new Attempts(performance.now() + timeoutMs);
+    return this.#endpoints.run({ request, decode, signal }, attempts);
+  }
+
+  /** The signal ends only the wait, because cancelling a reservation needs the response. */
+  async #openOrUndo(checks: Check[], body: string, signal?: AbortSignal): Promise<Reserved> {
+    const opening = this.#open(checks, body, this.#timeoutMs);
+    try {
+      const reserved = await abortable(opening, signal);
+      if (this.#isClosed) throw closedError(true);
+      return reserved;
+    } catch (error) {
+      void this.#track(this.#undo(checks, body, opening));
+      throw error;
+    }
+  }
+
+  /** Cancels a reservation that its caller never received. If this fails too, it expires. */
+  async #undo(checks: Check[], body: string, opening: Promise<Reserved>): Promise<void> {
+    const { path } = await opening.catch((error) => {
+      if (!(error instanceof UnavailableError && error.mayHaveCounted)) throw error;
+      // The same id returns the reservation whose response was lost, if there is one.
+      return this.#open(checks, body, CLEAN_UP_TIMEOUT_MS);
+    });
+    if (path) await this.#release(checks, { method: "DELETE", path }, CLEAN_UP_TIMEOUT_MS);
+  }
+
+  #renew(path: string, signal?: AbortSignal): Promise<void> {
+    const request = (): HttpRequest => ({ method: "POST", path: `${path}/renew` });
+    const attempts = new Attempts(performance.now() + this.#timeoutMs);
+    return this.#endpoints.run({ request, decode: expectNoContent, signal }, attempts);
+  }
+
+  /** Settles or cancels for a caller, who does not wait for a limiter that is known to be down. */
+  async #finish(checks: Check[], request: HttpRequest): Promise<void> {
+    if (this.#endpoints.isReachable()) {
+      await this.#track(this.#release(checks, request, this.#timeoutMs));
+    } else {
+      void this.#track(this.#release(checks, request, CLEAN_UP_TIMEOUT_MS));
+    }
+  }
+
+  async #release(checks: Check[], request: HttpRequest, timeoutMs: number): Promise<void> {
+    const attempts = new Attempts(performance.now() + timeoutMs);
+    try {
+      await this.#endpoints.run({ request: () => request, decode: expectNoContent }, attempts);
+    } catch (error) {
+      const wasDoneEarlier = attempts.mayHaveCounted && error instanceof UnknownReservationError;
+      if (!wasDoneEarlier) throw error;
+    } finally {
+      this.#denials.invalidate(checks);
+    }
+  }
+
+  /** Lets `task` finish before the client closes, or before the runtime ends the request. */
+  #track<T>(task: Promise<T>): Promise<T> {
+    const forget = () => this.#tasks.delete(done);
+    const done: Promise<unknown> = task.then(forget, forget);
+    if (IS_REQUEST_SCOPED) waitUntil(done);
+    else this.#tasks.add(done);
+    return task;
+  }
+}
+
+function decodeReserved(response: HttpResponse, checkCount: number): Reserved {
+  const body = decodeBody(response, 201);
+  const decision = decodeAtomicDecision(body, checkCount);
+  if (body.reservation === undefined) return { decision };
+  const token = field(body, "reservation", "string");
+  return { decision, path: `/v1/reservations/${encodeURIComponent(token)}` };
+}

@@ -1,0 +1,10 @@
+import { env } from "cloudflare:workers";
+
+export { waitUntil } from "cloudflare:workers";
+export { createTransport } from "./fetch-transport.js";
+
+export const IS_REQUEST_SCOPED = true;
+
+export function environmentVariable(name: string): string | undefined {
+  return env[name];
+}
