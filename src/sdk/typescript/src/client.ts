@@ -2,13 +2,7 @@ import { Attempts } from "./attempts.js";
 import { Batcher } from "./batcher.js";
 import { DenialCache } from "./denial-cache.js";
 import { Endpoints, type Operation } from "./endpoints.js";
-import {
-  closedError,
-  InvalidRequestError,
-  mayFailOpen,
-  ProtocolError,
-  UnavailableError,
-} from "./errors.js";
+import { closedError, InvalidRequestError, ProtocolError, UnavailableError } from "./errors.js";
 import { type ClientOptions, resolveOptions } from "./options.js";
 import {
   decodeBody,
@@ -310,7 +304,7 @@ export class Client implements AsyncDisposable {
   #degrade(checks: readonly Check[], error: unknown): AtomicDecision | undefined {
     if (this.#onUnavailable === "throw" || !(error instanceof UnavailableError)) return undefined;
     const allowed = this.#onUnavailable === "allow";
-    if (allowed && !mayFailOpen(error)) return undefined;
+    if (allowed && error.failsClosed) return undefined;
     const retryAfterMs = allowed ? 0 : DEGRADED_RETRY_AFTER_MS;
     const decisions = checks.map(
       ({ policy }): Decision => ({

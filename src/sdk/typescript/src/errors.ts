@@ -127,8 +127,3 @@ export function outageError(reason: string, details: OutageDetails): Unavailable
   const message = `the rate limiter is unavailable, and the request ${effect} (${reason})`;
   return new UnavailableError(message, details);
 }
-
-/** Whether `onUnavailable: "allow"` applies to `error`. */
-export function mayFailOpen(error: unknown): boolean {
-  return error instanceof UnavailableError && !error.failsClosed;
-}

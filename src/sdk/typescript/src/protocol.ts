@@ -200,7 +200,7 @@ function decodeDecision(body: Json): Decision {
     limit: field(body, "limit", "number"),
     windowMs: field(body, "window_ms", "number"),
     remaining: field(body, "remaining", "number"),
-    replenishAfterMs: field({ replenish_after_ms: 0, ...body }, "replenish_after_ms", "number"),
+    replenishAfterMs: field(body, "replenish_after_ms", "number"),
     resetAfterMs: field(body, "reset_after_ms", "number"),
     retryAfterMs: field(body, "retry_after_ms", "number"),
     source: field(body, "source", "string") as Source,

@@ -1,3 +1,5 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
 import { InvalidRequestError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { backgroundTimer, type Timer } from "./timers.js";
 import type { AtomicDecision, CallOptions, Decision } from "./types.js";

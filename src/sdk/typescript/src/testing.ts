@@ -1,3 +1,5 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
 // Runs a real node for an application's tests. It depends on no test runner.
 
 import { spawn } from "node:child_process";

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Client } from "distributed-rate-limiter";
-import { PATIENT, silentServer, startCluster, times, until } from "./support.js";
+import { PATIENT, SILENT, silentServer, startCluster, times, until } from "./support.js";
 
 test("failover", async (t) => {
   const cluster = await startCluster();
@@ -41,10 +41,16 @@ test("failover", async (t) => {
 
   await t.test("onUnavailable applies when all nodes are down", async () => {
     for (const pid of pids.slice(1)) process.kill(pid, "SIGKILL");
-    const strict = new Client({ endpoints });
+    const isDown = (url: string) =>
+      fetch(`${url}/healthz`).then(
+        () => false,
+        () => true,
+      );
+    for (const url of endpoints) await until(() => isDown(url));
+    const strict = new Client({ endpoints, timeoutMs: 100, ...SILENT });
     await assert.rejects(strict.check("api", "a"), { name: "UnavailableError" });
     for (const onUnavailable of ["allow", "deny"] as const) {
-      const client = new Client({ endpoints, onUnavailable });
+      const client = new Client({ endpoints, onUnavailable, timeoutMs: 100, ...SILENT });
       const { allowed, source } = await client.check("api", "a");
       assert.deepEqual([allowed, source], [onUnavailable === "allow", "degraded"]);
       await using reservation = await client.reserve("tokens", "a");

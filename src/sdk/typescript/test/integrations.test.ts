@@ -12,15 +12,12 @@ import express from "express";
 import { type Options, rateLimit } from "express-rate-limit";
 import Fastify from "fastify";
 import { Hono } from "hono";
-import { describeConformance } from "./conformance.js";
 import { listen, PATIENT, REFUSING, startCluster, times, until } from "./support.js";
 
 const cluster = await startCluster();
 after(() => cluster.stop());
 const { endpoints, admin_token: token } = cluster;
 const observer = new Client({ endpoints, token, ...PATIENT });
-
-describeConformance("node:http", observer);
 
 type Application = (client: Client) => http.RequestListener | Promise<http.RequestListener>;
 

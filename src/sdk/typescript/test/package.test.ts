@@ -1,36 +1,55 @@
+// The package as its users get it: installed, loaded in both formats, and used as the README says.
+
 import assert from "node:assert/strict";
-import { execFile, spawn } from "node:child_process";
 import { cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { after, test } from "node:test";
-import { promisify } from "node:util";
-import { Client } from "distributed-rate-limiter";
-import { PATIENT, REPOSITORY, startCluster, times } from "./support.js";
+import {
+  Client,
+  InvalidRequestError,
+  RateLimiterError,
+  UnavailableError,
+} from "distributed-rate-limiter";
+import { startTestNode } from "distributed-rate-limiter/testing";
+import { PACKAGE, PATIENT, REFUSING, REPOSITORY, run, SILENT } from "./support.js";
 
-const PACKAGE = `${REPOSITORY}src/sdk/typescript`;
-const run = promisify(execFile);
+const require = createRequire(import.meta.url);
+const directory = await mkdtemp(join(tmpdir(), "sdk-"));
+after(() => rm(directory, { recursive: true }));
 
-const cluster = await startCluster("--nodes", "1");
-after(() => cluster.stop());
-const [endpoint] = cluster.endpoints;
+// The policies of tools/dev, with the inline limits that the stores need.
+const policies = join(directory, "limits.toml");
+const sample = await readFile(`${REPOSITORY}config/limits.toml`, "utf8");
+await writeFile(policies, sample.replace(/(?<=^allow_inline_limits = )false/m, "true"));
 
-/** Returns the first TypeScript block of a page that contains `text`. */
-async function codeBlock(page: string, text: string): Promise<string> {
-  const blocks = (await readFile(page, "utf8")).match(/(?<=```ts\n).*?(?=```)/gs);
-  const block =
-    blocks?.find((code) => code.includes(text)) ?? assert.fail(`no "${text}" in ${page}`);
-  return block.replace("http://127.0.0.1:7480", endpoint);
+process.env.RATELIMIT_BIN_DIR ??= `${REPOSITORY}target/debug`;
+const node = await startTestNode({ policies });
+after(() => node.stop());
+process.env.RATELIMIT_URL = ` ${REFUSING}, ${node.url}`;
+process.env.RATELIMIT_TOKEN = node.adminToken;
+
+/** Returns a page's blocks in one language, adapted to the test's node and to a busy machine. */
+async function codeBlocks(page: string, language: string): Promise<string[]> {
+  const text = (await readFile(page, "utf8"))
+    .replaceAll("http://127.0.0.1:7480", node.url)
+    .replaceAll("new Client()", "new Client({})")
+    .replaceAll("new Client({", `new Client({ timeoutMs: ${PATIENT.timeoutMs},`);
+  const blocks = [...text.matchAll(/```(\w+)\n(.*?)```/gs)];
+  return blocks.filter((block) => block[1] === language).map((block) => block[2] ?? "");
 }
 
-test("the package installs from a clone, and runs the front page's example", async (t) => {
-  const directory = await mkdtemp(join(tmpdir(), "sdk-"));
-  t.after(() => rm(directory, { recursive: true }));
-  const [clone, cwd] = [join(directory, "clone"), join(directory, "app")];
+const README = `${PACKAGE}/README.md`;
+const examples = await codeBlocks(README, "ts");
+
+test("installed as the README says", async (t) => {
+  const clone = join(directory, "clone");
+  const cwd = join(directory, "app");
   const filter = (path: string) => !["build", "dist", "node_modules"].includes(basename(path));
-  await cp(PACKAGE, clone, { recursive: true, filter });
+  await cp(PACKAGE, join(clone, "src/sdk/typescript"), { recursive: true, filter });
   await mkdir(cwd);
-  await writeFile(join(cwd, "package.json"), '{"type": "module"}');
+  await writeFile(join(cwd, "package.json"), "{}");
   // `npm test` puts this package's compiler on the path, but users do not have it.
   const PATH = process.env.PATH?.replace(/[^:]*node_modules[^:]*:/g, "");
   const env = {
@@ -39,54 +58,145 @@ test("the package installs from a clone, and runs the front page's example", asy
     npm_config_prefer_offline: "true",
     npm_config_audit: "false",
   };
-  await run("npm", ["install", "--install-links", clone], { cwd, env });
+  const [commands = ""] = await codeBlocks(README, "sh");
+  await run("sh", ["-ec", commands.replace("/path/to/clone", clone)], { cwd, env });
   await rm(clone, { recursive: true });
-  await readFile(join(cwd, "node_modules/distributed-rate-limiter/dist/index.d.ts"));
+  await run("npm", ["ci"], { cwd, env });
 
-  await writeFile(join(cwd, "main.js"), await codeBlock(`${REPOSITORY}README.md`, "Client"));
-  assert.equal((await run("node", ["main.js"], { cwd })).stdout, "");
-  await new Client({ endpoints: [endpoint], ...PATIENT }).check("api", "user-42", { cost: 99 });
-  assert.match((await run("node", ["main.js"], { cwd })).stdout, /^retry after \d+ ms/);
-});
-
-test("the core imports nothing from Node, except in its optional transport", async () => {
-  const modules = new Set(["index.js", "hono.js", "fetch-transport.js"]);
-  for (const module of modules) {
-    const source = await readFile(`${PACKAGE}/dist/${module}`, "utf8");
-    for (const [, specifier = ""] of source.matchAll(/^(?:import|export) .* from "(.*)";$/gm)) {
-      if (specifier.startsWith("./")) modules.add(specifier.slice(2));
-      else assert.equal(specifier, "#transport");
-    }
-  }
-  assert.ok(modules.has("endpoints.js"));
-});
-
-test("the Express example limits users and addresses in at most 8 lines", async (t) => {
-  const block = await codeBlock(`${PACKAGE}/README.md`, "distributed-rate-limiter/express");
-  assert.ok(block.split("\n").filter(Boolean).length <= 8);
-  const program = `
-    import express from "express";
-    const app = express();
-    ${block}
-    const server = app.use((req, res) => res.end()).listen(0, () => console.log(server.address().port));`;
-  const child = spawn("node", ["--input-type=module", "--eval", program], {
-    cwd: PACKAGE,
-    stdio: ["ignore", "pipe", "inherit"],
+  await t.test("it runs the front page's example", async () => {
+    const [example = ""] = await codeBlocks(`${REPOSITORY}README.md`, "ts");
+    await writeFile(join(cwd, "main.mjs"), example);
+    assert.equal((await run("node", ["main.mjs"], { cwd })).stdout, "");
+    await new Client(PATIENT).check("api", "user-42", { cost: 99 });
+    assert.match((await run("node", ["main.mjs"], { cwd })).stdout, /^retry after \d+ ms/);
   });
-  t.after(() => child.kill());
-  const [port] = await child.stdout.take(1).toArray();
-  const get = () =>
-    fetch(`http://127.0.0.1:${Number(`${port}`)}`, { headers: { "x-user": "ann" } });
-  const responses = await times(110, get);
-  assert.equal(responses.filter((response) => response.ok).length, 100);
-  assert.equal(responses.filter((response) => response.status === 429).length, 10);
-  assert.equal(
-    responses[0]?.headers.get("ratelimit-policy"),
-    '"user";q=100;w=60, "ip";q=1000;w=3600',
+
+  await t.test("it runs the README's test under Jest, without any configuration", async () => {
+    const [example = ""] = await codeBlocks(README, "js");
+    await writeFile(join(cwd, "login.test.js"), example);
+    await cp(policies, join(cwd, "limits.toml"));
+    const jest = [require.resolve("jest/bin/jest"), "--testTimeout=60000"];
+    assert.match((await run("node", jest, { cwd })).stderr, /1 passed/);
+  });
+
+  await t.test("it has types for both formats", async () => {
+    const source = `
+      import { Client } from "distributed-rate-limiter";
+      import { startTestNode } from "distributed-rate-limiter/testing";
+      startTestNode().then(({ url }) => new Client({ endpoints: [url] }));`;
+    const files = ["types.cts", "types.mts"];
+    for (const file of files) await writeFile(join(cwd, file), source);
+    const options = ["--noEmit", "--strict", "--skipDefaultLibCheck", "--module", "node16"];
+    await run("node", [require.resolve("typescript/bin/tsc"), ...options, ...files], { cwd });
+  });
+});
+
+test("both formats have the same exports, and recognise each other's errors", async () => {
+  for (const subpath of Object.keys(require("../package.json").exports)) {
+    const name = join("distributed-rate-limiter", subpath);
+    assert.deepEqual(Object.keys(require(name)).sort(), Object.keys(await import(name)));
+  }
+
+  const commonJs = require("distributed-rate-limiter");
+  assert.notEqual(commonJs.Client, Client);
+  const client: Client = new commonJs.Client({ ...PATIENT, ...SILENT });
+  const error = await client.check("missing", "a").catch((error) => error);
+  class Subclass extends InvalidRequestError {}
+  const types = [RateLimiterError, InvalidRequestError, UnavailableError, Subclass];
+  assert.deepEqual(
+    types.map((type) => error instanceof type),
+    [true, true, false, false],
   );
 });
 
+/** For each framework: how to create `app`, and how to get the `status` of a request to it. */
+const FRAMEWORKS = {
+  hono: {
+    create: 'const app = new (await import("hono")).Hono();',
+    request: 'const { status } = await app.get("/", (c) => c.text("")).request("/", { headers });',
+  },
+  fastify: {
+    create: 'const app = (await import("fastify")).default();',
+    request:
+      'const status = (await app.get("/", () => "").inject({ url: "/", headers })).statusCode;',
+  },
+  express: {
+    create: 'const app = (await import("express")).default();',
+    request: `
+      const server = app.use((req, res) => res.end()).listen(0);
+      const { status } = await fetch("http://127.0.0.1:" + server.address().port, { headers });
+      server.close();`,
+  },
+};
+
+/** Adds what an example takes from earlier ones, and a request if it sets up an application. */
+function complete(example: string): string {
+  const lines = [example];
+  if (!example.includes("const limiter")) {
+    lines.unshift(`const limiter = new Client(${JSON.stringify(PATIENT)});`);
+  }
+  if (!example.includes("import { Client")) {
+    lines.unshift('import { Client } from "distributed-rate-limiter";');
+  }
+  const [, framework] = Object.entries(FRAMEWORKS).find(([name]) => example.includes(name)) ?? [];
+  if (framework) {
+    if (!example.includes("const app")) lines.unshift(framework.create);
+    lines.push('const headers = { "x-user": "user-1", "x-api-key": "key-1" };', framework.request);
+    lines.push('(await import("node:assert")).equal(status, 200);');
+  }
+  return lines.join("\n");
+}
+
+test("the README's examples run", async (t) => {
+  assert.notEqual(examples.length, 0);
+  await node.reset();
+  t.mock.method(console, "log", () => {});
+  const warn = t.mock.method(console, "warn");
+  for (const [index, example] of examples.entries()) {
+    const path = `${PACKAGE}/build/readme-example-${index}.js`;
+    await writeFile(path, complete(example));
+    await import(path);
+  }
+  assert.equal(warn.mock.callCount(), 0);
+});
+
 test("the runnable example runs", async () => {
-  const { stdout } = await run("node", [`${PACKAGE}/examples/basic.js`, endpoint]);
+  const { stdout } = await run("node", [`${PACKAGE}/examples/basic.js`, node.url]);
   assert.match(stdout, /used 4 of 100/);
+});
+
+test("resetting a test node also empties the denial cache of a long-lived client", async (t) => {
+  // With the clock stopped, cached denials never expire.
+  t.mock.method(performance, "now", () => 0);
+  const client: Client = new (require("distributed-rate-limiter").Client)(PATIENT);
+  const check = () => client.check("login", "reset", { cost: 3 });
+  await check();
+  await check();
+  assert.equal((await check()).source, "cached");
+  await node.reset();
+  const { allowed, remaining } = await check();
+  assert.deepEqual({ allowed, remaining }, { allowed: true, remaining: 2 });
+});
+
+test("a test node that cannot start says why", async () => {
+  await assert.rejects(startTestNode({ binary: "no-such-program" }), /ENOENT.*RATELIMIT_BIN_DIR/);
+  const invalid = join(directory, "invalid.toml");
+  await writeFile(invalid, '[policy.api]\nlimit = "7/moon"');
+  await assert.rejects(startTestNode({ policies: invalid }), /moon/);
+});
+
+test("neither probes nor a forgotten test node keep a process alive", async () => {
+  const program = `
+    import { Client } from "distributed-rate-limiter";
+    import { startTestNode } from "distributed-rate-limiter/testing";
+    await startTestNode();
+    const client = new Client({ endpoints: ["${REFUSING}"], timeoutMs: 50 });
+    while ((await client.check("api", "a").catch((error) => error.code)) !== "unavailable");`;
+  await run("node", ["--input-type=module", "--eval", program], { cwd: PACKAGE, timeout: 60_000 });
+});
+
+test("a client without any endpoints says how to give them", async () => {
+  const program = 'new (require("distributed-rate-limiter").Client)()';
+  const env = { ...process.env, RATELIMIT_URL: undefined };
+  await assert.rejects(run("node", ["--eval", program], { cwd: PACKAGE, env }), /RATELIMIT_URL/);
 });

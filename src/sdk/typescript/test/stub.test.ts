@@ -3,17 +3,26 @@
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
 import { setImmediate } from "node:timers/promises";
-import { Client, rateLimitHeaders, UnknownReservationError } from "distributed-rate-limiter";
+import {
+  Client,
+  type ClientOptions,
+  rateLimitHeaders,
+  UnknownReservationError,
+} from "distributed-rate-limiter";
 
 /** Returns a client whose requests go to `respond`, and a clock that moves only when told to. */
-function stub(t: TestContext, respond: (url: URL) => Response | Promise<Response>) {
+function stub(
+  t: TestContext,
+  respond: (url: URL, body: string) => Response | Promise<Response>,
+  options: ClientOptions = {},
+) {
   let now = 0;
   t.mock.timers.enable({ apis: ["setTimeout"] });
   t.mock.method(performance, "now", () => now);
   const sentAt: number[] = [];
-  const fetch = async (url: unknown) => {
+  const fetch = async (url: unknown, init?: RequestInit) => {
     sentAt.push(now);
-    return respond(new URL(`${url}`));
+    return respond(new URL(`${url}`), `${init?.body}`);
   };
   const advanceTo = async (time: number) => {
     for (await setImmediate(); now < time; await setImmediate()) {
@@ -21,13 +30,32 @@ function stub(t: TestContext, respond: (url: URL) => Response | Promise<Response
       t.mock.timers.tick(250);
     }
   };
-  const client = new Client({ endpoints: ["http://node"], timeoutMs: 3_600_000, fetch });
-  return { client, sentAt, advanceTo };
+  /** Moves the clock without running any timers, as in a frozen process. */
+  const freezeUntil = (time: number) => {
+    now = time;
+  };
+  const log: string[] = [];
+  const record = (line: string) => log.push(line);
+  const logger = { warn: record, info: record };
+  const client = new Client({
+    endpoints: ["http://node"],
+    timeoutMs: 3_600_000,
+    fetch,
+    logger,
+    ...options,
+  });
+  return { client, sentAt, log, advanceTo, freezeUntil };
 }
 
 function result(allowed: boolean, window_ms = 0) {
   const outcome = { allowed, retry_after_ms: allowed ? 0 : 30_000 };
-  const counts = { limit: 2, window_ms, remaining: 0, reset_after_ms: 60_000 };
+  const counts = {
+    limit: 2,
+    window_ms,
+    remaining: 0,
+    replenish_after_ms: 30_000,
+    reset_after_ms: 60_000,
+  };
   const decision = { policy: "p", source: "owner", shadow_denied: false, ...outcome, ...counts };
   return { ...outcome, decisions: [decision] };
 }
@@ -114,4 +142,93 @@ test("NaN is not sent as null, which would make a block permanent", async (t) =>
   await assert.rejects(client.block("p", "k", { expiresInMs: Number.NaN }), /expiresInMs/);
   await assert.rejects(client.setUsage("p", "k", [null, Number.NaN]), /usage/);
   assert.deepEqual(sentAt, []);
+});
+
+function problem(code: string, retry_after_ms: number, may_have_counted = false) {
+  return { status: 503, code, detail: code, retry_after_ms, may_have_counted };
+}
+
+test("each check of a batch is retried by its own failure", async (t) => {
+  const results: Record<string, object> = {
+    good: result(true),
+    quarantined: problem("counts-unavailable", 86_400_000),
+    lost: problem("response-lost", 0, true),
+    shed: problem("overloaded", 1),
+  };
+  const sent: Record<string, number> = {};
+  const resultOf = ({ checks: [{ key }] }: { checks: [{ key: string }] }) => {
+    sent[key] = (sent[key] ?? 0) + 1;
+    return results[key] as { status?: number };
+  };
+  const respond = ({ pathname }: URL, text: string) => {
+    const body = JSON.parse(text);
+    if (pathname === "/v1/batch") return json(200, { results: body.requests.map(resultOf) });
+    const single = resultOf(body);
+    return json(single.status ?? 200, single);
+  };
+  const { client, advanceTo } = stub(t, respond, { onUnavailable: "allow" });
+
+  const calls = ["good", "quarantined", "lost", "shed", "good"].map((key) =>
+    client.check("p", key).then(
+      ({ source }) => source,
+      ({ code }) => code,
+    ),
+  );
+  await advanceTo(10_000);
+  const expected = ["owner", "counts-unavailable", "response-lost", "degraded", "owner"];
+  assert.deepEqual(await Promise.all(calls), expected);
+  assert.deepEqual(sent, { good: 2, quarantined: 1, lost: 3, shed: 5 });
+});
+
+for (const [state, passTime] of [
+  ["idle", "advanceTo"],
+  ["frozen", "freezeUntil"],
+] as const) {
+  test(`a process that was ${state} does not fail open after the outage has ended`, async (t) => {
+    let isDown = true;
+    const respond = () => (isDown ? json(502, { code: "gateway" }) : json(200, result(true)));
+    const { client, sentAt, ...clock } = stub(t, respond, {
+      onUnavailable: "allow",
+      timeoutMs: 10,
+    });
+    for (let i = 0; i < 5; i++) await client.check("p", "k");
+    await clock.advanceTo(2000);
+    assert.deepEqual(sentAt, [0, 0, 0, 1000, 2000]);
+
+    isDown = false;
+    await clock[passTime](60_000);
+    assert.equal((await client.check("p", "k")).source, "owner");
+  });
+}
+
+test("settling does not wait for a limiter that is known to be down", async (t) => {
+  const responses = [reserved(), json(502, ""), json(502, ""), json(502, "")];
+  const respond = () => responses.shift() ?? new Promise<Response>(() => {});
+  const { client, sentAt } = stub(t, respond, { onUnavailable: "allow", timeoutMs: 10 });
+  const reservation = await client.reserve("p", "k");
+  for (let i = 0; i < 3; i++) await client.check("p", "k");
+  await reservation.settle(1);
+  assert.equal(sentAt.length, 5);
+});
+
+test("the warning is repeated after a minute, with the number suppressed", async (t) => {
+  const respond = () => json(503, problem("overloaded", 86_400_000));
+  const onOutcome = () => Promise.reject(new Error("must not end the process"));
+  const { client, log, advanceTo } = stub(t, respond, { onUnavailable: "allow", onOutcome });
+  for (const time of [0, 1000, 59_750, 60_000]) {
+    await advanceTo(time);
+    await client.check("p", "k");
+  }
+  assert.equal(log.length, 2);
+  assert.match(log[1] ?? "", /^rate limiter check failed.*overloaded.*2 more were suppressed$/);
+});
+
+test("a reservation that is held for too long is reported as lost", async (t) => {
+  const responses = [reserved()];
+  const respond = () => responses.shift() ?? new Response(null, { status: 204 });
+  const { client, sentAt, advanceTo } = stub(t, respond);
+  const { signal } = await client.reserve("p", "k", { ttlMs: 3000, maxHoldMs: 3500 });
+  await advanceTo(10_000);
+  assert.deepEqual(sentAt, [0, 1000, 2000, 3000]);
+  assert.match(signal.reason.message, /maxHoldMs/);
 });

@@ -1,14 +1,20 @@
-import { spawn } from "node:child_process";
+import assert from "node:assert/strict";
+import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import net from "node:net";
 import { createInterface } from "node:readline";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
 
 export const REPOSITORY = fileURLToPath(new URL("../../../../", import.meta.url));
+export const PACKAGE = `${REPOSITORY}src/sdk/typescript`;
 /** Long enough that a busy machine causes no retries, which could count twice. */
 export const PATIENT = { timeoutMs: 60_000 };
+export const SILENT = { logger: { warn() {}, info() {} } };
+
+export const run = promisify(execFile);
 
 export interface Cluster {
   endpoints: [string, ...string[]];
@@ -16,6 +22,7 @@ export interface Cluster {
   certs: string;
   admin_token: string;
   client_token?: string;
+  control: string;
   stop(): Promise<void>;
 }
 
@@ -30,6 +37,13 @@ export async function startCluster(...options: string[]): Promise<Cluster> {
   };
   for await (const line of createInterface(child.stdout)) return { ...JSON.parse(line), stop };
   throw new Error("the cluster did not start");
+}
+
+/** Sends a case to a cluster's `control` URL, or a step to a faulty proxy. */
+export async function post(url: string, body: object) {
+  const response = await fetch(url, { method: "POST", body: JSON.stringify(body) });
+  if (!response.ok) assert.fail(await response.text());
+  return response.json();
 }
 
 /** Listens on a free port until the test ends. */
@@ -80,7 +94,7 @@ export async function relay(t: TestContext, endpoint: string) {
 export const REFUSING = "http://127.0.0.1:2";
 
 export async function until(condition: () => boolean | Promise<boolean>): Promise<void> {
-  const deadline = performance.now() + 30_000;
+  const deadline = performance.now() + 60_000;
   while (!(await condition())) {
     if (performance.now() > deadline) throw new Error(`timed out waiting for ${condition}`);
     await sleep(10);

@@ -1,0 +1,258 @@
+// Runs the table that tests/sdk/README.md describes.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { after, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import {
+  type Check,
+  Client,
+  type ClientOptions,
+  type Outcome,
+  type Override,
+  type OverrideEntry,
+  RateLimiterError,
+  type Reservation,
+} from "distributed-rate-limiter";
+import { PATIENT, post, REPOSITORY, startCluster } from "./support.js";
+
+interface Step extends Check {
+  op: string;
+  checks: Check[];
+  costs: number[];
+  reservation: string;
+  as: string;
+  id?: string;
+  ttl_ms?: number;
+  limits?: string[];
+  tier?: string;
+  expires_in_ms?: number;
+  reset_day?: number;
+  used: (number | null)[];
+  ms: number;
+  expect?: unknown;
+  error?: string | true;
+  may_have_counted?: boolean;
+  max_hold_ms?: number;
+  start?: string;
+  call: string;
+  times: number;
+  steps: Step[];
+}
+
+interface Case {
+  name: string;
+  steps: Step[];
+  client?: {
+    on_unavailable?: "allow" | "deny";
+    rebalance_interval_ms?: number;
+    timeout_ms?: number;
+    callback_fails?: boolean;
+  };
+}
+
+interface StartedCall {
+  op: string;
+  result: Promise<unknown>;
+  controller: AbortController;
+}
+
+type Operations = Record<string, () => unknown>;
+
+const cases: Case[] = JSON.parse(readFileSync(`${REPOSITORY}tests/sdk/conformance.json`, "utf8"));
+
+function describeOverride(entry: OverrideEntry | undefined) {
+  return entry && { ...entry, expires: entry.expiresInMs !== undefined };
+}
+
+function operations(
+  client: Client,
+  reservations: Map<string, Reservation>,
+  step: Step,
+  signal?: AbortSignal,
+): Operations {
+  const reservation = () => reservations.get(step.reservation) ?? assert.fail("no reservation");
+  const { policy, cost, limit, limits, tier, id, max_hold_ms: maxHoldMs } = step;
+  const { ttl_ms: ttlMs, expires_in_ms: expiresInMs, reset_day: resetDay } = step;
+  const key = step.key === "*" ? crypto.randomUUID() : step.key;
+  return {
+    check: () => client.check(policy, key, { cost, limit, signal }),
+    check_all: () => client.checkAll(step.checks, { signal }),
+    reserve: async () => {
+      const reserved = await client.reserveAll(step.checks, { id, ttlMs, maxHoldMs, signal });
+      reservations.set(step.as, reserved);
+      return reserved;
+    },
+    settle: () => reservation().settle(step.costs),
+    renew: () => reservation().renew(),
+    cancel: () => reservation().cancel(),
+    reset: () => client.reset(policy, key, step),
+    set_usage: () => client.setUsage(policy, key, step.used),
+    set_override: () =>
+      client.setOverride(policy, key, { limits, tier, expiresInMs, resetDay } as Override),
+    block: () => client.block(policy, key, { expiresInMs }),
+    get_override: async () => ({
+      override: describeOverride(await client.getOverride(policy, key)),
+    }),
+    delete_override: () => client.deleteOverride(policy, key),
+    list_overrides: async () => {
+      const entries = [];
+      for await (const entry of client.listOverrides({ policy })) entries.push(entry);
+      return { overrides: entries.sort((a, b) => (a.key < b.key ? -1 : 1)).map(describeOverride) };
+    },
+    sleep: () => sleep(step.ms),
+  };
+}
+
+function assertSubset(actual: unknown, expected: unknown, path: string): void {
+  if (typeof expected !== "object" || expected === null) {
+    assert.equal(actual ?? null, expected, `${path} is ${actual}, not ${expected}`);
+    return;
+  }
+  if ("min" in expected || "max" in expected) {
+    const { min = 0, max = Infinity } = expected as { min?: number; max?: number };
+    assert.ok(min <= Number(actual) && Number(actual) <= max, `${path} is ${actual}`);
+    return;
+  }
+  if (Array.isArray(expected)) assert.equal((actual as unknown[]).length, expected.length, path);
+  for (const [name, value] of Object.entries(expected)) {
+    const property = name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+    assertSubset((actual as Record<string, unknown>)[property], value, `${path}.${property}`);
+  }
+}
+
+async function assertResult(result: Promise<unknown>, step: Step): Promise<void> {
+  const label = JSON.stringify(step);
+  if (!step.error) return assertSubset(await result, step.expect ?? {}, label);
+  await assert.rejects(result, RateLimiterError, label);
+  if (step.error !== true) await assert.rejects(result, { code: step.error });
+  if ("may_have_counted" in step)
+    await assert.rejects(result, { mayHaveCounted: step.may_have_counted });
+}
+
+/** The state of one case. */
+class Runner implements AsyncDisposable {
+  readonly #observer: Client;
+  readonly #proxy: string;
+  readonly #options: ClientOptions;
+  readonly #reservations = new Map<string, Reservation>();
+  readonly #calls = new Map<string, StartedCall>();
+  readonly #log: string[] = [];
+  readonly #outcomes: Outcome[] = [];
+  #client: Client;
+
+  constructor(observer: Client, connection: ClientOptions, options: Case["client"], proxy = "") {
+    const log = (line: string) => this.#log.push(line);
+    this.#observer = observer;
+    this.#proxy = proxy;
+    this.#options = {
+      ...connection,
+      timeoutMs: options?.timeout_ms ?? PATIENT.timeoutMs,
+      onUnavailable: options?.on_unavailable,
+      rebalanceIntervalMs: options?.rebalance_interval_ms,
+      logger: { warn: log, info: log },
+      onOutcome: (outcome) => {
+        this.#outcomes.push({ ...outcome, error: (outcome.error as RateLimiterError)?.code });
+        if (options?.callback_fails) throw new Error("the callback failed");
+      },
+    };
+    this.#client = new Client(this.#options);
+  }
+
+  async run(steps: Step[]): Promise<void> {
+    for (const step of steps) {
+      if (step.start) {
+        const controller = new AbortController();
+        const result = this.#execute(step, controller.signal);
+        result.catch(() => {});
+        this.#calls.set(step.start, { op: step.op, result, controller });
+      } else {
+        await assertResult(this.#execute(step), step);
+      }
+    }
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.#client.close();
+  }
+
+  async #execute(step: Step, signal?: AbortSignal): Promise<unknown> {
+    const call = () => this.#calls.get(step.call) ?? assert.fail("no such call");
+    const all: Operations = {
+      ...operations(this.#client, this.#reservations, step, signal),
+      usage: async () => ({ limits: await this.#observer.usage(step.policy, step.key, step) }),
+      fault: () => post(this.#proxy, step),
+      requests: () => post(this.#proxy, step),
+      repeat: () => this.run(Array(step.times).fill(step.steps).flat()),
+      eventually: () => this.#eventually(step.steps),
+      join: () => call().result,
+      abandon: async () => {
+        const { op, result, controller } = call();
+        controller.abort();
+        if (op === "check" || op === "reserve") await result.catch(() => {});
+      },
+      reopen: async () => {
+        await this.#client.close();
+        this.#client = new Client(this.#options);
+      },
+      logs: () => this.#countLogs(),
+      clear_logs: () => this.#log.splice(0),
+      outcomes: () => ({ outcomes: this.#outcomes }),
+    };
+    const operation = all[step.op] ?? assert.fail(`unknown op ${step.op}`);
+    return operation();
+  }
+
+  async #eventually(steps: Step[]): Promise<void> {
+    const deadline = performance.now() + 60_000;
+    for (;;) {
+      try {
+        return await this.run(steps);
+      } catch (error) {
+        if (performance.now() > deadline) throw error;
+        await sleep(20);
+      }
+    }
+  }
+
+  #countLogs() {
+    assert.doesNotMatch(this.#log.join("\n"), /secret/);
+    const count = (start: string) => this.#log.filter((line) => line.startsWith(start)).length;
+    return {
+      warnings: count("rate limiter check failed"),
+      recoveries: count("rate limiter recovered"),
+    };
+  }
+}
+
+// The ordinary cases need a fresh cluster for each transport. The fault cases share one.
+const [replicated, single] = await Promise.all([startCluster(), startCluster("--nodes", "1")]);
+after(() => Promise.all([replicated.stop(), single.stop()]));
+
+for (const [transport, options, cluster] of [
+  ["node:http", {}, replicated],
+  ["fetch", { fetch }, single],
+] as const) {
+  describe(`conformance over ${transport}`, () => {
+    const connection = { ...options, endpoints: cluster.endpoints, token: cluster.admin_token };
+    const observer = new Client({ ...connection, ...PATIENT });
+    for (const { name, steps } of cases.filter((each) => !each.client)) {
+      test(name, async () => {
+        await using runner = new Runner(observer, connection, {});
+        await runner.run(steps);
+      });
+    }
+  });
+
+  describe(`faults over ${transport}`, { concurrency: 8 }, () => {
+    const observer = new Client({ endpoints: single.endpoints, ...PATIENT });
+    for (const faultCase of cases.filter((each) => each.client)) {
+      test(faultCase.name, async () => {
+        const { endpoints, token, proxy, steps } = await post(single.control, faultCase);
+        const connection = { ...options, endpoints, token };
+        await using runner = new Runner(observer, connection, faultCase.client, proxy);
+        await runner.run(steps);
+      });
+    }
+  });
+}

@@ -1,0 +1,74 @@
+import assert from "node:assert/strict";
+import { after, type TestContext, test } from "node:test";
+import { Client } from "distributed-rate-limiter";
+import { build } from "esbuild";
+import { Miniflare } from "miniflare";
+import { PACKAGE, PATIENT, post, startCluster, times, until } from "./support.js";
+
+const cluster = await startCluster("--nodes", "1");
+after(() => cluster.stop());
+
+// These are Wrangler's settings. Bundling fails if anything imports a module of Node.
+const { outputFiles } = await build({
+  entryPoints: [`${PACKAGE}/build/worker.js`],
+  bundle: true,
+  format: "esm",
+  conditions: ["workerd", "worker", "browser"],
+  external: ["cloudflare:*"],
+  write: false,
+});
+
+/** Starts the worker, which reaches the node through a faulty proxy. */
+async function startWorker(t: TestContext) {
+  const { endpoints, proxy } = await post(cluster.control, {});
+  const worker = new Miniflare({
+    modules: [{ type: "ESModule", path: "worker.js", contents: outputFiles[0]?.text }],
+    compatibilityDate: "2025-09-01",
+    bindings: { RATELIMIT_URL: endpoints.join() },
+    cf: false,
+  });
+  t.after(() => worker.dispose());
+  const get = async (path: string) => {
+    const response = await worker.dispatchFetch(`http://worker${path}`);
+    return `${response.status} ${await response.text()}`;
+  };
+  return { get, proxy };
+}
+
+test("concurrent requests share a client on workerd", async (t) => {
+  const { get, proxy } = await startWorker(t);
+  await post(proxy, { op: "fault", fault: "hold" });
+  const responses = times(10, () => get("/limited?key=shared"));
+  await post(proxy, { op: "requests", kind: "check", min: 10 });
+  await post(proxy, { op: "fault", fault: "none" });
+  const expected = [...Array(5).fill("200 owner"), ...Array(5).fill("429 Too Many Requests")];
+  assert.deepEqual((await responses).sort(), expected);
+});
+
+test("the circuit breaker opens and closes on workerd", async (t) => {
+  const { get, proxy } = await startWorker(t);
+  await post(proxy, { op: "fault", fault: "drop" });
+  // Only an open breaker probes.
+  await until(async () => {
+    assert.equal(await get("/limited?key=outage"), "200 degraded");
+    const noProbes = post(proxy, { op: "requests", kind: "probe", max: 0 });
+    return noProbes.then(
+      () => false,
+      () => true,
+    );
+  });
+
+  await post(proxy, { op: "fault", fault: "none" });
+  await until(async () => (await get("/limited?key=recovered")) === "200 owner");
+});
+
+test("clean-up outlives its request on workerd", async (t) => {
+  const { get, proxy } = await startWorker(t);
+  const observer = new Client({ endpoints: cluster.endpoints, ...PATIENT });
+  const held = async () => (await observer.usage("streams", "abandoned"))[1]?.used;
+  await post(proxy, { op: "fault", fault: "hold" });
+  assert.equal(await get("/abandon"), "200 AbortError");
+  await until(async () => (await held()) === 1);
+  await post(proxy, { op: "fault", fault: "none" });
+  await until(async () => (await held()) === 0);
+});
