@@ -13,9 +13,12 @@ import (
 const stallAfter = 20 * time.Millisecond
 
 // batcher sends a lone call at once, and the calls that arrive meanwhile together in the next
-// request. It makes single attempts; each caller retries by itself.
+// request. It makes single attempts at one endpoint; each caller retries by itself.
+//
+// The queue is emptied at least every stallAfter, so no backlog can form.
 type batcher struct {
-	transport *transport
+	send  func(r request, deadline time.Time) (*response, *Error)
+	slack time.Duration // how much of its time a call may lose by waiting, or by sharing a deadline
 
 	mu    sync.Mutex
 	busy  bool // a request is in flight and has not stalled; if false, queue is empty
@@ -23,112 +26,107 @@ type batcher struct {
 }
 
 type call struct {
+	ctx      context.Context
 	body     []byte
 	checks   int
 	deadline time.Time
-	batch    *batch // nil while queued; guarded by batcher.mu
 
 	done    chan struct{} // closed once result and failure are set
 	result  AtomicDecision
 	failure *Error
 }
 
-type batch struct {
-	endpoint int64
-	waiting  int // callers; guarded by batcher.mu
-	cancel   context.CancelFunc
-}
-
-// submit sends an encoded request of so many checks. ctx must have a deadline.
-func (b *batcher) submit(ctx context.Context, body []byte, checks int) (AtomicDecision, *Error) {
-	deadline, _ := ctx.Deadline()
-	c := &call{body: body, checks: checks, deadline: deadline, done: make(chan struct{})}
+// submit sends an encoded request of so many checks, unless ctx ends while it is queued.
+func (b *batcher) submit(ctx context.Context, body []byte, checks int, deadline time.Time) (AtomicDecision, *Error) {
+	c := &call{ctx: ctx, body: body, checks: checks, deadline: deadline, done: make(chan struct{})}
 	b.mu.Lock()
-	if !b.busy {
+	isAlone := !b.busy
+	if isAlone {
 		b.busy = true
-		b.mu.Unlock()
-		b.send(ctx, b.transport.preferred.Load(), []*call{c})
-		return c.result, c.failure
+	} else {
+		b.queue = append(b.queue, c)
 	}
-	b.queue = append(b.queue, c)
 	b.mu.Unlock()
-	select {
-	case <-c.done:
-		return c.result, c.failure
-	case <-ctx.Done():
-		return AtomicDecision{}, contextError(ctx.Err(), b.abandon(c))
+
+	if isAlone {
+		b.completeAndProceed([]*call{c})
 	}
+	<-c.done
+	return c.result, c.failure
 }
 
-// abandon withdraws a call and reports whether it had been sent. The last caller to leave a batch
-// cancels its request.
-func (b *batcher) abandon(c *call) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if c.batch == nil {
-		b.queue = slices.DeleteFunc(b.queue, func(queued *call) bool { return queued == c })
-		return false
-	}
-	b.transport.leave(c.batch.endpoint)
-	if c.batch.waiting--; c.batch.waiting == 0 {
-		c.batch.cancel()
-	}
-	return true
-}
-
-// sendQueued starts a request with as many queued calls as fit.
+// sendQueued starts requests for all queued calls.
 func (b *batcher) sendQueued() {
+	calls := b.takeQueued()
+	slices.SortFunc(calls, func(a, b *call) int { return a.deadline.Compare(b.deadline) })
+	for len(calls) > 0 {
+		batch := b.firstBatch(calls)
+		calls = calls[len(batch):]
+		if len(calls) > 0 {
+			go b.complete(batch)
+		} else {
+			go b.completeAndProceed(batch)
+		}
+	}
+}
+
+// takeQueued empties the queue, and returns the calls whose callers are still waiting.
+func (b *batcher) takeQueued() []*call {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.queue) == 0 {
-		b.busy = false
-		return
+	calls := b.queue[:0]
+	for _, c := range b.queue {
+		if err := c.ctx.Err(); err != nil {
+			c.failure = contextError(err, false)
+			close(c.done)
+		} else {
+			calls = append(calls, c)
+		}
 	}
-	next := &batch{endpoint: b.transport.preferred.Load()}
+	b.queue = nil
+	b.busy = len(calls) > 0
+	return calls
+}
+
+// firstBatch returns as many of calls, which are sorted by deadline, as can share a request. That
+// ends at the earliest deadline, so a retry with little time left is not sent with new calls.
+func (b *batcher) firstBatch(calls []*call) []*call {
+	latest := calls[0].deadline.Add(b.slack)
 	checks := 0
 	size := len(`{"requests":[]}`)
-	var deadline time.Time
-	for i, c := range b.queue {
-		checks, size = checks+max(c.checks, 1), size+len(c.body)+1
-		if i > 0 && (checks > maxBatchChecks || size > maxBatchBytes) {
-			break
+	for i, c := range calls {
+		checks += c.checks
+		size += len(c.body) + len(",")
+		if i > 0 && (checks > maxBatchChecks || size > maxBatchBytes || c.deadline.After(latest)) {
+			return calls[:i]
 		}
-		if c.deadline.After(deadline) {
-			deadline = c.deadline
-		}
-		c.batch = next
-		next.waiting++
 	}
-	calls := b.queue[:next.waiting]
-	b.queue = slices.Clone(b.queue[next.waiting:])
-	ctx, cancel := context.WithDeadline(context.Background(), deadline)
-	next.cancel = cancel
-	go func() {
-		defer cancel()
-		b.send(ctx, next.endpoint, calls)
-	}()
+	return calls
 }
 
-// send completes calls, and lets the queue proceed when it finishes or stalls.
-func (b *batcher) send(ctx context.Context, endpoint int64, calls []*call) {
-	stall := time.AfterFunc(stallAfter, b.sendQueued)
-	resp, answers, failure := b.exchange(ctx, endpoint, calls)
-	for i, c := range calls {
-		if c.failure = failure; failure == nil {
-			c.result, c.failure = answers[i].result(resp, c.checks)
-		}
-		if c.failure != nil && (c.failure.kind == ErrUnavailable || c.failure.kind == ErrProtocol) {
-			b.transport.leave(endpoint)
-		}
-		close(c.done)
-	}
+// completeAndProceed completes calls, and sends the queue when that finishes or stalls.
+func (b *batcher) completeAndProceed(calls []*call) {
+	stall := time.AfterFunc(min(stallAfter, b.slack), b.sendQueued)
+	b.complete(calls)
 	if stall.Stop() {
 		b.sendQueued()
 	}
 }
 
+func (b *batcher) complete(calls []*call) {
+	resp, answers, failure := b.exchange(calls)
+	for i, c := range calls {
+		if failure != nil {
+			c.failure = failure
+		} else {
+			c.result, c.failure = answers[i].result(resp, c.checks)
+		}
+		close(c.done)
+	}
+}
+
 // exchange returns one answer for each call.
-func (b *batcher) exchange(ctx context.Context, endpoint int64, calls []*call) (*response, []answer, *Error) {
+func (b *batcher) exchange(calls []*call) (*response, []answer, *Error) {
 	var decoded struct {
 		Results []answer `json:"results"`
 	}
@@ -145,7 +143,7 @@ func (b *batcher) exchange(ctx context.Context, endpoint int64, calls []*call) (
 		}
 		r.body = append(r.body[:len(r.body)-1], "]}"...)
 	}
-	resp, failure := b.transport.send(ctx, endpoint, r)
+	resp, failure := b.send(r, calls[0].deadline)
 	if failure == nil && (json.Unmarshal(resp.body, target) != nil || len(decoded.Results) != len(calls)) {
 		failure = resp.garbage()
 	}

@@ -44,15 +44,16 @@ const (
 
 // A Decision answers one check. If the policy has several limits, it describes the one that decided.
 type Decision struct {
-	Policy       string
-	Allowed      bool
-	Limit        uint64        // permits per Window, a token bucket's burst, or concurrent reservations
-	Window       time.Duration // for a token bucket, the time to refill it; for a concurrency limit, 0
-	Remaining    uint64
-	ResetAfter   time.Duration // until the whole limit is available again
-	RetryAfter   time.Duration // until a denied check can succeed
-	Source       Source
-	ShadowDenied bool // allowed only because the policy is in shadow mode
+	Policy         string
+	Allowed        bool
+	Limit          uint64        // permits per Window, a token bucket's burst, or concurrent reservations
+	Window         time.Duration // for a token bucket, the time to refill it; for a concurrency limit, 0
+	Remaining      uint64
+	ResetAfter     time.Duration // until the whole limit is available again
+	ReplenishAfter time.Duration // until more permits are available; 0 if none are used
+	RetryAfter     time.Duration // until a denied check can succeed
+	Source         Source
+	ShadowDenied   bool // allowed only because the policy is in shadow mode
 
 	limits []namedLimit // all of the policy's limits, if it has several
 }
@@ -69,6 +70,10 @@ func (r AtomicDecision) DeniedByOutage() bool {
 	return slices.ContainsFunc(r.Decisions, func(d Decision) bool {
 		return !d.Allowed && d.Source == SourceDegraded
 	})
+}
+
+func (r AtomicDecision) hasSource(source Source) bool {
+	return slices.ContainsFunc(r.Decisions, func(d Decision) bool { return d.Source == source })
 }
 
 // A LimitType says how a limit counts.

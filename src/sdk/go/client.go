@@ -1,15 +1,18 @@
 // Package ratelimit is a client for the distributed rate limiter's HTTP API, with middleware for
 // net/http.
 //
-// A call ends at the client's timeout or at its context's deadline, whichever is earlier, and
-// fails over between the endpoints until then. A denial is a result, not an error.
+// A call fails over between the endpoints until the client's timeout. A denial is a result, not an
+// error.
+//
+// If a call's context ends first, the call returns an error that matches the context's. That is
+// never treated as an outage, because end users can set deadlines and hang up.
 package ratelimit
 
 import (
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"math"
 	"math/rand/v2"
 	"net/http"
@@ -17,81 +20,49 @@ import (
 	"time"
 )
 
-// A Fallback says what checks and reservations return during an outage. It never applies to
-// invalid requests, wrong credentials or cancelled calls.
-type Fallback int
-
-const (
-	Fail  Fallback = iota // return an error that matches ErrUnavailable
-	Allow                 // allow, with SourceDegraded
-	Deny                  // deny, with SourceDegraded
-)
-
 // degradedRetryAfter is the retry time of a denial that is due to an outage.
 const degradedRetryAfter = time.Second
-
-type config struct {
-	token     string
-	tls       *tls.Config
-	timeout   time.Duration
-	fallback  Fallback
-	cacheSize int
-}
-
-// An Option configures a [Client].
-type Option func(*config)
-
-// WithToken sets the bearer token. Admin calls need an admin token.
-func WithToken(token string) Option { return func(c *config) { c.token = token } }
-
-// WithTLS sets the trusted CAs and the client certificate for https endpoints.
-func WithTLS(tls *tls.Config) Option { return func(c *config) { c.tls = tls } }
-
-// WithTimeout bounds each call, including its retries. The default of 3 s outlasts a failover.
-func WithTimeout(timeout time.Duration) Option { return func(c *config) { c.timeout = timeout } }
-
-// OnUnavailable sets what happens during an outage. The default is [Fail].
-func OnUnavailable(fallback Fallback) Option { return func(c *config) { c.fallback = fallback } }
-
-// WithDenialCacheSize sets how many denials the client remembers, each for at most a second.
-// The default is 10,000, and 0 disables the cache.
-func WithDenialCacheSize(size int) Option { return func(c *config) { c.cacheSize = size } }
 
 // A Client talks to one cluster. It is safe for concurrent use, and should be shared so that
 // concurrent checks are sent together.
 type Client struct {
-	transport *transport
-	batcher   batcher
-	denials   denialCache
-	fallback  Fallback
+	transport  *transport
+	denials    denialCache
+	reporter   reporter
+	cleanups   cleanups
+	fallback   Fallback
+	background callOptions // of calls that nobody waits for
 }
 
-// New returns a client for the nodes at the given URLs. It connects on first use.
+// New returns a client for the nodes at the given URLs or, if there are none, at those in
+// $RATELIMIT_URL, separated by commas. It connects on first use.
 func New(endpoints []string, options ...Option) (*Client, error) {
-	cfg := config{timeout: 3 * time.Second, cacheSize: 10_000}
-	for _, option := range options {
-		option(&cfg)
-	}
-	t, err := newTransport(endpoints, cfg)
+	cfg, err := newConfig(endpoints, options)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("ratelimit: %w", err)
 	}
 	return &Client{
-		transport: t,
-		batcher:   batcher{transport: t},
-		denials:   denialCache{capacity: cfg.cacheSize, entries: map[string]denial{}},
-		fallback:  cfg.fallback,
+		transport:  newTransport(cfg),
+		denials:    denialCache{capacity: cfg.cacheSize, entries: map[string]denial{}},
+		reporter:   reporter{logger: cfg.logger, onOutcome: cfg.onOutcome},
+		fallback:   cfg.fallback,
+		background: callOptions{ignoreBreakers: true, timeout: max(cfg.timeout, minBackgroundTimeout)},
 	}, nil
 }
 
-// Close closes the client's idle connections. It does not interrupt calls or close reservations.
+// Close waits for reservations that are being settled or cancelled, for at most 10 s or the client's
+// timeout, whichever is longer. From then on, calls fail with [ErrClosed]. Reservations that are
+// still open expire after their time to live.
 func (c *Client) Close() {
-	c.transport.http.CloseIdleConnections()
+	c.cleanups.wait(c.background.timeout)
+	c.transport.close()
+	c.denials.clear()
 }
 
 // Check counts a request of key against policy, if the limit allows it.
 func (c *Client) Check(ctx context.Context, policy, key string, options ...CheckOption) (Decision, error) {
-	result, err := c.CheckAll(ctx, NewCheck(policy, key, options...))
+	checks := []Check{NewCheck(policy, key, options...)}
+	result, err := c.decide(OperationCheck, checks, func() (AtomicDecision, error) { return c.check(ctx, checks) })
 	if err != nil {
 		return Decision{}, err
 	}
@@ -100,6 +71,11 @@ func (c *Client) Check(ctx context.Context, policy, key string, options ...Check
 
 // CheckAll counts all of 1 to 16 checks, or none of them.
 func (c *Client) CheckAll(ctx context.Context, checks ...Check) (AtomicDecision, error) {
+	return c.decide(OperationCheckAll, checks, func() (AtomicDecision, error) { return c.check(ctx, checks) })
+}
+
+// check asks the denial cache, and then the nodes.
+func (c *Client) check(ctx context.Context, checks []Check) (AtomicDecision, error) {
 	body, err := encodeChecks(checks, 0, "")
 	if err != nil {
 		return AtomicDecision{}, err
@@ -108,39 +84,52 @@ func (c *Client) CheckAll(ctx context.Context, checks ...Check) (AtomicDecision,
 		return AtomicDecision{}, contextError(err, false)
 	}
 	start := time.Now()
-	result, generation, ok := c.denials.get(body, start)
-	if ok {
+	version := c.denials.version(checks)
+	if result, ok := c.denials.get(body, version, start); ok {
 		return result, nil
 	}
-	err = c.transport.retry(ctx, true, func(ctx context.Context) (failure *Error) {
-		result, failure = c.batcher.submit(ctx, body, len(checks))
-		return failure
-	})
-	if err != nil {
-		return c.degrade(checks, err)
+	result, err := c.transport.check(ctx, body, len(checks))
+	if err == nil {
+		c.denials.put(body, version, start, result)
 	}
-	c.denials.put(body, result, start, generation)
-	return result, nil
+	return result, err
 }
 
-// degrade applies the client's fallback if err is an outage.
-func (c *Client) degrade(checks []Check, err error) (AtomicDecision, error) {
-	if c.fallback == Fail || !errors.Is(err, ErrUnavailable) {
-		return AtomicDecision{}, err
+// decide calls ask, applies the fallback to its error, and reports the outcome.
+func (c *Client) decide(operation Operation, checks []Check, ask func() (AtomicDecision, error)) (AtomicDecision, error) {
+	start := time.Now()
+	result, cause := ask()
+	err := cause
+	if c.fallbackCovers(cause) {
+		result = degradedDecision(checks, c.fallback == Allow)
+		err = nil
 	}
-	result := AtomicDecision{Allowed: c.fallback == Allow}
-	if !result.Allowed {
+	c.reporter.report(operation, checks, start, result, cause)
+	return result, err
+}
+
+func (c *Client) fallbackCovers(err error) bool {
+	var failure *Error
+	if !errors.As(err, &failure) || failure.kind != ErrUnavailable {
+		return false
+	}
+	return c.fallback == Deny || (c.fallback == Allow && failure.mayFailOpen())
+}
+
+func degradedDecision(checks []Check, allowed bool) AtomicDecision {
+	result := AtomicDecision{Allowed: allowed}
+	if !allowed {
 		result.RetryAfter = degradedRetryAfter
 	}
 	for _, check := range checks {
 		result.Decisions = append(result.Decisions, Decision{
 			Policy:     check.policy,
-			Allowed:    result.Allowed,
+			Allowed:    allowed,
 			RetryAfter: result.RetryAfter,
 			Source:     SourceDegraded,
 		})
 	}
-	return result, nil
+	return result
 }
 
 // Wait repeats [Client.Check] until it is allowed, sleeping for the retry time plus jitter. It
@@ -157,9 +146,7 @@ func (c *Client) Wait(ctx context.Context, policy, key string, options ...CheckO
 		sleep(ctx, delay)
 		denied := decision
 		decision, err = c.Check(ctx, policy, key, options...)
-		// A retry that the end of the wait cut short is no outage, and must not fail open.
-		isUndecided := err != nil || decision.Source == SourceDegraded
-		if isUndecided && hasDeadline && time.Until(deadline) <= 0 {
+		if err != nil && ctx.Err() == context.DeadlineExceeded {
 			return denied, nil
 		}
 	}
@@ -176,8 +163,8 @@ func (c *Client) Usage(ctx context.Context, policy, key string, limits ...string
 	return decodeUsage(response)
 }
 
-// Reset clears a key's counts. It needs an admin token. To address an inline policy, pass its
-// limits.
+// Reset clears a key's counts. To address an inline policy, pass its limits. Any other policy
+// needs an admin token.
 func (c *Client) Reset(ctx context.Context, policy, key string, limits ...string) error {
 	return c.changeKey(ctx, keyRequest(http.MethodDelete, policy, key, limits))
 }
@@ -232,22 +219,14 @@ func (c *Client) Policies(ctx context.Context) (toml, etag string, err error) {
 func (c *Client) SetPolicies(ctx context.Context, toml, etag string) (string, error) {
 	defer c.denials.clear()
 	response, err := c.transport.call(ctx, request{
-		method:     http.MethodPut,
-		path:       "/v1/policies",
-		header:     http.Header{"Content-Type": {"application/toml"}, "If-Match": {etag}},
-		body:       []byte(toml),
-		atMostOnce: true,
+		method:      http.MethodPut,
+		path:        "/v1/policies",
+		header:      http.Header{"Content-Type": {"application/toml"}, "If-Match": {etag}},
+		body:        []byte(toml),
+		callOptions: callOptions{atMostOnce: true},
 	})
 	if err != nil {
 		return "", err
 	}
 	return response.header.Get("ETag"), nil
-}
-
-// sleep returns early if ctx ends.
-func sleep(ctx context.Context, duration time.Duration) {
-	select {
-	case <-time.After(duration):
-	case <-ctx.Done():
-	}
 }

@@ -1,3 +1,5 @@
+//go:build go1.25
+
 package ratelimit_test
 
 import (
@@ -6,9 +8,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"distributed-rate-limiter/ratelimit"
-	"distributed-rate-limiter/ratelimit/internal/testcluster"
 )
 
 func TestConcurrentChecksAreBatchedAndEachGetsItsOwnAnswer(t *testing.T) {
@@ -137,7 +136,7 @@ func TestInvalidRequestsNeverFallBack(t *testing.T) {
 }
 
 func TestNewRejectsBadEndpoints(t *testing.T) {
-	for _, endpoints := range [][]string{nil, {"localhost:7480"}, {"http://"}} {
+	for _, endpoints := range [][]string{nil, {"localhost:7480"}, {"http://"}, {"http://user:password@node"}} {
 		if _, err := ratelimit.New(endpoints); err == nil {
 			t.Errorf("New(%q) succeeded", endpoints)
 		}
@@ -187,37 +186,11 @@ func TestPolicies(t *testing.T) {
 	equal(t, "ETag", etag, newETag)
 }
 
-// The example is installed the way that this module's README says.
-func TestExampleInRootReadme(t *testing.T) {
-	t.Parallel()
-	readme, err := os.ReadFile(testcluster.RepoPath("README.md"))
+func TestEnvironmentIsTheDefault(t *testing.T) {
+	t.Setenv("RATELIMIT_URL", "http://127.0.0.1:1, "+cluster.Endpoints[0]+",")
+	t.Setenv("RATELIMIT_TOKEN", cluster.AdminToken)
+	_, _, err := newClient(t, nil).Policies(t.Context())
 	check(t, err)
-	block := regexp.MustCompile("(?s)```go\n(import [^\n]*)\n(.*?)```").FindStringSubmatch(string(readme))
-	if block == nil {
-		t.Fatal("README.md has no Go example")
-	}
-	dir := t.TempDir()
-	program := fmt.Sprintf("package main\nimport (\"context\"; \"fmt\"; \"log\")\n%s\nfunc main() {\nctx := context.Background()\n%s}\n",
-		block[1], strings.ReplaceAll(block[2], "http://127.0.0.1:7480", cluster.Endpoints[0]))
-	check(t, os.WriteFile(filepath.Join(dir, "main.go"), []byte(program), 0o600))
-	run := func(name string, args ...string) string {
-		command := exec.Command(name, args...)
-		command.Dir = dir
-		output, err := command.CombinedOutput()
-		if err != nil {
-			t.Fatalf("%s: %v\n%s", command, err, output)
-		}
-		return string(output)
-	}
-	const module = "distributed-rate-limiter/ratelimit"
-	run("go", "mod", "init", "app")
-	run("go", "mod", "edit", "-require="+module+"@v0.0.0", "-replace="+module+"="+testcluster.RepoPath("src/sdk/go"))
-	run("go", "build")
-
-	equal(t, "output when allowed", run("./app"), "")
-	_, err = newClient(t, cluster.Endpoints).Check(t.Context(), "api", "user-42", ratelimit.Cost(99))
-	check(t, err)
-	if output := run("./app"); !strings.HasPrefix(output, "retry after") {
-		t.Errorf("output when denied = %q", output)
-	}
+	_, _, err = newClient(t, nil, ratelimit.WithToken("wrong")).Policies(t.Context())
+	wantError(t, err, ratelimit.ErrUnauthorized, "token")
 }

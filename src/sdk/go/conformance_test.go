@@ -1,3 +1,5 @@
+//go:build go1.25
+
 package ratelimit_test
 
 import (
@@ -5,14 +7,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
+	"strconv"
 	"strings"
-	"testing"
 	"time"
 
 	"distributed-rate-limiter/ratelimit"
-	"distributed-rate-limiter/ratelimit/internal/testcluster"
 )
 
 type object = map[string]any
@@ -31,57 +31,70 @@ func (c tableCheck) options() []ratelimit.CheckOption {
 	return options
 }
 
+func (c tableCheck) key() string {
+	if c.Key == "*" {
+		return newKey()
+	}
+	return c.Key
+}
+
+type millis int64
+
+func (ms millis) duration() time.Duration { return time.Duration(ms) * time.Millisecond }
+
 type step struct {
+	Op string
+
+	// The arguments of calls.
 	tableCheck
-	Op, ID, As, Reservation, Error string
-	Checks                         []tableCheck
-	Costs                          []uint64
-	Limits                         []string
-	Tier                           string
-	Used                           []*uint64
-	MS                             int64
-	TTL                            int64 `json:"ttl_ms"`
-	ExpiresIn                      int64 `json:"expires_in_ms"`
-	ResetDay                       int   `json:"reset_day"`
-	Expect                         object
+	ID, As, Reservation string
+	Checks              []tableCheck
+	Costs               []uint64
+	Limits              []string
+	Tier                string
+	Used                []*uint64
+	TTL                 millis `json:"ttl_ms"`
+	MaxHold             millis `json:"max_hold_ms"`
+	ExpiresIn           millis `json:"expires_in_ms"`
+	ResetDay            int    `json:"reset_day"`
+
+	// Control flow.
+	Start, Call string
+	Steps       []json.RawMessage
+	Times       int
+	MS          millis
+
+	Expect         object
+	Error          any   // a code, or true for any
+	MayHaveCounted *bool `json:"may_have_counted"`
 }
 
-func TestConformance(t *testing.T) {
-	data, err := os.ReadFile(testcluster.RepoPath("tests/sdk/conformance.json"))
-	check(t, err)
-	var cases []struct {
-		Name  string
-		Steps []step
+// verify compares the result of s with what it expects.
+func (s step) verify(got object, err error) error {
+	var failure *ratelimit.Error
+	switch {
+	case s.Error == nil:
+		if err == nil && !isSubset(s.Expect, got) {
+			return fmt.Errorf("got %v, want %v", got, s.Expect)
+		}
+		return err
+	case !errors.As(err, &failure), s.Error != true && s.Error != failure.Code:
+		return fmt.Errorf("got %v, %v; want the error %v", got, err, s.Error)
+	case s.MayHaveCounted != nil && *s.MayHaveCounted != failure.MayHaveCounted:
+		return fmt.Errorf("got %v, want MayHaveCounted to be %v", err, *s.MayHaveCounted)
 	}
-	check(t, json.Unmarshal(data, &cases))
-	client := newAdmin(t, cluster.Endpoints)
-	for _, c := range cases {
-		t.Run(c.Name, func(t *testing.T) {
-			reservations := map[string]*ratelimit.Reservation{}
-			for i, s := range c.Steps {
-				got, err := s.run(t.Context(), client, reservations)
-				if s.Error != "" {
-					var e *ratelimit.Error
-					if !errors.As(err, &e) || e.Code != s.Error {
-						t.Fatalf("step %d: got error %v, want %s", i, err, s.Error)
-					}
-				} else if err != nil || !isSubset(s.Expect, got) {
-					t.Fatalf("step %d: got %v, %v; want %v", i, got, err, s.Expect)
-				}
-			}
-		})
-	}
+	return nil
 }
 
-func (s step) run(ctx context.Context, client *ratelimit.Client, reservations map[string]*ratelimit.Reservation) (object, error) {
+func (s step) call(ctx context.Context, client *ratelimit.Client, reservations map[string]*ratelimit.Reservation) (object, error) {
 	var checks []ratelimit.Check
 	for _, c := range s.Checks {
-		checks = append(checks, ratelimit.NewCheck(c.Policy, c.Key, c.options()...))
+		checks = append(checks, ratelimit.NewCheck(c.Policy, c.key(), c.options()...))
 	}
-	expiresIn := time.Duration(s.ExpiresIn) * time.Millisecond
+	expiresIn := s.ExpiresIn.duration()
 	switch s.Op {
 	case "check":
-		decision, err := client.Check(ctx, s.Policy, s.Key, s.options()...)
+		decision, err := client.Check(ctx, s.Policy, s.key(), s.options()...)
 		return decisionObject(decision), err
 	case "check_all":
 		result, err := client.CheckAll(ctx, checks...)
@@ -96,7 +109,10 @@ func (s step) run(ctx context.Context, client *ratelimit.Client, reservations ma
 	case "reserve":
 		options := []ratelimit.ReserveOption{ratelimit.ID(s.ID)}
 		if s.TTL > 0 {
-			options = append(options, ratelimit.TTL(time.Duration(s.TTL)*time.Millisecond))
+			options = append(options, ratelimit.TTL(s.TTL.duration()))
+		}
+		if s.MaxHold > 0 {
+			options = append(options, ratelimit.MaxHold(s.MaxHold.duration()))
 		}
 		reservation, err := client.Reserve(ctx, checks, options...)
 		if err != nil {
@@ -146,7 +162,7 @@ func (s step) run(ctx context.Context, client *ratelimit.Client, reservations ma
 		slices.SortFunc(overrides, func(a, b any) int { return strings.Compare(key(a), key(b)) })
 		return object{"overrides": overrides}, nil
 	case "sleep":
-		time.Sleep(time.Duration(s.MS) * time.Millisecond)
+		time.Sleep(s.MS.duration())
 		return nil, nil
 	}
 	return nil, fmt.Errorf("unknown op %q", s.Op)
@@ -178,13 +194,27 @@ func decisionObject(d ratelimit.Decision) object {
 	return object{
 		"policy": d.Policy, "allowed": d.Allowed, "limit": d.Limit, "window_ms": d.Window.Milliseconds(),
 		"remaining": d.Remaining, "retry_after_ms": d.RetryAfter.Milliseconds(),
+		"replenish_after_ms": d.ReplenishAfter.Milliseconds(), "reset_after_ms": d.ResetAfter.Milliseconds(),
 		"source": d.Source, "shadow_denied": d.ShadowDenied,
 	}
+}
+
+func outcomeObject(o ratelimit.Outcome) object {
+	fields := object{"operation": o.Operation, "policies": o.Policies, "result": o.Result, "degraded": o.Degraded}
+	var failure *ratelimit.Error
+	if errors.As(o.Err, &failure) {
+		fields["error"] = failure.Code
+	}
+	return fields
 }
 
 func isSubset(want, got any) bool {
 	switch want := want.(type) {
 	case object:
+		if least, isRange := want["min"].(float64); isRange {
+			number, err := strconv.ParseFloat(fmt.Sprint(got), 64)
+			return err == nil && least <= number && number <= want["max"].(float64)
+		}
 		got, _ := got.(object)
 		for name, value := range want {
 			if !isSubset(value, got[name]) {

@@ -1,15 +1,16 @@
 package ratelimit
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net/http"
+	"time"
 )
 
 // The kinds of [Error], for use with [errors.Is].
 var (
-	// ErrUnavailable is an outage: no node was reachable, or none could decide in time.
+	// ErrUnavailable is an outage: no node was reachable, none could decide within the client's
+	// timeout, or the key's counts are unavailable.
 	ErrUnavailable = errors.New("rate limiter unavailable")
 	// ErrInvalidRequest covers an unknown policy, an oversized key, a cost above the limit and so on.
 	// The code "reservation-required" means that the key has a concurrency limit, and
@@ -23,22 +24,29 @@ var (
 	ErrPoliciesChanged = errors.New("policies changed")
 	// ErrProtocol means that a response was not that of a rate limiter node.
 	ErrProtocol = errors.New("protocol error")
+	// ErrClosed means that the client has been closed.
+	ErrClosed = errors.New("client closed")
 )
 
 // Error is the type of every error that a call returns. With [errors.Is] it matches one of the
-// kinds above or, if the call was cancelled, the context's error.
+// kinds above or, if the call's context has ended, the context's error.
 type Error struct {
 	// Code is the HTTP API's problem code, such as "unknown-policy", or one of the client's own:
-	// "unreachable", "tls-failed", "protocol-error", "key-not-utf8", "reservation-expired" and "cancelled".
+	// "unreachable", "tls-failed", "protocol-error", "key-not-utf8", "reservation-expired", "closed",
+	// and "cancelled" for a context that was cancelled or has passed its deadline.
 	Code string
 	// Detail says what happened.
 	Detail string
 	// MayHaveCounted is false if the call changed nothing, so that repeating it cannot count twice.
 	MayHaveCounted bool
+	// RetryAfter is how long the node asked to be left alone, or 0.
+	RetryAfter time.Duration
 
-	kind      error
-	cause     error
-	refusedBy string // the endpoint, if it did not accept a connection
+	kind               error
+	cause              error
+	wasNotSent         bool   // there was no connection
+	isTransportFailure bool   // refused, lost or timed out, or a proxy's report of that
+	recordInBreaker    func() // counts a transport failure, only once for all calls of a batch
 }
 
 func (e *Error) Error() string {
@@ -55,30 +63,58 @@ func (e *Error) Is(target error) bool { return target == e.kind }
 // Unwrap returns the underlying network or context error, if any.
 func (e *Error) Unwrap() error { return e.cause }
 
+// mayFailOpen reports whether the [Allow] fallback covers e. It does not cover unknown codes.
+func (e *Error) mayFailOpen() bool {
+	switch e.Code {
+	case "unreachable", "unavailable", "overloaded", "deadline-exceeded", "body-timeout":
+		return true
+	default:
+		return false
+	}
+}
+
+// suggestsOtherEndpoint reports whether calls for other keys had better start elsewhere.
+func (e *Error) suggestsOtherEndpoint() bool {
+	return e.mayFailOpen() || e.wasNotSent || e.kind == ErrProtocol
+}
+
 func invalid(code, format string, args ...any) *Error {
 	return &Error{Code: code, Detail: fmt.Sprintf(format, args...), kind: ErrInvalidRequest}
 }
 
-// contextError describes a call whose context ended. A missed deadline is an outage.
-func contextError(cause error, sent bool) *Error {
-	if errors.Is(cause, context.Canceled) {
-		return &Error{Code: "cancelled", Detail: cause.Error(), MayHaveCounted: sent, cause: cause}
-	}
+// contextError describes a call whose context has ended.
+func contextError(cause error, mayHaveCounted bool) *Error {
+	return &Error{Code: "cancelled", Detail: cause.Error(), MayHaveCounted: mayHaveCounted, cause: cause}
+}
+
+func closedError(mayHaveCounted bool) *Error {
+	return &Error{Code: "closed", Detail: "the client has been closed", MayHaveCounted: mayHaveCounted, kind: ErrClosed}
+}
+
+func transportError(code, detail string, wasSent bool) *Error {
 	return &Error{
-		Code:           "deadline-exceeded",
-		Detail:         "no node answered in time",
-		MayHaveCounted: sent,
-		kind:           ErrUnavailable,
-		cause:          cause,
+		Code:               code,
+		Detail:             detail,
+		MayHaveCounted:     wasSent,
+		kind:               ErrUnavailable,
+		wasNotSent:         !wasSent,
+		isTransportFailure: true,
 	}
+}
+
+// mayHaveCounted reports whether err is that of a call that may have changed something.
+func mayHaveCounted(err error) bool {
+	var e *Error
+	return errors.As(err, &e) && e.MayHaveCounted
 }
 
 // problem is the body of an error response (RFC 9457).
 type problem struct {
-	Status         int    `json:"status"`
-	Code           string `json:"code"`
-	Detail         string `json:"detail"`
-	MayHaveCounted bool   `json:"may_have_counted"`
+	Status         int          `json:"status"`
+	Code           string       `json:"code"`
+	Detail         string       `json:"detail"`
+	MayHaveCounted bool         `json:"may_have_counted"`
+	RetryAfter     milliseconds `json:"retry_after_ms"`
 	Errors         []struct {
 		Line, Column  int
 		Message, Hint string
@@ -86,7 +122,7 @@ type problem struct {
 }
 
 func (p *problem) toError() *Error {
-	e := &Error{Code: p.Code, Detail: p.Detail, MayHaveCounted: p.MayHaveCounted}
+	e := &Error{Code: p.Code, Detail: p.Detail, MayHaveCounted: p.MayHaveCounted, RetryAfter: p.RetryAfter.duration()}
 	for _, item := range p.Errors {
 		e.Detail += "\n"
 		if item.Line > 0 {

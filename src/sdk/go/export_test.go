@@ -1,10 +1,13 @@
+//go:build go1.25
+
 package ratelimit
 
 // PreferFirstEndpoint replaces the random choice of the first endpoint.
-func (c *Client) PreferFirstEndpoint() { c.transport.preferred.Store(0) }
-
-// PreferredEndpoint returns the index of the endpoint that the next call tries first.
-func (c *Client) PreferredEndpoint() int64 { return c.transport.preferred.Load() }
+func (c *Client) PreferFirstEndpoint() {
+	b := &c.transport.balancer
+	b.first()
+	b.preferred = b.endpoints[0]
+}
 
 // CachedDenials returns the size of the denial cache.
 func (c *Client) CachedDenials() int { return len(c.denials.entries) }

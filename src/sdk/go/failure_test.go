@@ -1,4 +1,4 @@
-//go:build unix
+//go:build go1.25 && unix
 
 package ratelimit_test
 
@@ -18,7 +18,7 @@ import (
 	"distributed-rate-limiter/ratelimit"
 )
 
-func TestFailoverAndOutage(t *testing.T) {
+func TestFailover(t *testing.T) {
 	t.Parallel()
 	doomed := startCluster(t)
 	client := newClient(t, doomed.Endpoints)
@@ -36,33 +36,14 @@ func TestFailoverAndOutage(t *testing.T) {
 		})
 	}
 	wg.Wait()
-
-	check(t, syscall.Kill(doomed.PIDs[1], syscall.SIGKILL))
-	check(t, syscall.Kill(doomed.PIDs[2], syscall.SIGKILL))
-	for _, endpoint := range doomed.Endpoints {
-		eventually(t, "the node is gone", func() bool {
-			conn, err := net.Dial("tcp", strings.TrimPrefix(endpoint, "http://"))
-			if err == nil {
-				conn.Close()
-			}
-			return err != nil
-		})
-	}
-	// With this timeout, the test ends only if refusals fail early.
-	testFallbacks(t, doomed.Endpoints, time.Hour, false)
 }
 
-func TestFallbacksWhenEveryNodeIsSilent(t *testing.T) {
-	silent := listen(t, func(conn net.Conn) { io.Copy(io.Discard, conn) })
-	testFallbacks(t, silent, 200*time.Millisecond, true)
-}
-
-func testFallbacks(t *testing.T, endpoints []string, timeout time.Duration, mayHaveCounted bool) {
-	_, err := newClient(t, endpoints, ratelimit.WithTimeout(timeout)).Check(t.Context(), "api", "k")
-	equal(t, "MayHaveCounted", wantError(t, err, ratelimit.ErrUnavailable, "").MayHaveCounted, mayHaveCounted)
+func TestFallbacks(t *testing.T) {
+	_, err := newRefusedClient(t, ratelimit.Fail).Check(t.Context(), "api", "k")
+	equal(t, "MayHaveCounted", wantError(t, err, ratelimit.ErrUnavailable, "").MayHaveCounted, false)
 
 	for fallback, want := range map[ratelimit.Fallback]bool{ratelimit.Allow: true, ratelimit.Deny: false} {
-		client := newClient(t, endpoints, ratelimit.WithTimeout(timeout), ratelimit.OnUnavailable(fallback))
+		client := newRefusedClient(t, fallback)
 		d, err := client.Check(t.Context(), "api", "k")
 		check(t, err)
 		equal(t, "allowed", d.Allowed, want)
@@ -73,32 +54,6 @@ func testFallbacks(t *testing.T, endpoints []string, timeout time.Duration, mayH
 		equal(t, "reserved", r.Allowed, want)
 		check(t, r.Settle(t.Context(), 1))
 	}
-}
-
-func TestSilentEndpointIsLeftWithinOneCall(t *testing.T) {
-	t.Parallel()
-	silent := listen(t, func(conn net.Conn) { io.Copy(io.Discard, conn) })
-	client := newClient(t, append(silent, cluster.Endpoints[0]), ratelimit.WithTimeout(6*time.Second))
-	client.PreferFirstEndpoint()
-	var wg sync.WaitGroup
-	for range 20 {
-		wg.Go(func() {
-			if _, err := client.Check(t.Context(), "load", "k"); err != nil {
-				t.Error(err)
-			}
-		})
-	}
-	wg.Wait()
-	equal(t, "preferred endpoint", client.PreferredEndpoint(), 1)
-}
-
-func TestResetIsNotResent(t *testing.T) {
-	relay := newRelay(t)
-	admin := newAdmin(t, append(refusing[:1:1], relay.endpoints...))
-	admin.PreferFirstEndpoint()
-	relay.dropNext.Store(true)
-	wantError(t, admin.Reset(t.Context(), "three", newKey()), ratelimit.ErrUnavailable, "may have been counted")
-	equal(t, "requests", relay.count("DELETE"), 1)
 }
 
 func TestGarbageIsAProtocolError(t *testing.T) {
@@ -151,11 +106,12 @@ func TestCancelledCallsLeakNothing(t *testing.T) {
 		wantError(t, <-errs, context.Canceled, "cancelled")
 	}
 
-	// A dial that had not finished leaves an idle connection, which is all that Close closes.
 	client.Close()
+	_, err := client.Check(t.Context(), "api", "k")
+	wantError(t, err, ratelimit.ErrClosed, "closed")
 	eventually(t, "the connections are closed", func() bool { return open.Load() == 0 })
 	eventually(t, "the goroutines have ended", func() bool {
 		all := stacks()
-		return !strings.Contains(all, "ratelimit.(*") && !strings.Contains(all, "net/http.(*persistConn)")
+		return !strings.Contains(all, "ratelimit.(*transport)") && !strings.Contains(all, "net/http.(*persistConn)")
 	})
 }

@@ -76,7 +76,7 @@ func (r AtomicDecision) SetHeaders(header http.Header) {
 		}
 		policies = append(policies, policy)
 		if d := q.decision; d != nil {
-			wait := d.ResetAfter
+			wait := d.ReplenishAfter
 			if !d.Allowed {
 				wait = d.RetryAfter
 			}
@@ -89,6 +89,10 @@ func (r AtomicDecision) SetHeaders(header http.Header) {
 	if usages != nil {
 		header.Set("RateLimit", strings.Join(usages, ", "))
 	}
+	r.setRetryAfter(header)
+}
+
+func (r AtomicDecision) setRetryAfter(header http.Header) {
 	if !r.Allowed {
 		header.Set("Retry-After", ceilSeconds(r.RetryAfter))
 	}

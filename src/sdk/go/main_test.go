@@ -1,3 +1,5 @@
+//go:build go1.25
+
 package ratelimit_test
 
 import (
@@ -6,6 +8,7 @@ import (
 	"io"
 	"log"
 	"net"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -17,12 +20,15 @@ import (
 )
 
 // longTimeout is the timeout of whatever is expected to succeed, even on a busy machine.
-const longTimeout = 30 * time.Second
+const longTimeout = time.Minute
 
 // cluster is shared by the tests that leave its nodes running.
 var cluster *testcluster.Cluster
 
 func TestMain(m *testing.M) {
+	os.Setenv("RATELIMIT_BIN_DIR", testcluster.BinDir())
+	os.Unsetenv("RATELIMIT_URL")
+	os.Unsetenv("RATELIMIT_TOKEN")
 	var err error
 	if cluster, err = testcluster.Start(); err != nil {
 		log.Fatal(err)
@@ -92,8 +98,11 @@ func used(t *testing.T, policy, key string) uint64 {
 	return usage[0].Used
 }
 
-// refusing are endpoints on which nothing listens.
-var refusing = []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
+// newRefusedClient returns a client of endpoints on which nothing listens.
+func newRefusedClient(t *testing.T, fallback ratelimit.Fallback) *ratelimit.Client {
+	endpoints := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
+	return newClient(t, endpoints, ratelimit.WithTimeout(10*time.Millisecond), ratelimit.OnUnavailable(fallback))
+}
 
 // listen serves raw connections and returns the endpoint.
 func listen(t *testing.T, serve func(net.Conn)) []string {

@@ -3,25 +3,34 @@ package ratelimit
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"net"
 	"net/http"
+	"strings"
 )
 
-// Middleware limits HTTP requests and sets the RateLimit headers.
-type Middleware struct {
-	Client *Client
+// A Checker is what middleware needs of a [Client], so that a test can substitute a stub.
+type Checker interface {
+	CheckAll(ctx context.Context, checks ...Check) (AtomicDecision, error)
+}
 
-	// Checks returns the policies, keys and costs of a request, which are counted all or not at
-	// all. A request without checks is not limited.
+// Middleware limits HTTP requests, including WebSocket handshakes, and sets the RateLimit headers.
+type Middleware struct {
+	Client Checker
+
+	// Checks returns the policies, keys, costs and inline limits of a request, which are counted all
+	// or not at all. A request without checks is not limited.
 	Checks func(*http.Request) []Check
+
+	// OmitHeaders leaves out RateLimit and RateLimit-Policy. A denial still has Retry-After.
+	OmitHeaders bool
 
 	// OnDenied writes the response to a denied request, whose headers are already set. The default
 	// is 429, or 503 if the result is [AtomicDecision.DeniedByOutage].
 	OnDenied func(http.ResponseWriter, *http.Request, AtomicDecision)
 
 	// OnError writes the response to a request that could not be checked. The default is 503 for
-	// an outage and 400 if [IsCallerError]; any other error is logged and answered with 500.
+	// an outage, 400 if [IsCallerError], and otherwise 500. It is not called if the request's context
+	// has ended, which its sender can bring about; that request gets 503.
 	OnError func(http.ResponseWriter, *http.Request, error)
 }
 
@@ -34,31 +43,65 @@ func (m Middleware) Wrap(next http.Handler) http.Handler {
 		m.OnError = writeError
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if checks := m.Checks(r); len(checks) > 0 {
-			// Only the client's timeout bounds the check. The request's deadline may come from its
-			// sender, who could make it so short that the check falls back to allowing.
-			result, err := m.Client.CheckAll(context.WithoutCancel(r.Context()), checks...)
-			if err != nil {
-				m.OnError(w, r, err)
-				return
-			}
-			result.SetHeaders(w.Header())
-			if !result.Allowed {
-				m.OnDenied(w, r, result)
-				return
-			}
+		if m.admit(w, r) {
+			next.ServeHTTP(w, r)
 		}
-		next.ServeHTTP(w, r)
 	})
 }
 
+// admit reports whether r may proceed, and otherwise responds to it.
+func (m Middleware) admit(w http.ResponseWriter, r *http.Request) bool {
+	checks := m.Checks(r)
+	if len(checks) == 0 {
+		return true
+	}
+	result, err := m.Client.CheckAll(r.Context(), checks...)
+	if err != nil {
+		if r.Context().Err() != nil {
+			writeStatus(w, http.StatusServiceUnavailable)
+		} else {
+			m.OnError(w, r, err)
+		}
+		return false
+	}
+
+	if m.OmitHeaders {
+		result.setRetryAfter(w.Header())
+	} else {
+		result.SetHeaders(w.Header())
+	}
+	if !result.Allowed {
+		m.OnDenied(w, r, result)
+	}
+	return result.Allowed
+}
+
 // RemoteIP returns the address of the request's peer, for use as a key. Behind a proxy, that is
-// the proxy's address.
-func RemoteIP(r *http.Request) string {
-	if host, _, err := net.SplitHostPort(r.RemoteAddr); err == nil {
+// the proxy's address: use [ForwardedIP].
+func RemoteIP(r *http.Request) string { return withoutPort(r.RemoteAddr) }
+
+// ForwardedIP returns the caller's address behind so many proxies, each of which appends its peer to
+// X-Forwarded-For. The application must not be reachable except through them.
+//
+// It counts from the right, because the caller controls the rest. Behind one proxy,
+// "10.0.0.1, 192.0.2.7" comes from 192.0.2.7, who claims to be 10.0.0.1. If the header has too few
+// entries, or proxies is less than 1, the result is [RemoteIP].
+func ForwardedIP(r *http.Request, proxies int) string {
+	var addresses []string
+	for _, line := range r.Header.Values("X-Forwarded-For") {
+		addresses = append(addresses, strings.Split(line, ",")...)
+	}
+	if proxies < 1 || proxies > len(addresses) {
+		return RemoteIP(r)
+	}
+	return withoutPort(strings.TrimSpace(addresses[len(addresses)-proxies]))
+}
+
+func withoutPort(address string) string {
+	if host, _, err := net.SplitHostPort(address); err == nil {
 		return host
 	}
-	return r.RemoteAddr
+	return address
 }
 
 // IsCallerError reports whether err is due to a key or a cost. These usually come from the
@@ -73,10 +116,10 @@ func writeDenial(w http.ResponseWriter, _ *http.Request, result AtomicDecision) 
 	if result.DeniedByOutage() {
 		status = http.StatusServiceUnavailable
 	}
-	http.Error(w, http.StatusText(status), status)
+	writeStatus(w, status)
 }
 
-func writeError(w http.ResponseWriter, r *http.Request, err error) {
+func writeError(w http.ResponseWriter, _ *http.Request, err error) {
 	status := http.StatusInternalServerError
 	switch {
 	case errors.Is(err, ErrUnavailable):
@@ -84,8 +127,8 @@ func writeError(w http.ResponseWriter, r *http.Request, err error) {
 		w.Header().Set("Retry-After", ceilSeconds(degradedRetryAfter))
 	case IsCallerError(err):
 		status = http.StatusBadRequest
-	default:
-		slog.ErrorContext(r.Context(), "rate limit check failed", "error", err)
 	}
-	http.Error(w, http.StatusText(status), status)
+	writeStatus(w, status)
 }
+
+func writeStatus(w http.ResponseWriter, status int) { http.Error(w, http.StatusText(status), status) }

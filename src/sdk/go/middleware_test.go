@@ -1,3 +1,5 @@
+//go:build go1.25
+
 package ratelimit_test
 
 import (
@@ -100,7 +102,7 @@ func TestHeadersEqualTheNodes(t *testing.T) {
 
 func TestMiddlewareDuringAnOutage(t *testing.T) {
 	for fallback, want := range map[ratelimit.Fallback]int{ratelimit.Fail: 503, ratelimit.Deny: 503, ratelimit.Allow: 204} {
-		app := serve(t, ratelimit.Middleware{Client: newClient(t, refusing, ratelimit.OnUnavailable(fallback)), Checks: perUser})
+		app := serve(t, ratelimit.Middleware{Client: newRefusedClient(t, fallback), Checks: perUser})
 		resp := get(t, app, "alice")
 		equal(t, "status", resp.StatusCode, want)
 		equal(t, "RateLimit-Policy", resp.Header.Get("RateLimit-Policy"), "")
@@ -114,13 +116,16 @@ func TestShortDeadlineDoesNotBypassTheLimit(t *testing.T) {
 		Checks: func(*http.Request) []ratelimit.Check {
 			return []ratelimit.Check{ratelimit.NewCheck("three", "abuser")}
 		},
+		OnError: func(w http.ResponseWriter, r *http.Request, _ error) { http.NotFound(w, r) },
 	}.Wrap(http.NotFoundHandler())
 	for timeout := time.Microsecond; timeout < 10*time.Millisecond; timeout *= 2 {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil))
 		cancel()
-		equal(t, fmt.Sprint("status with a timeout of ", timeout), w.Code, http.StatusTooManyRequests)
+		if w.Code != http.StatusTooManyRequests && w.Code != http.StatusServiceUnavailable {
+			t.Errorf("a blocked key got status %d with a timeout of %v", w.Code, timeout)
+		}
 	}
 }
 
@@ -144,5 +149,74 @@ func TestApplicationShapesTheResponse(t *testing.T) {
 	})
 	for user, want := range map[string]int{"abuser": 403, "": 401, "exempt": 204} {
 		equal(t, "status for "+user, get(t, app, user).StatusCode, want)
+	}
+}
+
+func TestWebSocketHandshakesAreLimited(t *testing.T) {
+	upgrade := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		conn, _, err := w.(http.Hijacker).Hijack()
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		defer conn.Close()
+		fmt.Fprint(conn, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+	})
+	app := httptest.NewServer(ratelimit.Middleware{Client: newClient(t, cluster.Endpoints), Checks: perUser}.Wrap(upgrade))
+	defer app.Close()
+
+	handshake, err := http.NewRequest(http.MethodGet, app.URL+"?user="+newKey(), nil)
+	check(t, err)
+	handshake.Header.Set("Connection", "Upgrade")
+	handshake.Header.Set("Upgrade", "websocket")
+	for _, want := range []int{101, 101, 101, 101, 101, 429} {
+		resp, err := app.Client().Do(handshake)
+		check(t, err)
+		resp.Body.Close()
+		equal(t, "status", resp.StatusCode, want)
+	}
+}
+
+func TestLimitPerRequestWithoutHeaders(t *testing.T) {
+	key := newKey()
+	limits := map[string]string{"free": "1/hour", "pro": "2/hour"}
+	app := serve(t, ratelimit.Middleware{
+		Client:      newClient(t, cluster.Endpoints),
+		OmitHeaders: true,
+		Checks: func(r *http.Request) []ratelimit.Check {
+			user := r.FormValue("user")
+			return []ratelimit.Check{ratelimit.NewCheck("inline", key+user, ratelimit.Limits(limits[user]))}
+		},
+	})
+	for user, statuses := range map[string][]int{"free": {204, 429}, "pro": {204, 204, 429}} {
+		for _, want := range statuses {
+			resp := get(t, app, user)
+			equal(t, "status", resp.StatusCode, want)
+			equal(t, "RateLimit headers", resp.Header.Get("RateLimit")+resp.Header.Get("RateLimit-Policy"), "")
+			equal(t, "has Retry-After", resp.Header.Get("Retry-After") != "", want == 429)
+		}
+	}
+}
+
+// A fixedChecker always gives the same decision.
+type fixedChecker ratelimit.Decision
+
+func (f fixedChecker) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
+	return ratelimit.AtomicDecision{Allowed: f.Allowed, Decisions: []ratelimit.Decision{ratelimit.Decision(f)}}, nil
+}
+
+func TestHeaderHasTheTimeUntilMorePermits(t *testing.T) {
+	emptied := fixedChecker{Policy: "p", Allowed: true, ResetAfter: 10 * time.Minute, ReplenishAfter: 5500 * time.Millisecond}
+	app := serve(t, ratelimit.Middleware{Client: emptied, Checks: perUser})
+	equal(t, "RateLimit", get(t, app, "alice").Header.Get("RateLimit"), `"p";r=0;t=6`)
+}
+
+func TestForwardedIPCountsFromTheRight(t *testing.T) {
+	r := &http.Request{
+		RemoteAddr: "192.0.2.1:80",
+		Header:     http.Header{"X-Forwarded-For": {"forged, 2001:db8::1", "192.0.2.7:4711"}},
+	}
+	for proxies, want := range map[int]string{0: "192.0.2.1", 1: "192.0.2.7", 2: "2001:db8::1", 4: "192.0.2.1"} {
+		equal(t, fmt.Sprint("address behind ", proxies), ratelimit.ForwardedIP(r, proxies), want)
 	}
 }

@@ -2,18 +2,21 @@ package ratelimit
 
 import (
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"math/rand/v2"
 	"net/http"
 	"net/url"
+	"slices"
 	"sync/atomic"
 	"time"
 )
 
 type reserveConfig struct {
-	ttl time.Duration
-	id  string
+	ttl     time.Duration
+	maxHold time.Duration
+	id      string
 }
 
 // A ReserveOption changes a call of [Client.Reserve].
@@ -23,13 +26,25 @@ type ReserveOption func(*reserveConfig)
 // day or the policy's max_ttl.
 func TTL(ttl time.Duration) ReserveOption { return func(c *reserveConfig) { c.ttl = ttl } }
 
+// MaxHold sets for how long a reservation renews itself, so that a forgotten one does not hold its
+// permits forever. It must be positive, and is an hour by default.
+func MaxHold(maxHold time.Duration) ReserveOption {
+	return func(c *reserveConfig) { c.maxHold = maxHold }
+}
+
 // ID names a reservation: while it is open, reserving the same checks with the same ID returns it
 // again and counts nothing more. The default is random.
+//
+// A call with an ID that fails or is abandoned is not undone, since the application may repeat it.
 func ID(id string) ReserveOption { return func(c *reserveConfig) { c.id = id } }
 
 // A Reservation holds estimated costs until the real ones are known, and one permit of each
-// concurrency limit. It renews itself until it is settled, cancelled or closed, so always defer
-// [Reservation.Close].
+// concurrency limit. It renews itself until it is settled, cancelled or closed, or until [MaxHold],
+// so always defer [Reservation.Close].
+//
+// Settling, cancelling and closing are clean-up: they finish, within the client's timeout, even if
+// their context has ended. While every endpoint's circuit breaker is open, they return nil at once
+// and are attempted in the background.
 //
 // If it was denied, or allowed by a fallback, it holds nothing and its methods do nothing. It is
 // safe for concurrent use.
@@ -37,8 +52,8 @@ type Reservation struct {
 	AtomicDecision
 
 	client        *Client
-	path          string // empty if nothing is held
-	estimates     []uint64
+	path          string  // empty if nothing is held
+	checks        []Check // with the estimates
 	stopRenewing  context.CancelFunc
 	renewalErrors chan error
 	ended         atomic.Bool
@@ -46,53 +61,128 @@ type Reservation struct {
 
 // Reserve counts the costs of all checks as estimates, or none of them. The caller must test
 // Allowed. ctx bounds this call only, not the reservation.
+//
+// If ctx ends or the call times out while the request is in flight, the client finishes it in the
+// background and cancels the reservation.
 func (c *Client) Reserve(ctx context.Context, checks []Check, options ...ReserveOption) (*Reservation, error) {
-	cfg := reserveConfig{ttl: time.Minute}
+	cfg := reserveConfig{ttl: time.Minute, maxHold: time.Hour}
 	for _, option := range options {
 		option(&cfg)
 	}
-	if cfg.ttl < time.Millisecond {
-		return nil, invalid("bad-request", "the time to live must be at least 1ms, but is %v", cfg.ttl)
-	}
-	if cfg.id == "" {
-		cfg.id = rand.Text() // makes resending safe
-	}
-	body, err := encodeChecks(checks, cfg.ttl, cfg.id)
+	r := &Reservation{client: c, checks: slices.Clone(checks)}
+	sent := time.Now()
+	result, err := c.decide(OperationReserve, checks, func() (AtomicDecision, error) {
+		reply := c.reserve(ctx, r.checks, cfg)
+		r.path = reply.path
+		return reply.result, reply.err
+	})
 	if err != nil {
 		return nil, err
 	}
-	if err := ctx.Err(); err != nil {
-		return nil, contextError(err, false)
+
+	r.AtomicDecision = result
+	if r.path != "" {
+		r.renewalErrors = make(chan error, 1)
+		ctx, r.stopRenewing = context.WithTimeout(context.Background(), cfg.maxHold)
+		go r.keepOpen(ctx, sent, cfg.ttl.Truncate(time.Millisecond))
 	}
-	sent := time.Now()
-	resp, err := c.transport.call(ctx, request{method: http.MethodPost, path: "/v1/reservations", body: body})
-	if err != nil {
-		result, err := c.degrade(checks, err)
-		if err != nil {
-			return nil, err
-		}
-		return &Reservation{AtomicDecision: result}, nil
-	}
-	result, token, failure := decodeAtomicDecision(resp, len(checks))
-	if failure != nil {
-		return nil, failure
-	}
-	r := &Reservation{AtomicDecision: result, client: c}
-	if token == "" {
-		return r, nil
-	}
-	r.path = "/v1/reservations/" + url.PathEscape(token)
-	for _, check := range checks {
-		r.estimates = append(r.estimates, check.cost)
-	}
-	r.renewalErrors = make(chan error, 1)
-	ctx, r.stopRenewing = context.WithCancel(context.Background())
-	go r.keepOpen(ctx, sent, cfg.ttl.Truncate(time.Millisecond))
 	return r, nil
 }
 
-// keepOpen renews until ctx ends or the reservation is lost. The time to live counts from before a
-// request was sent, so the holder gives up before the node does.
+type reserveReply struct {
+	result AtomicDecision
+	path   string // empty if nothing is known to be held
+	err    error
+}
+
+// reserve asks the nodes, and sees to it that a reservation is either returned or cancelled.
+func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig) reserveReply {
+	req, err := cfg.request(checks)
+	if err != nil {
+		return reserveReply{err: err}
+	}
+	if err := ctx.Err(); err != nil {
+		return reserveReply{err: contextError(err, false)}
+	}
+
+	// Without a buffer, both sides agree on whether the caller has received the reply.
+	replies := make(chan reserveReply)
+	c.cleanups.start(func() {
+		reply := c.sendReserve(ctx, req, checks)
+		select {
+		case replies <- reply:
+			if reply.err == nil {
+				return
+			}
+		case <-ctx.Done():
+		}
+		if cfg.id == "" {
+			c.undoReserve(req, checks, reply)
+		}
+	})
+	select {
+	case reply := <-replies:
+		return reply
+	case <-ctx.Done():
+		return reserveReply{err: contextError(ctx.Err(), true)}
+	}
+}
+
+func (cfg reserveConfig) request(checks []Check) (request, error) {
+	if cfg.ttl < time.Millisecond {
+		return request{}, invalid("bad-request", "the time to live must be at least 1ms, but is %v", cfg.ttl)
+	}
+	if cfg.maxHold <= 0 {
+		return request{}, invalid("bad-request", "MaxHold must be positive, but is %v", cfg.maxHold)
+	}
+	id := cfg.id
+	if id == "" {
+		id = fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64()) // makes resending safe
+	}
+	body, err := encodeChecks(checks, cfg.ttl, id)
+	return request{method: http.MethodPost, path: "/v1/reservations", body: body}, err
+}
+
+func (c *Client) sendReserve(ctx context.Context, req request, checks []Check) reserveReply {
+	resp, err := c.transport.send(ctx, req)
+	if err != nil {
+		return reserveReply{err: err}
+	}
+	result, token, failure := decodeAtomicDecision(resp, len(checks))
+	if failure != nil {
+		return reserveReply{err: failure}
+	}
+	if token == "" {
+		return reserveReply{result: result}
+	}
+	return reserveReply{result: result, path: "/v1/reservations/" + url.PathEscape(token)}
+}
+
+// undoReserve cancels what req may have reserved. If that fails too, the time to live ends it.
+func (c *Client) undoReserve(req request, checks []Check, reply reserveReply) {
+	if mayHaveCounted(reply.err) && !errors.Is(reply.err, ErrProtocol) {
+		// Only the token can cancel a reservation, and the same ID yields the same token.
+		req.callOptions = c.background
+		reply = c.sendReserve(context.Background(), req, checks)
+	}
+	if reply.path != "" {
+		cancel := request{method: http.MethodDelete, path: reply.path, noContent: true, callOptions: c.background}
+		_ = c.release(cancel, checks)
+	}
+}
+
+// release sends the request that settles or cancels a reservation of checks.
+func (c *Client) release(req request, checks []Check) error {
+	defer c.denials.invalidate(checks)
+	_, err := c.transport.send(context.Background(), req)
+	if errors.Is(err, ErrUnknownReservation) && mayHaveCounted(err) {
+		return nil // an earlier attempt succeeded, but its response was lost
+	}
+	return err
+}
+
+// keepOpen renews until the reservation is lost or ctx ends, whose deadline is that of [MaxHold].
+// The time to live counts from before a request was sent, so the holder gives up before the node does.
 func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Duration) {
 	lifetime := ttl - ttl/10 // the rest allows for a late timer
 	deadline := sent.Add(lifetime)
@@ -100,20 +190,18 @@ func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Dur
 		sleep(ctx, min(time.Until(sent.Add(ttl/3)), time.Until(deadline)))
 		sent = time.Now()
 		renewCtx, cancel := context.WithDeadline(ctx, deadline)
-		err := r.Renew(renewCtx)
+		err := r.renew(renewCtx, callOptions{ignoreBreakers: true})
 		cancel()
 		switch {
-		case ctx.Err() != nil:
+		case r.ended.Load():
 			return
+		case ctx.Err() != nil:
+			err = expiredError("the reservation has reached its MaxHold and is no longer renewed; stop its work")
 		case err == nil:
 			deadline = sent.Add(lifetime)
 			continue
 		case time.Until(deadline) <= 0:
-			err = &Error{
-				Code:   "reservation-expired",
-				Detail: "the reservation was not renewed within its time to live; stop its work",
-				kind:   ErrUnknownReservation,
-			}
+			err = expiredError("the reservation was not renewed within its time to live; stop its work")
 		}
 		select {
 		case <-r.renewalErrors: // replaced by the newer error
@@ -126,32 +214,40 @@ func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Dur
 	}
 }
 
+func expiredError(detail string) *Error {
+	return &Error{Code: "reservation-expired", Detail: detail, kind: ErrUnknownReservation}
+}
+
 // RenewalErrors delivers the latest failure to renew. [ErrUnknownReservation] means that the
 // reservation and its concurrency permits are lost, and arrives before the time to live runs out.
 // After any other error renewal continues. The channel is never closed.
 func (r *Reservation) RenewalErrors() <-chan error { return r.renewalErrors }
 
 // Renew restarts the time to live. This happens automatically after each third of it.
-func (r *Reservation) Renew(ctx context.Context) error {
+func (r *Reservation) Renew(ctx context.Context) error { return r.renew(ctx, callOptions{}) }
+
+func (r *Reservation) renew(ctx context.Context, options callOptions) error {
 	if r.path == "" {
 		return nil
 	}
-	_, err := r.client.transport.call(ctx, request{method: http.MethodPost, path: r.path + "/renew", noContent: true})
+	req := request{method: http.MethodPost, path: r.path + "/renew", noContent: true, callOptions: options}
+	_, err := r.client.transport.call(ctx, req)
 	return err
 }
 
-// Settle replaces the estimates with the real costs, lower or higher, one for each check.
+// Settle replaces the estimates with the real costs, lower or higher, one for each check. It does so
+// even if ctx has ended.
 func (r *Reservation) Settle(ctx context.Context, costs ...uint64) error {
 	if len(costs) != len(r.Decisions) {
 		return invalid("bad-request", "got %d costs for a reservation of %d checks", len(costs), len(r.Decisions))
 	}
 	body, _ := json.Marshal(map[string][]uint64{"costs": costs}) // integers always encode
-	return r.end(ctx, request{method: http.MethodPost, path: r.path + "/settle", body: body, noContent: true})
+	return r.end(request{method: http.MethodPost, path: r.path + "/settle", body: body, noContent: true})
 }
 
-// Cancel refunds the estimates.
+// Cancel refunds the estimates, even if ctx has ended.
 func (r *Reservation) Cancel(ctx context.Context) error {
-	return r.end(ctx, request{method: http.MethodDelete, path: r.path, noContent: true})
+	return r.end(request{method: http.MethodDelete, path: r.path, noContent: true})
 }
 
 // Close settles at the estimates, within the client's timeout, unless Settle or Cancel was called.
@@ -159,20 +255,28 @@ func (r *Reservation) Close() error {
 	if r.path == "" || r.ended.Swap(true) {
 		return nil
 	}
-	return r.Settle(context.Background(), r.estimates...)
+	estimates := make([]uint64, len(r.checks))
+	for i, check := range r.checks {
+		estimates[i] = check.cost
+	}
+	return r.Settle(context.Background(), estimates...)
 }
 
-func (r *Reservation) end(ctx context.Context, req request) error {
+func (r *Reservation) end(req request) error {
 	if r.path == "" {
 		return nil
 	}
 	r.ended.Store(true)
 	r.stopRenewing()
-	defer r.client.denials.clear()
-	_, err := r.client.transport.call(ctx, req)
-	var e *Error
-	if errors.As(err, &e) && e.kind == ErrUnknownReservation && e.MayHaveCounted {
-		return nil // an earlier attempt succeeded, but its response was lost
+
+	c := r.client
+	if c.transport.balancer.allOpen() {
+		req.callOptions = c.background
+		c.cleanups.start(func() { _ = c.release(req, r.checks) })
+		return nil
 	}
-	return err
+	req.ignoreBreakers = true // the last one may open in the meantime
+	done := make(chan error)
+	c.cleanups.start(func() { done <- c.release(req, r.checks) })
+	return <-done
 }

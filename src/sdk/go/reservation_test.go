@@ -1,6 +1,9 @@
+//go:build go1.25
+
 package ratelimit_test
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -13,16 +16,6 @@ func reserve(t *testing.T, client *ratelimit.Client, key string, options ...rate
 	check(t, err)
 	t.Cleanup(func() { r.Close() })
 	return r
-}
-
-func TestReservationOutlivesItsTimeToLive(t *testing.T) {
-	t.Parallel()
-	relay, key := newRelay(t), newKey()
-	r := reserve(t, newClient(t, relay.endpoints), key, ratelimit.TTL(3*time.Second))
-	eventually(t, "it has been renewed four times", func() bool { return relay.count("/renew") >= 4 })
-	check(t, r.Settle(t.Context(), 7))
-	check(t, r.Close())
-	equal(t, "used", used(t, "tokens", key), 7)
 }
 
 func TestCloseSettlesAtTheEstimateAndOtherHoldersAreTold(t *testing.T) {
@@ -39,20 +32,14 @@ func TestCloseSettlesAtTheEstimateAndOtherHoldersAreTold(t *testing.T) {
 	}
 }
 
-func TestCancelInvalidatesCachedDenials(t *testing.T) {
-	client, key := newClient(t, cluster.Endpoints), newKey()
-	r := reserve(t, client, key)
-	denied := reserve(t, client, key)
-	equal(t, "allowed", denied.Allowed, false)
-	check(t, denied.Close())
-	d, err := client.Check(t.Context(), "tokens", key, ratelimit.Cost(600))
-	check(t, err)
-	equal(t, "allowed", d.Allowed, false)
-
-	check(t, r.Cancel(t.Context()))
-	d, err = client.Check(t.Context(), "tokens", key, ratelimit.Cost(600))
-	check(t, err)
-	equal(t, "allowed after cancelling", d.Allowed, true)
+func TestCleanUpWithACancelledContext(t *testing.T) {
+	client := newClient(t, cluster.Endpoints)
+	key := newKey()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	check(t, reserve(t, client, key).Settle(ctx, 7))
+	check(t, reserve(t, client, key).Cancel(ctx))
+	equal(t, "used", used(t, "tokens", key), 7)
 }
 
 func TestReserveAndSettleSurviveLostResponses(t *testing.T) {

@@ -1,3 +1,5 @@
+//go:build go1.25
+
 package ratelimit
 
 // These tests need a controlled clock, or responses that a node does not give on demand.
@@ -29,12 +31,17 @@ func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
 	return &http.Response{StatusCode: status, Body: io.NopCloser(strings.NewReader(body))}, nil
 }
 
-func stubClient(t *testing.T, respond stub) *Client {
-	client, err := New([]string{"http://node"}, WithTimeout(time.Hour))
+func stubClient(t *testing.T, respond stub, options ...Option) *Client {
+	return stubClientOf(t, []string{"http://node"}, respond, options...)
+}
+
+func stubClientOf(t *testing.T, endpoints []string, respond stub, options ...Option) *Client {
+	client, err := New(endpoints, append([]Option{WithTimeout(time.Hour)}, options...)...)
 	if err != nil {
 		t.Fatal(err)
 	}
-	client.transport.http.RegisterProtocol("http", respond)
+	t.Cleanup(client.Close)
+	client.transport.pool.RegisterProtocol("http", respond)
 	return client
 }
 
@@ -67,12 +74,33 @@ func TestLossIsReportedInTimeWhileARenewalHangs(t *testing.T) {
 				t.Fatal(err)
 			}
 			err = <-r.RenewalErrors()
+			synctest.Wait() // for the abandoned renewal, which has appended too
 			got = append(got, time.Since(start).Seconds())
 			if !errors.Is(err, ErrUnknownReservation) || !slices.Equal(got, want) {
 				t.Errorf("got %v at %v, want a loss at %v", err, got, want)
 			}
 		})
 	}
+}
+
+func TestReservationIsRenewedUntilMaxHold(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		renewals := 0
+		client := stubClient(t, func(r *http.Request) string {
+			if r.URL.Path == "/v1/reservations/token/renew" {
+				renewals++
+				return ""
+			}
+			return `{"allowed": true, "reservation": "token", "decisions": [{"source": "owner"}]}`
+		})
+		r, err := client.Reserve(t.Context(), []Check{NewCheck("p", "k")}, MaxHold(130*time.Second))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := <-r.RenewalErrors(); !errors.Is(err, ErrUnknownReservation) || renewals != 6 {
+			t.Errorf("got %v after %d renewals, want a loss after 6", err, renewals)
+		}
+	})
 }
 
 func TestDenialIsCachedForASecondAndKeepsItsRetryTime(t *testing.T) {

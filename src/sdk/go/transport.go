@@ -1,251 +1,172 @@
 package ratelimit
 
 import (
-	"bytes"
+	"cmp"
 	"context"
-	"crypto/tls"
-	"encoding/json"
-	"errors"
-	"fmt"
-	"io"
-	"maps"
-	"math/rand/v2"
 	"net"
 	"net/http"
-	"net/url"
-	"slices"
-	"strconv"
-	"strings"
-	"sync/atomic"
 	"time"
-	"unicode"
 )
 
-const (
-	maxNodeTimeout   = time.Minute // the largest timeout_ms that a node accepts
-	maxResponseBytes = 16 << 20
-	retryPause       = 50 * time.Millisecond // after as many failures as there are endpoints
-)
-
-// transport sends requests to the preferred endpoint, and moves to the next when that one fails.
+// transport runs calls: sequences of attempts at the endpoints, within a timeout.
 type transport struct {
-	http      *http.Transport
-	endpoints []string
-	preferred atomic.Int64 // an index into endpoints
-	token     string
-	timeout   time.Duration
+	balancer balancer
+	pool     *http.Transport
+	timeout  time.Duration
+	lifetime context.Context // ends when the client is closed
+	stop     context.CancelFunc
 }
 
-func newTransport(endpoints []string, cfg config) (*transport, error) {
-	t := &transport{token: strings.TrimSpace(cfg.token), timeout: cfg.timeout}
-	switch {
-	case len(endpoints) == 0:
-		return nil, errors.New("ratelimit: no endpoints; pass the URL of at least one node")
-	case t.timeout <= 0:
-		return nil, fmt.Errorf("ratelimit: the timeout must be positive, but is %v", t.timeout)
-	case strings.ContainsFunc(t.token, unicode.IsControl):
-		return nil, errors.New("ratelimit: the token contains a control character")
-	}
-	for _, endpoint := range endpoints {
-		u, err := url.Parse(endpoint)
-		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.RawQuery != "" {
-			return nil, fmt.Errorf("ratelimit: endpoint %q is not a URL such as http://127.0.0.1:7480", endpoint)
-		}
-		if endpoint = strings.TrimRight(endpoint, "/"); !slices.Contains(t.endpoints, endpoint) {
-			t.endpoints = append(t.endpoints, endpoint)
-		}
-	}
-	t.preferred.Store(rand.Int64N(int64(len(t.endpoints))))
-	// This speaks HTTP/1.1, where abandoning a request also discards its possibly dead connection.
-	t.http = &http.Transport{
-		DialContext:         (&net.Dialer{Timeout: t.timeout}).DialContext,
+type callOptions struct {
+	atMostOnce     bool          // repeating the request could undo somebody else's later change
+	ignoreBreakers bool          // try even if all are open, to keep or release a reservation
+	timeout        time.Duration // 0 for the client's
+}
+
+func newTransport(cfg config) *transport {
+	t := &transport{timeout: cfg.timeout, balancer: balancer{rebalanceInterval: cfg.rebalanceInterval}}
+	t.lifetime, t.stop = context.WithCancel(context.Background())
+	// This speaks HTTP/1.1, where a request that times out also discards its possibly dead connection.
+	// Connecting may outlast the attempt that needed the connection, and then serves a later one.
+	connectTimeout := max(cfg.timeout, minBackgroundTimeout)
+	t.pool = &http.Transport{
+		DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
 		TLSClientConfig:     cfg.tls.Clone(),
-		TLSHandshakeTimeout: t.timeout,
+		TLSHandshakeTimeout: connectTimeout,
 		MaxIdleConnsPerHost: 64,
 		IdleConnTimeout:     90 * time.Second, // nodes close idle connections after 2 minutes
 		DisableCompression:  true,
 	}
-	return t, nil
+	for _, url := range cfg.endpoints {
+		t.balancer.endpoints = append(t.balancer.endpoints, newEndpoint(t.lifetime, url, t.pool, cfg))
+	}
+	return t
 }
 
-// leave stops preferring an endpoint, unless another call has already moved on.
-func (t *transport) leave(endpoint int64) {
-	t.preferred.CompareAndSwap(endpoint, (endpoint+1)%int64(len(t.endpoints)))
+// close ends all attempts, probes and connections.
+func (t *transport) close() {
+	t.stop()
+	t.pool.CloseIdleConnections()
 }
 
-// retry calls attempt until it succeeds, fails for a reason other than an outage, or time is up.
-// Unless canResend is set, it also stops after an attempt that may have been executed.
-func (t *transport) retry(ctx context.Context, canResend bool, attempt func(context.Context) *Error) error {
-	if err := ctx.Err(); err != nil {
-		return contextError(err, false)
+// call sends a request with retries. It returns as soon as ctx ends.
+func (t *transport) call(ctx context.Context, r request) (*response, error) {
+	return await(ctx, func() (*response, error) { return t.send(ctx, r) })
+}
+
+// send is like call, but the end of ctx only prevents further attempts.
+func (t *transport) send(ctx context.Context, r request) (*response, error) {
+	// A node may close the connection on an oversized request, which would open the breaker.
+	if size := len(r.path) + len(r.query); size > maxURLBytes {
+		return nil, invalid("bad-request", "the URL has %d bytes, but at most %d are allowed; shorten the key", size, maxURLBytes)
 	}
-	deadline := time.Now().Add(t.timeout)
-	if d, ok := ctx.Deadline(); ok && d.Before(deadline) {
-		deadline = d
+	var resp *response
+	failure := t.retry(ctx, r.callOptions, func(e *endpoint, deadline time.Time) (failure *Error) {
+		resp, failure = e.send(r, deadline)
+		return failure
+	})
+	if failure != nil {
+		failure.MayHaveCounted = failure.MayHaveCounted && r.method != http.MethodGet
+		return nil, failure
 	}
+	return resp, nil
+}
+
+// check is like call for an encoded request of so many checks, which may become part of a batch.
+func (t *transport) check(ctx context.Context, body []byte, checks int) (AtomicDecision, error) {
+	return await(ctx, func() (AtomicDecision, error) {
+		var result AtomicDecision
+		failure := t.retry(ctx, callOptions{}, func(e *endpoint, deadline time.Time) (failure *Error) {
+			result, failure = e.batcher.submit(ctx, body, checks, deadline)
+			return failure
+		})
+		if failure != nil {
+			return AtomicDecision{}, failure
+		}
+		return result, nil
+	})
+}
+
+// retry calls attempt until it succeeds, [retries] gives up, time is up or ctx has ended.
+func (t *transport) retry(ctx context.Context, options callOptions, attempt func(*endpoint, time.Time) *Error) *Error {
+	if t.lifetime.Err() != nil {
+		return closedError(false)
+	}
+	if !options.ignoreBreakers && t.balancer.allOpen() {
+		detail := "every endpoint has failed repeatedly, and is skipped until it answers a probe"
+		return &Error{Code: "unavailable", Detail: detail, kind: ErrUnavailable}
+	}
+
+	timeout := cmp.Or(options.timeout, t.timeout)
+	deadline := time.Now().Add(timeout)
 	// A silent node may use up only half of the time, so that another can still answer.
-	attemptTimeout := time.Until(deadline)
-	if canResend && len(t.endpoints) > 1 {
-		attemptTimeout /= 2
+	maxAttempt := timeout
+	if !options.atMostOnce && len(t.balancer.endpoints) > 1 {
+		maxAttempt /= 2
 	}
+	// An attempt in the last moment would time out even at a healthy endpoint, and count against it.
+	minAttempt := timeout / 10
 
-	mayHaveCounted := false
-	refused := map[string]bool{}
-	for attempts := 1; ; attempts++ {
-		attemptCtx, cancel := context.WithTimeout(ctx, min(attemptTimeout, time.Until(deadline)))
-		failure := attempt(attemptCtx)
-		cancel()
+	history := retries{atMostOnce: options.atMostOnce}
+	e := t.balancer.first()
+	for {
+		failure := attempt(e, time.Now().Add(min(maxAttempt, time.Until(deadline))))
 		if failure == nil {
 			return nil
 		}
-
-		mayHaveCounted = mayHaveCounted || failure.MayHaveCounted
-		isFinal := failure.kind != ErrUnavailable || (mayHaveCounted && !canResend)
-		if failure.refusedBy != "" {
-			// Nothing was sent, so go on until every endpoint has refused.
-			refused[failure.refusedBy] = true
-			isFinal = len(refused) == len(t.endpoints)
+		history.record(e, failure)
+		if failure.suggestsOtherEndpoint() {
+			t.balancer.leave(e)
 		}
 
-		// Pause after each round of the endpoints.
-		if !isFinal && attempts%len(t.endpoints) == 0 {
-			sleep(ctx, min(retryPause, time.Until(deadline)))
+		e = t.balancer.next(e)
+		delay, shouldRetry := history.delay(failure, e)
+		if shouldRetry && delay <= time.Until(deadline)-minAttempt && sleep(ctx, delay) {
+			continue
 		}
-		if err := ctx.Err(); errors.Is(err, context.Canceled) {
-			return contextError(err, mayHaveCounted)
+		result := history.result()
+		if err := ctx.Err(); err != nil {
+			return contextError(err, result.MayHaveCounted)
 		}
-		if isFinal || time.Until(deadline) <= 0 {
-			last := *failure // the calls of a batch share their failure
-			last.MayHaveCounted = mayHaveCounted
-			return &last
-		}
+		return result
 	}
 }
 
-type request struct {
-	method, path, query string
-	header              http.Header
-	body                []byte
-	atMostOnce          bool // repeating the request could undo somebody else's later change
-	noContent           bool // success is 204
+// await returns the result of work, or an error as soon as ctx ends.
+//
+// The attempt in flight then continues until the client's own timeout, because its outcome is what
+// the breaker needs. Suppose that contexts end after 1 ms. If that counted as a failure, an end user
+// could open the breakers of healthy nodes. If the attempt were dropped, a hung node would never be
+// noticed.
+func await[T any](ctx context.Context, work func() (T, error)) (T, error) {
+	var none T
+	if err := ctx.Err(); err != nil {
+		return none, contextError(err, false)
+	}
+	if ctx.Done() == nil {
+		return work()
+	}
+
+	var result T
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		result, err = work()
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		return result, err
+	case <-ctx.Done():
+		return none, contextError(ctx.Err(), true)
+	}
 }
 
-type response struct {
-	endpoint string
-	status   int
-	header   http.Header
-	body     []byte
-}
-
-func (r *response) garbage() *Error {
-	return &Error{
-		Code: "protocol-error",
-		Detail: fmt.Sprintf("unexpected response from %s (status %d, body %.100q); is it a node's HTTP address?",
-			r.endpoint, r.status, r.body),
-		MayHaveCounted: true,
-		kind:           ErrProtocol,
+// sleep returns false, and early, if ctx ends.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-time.After(duration):
+	case <-ctx.Done():
 	}
-}
-
-// call sends a request with retries.
-func (t *transport) call(ctx context.Context, r request) (resp *response, err error) {
-	err = t.retry(ctx, !r.atMostOnce, func(ctx context.Context) (failure *Error) {
-		resp, failure = t.send(ctx, t.preferred.Load(), r)
-		if failure != nil && r.method == http.MethodGet {
-			failure.MayHaveCounted = false
-		}
-		return failure
-	})
-	return resp, err
-}
-
-// send makes one attempt, which ends at the deadline of ctx. A denial is a response.
-func (t *transport) send(ctx context.Context, endpoint int64, r request) (*response, *Error) {
-	resp, err := t.roundTrip(ctx, t.endpoints[endpoint], r)
-	if err != nil {
-		t.leave(endpoint)
-		return nil, networkError(ctx, t.endpoints[endpoint], err)
-	}
-	isSuccess := resp.status/100 == 2 && r.noContent == (resp.status == http.StatusNoContent)
-	if isSuccess {
-		return resp, nil
-	}
-
-	var p problem
-	isDenial := json.Unmarshal(resp.body, &p) == nil && p.Code == "denied"
-	if isDenial && !r.noContent {
-		return resp, nil
-	}
-
-	failure := p.toError()
-	if p.Code == "" || p.Status != resp.status {
-		failure = resp.garbage()
-		if resp.status >= http.StatusBadGateway && resp.status <= http.StatusGatewayTimeout {
-			// A load balancer has responded in place of the node.
-			failure.Code = "unreachable"
-			failure.kind = ErrUnavailable
-		}
-	}
-	if failure.kind == ErrUnavailable || failure.kind == ErrProtocol {
-		t.leave(endpoint)
-	}
-	return nil, failure
-}
-
-func (t *transport) roundTrip(ctx context.Context, endpoint string, r request) (*response, error) {
-	// The node gets a little less time than we have, so that its answer arrives.
-	deadline, _ := ctx.Deadline()
-	timeout := min(max(time.Until(deadline)/10*9, time.Millisecond), maxNodeTimeout)
-	target := endpoint + r.path + "?timeout_ms=" + strconv.FormatInt(timeout.Milliseconds(), 10)
-	if r.query != "" {
-		target += "&" + r.query
-	}
-
-	req, err := http.NewRequestWithContext(ctx, r.method, target, bytes.NewReader(r.body))
-	if err != nil {
-		return nil, err
-	}
-	if r.body != nil {
-		req.Header.Set("Content-Type", "application/json")
-	}
-	if t.token != "" {
-		req.Header.Set("Authorization", "Bearer "+t.token)
-	}
-	maps.Copy(req.Header, r.header)
-
-	resp, err := t.http.RoundTrip(req)
-	if err != nil {
-		return nil, err
-	}
-	defer resp.Body.Close()
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
-	return &response{endpoint, resp.StatusCode, resp.Header, body}, err
-}
-
-// networkError classifies the failure to get an HTTP response. A misconfiguration is no outage:
-// under the Allow fallback it would silently disable all limits.
-func networkError(ctx context.Context, endpoint string, err error) *Error {
-	e := &Error{Code: "unreachable", Detail: endpoint + ": " + err.Error(), kind: ErrUnavailable, cause: err}
-	var op *net.OpError
-	isOp := errors.As(err, &op)
-	isUntrusted := errors.As(err, new(*tls.CertificateVerificationError))
-	isNotTLS := errors.As(err, new(tls.RecordHeaderError))
-	switch {
-	case isOp && op.Op == "dial":
-		e.refusedBy = endpoint
-	case isUntrusted, isOp && op.Op == "remote error": // the latter is a TLS alert
-		e.Code = "tls-failed"
-		e.kind = ErrUnauthorized
-		e.refusedBy = endpoint
-	case ctx.Err() != nil:
-		return contextError(ctx.Err(), true)
-	case isNotTLS, strings.Contains(err.Error(), "malformed"): // net/http has no type for these
-		e.Code = "protocol-error"
-		e.kind = ErrProtocol
-		e.MayHaveCounted = !isNotTLS
-		e.Detail += "; check the endpoint's scheme and port"
-	default:
-		e.MayHaveCounted = true
-	}
-	return e
+	return ctx.Err() == nil
 }

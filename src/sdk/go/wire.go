@@ -9,6 +9,8 @@ import (
 // The HTTP API's limits.
 const (
 	maxKeyBytes    = 256
+	maxChecks      = 16
+	maxURLBytes    = 32 << 10 // half of a request's head
 	maxBodyBytes   = 64 << 10
 	maxBatchBytes  = 1 << 20
 	maxBatchChecks = 1024
@@ -28,6 +30,12 @@ func encodeChecks(checks []Check, ttl time.Duration, id string) ([]byte, error) 
 		Key    string   `json:"key"`
 		Cost   uint64   `json:"cost"`
 		Limit  []string `json:"limit,omitempty"`
+	}
+	if len(checks) == 0 {
+		return nil, invalid("bad-request", "there are no checks; pass at least one")
+	}
+	if len(checks) > maxChecks {
+		return nil, invalid("batch-too-large", "there are %d checks, but at most %d are allowed", len(checks), maxChecks)
 	}
 	wire := make([]wireCheck, len(checks))
 	for i, c := range checks {
@@ -63,20 +71,20 @@ type namedLimit struct {
 // answer is the response to a check or a reservation, or one result of a batch.
 type answer struct {
 	problem
-	Reservation string       `json:"reservation"`
-	Allowed     *bool        `json:"allowed"`
-	RetryAfter  milliseconds `json:"retry_after_ms"`
+	Reservation string `json:"reservation"`
+	Allowed     *bool  `json:"allowed"`
 	Decisions   []struct {
-		Policy       string       `json:"policy"`
-		Allowed      bool         `json:"allowed"`
-		Limit        uint64       `json:"limit"`
-		Window       milliseconds `json:"window_ms"`
-		Remaining    uint64       `json:"remaining"`
-		ResetAfter   milliseconds `json:"reset_after_ms"`
-		RetryAfter   milliseconds `json:"retry_after_ms"`
-		Source       Source       `json:"source"`
-		ShadowDenied bool         `json:"shadow_denied"`
-		Limits       []namedLimit `json:"limits"`
+		Policy         string       `json:"policy"`
+		Allowed        bool         `json:"allowed"`
+		Limit          uint64       `json:"limit"`
+		Window         milliseconds `json:"window_ms"`
+		Remaining      uint64       `json:"remaining"`
+		ResetAfter     milliseconds `json:"reset_after_ms"`
+		RetryAfter     milliseconds `json:"retry_after_ms"`
+		ReplenishAfter milliseconds `json:"replenish_after_ms"`
+		Source         Source       `json:"source"`
+		ShadowDenied   bool         `json:"shadow_denied"`
+		Limits         []namedLimit `json:"limits"`
 	} `json:"decisions"`
 }
 
@@ -94,16 +102,17 @@ func (a *answer) result(r *response, checks int) (AtomicDecision, *Error) {
 			return AtomicDecision{}, r.garbage()
 		}
 		result.Decisions[i] = Decision{
-			Policy:       d.Policy,
-			Allowed:      d.Allowed,
-			Limit:        d.Limit,
-			Window:       d.Window.duration(),
-			Remaining:    d.Remaining,
-			ResetAfter:   d.ResetAfter.duration(),
-			RetryAfter:   d.RetryAfter.duration(),
-			Source:       d.Source,
-			ShadowDenied: d.ShadowDenied,
-			limits:       d.Limits,
+			Policy:         d.Policy,
+			Allowed:        d.Allowed,
+			Limit:          d.Limit,
+			Window:         d.Window.duration(),
+			Remaining:      d.Remaining,
+			ResetAfter:     d.ResetAfter.duration(),
+			RetryAfter:     d.RetryAfter.duration(),
+			ReplenishAfter: d.ReplenishAfter.duration(),
+			Source:         d.Source,
+			ShadowDenied:   d.ShadowDenied,
+			limits:         d.Limits,
 		}
 	}
 	return result, nil

@@ -4,7 +4,6 @@ package grpclimit
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"net"
 	"net/http"
 
@@ -21,11 +20,14 @@ import (
 
 // An Interceptor limits calls, and sends the RateLimit headers as header metadata.
 type Interceptor struct {
-	Client *ratelimit.Client
+	Client ratelimit.Checker
 
-	// Checks returns the policies, keys and costs of a call, which are counted all or not at all.
-	// A call without checks is not limited. request is nil for a stream.
+	// Checks returns the policies, keys, costs and inline limits of a call, which are counted all or
+	// not at all. A call without checks is not limited. request is nil for a stream.
 	Checks func(ctx context.Context, fullMethod string, request any) []ratelimit.Check
+
+	// OmitHeaders leaves out RateLimit and RateLimit-Policy. A denial still has Retry-After.
+	OmitHeaders bool
 
 	// OnDenied returns the error of a denied call, or nil to let it proceed. The default is
 	// ResourceExhausted, or Unavailable if the result is DeniedByOutage, with a RetryInfo detail.
@@ -33,7 +35,8 @@ type Interceptor struct {
 
 	// OnError returns the error of a call that could not be checked, or nil to let it proceed. The
 	// default is Unavailable for an outage and InvalidArgument if [ratelimit.IsCallerError]; any
-	// other error is logged and becomes Internal.
+	// other error becomes Internal. It is not called if the call's context has ended, which its
+	// sender can bring about.
 	OnError func(context.Context, error) error
 }
 
@@ -58,12 +61,7 @@ func (i Interceptor) admit(ctx context.Context, method string, request any) erro
 	if len(checks) == 0 {
 		return nil
 	}
-	// The check ends with the call, but does not see its deadline: otherwise a caller could choose
-	// one so short that the check times out and falls back to allowing.
-	checkCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	defer cancel()
-	defer context.AfterFunc(ctx, cancel)()
-	result, err := i.Client.CheckAll(checkCtx, checks...)
+	result, err := i.Client.CheckAll(ctx, checks...)
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
 	}
@@ -71,11 +69,16 @@ func (i Interceptor) admit(ctx context.Context, method string, request any) erro
 		if i.OnError != nil {
 			return i.OnError(ctx, err)
 		}
-		return errorStatus(ctx, err)
+		return errorStatus(err)
 	}
 
-	header, md := http.Header{}, metadata.MD{}
+	header := http.Header{}
 	result.SetHeaders(header)
+	if i.OmitHeaders {
+		header.Del("RateLimit")
+		header.Del("RateLimit-Policy")
+	}
+	md := metadata.MD{}
 	for name, values := range header {
 		md.Set(name, values...)
 	}
@@ -101,20 +104,19 @@ func denialStatus(result ratelimit.AtomicDecision) error {
 	return s.Err()
 }
 
-func errorStatus(ctx context.Context, err error) error {
+func errorStatus(err error) error {
 	switch {
 	case errors.Is(err, ratelimit.ErrUnavailable):
 		return status.Error(codes.Unavailable, "rate limiter unavailable")
 	case ratelimit.IsCallerError(err):
 		return status.Error(codes.InvalidArgument, "invalid rate limit key or cost")
 	default:
-		slog.ErrorContext(ctx, "rate limit check failed", "error", err)
 		return status.Error(codes.Internal, "rate limit check failed")
 	}
 }
 
 // PeerIP returns the address of the call's peer, for use as a key. Behind a proxy, that is the
-// proxy's address.
+// proxy's address: use [ForwardedIP].
 func PeerIP(ctx context.Context) string {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
@@ -124,4 +126,10 @@ func PeerIP(ctx context.Context) string {
 		return host
 	}
 	return p.Addr.String()
+}
+
+// ForwardedIP is [ratelimit.ForwardedIP] for the call's x-forwarded-for metadata.
+func ForwardedIP(ctx context.Context, proxies int) string {
+	header := http.Header{"X-Forwarded-For": metadata.ValueFromIncomingContext(ctx, "x-forwarded-for")}
+	return ratelimit.ForwardedIP(&http.Request{RemoteAddr: PeerIP(ctx), Header: header}, proxies)
 }

@@ -27,9 +27,12 @@ import (
 
 var cluster *testcluster.Cluster
 
+// down is an endpoint that refuses connections.
+var down = []string{"http://127.0.0.1:1"}
+
 func TestMain(m *testing.M) {
 	var err error
-	if cluster, err = testcluster.Start(); err != nil {
+	if cluster, err = testcluster.Start("--nodes", "1"); err != nil {
 		log.Fatal(err)
 	}
 	defer cluster.Stop()
@@ -38,7 +41,11 @@ func TestMain(m *testing.M) {
 
 // perUser limits by the metadata "user", and by address.
 func perUser(t *testing.T, policy string, endpoints []string, fallback ratelimit.Fallback) grpclimit.Interceptor {
-	client, err := ratelimit.New(endpoints, ratelimit.WithTimeout(30*time.Second), ratelimit.OnUnavailable(fallback))
+	timeout := time.Minute
+	if slices.Equal(endpoints, down) {
+		timeout = 10 * time.Millisecond
+	}
+	client, err := ratelimit.New(endpoints, ratelimit.WithTimeout(timeout), ratelimit.OnUnavailable(fallback))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +127,6 @@ func TestTwoServersPassExactlyTheLimit(t *testing.T) {
 }
 
 func TestStatusCodes(t *testing.T) {
-	down := []string{"http://127.0.0.1:1"}
 	custom := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
 	custom.OnDenied = func(context.Context, ratelimit.AtomicDecision) error { return status.Error(codes.PermissionDenied, "") }
 	custom.OnError = func(context.Context, error) error { return status.Error(codes.Unauthenticated, "") }
@@ -149,6 +155,7 @@ func TestStatusCodes(t *testing.T) {
 
 func TestShortDeadlineDoesNotBypassTheLimit(t *testing.T) {
 	limit := perUser(t, "three", cluster.Endpoints, ratelimit.Allow)
+	limit.OnError = func(context.Context, error) error { return nil }
 	for timeout := time.Microsecond; timeout < 10*time.Millisecond; timeout *= 2 {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		limit.Checks = func(context.Context, string, any) []ratelimit.Check {
@@ -159,5 +166,25 @@ func TestShortDeadlineDoesNotBypassTheLimit(t *testing.T) {
 		if err == nil {
 			t.Errorf("a blocked key passed with a timeout of %v", timeout)
 		}
+	}
+}
+
+func TestOmitHeaders(t *testing.T) {
+	limit := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
+	limit.OmitHeaders = true
+	app := serve(t, limit)
+	for i := range 4 {
+		header, _ := unary(t, app, "discreet")
+		hasRetryTime := header["retry-after"] != nil
+		if header["ratelimit"] != nil || header["ratelimit-policy"] != nil || hasRetryTime != (i == 3) {
+			t.Errorf("call %d: header = %v", i, header)
+		}
+	}
+}
+
+func TestForwardedIP(t *testing.T) {
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("x-forwarded-for", "10.0.0.1, 192.0.2.7"))
+	if got := grpclimit.ForwardedIP(ctx, 1); got != "192.0.2.7" {
+		t.Errorf("got %q", got)
 	}
 }

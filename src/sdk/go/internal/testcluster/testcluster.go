@@ -2,6 +2,7 @@
 package testcluster
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -18,6 +19,7 @@ type Cluster struct {
 	Certs       string   `json:"certs"`
 	AdminToken  string   `json:"admin_token"`
 	ClientToken string   `json:"client_token"`
+	Control     string   `json:"control"`
 
 	script *exec.Cmd
 	stdin  io.Closer
@@ -28,6 +30,9 @@ func RepoPath(path string) string {
 	_, file, _, _ := runtime.Caller(0)
 	return filepath.Join(filepath.Dir(file), "../../../../..", path)
 }
+
+// BinDir returns the directory of the nodes' binaries.
+func BinDir() string { return cmp.Or(os.Getenv("RATELIMIT_BIN_DIR"), RepoPath("target/debug")) }
 
 // Start passes args to cluster.py and waits until the cluster is ready. The nodes stop at the
 // latest when this process exits.

@@ -1,0 +1,185 @@
+package ratelimit
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	maxNodeTimeout   = time.Minute // the largest timeout_ms that a node accepts
+	maxResponseBytes = 16 << 20
+)
+
+// An endpoint makes single attempts at one URL. It never sees a caller's context, so only the node
+// and the network decide whether an attempt fails.
+type endpoint struct {
+	url      string
+	token    string
+	http     http.RoundTripper
+	lifetime context.Context // the client's
+	breaker  breaker
+	batcher  batcher
+}
+
+func newEndpoint(lifetime context.Context, url string, pool http.RoundTripper, cfg config) *endpoint {
+	e := &endpoint{url: url, token: cfg.token, http: pool, lifetime: lifetime}
+	probe := func() {
+		deadline := time.Now().Add(max(cfg.timeout, probePause))
+		_, _ = e.send(request{method: http.MethodGet, path: "/healthz"}, deadline)
+	}
+	e.breaker = breaker{lifetime: lifetime, probe: probe}
+	e.batcher = batcher{send: e.send, slack: cfg.timeout / 20}
+	return e
+}
+
+type request struct {
+	method, path, query string
+	header              http.Header
+	body                []byte
+	noContent           bool // success is 204
+	callOptions
+}
+
+type response struct {
+	endpoint string
+	status   int
+	header   http.Header
+	body     []byte
+}
+
+// send makes one attempt. A denial is a response.
+func (e *endpoint) send(r request, deadline time.Time) (*response, *Error) {
+	started := time.Now()
+	resp, failure := e.roundTrip(r, deadline)
+	if failure == nil {
+		failure = resp.failure(r)
+	}
+	if failure != nil && failure.isTransportFailure {
+		failure.recordInBreaker = sync.OnceFunc(func() { e.breaker.recordFailure(started) })
+	} else {
+		// A rejected certificate closes the breaker too, or else it would be hidden by the fallback.
+		e.breaker.recordResponse()
+	}
+	return resp, failure
+}
+
+func (e *endpoint) roundTrip(r request, deadline time.Time) (*response, *Error) {
+	ctx, cancel := context.WithDeadline(e.lifetime, deadline)
+	defer cancel()
+	var isConnected atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GetConn: func(string) { isConnected.Store(false) },
+		GotConn: func(httptrace.GotConnInfo) { isConnected.Store(true) },
+	})
+
+	// The node gets less time than we have, so that its answer arrives even if the policy fails closed.
+	timeout := min(max(time.Until(deadline)/5*4, time.Millisecond), maxNodeTimeout)
+	target := e.url + r.path + "?timeout_ms=" + strconv.FormatInt(timeout.Milliseconds(), 10)
+	if r.query != "" {
+		target += "&" + r.query
+	}
+	req, err := http.NewRequestWithContext(ctx, r.method, target, bytes.NewReader(r.body))
+	if err != nil {
+		return nil, invalid("bad-request", "%v", err)
+	}
+	if r.body != nil {
+		req.Header.Set("Content-Type", "application/json")
+	}
+	if e.token != "" {
+		req.Header.Set("Authorization", "Bearer "+e.token)
+	}
+	maps.Copy(req.Header, r.header)
+
+	resp, err := e.http.RoundTrip(req)
+	if err != nil {
+		return nil, e.networkError(ctx, err, isConnected.Load())
+	}
+	defer resp.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
+	if err != nil {
+		return nil, e.networkError(ctx, err, true)
+	}
+	return &response{e.url, resp.StatusCode, resp.Header, body}, nil
+}
+
+// networkError classifies the failure to get an HTTP response. A misconfiguration is no outage:
+// under the Allow fallback it would silently disable all limits.
+func (e *endpoint) networkError(attempt context.Context, err error, wasSent bool) *Error {
+	var op *net.OpError
+	isTLSAlert := errors.As(err, &op) && op.Op == "remote error"
+	isUntrusted := errors.As(err, new(*tls.CertificateVerificationError))
+	isNotTLS := errors.As(err, new(tls.RecordHeaderError))
+	isNotHTTP := strings.Contains(err.Error(), "malformed") // net/http has no type for this
+
+	detail := e.url + ": " + err.Error()
+	switch {
+	case e.lifetime.Err() != nil:
+		return closedError(wasSent)
+	case isUntrusted, isTLSAlert:
+		return &Error{Code: "tls-failed", Detail: detail, kind: ErrUnauthorized, cause: err, wasNotSent: true}
+	case isNotTLS, isNotHTTP:
+		detail += "; check the endpoint's scheme and port"
+		return &Error{Code: "protocol-error", Detail: detail, MayHaveCounted: wasSent, kind: ErrProtocol, cause: err}
+	case attempt.Err() != nil:
+		// This does not wrap context.DeadlineExceeded, which stands for the caller's own deadline.
+		return transportError("deadline-exceeded", e.url+" did not answer in time", wasSent)
+	default:
+		failure := transportError("unreachable", detail, wasSent)
+		failure.cause = err
+		return failure
+	}
+}
+
+// failure returns the error that r stands for as the response to req, if any.
+func (r *response) failure(req request) *Error {
+	isSuccess := r.status/100 == 2 && req.noContent == (r.status == http.StatusNoContent)
+	if isSuccess {
+		return nil
+	}
+
+	var p problem
+	isFromNode := json.Unmarshal(r.body, &p) == nil && p.Code != "" && p.Status == r.status
+	var failure *Error
+	switch {
+	case isFromNode && p.Code == "denied" && !req.noContent:
+		return nil
+	case isFromNode:
+		failure = p.toError()
+	case r.status >= http.StatusBadGateway && r.status <= http.StatusGatewayTimeout:
+		// Even a 503 may have been counted: Envoy sends it when the node resets the connection.
+		detail := fmt.Sprintf("a proxy at %s could not reach a node (status %d)", r.endpoint, r.status)
+		failure = transportError("unreachable", detail, true)
+	default:
+		return r.garbage()
+	}
+
+	seconds, err := strconv.ParseUint(r.header.Get("Retry-After"), 10, 32)
+	if err == nil && failure.RetryAfter == 0 {
+		failure.RetryAfter = time.Duration(seconds) * time.Second
+	}
+	return failure
+}
+
+func (r *response) garbage() *Error {
+	return &Error{
+		Code: "protocol-error",
+		Detail: fmt.Sprintf("unexpected response from %s (status %d, body %.100q); is it a node's HTTP address?",
+			r.endpoint, r.status, r.body),
+		MayHaveCounted: true,
+		kind:           ErrProtocol,
+	}
+}

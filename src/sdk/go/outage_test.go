@@ -1,0 +1,136 @@
+//go:build go1.25
+
+package ratelimit
+
+// These tests of outages run on a controlled clock. The conformance table has those with real nodes.
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// A slowNode denies each check after 10 ms, unless it hangs.
+type slowNode struct {
+	hangs atomic.Bool
+	log   strings.Builder
+}
+
+// client returns a client that fails open, so each grant is that of the fallback.
+func (n *slowNode) client(t *testing.T) *Client {
+	respond := func(r *http.Request) string {
+		if n.hangs.Load() {
+			<-r.Context().Done()
+		}
+		sleep(r.Context(), 10*time.Millisecond)
+		return stubDenial(0)(r)
+	}
+	logger := slog.New(slog.NewTextHandler(&n.log, nil))
+	return stubClient(t, respond, WithTimeout(3*time.Second), OnUnavailable(Allow), WithLogger(logger))
+}
+
+// checkImpatiently gives a check 1 ms, and then pauses for 100 ms.
+func checkImpatiently(client *Client) (Decision, error) {
+	defer time.Sleep(100 * time.Millisecond)
+	ctx, cancel := context.WithTimeout(context.Background(), time.Millisecond)
+	defer cancel()
+	return client.Check(ctx, "p", "k")
+}
+
+func TestShortContextsAreNoOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var node slowNode
+		client := node.client(t)
+		for range 100 {
+			d, err := checkImpatiently(client)
+			if d.Allowed || !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrUnavailable) {
+				t.Fatalf("got %+v, %v; want the context's error", d, err)
+			}
+		}
+		if node.log.Len() > 0 {
+			t.Errorf("logged %s", &node.log)
+		}
+	})
+}
+
+func TestHungNodeIsNoticedDespiteShortContextsAndRecoversWithoutCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var node slowNode
+		client := node.client(t)
+		for range 2 {
+			node.hangs.Store(true)
+			for range 40 {
+				checkImpatiently(client)
+			}
+			if d, err := checkImpatiently(client); d.Source != SourceDegraded {
+				t.Fatalf("during the outage: got %+v, %v", d, err)
+			}
+
+			node.hangs.Store(false)
+			time.Sleep(10 * time.Second)
+			if d, err := client.Check(t.Context(), "p", "k"); d.Source != SourceOwner {
+				t.Fatalf("after the outage: got %+v, %v", d, err)
+			}
+		}
+	})
+}
+
+func TestBatchCountsOnceTowardsTheBreaker(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var node slowNode
+		node.hangs.Store(true)
+		client := node.client(t)
+		var wg sync.WaitGroup
+		for range 50 { // a lone check, and a batch of the others
+			wg.Go(func() { client.Check(t.Context(), "p", "k") })
+		}
+		wg.Wait()
+
+		node.hangs.Store(false)
+		if d, err := client.Check(t.Context(), "p", "k"); d.Source != SourceOwner {
+			t.Errorf("got %+v, %v", d, err)
+		}
+	})
+}
+
+func TestLongOutageIsLoggedOncePerMinute(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var node slowNode
+		node.hangs.Store(true)
+		client := node.client(t)
+		for range 150 {
+			client.Check(t.Context(), "p", "k")
+			time.Sleep(time.Second)
+		}
+		log := node.log.String()
+		if strings.Count(log, "\n") != 3 || !strings.HasSuffix(log, "cause=unavailable policies=[p] suppressed=59\n") {
+			t.Errorf("logged:\n%s", log)
+		}
+	})
+}
+
+func TestSilentEndpointIsLeftWithinOneCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var hosts []string
+		client := stubClientOf(t, []string{"http://silent", "http://node"}, func(r *http.Request) string {
+			hosts = append(hosts, r.Host)
+			if r.Host == "silent" {
+				<-r.Context().Done()
+			}
+			return stubDenial(0)(r)
+		}, WithTimeout(time.Second))
+		client.PreferFirstEndpoint()
+		client.Check(t.Context(), "p", "k")
+		client.Check(t.Context(), "p", "k")
+		if got := strings.Join(hosts, " "); got != "silent node node" {
+			t.Errorf("the requests went to: %s", got)
+		}
+	})
+}

@@ -1,0 +1,88 @@
+package ratelimit
+
+import (
+	"math/rand/v2"
+	"slices"
+	"time"
+)
+
+const (
+	maxRequests    = 5 // per call, not counting attempts that got no connection
+	maxResends     = 2 // of a request that may have been counted
+	initialBackoff = 50 * time.Millisecond
+	maxBackoff     = time.Second
+)
+
+// retries is the history of one call's failures, and decides whether and when to try again:
+//
+//	failure                           retry
+//	not sent                          until the deadline
+//	may have been counted             at most twice, and never if atMostOnce
+//	any other outage                  up to five requests in total
+//	a certificate was rejected        once at each other endpoint
+//	anything else                     never
+//
+// A retry follows a backoff, unless the failure was about one endpoint and another is left to try.
+type retries struct {
+	atMostOnce bool
+
+	failure   *Error // the one to report
+	requests  int
+	uncertain int         // requests that may have been counted
+	tried     []*endpoint // since the last backoff
+	recorded  []*endpoint // whose breakers have counted this call
+	backoff   time.Duration
+	notBefore time.Time // the latest retry time that a node has given
+}
+
+// record notes that an attempt at e failed.
+func (r *retries) record(e *endpoint, failure *Error) {
+	r.tried = append(r.tried, e)
+	if !failure.wasNotSent {
+		r.requests++
+	}
+	if failure.MayHaveCounted {
+		r.uncertain++
+	}
+	if retryAt := time.Now().Add(failure.RetryAfter); retryAt.After(r.notBefore) {
+		r.notBefore = retryAt
+	}
+	if failure.isTransportFailure && !slices.Contains(r.recorded, e) {
+		r.recorded = append(r.recorded, e)
+		failure.recordInBreaker()
+	}
+
+	// Suppose that a node says that the policy fails closed, and the retry times out. Reporting the
+	// timeout would let the Allow fallback override the policy.
+	wouldWeaken := r.failure != nil && !r.failure.mayFailOpen() && failure.mayFailOpen()
+	if !wouldWeaken {
+		r.failure = failure
+	}
+}
+
+// delay returns how long to wait after the latest failure before trying next, or false to give up.
+func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
+	isRetriable := latest.wasNotSent || latest.kind == ErrUnavailable
+	isExhausted := r.requests >= maxRequests || r.uncertain > maxResends || (r.atMostOnce && r.uncertain > 0)
+	isAboutEndpoint := latest.wasNotSent || latest.isTransportFailure || latest.Code == "unavailable"
+	switch {
+	case !isRetriable, isExhausted:
+		return 0, false
+	case isAboutEndpoint && !slices.Contains(r.tried, next):
+		return 0, true
+	case r.failure.kind == ErrUnauthorized:
+		return 0, false
+	}
+
+	r.tried = nil
+	r.backoff = min(max(2*r.backoff, initialBackoff), maxBackoff)
+	jitter := rand.N(r.backoff / 2)
+	return max(r.backoff, time.Until(r.notBefore)) + jitter, true
+}
+
+// result returns the error of the whole call.
+func (r *retries) result() *Error {
+	result := *r.failure // the calls of a batch share their failure
+	result.MayHaveCounted = r.uncertain > 0
+	return &result
+}
