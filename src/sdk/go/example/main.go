@@ -1,5 +1,5 @@
-// Command example serves HTTP with a limit per user and a limit per address. It needs a node
-// with the policies "user" and "ip".
+// Command example serves HTTP with a limit per user and a limit per address. It uses the
+// policies that tools/dev serves.
 //
 //	go run ./example -endpoints http://127.0.0.1:7480
 //	curl -i 'http://127.0.0.1:8080/?user=alice'
@@ -26,8 +26,8 @@ func main() {
 	}
 	limit := ratelimit.Middleware{Client: limiter, Checks: func(r *http.Request) []ratelimit.Check {
 		return []ratelimit.Check{
-			ratelimit.NewCheck("user", r.URL.Query().Get("user")),
-			ratelimit.NewCheck("ip", ratelimit.RemoteIP(r)),
+			ratelimit.NewCheck("api", r.URL.Query().Get("user")),
+			ratelimit.NewCheck("per-address", ratelimit.RemoteIP(r)),
 		}
 	}}
 	hello := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "hello") })

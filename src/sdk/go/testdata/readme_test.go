@@ -1,0 +1,59 @@
+// TestReadmes appends the examples of README.md to this file, and runs it in a module of its own.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	"distributed-rate-limiter/ratelimit"
+	"distributed-rate-limiter/ratelimit/grpclimit"
+	"distributed-rate-limiter/ratelimit/ratelimittest"
+)
+
+func Example() {
+	main()
+	// Output: true 98
+}
+
+func TestFunctions(t *testing.T) {
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	limiter, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute))
+	check(err)
+	defer limiter.Close()
+	check(generate(t.Context(), limiter, "customer"))
+	check(administer(t.Context(), limiter))
+
+	checks := []ratelimit.Check{ratelimit.NewCheck("llm", "forgetful")}
+	reservation, err := limiter.Reserve(t.Context(), checks, ratelimit.MaxHold(time.Millisecond))
+	check(err)
+	for !isLost(reservation) {
+		time.Sleep(time.Millisecond)
+	}
+
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	check(err)
+	server := newServer(limiter)
+	healthpb.RegisterHealthServer(server, health.NewServer())
+	go server.Serve(listener)
+	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	check(err)
+	_, err = healthpb.NewHealthClient(conn).Check(t.Context(), &healthpb.HealthCheckRequest{})
+	check(err)
+}
