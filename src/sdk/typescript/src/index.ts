@@ -17,6 +17,7 @@ export {
   UnknownReservationError,
 } from "./errors.js";
 export { rateLimitHeaders } from "./headers.js";
+export type { Limiter } from "./middleware.js";
 export type { ClientOptions } from "./options.js";
 export type { Logger, Outcome } from "./reporter.js";
 export type { Reservation, ReserveOptions } from "./reservation.js";

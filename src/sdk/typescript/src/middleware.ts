@@ -1,22 +1,39 @@
 // The part of the middleware that does not depend on a framework.
 
-import type { Client } from "./client.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
 import { rateLimitHeaders } from "./headers.js";
 import type { AtomicDecision, Check } from "./types.js";
+import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 type Computed<Request, T> = (request: Request) => T | Promise<T>;
+
+/** What the middleware needs of a `Client`. A test can pass a stub instead. */
+export interface Limiter {
+  checkAll(checks: readonly Check[]): Promise<AtomicDecision>;
+}
 
 /** Describes how to derive a check from a request. */
 export interface Rule<Request> {
   policy: string | Computed<Request, string>;
   /** A request whose key is missing or too long is rejected with 400; see `skip`. */
-  key: Computed<Request, string | undefined>;
-  /** Defaults to 1. */
+  key: Computed<Request, string | number | undefined>;
+  /** Defaults to 1. A request whose cost is negative or not whole is rejected with 400. */
   cost?: number | Computed<Request, number>;
-  limit?: Check["limit"];
+  /**
+   * Inline limits such as `"100/min"`, which need `allow_inline_limits`. If a function gives one key
+   * different windows, vary `policy` with them, because a shorter window drops older counts.
+   */
+  limit?: Check["limit"] | Computed<Request, Check["limit"]>;
   /** Exempts a request from this rule. */
   skip?: Computed<Request, boolean>;
+}
+
+export interface MiddlewareOptions {
+  /**
+   * Whether to send `RateLimit` and `RateLimit-Policy`. Defaults to true. `Retry-After` is always
+   * sent.
+   */
+  headers?: boolean;
 }
 
 /** Why a request is rejected. */
@@ -41,31 +58,88 @@ const INVALID = { status: 400, message: "The rate limit key or cost is invalid" 
 /** Keys and costs come from the incoming request, so these are its sender's fault. */
 const SENDER_ERRORS = ["key-empty", "key-too-long", "cost-above-limit"];
 
-export async function evaluate<Request>(
-  client: Client,
-  rules: Rule<Request> | readonly Rule<Request>[],
-  request: Request,
-): Promise<Verdict> {
-  const checks: Check[] = [];
-  for (const { policy, key, cost, limit, skip } of [rules].flat()) {
-    if (await skip?.(request)) continue;
-    checks.push({
-      policy: typeof policy === "function" ? await policy(request) : policy,
-      key: (await key(request)) ?? "",
-      cost: typeof cost === "function" ? await cost(request) : cost,
-      limit,
-    });
+const RULE_TYPES: OptionTypes<Rule<unknown>> = {
+  policy: ["string", "function"],
+  key: ["function"],
+  cost: ["number", "function", "undefined"],
+  limit: ["string", "array", "function", "undefined"],
+  skip: ["function", "undefined"],
+};
+const OPTION_TYPES = { headers: ["boolean", "undefined"], onRejected: ["function", "undefined"] };
+
+/** Validates the arguments of `rateLimit`, and returns a function that decides a request. */
+export function createEvaluator<Request>(
+  limiter: Limiter,
+  ruleOrRules: Rule<Request> | readonly Rule<Request>[],
+  options: MiddlewareOptions,
+): (request: Request) => Promise<Verdict> {
+  const rules = [ruleOrRules].flat();
+  validateClient("rateLimit", limiter, "checkAll");
+  validateOptions("rateLimit", options, OPTION_TYPES);
+  if (rules.length === 0) throw new TypeError("rateLimit needs at least one rule");
+  rules.forEach(validateRule);
+
+  return async (request) => {
+    const checks: Check[] = [];
+    for (const rule of rules) {
+      if (await rule.skip?.(request)) continue;
+      const check = await checkOf(rule, request);
+      if (!check) return { headers: {}, rejection: { ...INVALID } };
+      checks.push(check);
+    }
+    if (checks.length === 0) return { headers: {} };
+
+    const verdict = await decide(limiter, checks);
+    if (options.headers === false) {
+      delete verdict.headers.RateLimit;
+      delete verdict.headers["RateLimit-Policy"];
+    }
+    return verdict;
+  };
+}
+
+function validateRule<Request>(rule: Rule<Request>): void {
+  validateOptions("a rule", rule, RULE_TYPES);
+  const { policy, cost, limit } = rule;
+  if (policy === "") throw new TypeError('"policy" of a rule must not be empty');
+  if (typeof cost === "number" && !isValidCost(cost)) {
+    throw new TypeError(`"cost" of a rule must be a whole number from 0, but is ${cost}`);
   }
-  if (checks.length === 0) return { headers: {} };
+  if (limit === undefined || typeof limit === "function") return;
+  const limits = [limit].flat();
+  if (limits.length === 0 || limits.some((each) => typeof each !== "string" || each === "")) {
+    throw new TypeError('"limit" of a rule must be one or more limits such as "100/min"');
+  }
+}
+
+/** Returns nothing if the request's key or cost cannot be sent, such as the list in `?id=1&id=2`. */
+async function checkOf<Request>(rule: Rule<Request>, request: Request): Promise<Check | undefined> {
+  const key = (await rule.key(request)) ?? "";
+  const isValidKey = typeof key === "string" ? !/\p{Surrogate}/u.test(key) : Number.isFinite(key);
+  const cost = typeof rule.cost === "function" ? await rule.cost(request) : (rule.cost ?? 1);
+  if (!isValidKey || !isValidCost(cost)) return undefined;
+
+  const policy = typeof rule.policy === "function" ? await rule.policy(request) : rule.policy;
+  const limit = typeof rule.limit === "function" ? await rule.limit(request) : rule.limit;
+  return { policy, key: String(key), cost, limit };
+}
+
+function isValidCost(cost: number): boolean {
+  return Number.isSafeInteger(cost) && cost >= 0;
+}
+
+async function decide(limiter: Limiter, checks: readonly Check[]): Promise<Verdict> {
   try {
-    const decision = await client.checkAll(checks);
+    const decision = await limiter.checkAll(checks);
     const headers = rateLimitHeaders(decision);
     if (decision.allowed) return { headers, decision };
-    const isOutage = decision.decisions.every((each) => each.allowed || each.source === "degraded");
+    const denials = decision.decisions.filter((each) => !each.allowed);
+    const isOutage = denials.length > 0 && denials.every((each) => each.source === "degraded");
     return { headers, decision, rejection: { ...(isOutage ? UNAVAILABLE : DENIED), decision } };
   } catch (error) {
     if (error instanceof UnavailableError) {
-      return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, error } };
+      const retryAfter = String(Math.max(1, Math.ceil(error.retryAfterMs / 1000)));
+      return { headers: { "Retry-After": retryAfter }, rejection: { ...UNAVAILABLE, error } };
     }
     if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
       return { headers: {}, rejection: { ...INVALID, error } };

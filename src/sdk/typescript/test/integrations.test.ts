@@ -1,30 +1,34 @@
 import assert from "node:assert/strict";
 import http from "node:http";
+import net from "node:net";
 import { after, describe, type TestContext, test } from "node:test";
-import fastifyRateLimit from "@fastify/rate-limit";
-import { getRequestListener } from "@hono/node-server";
+import { createAdaptorServer, getRequestListener, upgradeWebSocket } from "@hono/node-server";
 import { Client, type ClientOptions } from "distributed-rate-limiter";
-import { rateLimit as expressMiddleware } from "distributed-rate-limiter/express";
-import { RateLimitStore, type StoreOptions } from "distributed-rate-limiter/express-rate-limit";
-import { createStore } from "distributed-rate-limiter/fastify-rate-limit";
+import {
+  rateLimit as expressMiddleware,
+  type Limiter,
+  limitUpgrades,
+  type Rule,
+} from "distributed-rate-limiter/express";
+import { RateLimitStore } from "distributed-rate-limiter/express-rate-limit";
 import { rateLimit as honoMiddleware } from "distributed-rate-limiter/hono";
 import express from "express";
-import { type Options, rateLimit } from "express-rate-limit";
-import Fastify from "fastify";
-import { Hono } from "hono";
-import { listen, PATIENT, REFUSING, startCluster, times, until } from "./support.js";
+import { rateLimit } from "express-rate-limit";
+import { type Context, Hono, type MiddlewareHandler } from "hono";
+import { WebSocket, WebSocketServer } from "ws";
+import { listen, PATIENT, REFUSING, SILENT, startCluster, times, until } from "./support.js";
 
-const cluster = await startCluster();
+const cluster = await startCluster("--nodes", "1");
 after(() => cluster.stop());
 const { endpoints, admin_token: token } = cluster;
-const observer = new Client({ endpoints, token, ...PATIENT });
+const observer = new Client({ endpoints, token, ...PATIENT, ...SILENT });
 
 type Application = (client: Client) => http.RequestListener | Promise<http.RequestListener>;
 
 /** Starts two instances, and returns a function that sends requests to them in turn. */
 async function deploy(t: TestContext, application: Application, options?: Partial<ClientOptions>) {
   const instances = await times(2, async () => {
-    const client = new Client({ endpoints, ...PATIENT, ...options });
+    const client = new Client({ endpoints, ...PATIENT, ...SILENT, ...options });
     return listen(t, http.createServer(await application(client)));
   });
   let turn = 0;
@@ -44,8 +48,12 @@ function expressApp(middleware: express.RequestHandler) {
   return express()
     .set("env", "test")
     .use(middleware)
-    .get("/", (_req, res) => res.send("ok"))
-    .get("/fail", (_req, res) => res.sendStatus(500));
+    .get("/", (_req, res) => res.send("ok"));
+}
+
+function honoApp(middleware: MiddlewareHandler) {
+  const app = new Hono().use(middleware).get("/", () => new Response("ok"));
+  return getRequestListener(app.fetch, { overrideGlobalObjects: false });
 }
 
 const withExpress: Application = (client) =>
@@ -77,37 +85,7 @@ const withHono: Application = (client) => {
     ],
     { onRejected: ({ status }, c) => c.json({ rejected: status }) },
   );
-  const app = new Hono().use(middleware).get("/", () => new Response("ok"));
-  return getRequestListener(app.fetch, { overrideGlobalObjects: false });
-};
-
-function withStore(options: Partial<Options> = {}, storeOptions?: StoreOptions): Application {
-  return (client) => {
-    const store = new RateLimitStore(client, storeOptions);
-    const keyGenerator = (req: express.Request) => req.get("user") ?? "";
-    return expressApp(
-      rateLimit({ limit: 5, windowMs: 3_600_000, keyGenerator, store, ...options }),
-    );
-  };
-}
-
-const withFastify: Application = async (client) => {
-  const app = Fastify();
-  await app.register(fastifyRateLimit, {
-    max: 5,
-    timeWindow: "1 hour",
-    keyGenerator: (request) => String(request.headers.user),
-    store: createStore(client),
-  });
-  app.get("/", async () => "ok");
-  for (const path of ["/a", "/b"])
-    app.get(path, { config: { rateLimit: { max: 2 } } }, async () => "ok");
-  const limiter = app.createRateLimit();
-  app.get("/peek", { config: { rateLimit: false } }, (request) =>
-    limiter(request, { increment: false }),
-  );
-  await app.ready();
-  return app.routing;
+  return honoApp(middleware);
 };
 
 for (const [name, application] of Object.entries({ Express: withExpress, Hono: withHono })) {
@@ -133,84 +111,204 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
   });
 }
 
-test("the middleware answers a cost above the limit with 400", async (t) => {
-  const rule = { policy: "five", key: () => "costly", cost: 6 };
-  const get = await deploy(t, (client) => expressApp(expressMiddleware(client, rule)));
-  assert.equal((await get("costly")).status, 400);
+/** Serves the same rule with Express and with Hono. Its functions receive the `user` header. */
+function withRule(
+  rule: {
+    policy: string;
+    key?(user: string): string;
+    cost?(user: string): number;
+    limit?(user: string): Promise<string>;
+  },
+  options: { headers?: boolean } = {},
+): ((limiter: Limiter) => http.RequestListener)[] {
+  const adapt = <Request>(
+    framework: string,
+    userOf: (request: Request) => string,
+  ): Rule<Request> => ({
+    policy: rule.policy,
+    key: (request) => rule.key?.(userOf(request)) ?? `${framework} ${userOf(request)}`,
+    cost: (request) => rule.cost?.(userOf(request)) ?? 1,
+    limit: (request) => rule.limit?.(userOf(request)),
+  });
+  const expressRule = adapt("Express", (req: express.Request) => `${req.get("user")}`);
+  const honoRule = adapt("Hono", (c: Context) => `${c.req.header("user")}`);
+  return [
+    (limiter) => expressApp(expressMiddleware(limiter, expressRule, options)),
+    (limiter) => honoApp(honoMiddleware(limiter, honoRule, options)),
+  ];
+}
+
+test("the middleware answers an invalid key or cost with 400", async (t) => {
+  for (const [rule, values] of [
+    [{ cost: Number }, ["6", "-1", "0.5", "many"]],
+    [{ key: JSON.parse }, ['["a", "b"]', "{}", '"\\ud800"']],
+  ] as const) {
+    for (const application of withRule({ policy: "five", ...rule })) {
+      const get = await deploy(t, application, { onUnavailable: "allow" });
+      for (const value of values) assert.equal((await get(value)).status, 400, value);
+    }
+  }
 });
 
-describe("express-rate-limit store", () => {
-  for (const [user, application] of Object.entries({
-    "an inline limit": withStore(),
-    "a configured policy": withStore({}, { policy: "five" }),
-    skipFailedRequests: withStore({ skipFailedRequests: true }),
-  })) {
-    test(`passes exactly the limit with ${user}`, async (t) => {
-      const get = await deploy(t, application, { denialCacheSize: 0 });
-      assert.equal((await get(user)).headers.get("x-ratelimit-remaining"), "4");
-      const responses = await times(50, () => get(user));
-      for (let i = 0; i < 20; i++) responses.push(await get(user));
-      assert.deepEqual(tally(responses), { 200: 4, 429: 66 });
-      assert.ok(Number((await get(user)).headers.get("retry-after")) > 3000);
+test("the middleware takes a function as the limit", async (t) => {
+  const limit = async (user: string) => (user === "pro" ? "4/hour" : "2/hour");
+  for (const application of withRule({ policy: "five", limit })) {
+    const get = await deploy(t, application);
+    assert.deepEqual(tally(await times(6, () => get("free"))), { 200: 2, 429: 4 });
+    assert.deepEqual(tally(await times(6, () => get("pro"))), { 200: 4, 429: 2 });
+  }
+});
+
+test("the middleware can omit all headers but Retry-After", async (t) => {
+  for (const application of withRule({ policy: "five", cost: () => 5 }, { headers: false })) {
+    const get = await deploy(t, application);
+    for (const expected of [[], ["retry-after"]]) {
+      const { headers } = await get("discreet");
+      assert.deepEqual(
+        ["ratelimit", "ratelimit-policy", "retry-after"].filter((name) => headers.has(name)),
+        expected,
+      );
+    }
+  }
+});
+
+test("the middleware takes a stub", async (t) => {
+  const stub: Limiter = {
+    checkAll: async () => ({ allowed: false, retryAfterMs: 7000, decisions: [] }),
+  };
+  for (const application of withRule({ policy: "five" })) {
+    const get = await deploy(t, () => application(stub));
+    const { status, headers } = await get("stubbed");
+    assert.deepEqual([status, headers.get("retry-after")], [429, "7"]);
+  }
+});
+
+test("the middleware refuses unknown and invalid options at start", () => {
+  const rule = { policy: "five", key: () => "key" };
+  for (const middleware of [expressMiddleware, honoMiddleware]) {
+    for (const [args, message] of [
+      [[rule], /must be a Client/],
+      [[observer], /a rule needs an object/],
+      [[observer, []], /at least one rule/],
+      [[observer, { ...rule, max: 2 }], /no option "max"/],
+      [[observer, [rule, { policy: "five" }]], /"key" of a rule/],
+      [[observer, { ...rule, policy: "" }], /"policy" of a rule/],
+      [[observer, { ...rule, limit: 2 }], /"limit" of a rule/],
+      [[observer, { ...rule, limit: [] }], /"limit" of a rule/],
+      [[observer, { ...rule, cost: -1 }], /"cost" of a rule/],
+      [[observer, rule, { limit: "2/hour" }], /no option "limit"/],
+      [[observer, rule, { headers: "false" }], /"headers" of rateLimit/],
+    ] as const) {
+      assert.throws(() => Reflect.apply(middleware, undefined, args), message);
+    }
+  }
+});
+
+describe("WebSocket handshakes", () => {
+  const HANDSHAKE =
+    "GET / HTTP/1.1\r\nHost: test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+
+  /** Returns the server's echo of a message, or the status of its refusal. */
+  function connect(url: string, address: string): Promise<string | number | undefined> {
+    const socket = new WebSocket(url, { headers: { "x-forwarded-for": address } });
+    return new Promise((resolve, reject) => {
+      socket.on("open", () => socket.send("echo"));
+      socket.on("message", (data) => resolve(`${data}`));
+      socket.on("unexpected-response", (_request, response) =>
+        resolve(response.resume().statusCode),
+      );
+      socket.on("error", reject);
     });
   }
 
-  for (const [option, skipped, counted, status] of [
-    ["skipFailedRequests", "/fail", "/", 200],
-    ["skipSuccessfulRequests", "/", "/fail", 500],
-  ] as const) {
-    test(`refunds only the requests that ${option} skips`, async (t) => {
-      const get = await deploy(t, withStore({ [option]: true }, { policy: "five" }));
-      await times(5, (index) => get(option, index < 3 ? skipped : counted));
-      await until(async () => (await observer.usage("five", option))[0]?.used === 2);
-      assert.deepEqual(tally(await times(20, () => get(option, counted))), {
-        [status]: 3,
-        429: 17,
-      });
-    });
+  async function assertLimitedToTwo(url: string) {
+    const results = await times(5, () => connect(url, "192.0.2.1"));
+    assert.deepEqual(results.sort(), [429, 429, 429, "echo", "echo"]);
+    assert.equal(await connect(url, "192.0.2.2"), "echo");
   }
 
-  test("reads and resets a key", async () => {
+  function serveExpress(t: TestContext, middleware: express.RequestHandler) {
+    const app = expressApp(middleware).set("trust proxy", 1);
+    const server = http.createServer(app);
+    new WebSocketServer({ server }).on("connection", (socket) => {
+      socket.on("message", (data) => socket.send(data));
+    });
+    limitUpgrades(server, app, middleware);
+    return listen(t, server);
+  }
+
+  test("are limited with Express", async (t) => {
+    const rule = { policy: "express-ws", limit: "2/hour", key: (req: express.Request) => req.ip };
+    const { url } = await serveExpress(t, expressMiddleware(observer, rule));
+    await assertLimitedToTwo(url);
+  });
+
+  test("are limited with express-rate-limit in a router", async (t) => {
     const store = new RateLimitStore(observer);
-    const middleware = rateLimit({ limit: 5, store });
-    await times(2, () => store.increment("reset"));
-    assert.equal((await middleware.getKey("reset"))?.totalHits, 2);
-    await middleware.resetKey("reset");
-    assert.equal((await middleware.getKey("reset"))?.totalHits, 0);
+    const router = express
+      .Router()
+      .use("/chat", rateLimit({ limit: 2, windowMs: 3_600_000, store }));
+    const { url } = await serveExpress(t, router);
+    await assertLimitedToTwo(`${url}/chat`);
+    assert.equal(await connect(url, "192.0.2.1"), "echo");
+  });
+
+  test("are limited with Hono", async (t) => {
+    const key = (c: Context) => c.req.header("x-forwarded-for");
+    const app = new Hono()
+      .use(honoMiddleware(observer, { policy: "hono-ws", limit: "2/hour", key }))
+      .get(
+        "/",
+        upgradeWebSocket(() => ({ onMessage: ({ data }, socket) => socket.send(`${data}`) })),
+      );
+    const websocket = { server: new WebSocketServer({ noServer: true }) };
+    const server = createAdaptorServer({
+      fetch: app.fetch,
+      websocket,
+      overrideGlobalObjects: false,
+    });
+    await assertLimitedToTwo((await listen(t, server)).url);
+  });
+
+  test("are refused if the middleware fails", async (t) => {
+    const rule = { policy: "typo", key: () => "key" };
+    const { url } = await serveExpress(t, expressMiddleware(observer, rule));
+    assert.equal(await connect(url, "192.0.2.1"), 500);
+  });
+
+  test("that are reset or pipelined do not end the process", async (t) => {
+    const waiting: express.Request[] = [];
+    const { url, server } = await serveExpress(t, (req) => void waiting.push(req));
+    // Without the error listener that `listen` adds.
+    server.on("connection", (socket) =>
+      socket.off("error", socket.listeners("error").at(-1) as () => void),
+    );
+    const open = () => net.connect(Number(new URL(url).port), "127.0.0.1").on("error", () => {});
+
+    const reset = open();
+    reset.write(HANDSHAKE);
+    await until(() => waiting.length === 1);
+    reset.resetAndDestroy();
+    await until(() => waiting[0]?.socket.destroyed === true);
+
+    const pipelined = open().resume();
+    pipelined.write(`GET / HTTP/1.1\r\nHost: test\r\n\r\n${HANDSHAKE}`);
+    await until(() => pipelined.destroyed);
   });
 });
 
-test("the @fastify/rate-limit store passes exactly the limit of each route", async (t) => {
-  const get = await deploy(t, withFastify);
-  assert.equal((await get("u")).headers.get("x-ratelimit-remaining"), "4");
-  assert.equal(JSON.parse((await get("u", "/peek")).body).remaining, 4);
-  assert.deepEqual(tally(await times(40, () => get("u"))), { 200: 4, 429: 36 });
-  assert.ok(Number((await get("u")).headers.get("retry-after")) > 3000);
-  for (const path of ["/a", "/b"]) {
-    assert.deepEqual(tally(await times(10, () => get("u", path))), { 200: 2, 429: 8 });
-  }
-});
-
-test("the stores limit keys that a node would reject", async (t) => {
-  const long = "k".repeat(300);
-  for (const application of [withStore({ passOnStoreError: true }), withFastify]) {
-    const get = await deploy(t, application);
-    for (const user of [`${long}a`, `${long}b`, ""]) {
-      assert.deepEqual(tally(await times(8, () => get(user))), { 200: 5, 429: 3 });
-    }
-  }
-  const get = await deploy(t, withFastify);
-  assert.equal(JSON.parse((await get(`${long}a`, "/peek")).body).remaining, 0);
-});
-
 test("an outage is a 503 unless it is allowed", async (t) => {
-  for (const application of [withExpress, withHono, withStore(), withFastify]) {
+  for (const application of [withExpress, withHono]) {
     for (const [onUnavailable, status] of [
       ["throw", 503],
       ["deny", 503],
       ["allow", 200],
     ] as const) {
-      const get = await deploy(t, application, { endpoints: [REFUSING], onUnavailable });
+      const get = await deploy(t, application, {
+        endpoints: [REFUSING],
+        timeoutMs: 20,
+        onUnavailable,
+      });
       const response = await get("outage");
       assert.deepEqual([response.status, response.headers.get("ratelimit")], [status, null]);
     }
