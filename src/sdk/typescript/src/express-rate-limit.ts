@@ -1,13 +1,18 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { ClientRateLimitInfo, Options, Store } from "express-rate-limit";
 import type { Client } from "./client.js";
-import { InvalidRequestError } from "./errors.js";
-import type { Reservation } from "./reservation.js";
-import { type Counter, counterOfDecision, counterOfUsage, inlineLimit, storeKey } from "./store.js";
-import type { Decision } from "./types.js";
-
-/** A request that takes longer than this stays counted, even if it should be skipped. */
-const REFUND_PERIOD_MS = 300_000;
+import {
+  type Count,
+  type Counter,
+  failOpenOnlyInOutage,
+  InlineCounter,
+  PolicyCounter,
+  parseLimit,
+  parseWindow,
+  refund,
+  storeKey,
+} from "./store.js";
+import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 export interface StoreOptions {
   /**
@@ -15,16 +20,16 @@ export interface StoreOptions {
    * the middleware's `limit` and `windowMs` are sent inline, which needs `allow_inline_limits`.
    */
   policy?: string;
-  /** Is prepended to keys, to separate limiters that have the same policy or the same numbers. */
+  /** Is prepended to keys, to separate limiters that have the same policy or the same window. */
   prefix?: string;
 }
 
-interface Hit {
-  key: string;
-  reservation?: Reservation;
-}
+const OPTION_TYPES: OptionTypes<StoreOptions> = {
+  policy: ["string", "undefined"],
+  prefix: ["string", "undefined"],
+};
 
-/** A store for express-rate-limit. Each middleware needs its own instance. */
+/** A store for express-rate-limit and express-slow-down. Each middleware needs its own instance. */
 export class RateLimitStore implements Store {
   readonly localKeys = false;
   /** Identifies this store's counts, for the middleware's detection of double counting. */
@@ -32,84 +37,127 @@ export class RateLimitStore implements Store {
   readonly #client: Client;
   readonly #options: StoreOptions;
   #middleware: Options | undefined;
-  // `decrement` is only given a key, and is also called for requests that were denied and so never
-  // counted. The asynchronous context tells it which request, if any, to refund.
-  readonly #currentHit = new AsyncLocalStorage<Hit>();
+  #counter: (clientKey: string) => Counter = () => {
+    throw new TypeError("pass this RateLimitStore to rateLimit() or slowDown() before using it");
+  };
+  // `decrement` is only given a key, and is also called for requests that were denied and so hold
+  // no permit. The asynchronous context tells it which request, if any, to refund.
+  readonly #currentRequest = new AsyncLocalStorage<{ key: string; count?: Count }>();
+  // Resets and refunds in progress, by key. Applications do not await them, and rely on the next
+  // request seeing their effect, as it does on a Redis connection.
+  readonly #changes = new Map<string, Promise<unknown>>();
 
+  /** @throws {TypeError} If an option is unknown or invalid. */
   constructor(client: Client, options: StoreOptions = {}) {
+    validateClient("RateLimitStore", client, "check");
+    validateOptions("RateLimitStore", options, OPTION_TYPES);
     this.#client = client;
     this.#options = options;
   }
 
-  init(options: Options): void {
-    this.#middleware = options;
-    this.prefix = `${this.#target("").policy}:${this.#options.prefix ?? ""}`;
+  /** Makes `rateLimit()` or `slowDown()` throw if its options cannot be honoured. */
+  init(middleware: Options): void {
+    try {
+      this.#configure(middleware);
+    } catch (error) {
+      // The middleware only logs what `init` throws, but its next step is to read `resetKey`.
+      Object.defineProperty(this, "resetKey", {
+        get() {
+          throw error;
+        },
+      });
+      throw error;
+    }
   }
 
-  async increment(clientKey: string): Promise<ClientRateLimitInfo> {
-    const { policy, key, limit, max, windowMs, mayRefund } = this.#target(clientKey);
-    if (max === 0) return toInfo({ hits: 1, resetAfterMs: windowMs });
-    let decision: Decision | undefined;
-    if (mayRefund) {
-      const hit: Hit = { key: clientKey };
-      // This must precede the first `await`, to take effect in the caller.
-      this.#currentHit.enterWith(hit);
-      try {
-        const options = { limit, ttlMs: REFUND_PERIOD_MS, autoRenew: false };
-        hit.reservation = await this.#client.reserve(policy, key, options);
-        decision = hit.reservation.decisions[0];
-      } catch (error) {
-        // Beyond the bound on a key's open reservations, requests are counted without a refund.
-        if (!(error instanceof InvalidRequestError && error.code === "too-many-reservations")) {
-          throw error;
-        }
-      }
+  async increment(key: string): Promise<ClientRateLimitInfo> {
+    const request: { key: string; count?: Count } = { key };
+    // This must precede the first `await`, to take effect in the caller.
+    if (this.#mayRefund()) this.#currentRequest.enterWith(request);
+    try {
+      await this.#changes.get(key);
+      request.count = await this.#counter(key).increment();
+      return toInfo(request.count);
+    } catch (error) {
+      if (!this.#middleware?.passOnStoreError) throw error;
+      return toInfo(failOpenOnlyInOutage(error));
     }
-    decision ??= await this.#client.check(policy, key, { limit });
-    return toInfo(counterOfDecision(decision, max));
   }
 
   /** Refunds the current request, for `skipFailedRequests` and `skipSuccessfulRequests`. */
-  async decrement(clientKey: string): Promise<void> {
-    const hit = this.#currentHit.getStore();
-    if (hit?.key !== clientKey) return;
-    const { reservation } = hit;
-    hit.reservation = undefined;
-    // Older versions of the middleware leave a rejection unhandled, which would end the process.
-    // A refund that fails only leaves the request counted.
-    await reservation?.cancel().catch(() => {});
+  async decrement(key: string): Promise<void> {
+    const request = this.#currentRequest.getStore();
+    if (!request?.count || request.key !== key) return;
+    const refunded = refund(request.count);
+    request.count = undefined;
+    this.#trackChange(key, refunded);
+    await refunded;
   }
 
-  async get(clientKey: string): Promise<ClientRateLimitInfo> {
-    const { policy, key, limit, max } = this.#target(clientKey);
-    return toInfo(counterOfUsage(await this.#client.usage(policy, key, { limit }), max));
+  async get(key: string): Promise<ClientRateLimitInfo> {
+    await this.#changes.get(key);
+    return toInfo(await this.#counter(key).read());
   }
 
-  /** Needs a client with an admin token. */
-  async resetKey(clientKey: string): Promise<void> {
-    const { policy, key, limit } = this.#target(clientKey);
-    await this.#client.reset(policy, key, { limit });
+  /**
+   * Clears a key's counts. With the option `policy`, this needs an admin token. A failure is logged,
+   * and rejects the promise, but does not end the process if nobody awaits it.
+   */
+  resetKey(key: string): Promise<void> {
+    const reset = this.#counter(key).reset();
+    const logger = this.#middleware?.logger ?? console;
+    const logged = reset.catch((error) => logger.error(error, "rate limiter: resetKey failed"));
+    this.#trackChange(key, logged);
+    return reset;
   }
 
-  #target(clientKey: string) {
-    if (typeof this.#middleware?.limit !== "number") {
+  #configure(middleware: Options): void {
+    if (this.#middleware) {
+      throw new TypeError("this RateLimitStore is already in use; create one for each middleware");
+    }
+    this.#middleware = middleware;
+
+    // A store sees neither what a function returns, nor the `delayAfter` of express-slow-down,
+    // which passes a limit of 0. A key's first hit then starts its window, and the rest are excess.
+    const given =
+      typeof middleware.limit === "function" ? 0 : parseLimit("limit", middleware.limit);
+    const isLimitHidden = given === 0;
+    const limit = isLimitHidden ? 1 : given;
+    const windowMs = parseWindow("windowMs", middleware.windowMs);
+    const refundable = this.#mayRefund();
+
+    const { policy: configured, prefix = "" } = this.#options;
+    if (configured !== undefined && isLimitHidden) {
       throw new TypeError(
-        "RateLimitStore needs a numeric limit; to vary it by request, use distributed-rate-limiter/express",
+        'RateLimitStore cannot apply a policy to express-slow-down, or with a function or 0 as the limit; remove its option "policy"',
       );
     }
-    const { limit: max, windowMs, skipFailedRequests, skipSuccessfulRequests } = this.#middleware;
-    const { policy, prefix = "" } = this.#options;
-    return {
-      policy: policy ?? `express-${max}-${windowMs}`,
-      key: storeKey(prefix + clientKey),
-      limit: policy ? undefined : inlineLimit(max, windowMs),
-      max,
-      windowMs,
-      mayRefund: skipFailedRequests || skipSuccessfulRequests,
+    // Different windows need different names, or each would be taken for a change of the other.
+    const policy = configured ?? `express-${isLimitHidden ? "hits-" : ""}${windowMs}`;
+    this.prefix = `${policy}:${prefix}`;
+
+    // A node groups keys that are IPv6 addresses by network, which would override `ipv6Subnet`.
+    const keyPrefix = configured === undefined ? `rl:${prefix}` : prefix;
+    this.#counter = (clientKey) => {
+      const options = { policy, key: storeKey(keyPrefix + clientKey), limit, windowMs, refundable };
+      if (configured !== undefined) return new PolicyCounter(this.#client, options);
+      return new InlineCounter(this.#client, options, isLimitHidden ? "decisive" : "reported");
     };
+  }
+
+  #mayRefund(): boolean {
+    const { skipFailedRequests, skipSuccessfulRequests } = this.#middleware ?? {};
+    return Boolean(skipFailedRequests || skipSuccessfulRequests);
+  }
+
+  #trackChange(key: string, change: Promise<void>): void {
+    const all = Promise.allSettled([this.#changes.get(key), change]).then(() => {
+      if (this.#changes.get(key) === all) this.#changes.delete(key);
+    });
+    this.#changes.set(key, all);
   }
 }
 
-function toInfo({ hits, resetAfterMs }: Counter): ClientRateLimitInfo {
+function toInfo({ hits, resetAfterMs }: Count): ClientRateLimitInfo {
   return { totalHits: hits, resetTime: new Date(Date.now() + resetAfterMs) };
 }

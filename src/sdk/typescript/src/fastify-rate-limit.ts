@@ -1,70 +1,201 @@
 import type { FastifyRateLimitStore, FastifyRateLimitStoreCtor } from "@fastify/rate-limit";
 import type { Client } from "./client.js";
-import { type Counter, counterOfDecision, counterOfUsage, inlineLimit, storeKey } from "./store.js";
+import {
+  type Count,
+  type CounterOptions,
+  currentWindow,
+  type Excess,
+  failOpenOnlyInOutage,
+  InlineCounter,
+  parseLimit,
+  parseWindow,
+  refund,
+  storeKey,
+} from "./store.js";
+import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
+
+/** How many of a process's latest hits can be refunded. */
+const MAX_REFUNDABLE_HITS = 10_000;
 
 type Callback = (error: Error | null, result?: { current: number; ttl: number }) => void;
 
-/** What the plugin passes to `child`, which differs from its type declarations. */
-interface ChildOptions {
-  max?: unknown;
+/** What the plugin passes to a store and to `child`, which differs from its type declarations. */
+interface LimiterOptions {
+  timeWindow?: unknown;
+  /** -1 if there is no ban. */
+  ban?: number;
+  continueExceeding?: boolean;
+  exponentialBackoff?: boolean;
+  skipOnError?: boolean;
+  /** Absent for the global limiter, and empty for one that belongs to no route. */
   routeInfo?: { method?: string | string[]; url?: string };
 }
 
 export interface StoreOptions {
-  /** Is prepended to keys, to separate applications that share a cluster. */
+  /** Is prepended to keys. It replaces `nameSpace`, which the plugin does not pass to a store. */
   prefix?: string;
 }
+
+const OPTION_TYPES: OptionTypes<StoreOptions> = { prefix: ["string", "undefined"] };
 
 /**
  * Returns the `store` option for `@fastify/rate-limit`. The plugin's `max` and `timeWindow` are
  * sent as an inline limit, so the cluster must set `allow_inline_limits`.
+ *
+ * Registering the plugin, or a route, fails if its options cannot be honoured.
+ *
+ * @throws {TypeError} If an option is unknown or invalid.
  */
 export function createStore(client: Client, options: StoreOptions = {}): FastifyRateLimitStoreCtor {
-  return class Store implements FastifyRateLimitStore {
-    #prefix = options.prefix ?? "";
-
-    incr(key: string, callback: Callback, windowMs: number, max: number): void {
-      respond(callback, async () => {
-        if (max === 0) return { hits: 1, resetAfterMs: windowMs };
-        const limit = inlineLimit(max, windowMs);
-        const decision = await client.check(policyName(windowMs), this.#key(key), { limit });
-        return counterOfDecision(decision, max);
-      });
-    }
-
-    read(key: string, callback: Callback, windowMs: number, max: number): void {
-      respond(callback, async () => {
-        if (max === 0) return { hits: 0, resetAfterMs: windowMs };
-        const limit = inlineLimit(max, windowMs);
-        const usages = await client.usage(policyName(windowMs), this.#key(key), { limit });
-        return counterOfUsage(usages, max);
-      });
-    }
-
-    /** Gives a route its own counts. A limiter without a route is identified by its limit. */
-    child(childOptions: object): FastifyRateLimitStore {
-      const { routeInfo, max }: ChildOptions = childOptions;
-      const limiter = typeof max === "number" ? max : "dynamic";
-      const scope = routeInfo?.url ? `${routeInfo.method}${routeInfo.url}` : limiter;
-      const child = new Store();
-      child.#prefix = `${this.#prefix}${scope} `;
-      return child;
-    }
-
-    #key(clientKey: string): string {
-      return storeKey(this.#prefix + clientKey);
+  validateClient("createStore", client, "check");
+  validateOptions("createStore", options, OPTION_TYPES);
+  const shared = { client, prefix: options.prefix ?? "", recentHits: new RecentHits() };
+  return class extends Store {
+    constructor(limiter: LimiterOptions) {
+      super(shared, limiter);
     }
   };
 }
 
-/** Different windows need different names, or each would be taken for a change of the other. */
-function policyName(windowMs: number): string {
-  return `fastify-${windowMs}`;
+/** What a store has in common with its children. */
+interface Shared {
+  client: Client;
+  prefix: string;
+  recentHits: RecentHits;
 }
 
-function respond(callback: Callback, count: () => Promise<Counter>): void {
-  count().then(
-    ({ hits, resetAfterMs }) => callback(null, { current: hits, ttl: resetAfterMs }),
-    callback,
-  );
+class Store implements FastifyRateLimitStore {
+  /**
+   * A refund needs a reservation for every hit, so only the stores of `createRateLimit(options)`
+   * and `rateLimit(options)` have this. Without it the plugin throws, even with `skipOnError`.
+   */
+  readonly decr: FastifyRateLimitStore["decr"];
+  readonly #shared: Shared;
+  readonly #limiter: LimiterOptions;
+  readonly #prefix: string;
+  readonly #excess: Excess;
+
+  constructor(shared: Shared, limiter: LimiterOptions) {
+    const { timeWindow, routeInfo } = limiter;
+    if (typeof timeWindow !== "function") parseWindow("timeWindow", timeWindow);
+    const scope = routeInfo ? `${routeInfo.method ?? "manual"}${routeInfo.url ?? ""}` : "global";
+    this.#shared = shared;
+    this.#limiter = limiter;
+    this.#prefix = `${shared.prefix}${scope} `;
+    this.#excess = excessOf(limiter);
+    if (routeInfo && routeInfo.url === undefined) this.decr = this.#refund;
+  }
+
+  incr(key: string, callback: Callback, windowMs: number, max: number): void {
+    this.#respond(callback, async () => {
+      const options = this.#counterOptions(key, windowMs, max);
+      const counter = await this.#counter(options, { startsWindow: true });
+      const count = await counter.increment();
+      if (options.refundable) this.#shared.recentHits.add(options, count);
+      return count;
+    });
+  }
+
+  read(key: string, callback: Callback, windowMs: number, max: number): void {
+    this.#respond(callback, async () => {
+      const counter = await this.#counter(this.#counterOptions(key, windowMs, max));
+      return counter.read();
+    });
+  }
+
+  /** Gives a route its own counts. As in Redis, the limiters without a route share theirs. */
+  child(limiter: object): FastifyRateLimitStore {
+    return new Store(this.#shared, limiter);
+  }
+
+  #refund(key: string, callback: Callback, windowMs: number, max: number): void {
+    this.#respond(callback, async () => {
+      const options = this.#counterOptions(key, windowMs, max);
+      const count = this.#shared.recentHits.take(options);
+      if (count) await refund(count);
+      const counter = await this.#counter(options);
+      return counter.read();
+    });
+  }
+
+  #counterOptions(clientKey: string, timeWindow: number, max: number): CounterOptions {
+    const windowMs = parseWindow("timeWindow", timeWindow);
+    return {
+      // Different windows need different names, or each would be taken for a change of the other.
+      // But a function could return a new window, and so get new counts, for every request.
+      policy: this.#isWindowComputed() ? "fastify" : `fastify-${windowMs}`,
+      key: storeKey(this.#prefix + clientKey),
+      limit: parseLimit("max", max),
+      windowMs,
+      refundable: this.decr !== undefined,
+    };
+  }
+
+  async #counter(options: CounterOptions, { startsWindow = false } = {}): Promise<InlineCounter> {
+    const { client } = this.#shared;
+    const windowMs = this.#isWindowComputed()
+      ? await currentWindow(client, options, startsWindow)
+      : options.windowMs;
+    return new InlineCounter(client, { ...options, windowMs }, this.#excess);
+  }
+
+  #isWindowComputed(): boolean {
+    return typeof this.#limiter.timeWindow === "function";
+  }
+
+  #respond(callback: Callback, operation: () => Promise<Count>): void {
+    const count = this.#limiter.skipOnError ? operation().catch(failOpenOnlyInOutage) : operation();
+    count.then(
+      ({ hits, resetAfterMs }) => callback(null, { current: hits, ttl: resetAfterMs }),
+      callback,
+    );
+  }
+}
+
+/** Refuses the options that need a count of denials that outlives the window. */
+function excessOf({ ban = -1, continueExceeding, exponentialBackoff }: LimiterOptions): Excess {
+  const bans = ban >= 0;
+  if (continueExceeding && bans) {
+    throw new TypeError(
+      "the distributed-rate-limiter store cannot combine ban with continueExceeding; remove one",
+    );
+  }
+  // In the plugin's own stores, this takes priority over `exponentialBackoff`.
+  if (continueExceeding) return "penalized";
+  if (exponentialBackoff) {
+    throw new TypeError(
+      "the distributed-rate-limiter store does not support exponentialBackoff; use continueExceeding or ban",
+    );
+  }
+  return bans ? "reported" : "ignored";
+}
+
+interface RecentHit {
+  policy: string;
+  key: string;
+  count: Count;
+  wasDenied: boolean;
+  expiresAt: number;
+}
+
+/** The hits that may still be refunded. The plugin names only the key of a refund, not its hit. */
+class RecentHits {
+  readonly #hits: RecentHit[] = [];
+
+  add({ policy, key, limit }: CounterOptions, count: Count): void {
+    const expiresAt = performance.now() + count.resetAfterMs;
+    this.#hits.push({ policy, key, count, wasDenied: count.hits > limit, expiresAt });
+    if (this.#hits.length > MAX_REFUNDABLE_HITS) this.#hits.shift();
+  }
+
+  /** Takes denials first: refunding a denied request must not free another request's permit. */
+  take({ policy, key }: CounterOptions): Count | undefined {
+    const now = performance.now();
+    const candidates = this.#hits.filter(
+      (hit) => hit.key === key && hit.policy === policy && hit.expiresAt > now,
+    );
+    const hit = candidates.findLast(({ wasDenied }) => wasDenied) ?? candidates.at(-1);
+    if (hit) this.#hits.splice(this.#hits.indexOf(hit), 1);
+    return hit?.count;
+  }
 }

@@ -1,44 +1,299 @@
-// What the stores for other rate limiting libraries have in common.
+// What the stores for other rate limiting libraries, their *hosts*, have in common.
 
 import { createHash } from "node:crypto";
-import { UnavailableError } from "./errors.js";
+import type { Client } from "./client.js";
+import { RateLimiterError, UnavailableError } from "./errors.js";
 import { isLongerThan, MAX_KEY_BYTES } from "./protocol.js";
-import type { Decision, Usage } from "./types.js";
+import type { Reservation } from "./reservation.js";
+import type { Decision } from "./types.js";
 
-/** The state of a key as such libraries expect it: they deny a request if `hits > limit`. */
-export interface Counter {
+const MAX_WINDOW_MS = 366 * 24 * 3_600_000;
+/** A limit that is never reached, for keys that only count. */
+const UNREACHABLE_LIMIT = Number.MAX_SAFE_INTEGER;
+/** A hit that is older than this stays counted. */
+const REFUND_PERIOD_MS = 300_000;
+
+/** The state of a key as hosts expect it: they deny a request if `hits > limit`. */
+export interface Count {
   hits: number;
   resetAfterMs: number;
+  /** Cancelling this refunds the hit. */
+  reservation?: Reservation;
+}
+
+/** The hits of one key. */
+export interface Counter {
+  increment(): Promise<Count>;
+  read(): Promise<Count>;
+  reset(): Promise<void>;
+}
+
+export interface CounterOptions {
+  /** A configured policy, or the name of an inline one. */
+  policy: string;
+  key: string;
+  limit: number;
+  windowMs: number;
+  refundable: boolean;
 }
 
 /**
- * Hashes a key that a node would reject. These libraries can be told to ignore a store's errors,
- * and a client could then bypass the limit by choosing such a key.
+ * What a host does with the number of hits beyond the limit:
+ *
+ * - `ignored`: nothing, so they need not be counted.
+ * - `reported`: it denies them all, and passes the number on or bans by it.
+ * - `penalized`: each one keeps the key denied for another window.
+ * - `decisive`: it compares the number with a limit that the store is not told.
  */
+export type Excess = "ignored" | "reported" | "penalized" | "decisive";
+
+/**
+ * Counts hits under an inline limit.
+ *
+ * Hosts expect every hit to be counted, but a node does not count what it denies. That excess goes
+ * to a second policy: under a limit of 5, the eighth hit finds 5 permits used and an excess of 3.
+ * One sliding window for both would never again admit a caller who stays above the rate.
+ */
+export class InlineCounter implements Counter {
+  readonly #client: Client;
+  readonly #options: CounterOptions;
+  readonly #excess: Excess;
+  readonly #excessPolicy: string;
+
+  constructor(client: Client, options: CounterOptions, excess: Excess) {
+    this.#client = client;
+    this.#options = options;
+    this.#excess = excess;
+    this.#excessPolicy = `${options.policy}-excess`;
+  }
+
+  async increment(): Promise<Count> {
+    const { limit, windowMs } = this.#options;
+    if (limit === 0 || (await this.#isPenalized())) return this.#countExcess(windowMs);
+
+    const hit = await countHit(this.#client, this.#options, inlineLimit(limit, windowMs));
+    const count = countOf(hit, limit);
+    if (hit.decision.allowed) return count;
+    if (hit.decision.source === "blocked") return { ...count, hits: UNREACHABLE_LIMIT };
+    return this.#countExcess(count.resetAfterMs);
+  }
+
+  async read(): Promise<Count> {
+    const { policy, limit } = this.#options;
+    const admitted = await this.#peek(policy);
+    if (this.#excess === "ignored") return admitted;
+
+    const excess = await this.#peek(this.#excessPolicy);
+    const hits = Math.max(admitted.hits, limit) + excess.hits;
+    if (this.#excess === "penalized" && excess.hits > 0) return { ...excess, hits };
+    return admitted.hits < limit ? admitted : { ...admitted, hits };
+  }
+
+  async reset(): Promise<void> {
+    const { policy, key, windowMs } = this.#options;
+    const limit = inlineLimit(UNREACHABLE_LIMIT, windowMs);
+    await Promise.all([
+      this.#client.reset(policy, key, { limit }),
+      this.#client.reset(this.#excessPolicy, key, { limit }),
+    ]);
+  }
+
+  async #isPenalized(): Promise<boolean> {
+    return this.#excess === "penalized" && (await this.#peek(this.#excessPolicy)).hits > 0;
+  }
+
+  async #countExcess(retryAfterMs: number): Promise<Count> {
+    const { limit, windowMs } = this.#options;
+    const denial = { hits: limit + 1, resetAfterMs: retryAfterMs };
+    if (this.#excess === "ignored") return denial;
+
+    try {
+      const { decision, reservation } = await countHit(
+        this.#client,
+        { ...this.#options, policy: this.#excessPolicy },
+        inlineLimit(UNREACHABLE_LIMIT, windowMs),
+      );
+      const hits = limit + Math.max(1, usedPermits(decision));
+      // A penalty is not rounded down to the window: a caller who came back early would renew it.
+      const penaltyMs = this.#excess === "penalized" ? decision.resetAfterMs : 0;
+      return { hits, resetAfterMs: Math.max(retryAfterMs, penaltyMs), reservation };
+    } catch (error) {
+      if (this.#excess === "decisive") throw error;
+      // The request is known to be over the limit, so the host must not get to fail open.
+      return denial;
+    }
+  }
+
+  #peek(policy: string): Promise<Count> {
+    return peek(this.#client, policy, this.#options.key, this.#options.windowMs);
+  }
+}
+
+/** Counts hits under a configured policy. The host's limit only sets the scale of `hits`. */
+export class PolicyCounter implements Counter {
+  readonly #client: Client;
+  readonly #options: CounterOptions;
+
+  constructor(client: Client, options: CounterOptions) {
+    this.#client = client;
+    this.#options = options;
+  }
+
+  async increment(): Promise<Count> {
+    return countOf(await countHit(this.#client, this.#options), this.#options.limit);
+  }
+
+  async read(): Promise<Count> {
+    const { policy, key, limit } = this.#options;
+    const usages = await this.#client.usage(policy, key);
+    const [tightest] = usages.toSorted((a, b) => a.remaining - b.remaining);
+    if (!tightest) return { hits: 0, resetAfterMs: 0 };
+    return {
+      hits: Math.max(0, limit - tightest.remaining),
+      resetAfterMs: roundToWindow(tightest.resetAfterMs, tightest.windowMs),
+    };
+  }
+
+  reset(): Promise<void> {
+    return this.#client.reset(this.#options.policy, this.#options.key);
+  }
+}
+
+interface Hit {
+  decision: Decision;
+  reservation?: Reservation;
+}
+
+async function countHit(client: Client, options: CounterOptions, limit?: string): Promise<Hit> {
+  const { policy, key, windowMs, refundable } = options;
+  if (refundable) {
+    try {
+      const ttlMs = Math.min(windowMs, REFUND_PERIOD_MS);
+      const reservation = await client.reserve(policy, key, { limit, ttlMs, autoRenew: false });
+      return { decision: reservation.decisions[0] as Decision, reservation };
+    } catch (error) {
+      // Beyond the bound on a key's open reservations, hits are counted without a refund.
+      const isFull = error instanceof RateLimiterError && error.code === "too-many-reservations";
+      if (!isFull) throw error;
+    }
+  }
+  return { decision: await client.check(policy, key, { limit }) };
+}
+
+function countOf({ decision, reservation }: Hit, limit: number): Count {
+  const { allowed, remaining, windowMs } = decision;
+  if (failedOpen(decision)) return { hits: 1, resetAfterMs: 0 };
+  if (!allowed) {
+    return { hits: limit + 1, resetAfterMs: roundToWindow(decision.retryAfterMs, windowMs) };
+  }
+  // Hosts count down from the oldest hit. But express-rate-limit refunds nothing after the reset
+  // time, so a hit that may be refunded reports its own expiry.
+  const resetAfterMs = reservation ? decision.resetAfterMs : decision.replenishAfterMs;
+  return {
+    hits: Math.max(1, limit - remaining),
+    resetAfterMs: roundToWindow(resetAfterMs, windowMs),
+    reservation,
+  };
+}
+
+/** Reads an inline key. Unlike `usage`, a check of cost 0 is batched and obeys `onUnavailable`. */
+async function peek(client: Client, policy: string, key: string, windowMs: number): Promise<Count> {
+  const limit = inlineLimit(UNREACHABLE_LIMIT, windowMs);
+  const decision = await client.check(policy, key, { limit, cost: 0 });
+  return { hits: usedPermits(decision), resetAfterMs: Math.min(decision.resetAfterMs, windowMs) };
+}
+
+/**
+ * Returns the window that is in force for a key. If there is none, it is `requestedMs`, and
+ * `shouldStart` puts it in force for that long.
+ *
+ * As in Redis, later hits cannot change it: a shorter window would drop counts. It is stored as a
+ * grant whose cost and lifetime are both the window, such as 60,000 permits under `60000/60000ms`.
+ */
+export async function currentWindow(
+  client: Client,
+  { policy, key, windowMs: requestedMs }: CounterOptions,
+  shouldStart: boolean,
+): Promise<number> {
+  const windowPolicy = `${policy}-window`;
+  const { hits: storedMs } = await peek(client, windowPolicy, key, MAX_WINDOW_MS);
+  const isChange = storedMs > 0 && storedMs !== requestedMs;
+  if (isChange) {
+    // The longest window also shows a grant that has expired but is not yet removed.
+    const { hits } = await peek(client, windowPolicy, key, storedMs);
+    if (hits > 0) return storedMs;
+  }
+  if (shouldStart) {
+    const limit = inlineLimit(requestedMs, requestedMs);
+    if (isChange) await client.reset(windowPolicy, key, { limit });
+    // This is denied, and changes nothing, if the window is already in force.
+    await client.check(windowPolicy, key, { limit, cost: requestedMs });
+  }
+  return requestedMs;
+}
+
+function usedPermits(decision: Decision): number {
+  return failedOpen(decision) ? 0 : UNREACHABLE_LIMIT - decision.remaining;
+}
+
+/** Throws for a degraded denial: hosts would report it as 429, but an outage is a 503. */
+function failedOpen({ source, allowed }: Decision): boolean {
+  if (source !== "degraded") return false;
+  if (allowed) return true;
+  const details = { code: "unavailable", mayHaveCounted: true, failsClosed: true };
+  throw new UnavailableError("the rate limiter is unavailable", details);
+}
+
+/**
+ * Handles an error for a host that is set to ignore its store's errors, and admit the request.
+ *
+ * That is right for an outage, which is rethrown. But a wrong token, or a flood of new keys, must
+ * not lift the limit. Hosts have no way to say so, other than this: they compute with the number of
+ * hits after their `try` block, so one that throws when it is used reaches the error handler.
+ */
+export function failOpenOnlyInOutage(error: unknown): Count {
+  if (error instanceof UnavailableError && !error.failsClosed) throw error;
+  const hits = {
+    [Symbol.toPrimitive]() {
+      throw error;
+    },
+  };
+  return { hits: hits as unknown as number, resetAfterMs: 0 };
+}
+
+/** Refunds a hit. A refund that fails only leaves the hit counted. */
+export async function refund({ reservation }: Count): Promise<void> {
+  await reservation?.cancel().catch(() => {});
+}
+
+/**
+ * A node keeps a grant until its bucket ends, up to 1/120 of the window late, so a host would show
+ * 61 s for a minute. A time far beyond the window, such as that of a block, stays as it is.
+ */
+function roundToWindow(timeMs: number, windowMs: number): number {
+  const isRounding = timeMs <= windowMs * 1.02 + 1;
+  return isRounding ? Math.min(timeMs, windowMs) : timeMs;
+}
+
+function inlineLimit(limit: number, windowMs: number): string {
+  return `${limit}/${windowMs}ms`;
+}
+
+/** Hashes a key that a node would reject, since hosts accept any string. */
 export function storeKey(key: string): string {
   const isValid = key !== "" && !isLongerThan(key, MAX_KEY_BYTES) && !/\p{Surrogate}/u.test(key);
   return isValid ? key : createHash("sha256").update(key).digest("hex");
 }
 
-export function inlineLimit(limit: number, windowMs: number): string {
-  return `${limit}/${windowMs}ms`;
+/** Returns how many hits pass a host's `hits > value`, where `value` may be 2.5, "5" or infinite. */
+export function parseLimit(option: string, value: unknown): number {
+  const limit = Math.floor(Number(value));
+  if (Number.isNaN(limit)) throw new RangeError(`${option} must be a number, but is ${value}`);
+  return Math.min(Math.max(0, limit), UNREACHABLE_LIMIT);
 }
 
-export function counterOfDecision(decision: Decision, limit: number): Counter {
-  const { allowed, source, remaining, resetAfterMs, retryAfterMs } = decision;
-  if (allowed) {
-    return { hits: source === "degraded" ? 1 : Math.max(1, limit - remaining), resetAfterMs };
-  }
-  if (source === "degraded") {
-    // These libraries would report a denial as 429, but an outage is a 503.
-    const details = { code: "unavailable", mayHaveCounted: true };
-    throw new UnavailableError("the rate limiter is unavailable", details);
-  }
-  return { hits: limit + 1, resetAfterMs: retryAfterMs };
-}
-
-export function counterOfUsage(usages: Usage[], limit: number): Counter {
-  const [tightest] = usages.toSorted((a, b) => a.remaining - b.remaining);
-  const { remaining = limit, resetAfterMs = 0 } = tightest ?? {};
-  return { hits: Math.max(0, limit - remaining), resetAfterMs };
+export function parseWindow(option: string, value: unknown): number {
+  const windowMs = Math.ceil(Number(value));
+  if (windowMs >= 1 && windowMs <= MAX_WINDOW_MS) return windowMs;
+  throw new RangeError(`${option} must be between 1 ms and 366 days, but is ${value}`);
 }

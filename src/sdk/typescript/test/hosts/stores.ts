@@ -1,0 +1,167 @@
+// What a sequence of requests cannot compare with Redis: failures, policies, races and expiry.
+
+import assert from "node:assert/strict";
+import { describe, type TestContext, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Client } from "distributed-rate-limiter";
+import { RateLimitStore } from "distributed-rate-limiter/express-rate-limit";
+import { createStore } from "distributed-rate-limiter/fastify-rate-limit";
+import { rateLimit } from "express-rate-limit";
+import { times, until } from "../support.js";
+import { admitted, deploy, HOUR_MS, send, statusesOf } from "./compare.js";
+import { expressRateLimit, expressSlowDown } from "./express.js";
+import { fastifyRateLimit } from "./fastify.js";
+import { OUTAGE, type Servers, SILENT_LOGGER } from "./servers.js";
+
+/** Asserts the status of a request to each host, in the modes that call the client differently. */
+async function assertStatus(t: TestContext, client: Client, failsOpen: boolean, status: number) {
+  const express = { passOnStoreError: failsOpen };
+  const fastify = { skipOnError: failsOpen };
+  const applications = await Promise.all([
+    deploy(t, expressRateLimit, { client }, express),
+    deploy(t, expressRateLimit, { client }, { ...express, skipFailedRequests: true }),
+    deploy(t, expressSlowDown, { client }, express),
+    deploy(t, fastifyRateLimit, { client }, fastify),
+    deploy(
+      t,
+      fastifyRateLimit,
+      { client },
+      { ...fastify, continueExceeding: true, timeWindow: () => HOUR_MS },
+    ),
+  ]);
+  const replies = await Promise.all(applications.map((get) => get()));
+  assert.deepEqual(statusesOf(replies), Array(replies.length).fill(status));
+}
+
+export function describeStores({ client, connect, adminToken }: Servers): void {
+  describe("the stores", () => {
+    test("answer an outage with 503 unless it is allowed", async (t) => {
+      await assertStatus(t, connect(OUTAGE), false, 503);
+      await assertStatus(t, connect(OUTAGE), true, 200);
+      await assertStatus(t, connect({ ...OUTAGE, onUnavailable: "allow" }), false, 200);
+      await assertStatus(t, connect({ ...OUTAGE, onUnavailable: "deny" }), true, 503);
+    });
+
+    test("let no host fail open on a misconfiguration", async (t) => {
+      await assertStatus(t, connect({ token: "wrong" }), true, 500);
+      const get = await deploy(
+        t,
+        expressRateLimit,
+        { client, policy: "typo" },
+        { passOnStoreError: true },
+      );
+      const { status, body } = await get();
+      assert.equal(status, 500);
+      assert.match(body, /InvalidRequestError.*typo/);
+    });
+
+    test("refuse invalid options at start", () => {
+      assert.throws(() => new RateLimitStore(client, { polcy: "five" } as never), /no option/);
+      assert.throws(() => new RateLimitStore({ client } as never), /must be a Client/);
+      assert.throws(() => createStore(client, { policy: "five" } as never), /no option/);
+      const store = new RateLimitStore(client, { policy: "five" });
+      assert.throws(
+        () => rateLimit({ store, limit: () => 5, logger: SILENT_LOGGER }),
+        /cannot apply/,
+      );
+      const shared = { store: new RateLimitStore(client), logger: SILENT_LOGGER };
+      rateLimit(shared);
+      assert.throws(() => rateLimit(shared), /already in use/);
+    });
+
+    test("count keys as they are without a prefix", async (t) => {
+      const keyGenerator = (req: { headers: Record<string, unknown> }) => `${req.headers.key}`;
+      const get = await deploy(t, expressRateLimit, { client }, { limit: 1, keyGenerator }, "");
+      const requests = ["", "", "2001:db8::1", "2001:db8::2"].map((key) => ({ key }));
+      assert.deepEqual(statusesOf(await send(get, requests)), [200, 429, 200, 200]);
+    });
+
+    test("apply a configured policy, whose keys only an admin resets", async (t) => {
+      const errors: unknown[] = [];
+      const options = {
+        limit: 5,
+        logger: { ...SILENT_LOGGER, error: (error: unknown) => errors.push(error) },
+      };
+      const get = await deploy(t, expressRateLimit, { client, policy: "five" }, options, "");
+      assert.equal(admitted(await times(8, () => get())), 5);
+      await get("/reset");
+      assert.equal((await get("/get")).body, "5");
+      assert.match(errors.join(), /^UnauthorizedError/);
+
+      const admin = { client: connect({ token: adminToken }), policy: "five" };
+      const getAsAdmin = await deploy(t, expressRateLimit, admin, options, "");
+      await getAsAdmin("/reset");
+      assert.equal((await getAsAdmin("/get")).body, "0");
+    });
+
+    test("free no permit when a denied request is refunded", async (t) => {
+      for (const [limit, policy] of [[5], [5, "five"], [() => 5]] as const) {
+        const get = await deploy(
+          t,
+          expressRateLimit,
+          { client, policy },
+          { limit, skipFailedRequests: true },
+        );
+        const first = await times(15, () => get());
+        const second = await times(15, () => get());
+        assert.equal(admitted([...first, ...second]), 5);
+      }
+    });
+
+    test("do not hold denials against a raised limit", async (t) => {
+      const limits = [1, 1, 2, 2];
+      const get = await deploy(t, fastifyRateLimit, { client }, { max: () => limits.shift() ?? 0 });
+      assert.deepEqual(statusesOf(await send(get, ["/", "/", "/", "/"])), [200, 429, 200, 429]);
+    });
+
+    test("accept the shortest and the longest window", async (t) => {
+      for (const windowMs of [1, 366 * 24 * HOUR_MS]) {
+        const get = await deploy(
+          t,
+          expressRateLimit,
+          { client },
+          { windowMs, skipFailedRequests: true },
+        );
+        assert.equal((await get()).status, 200);
+      }
+    });
+
+    test("admit a caller again who never stops sending", async (t) => {
+      const applications = await Promise.all([
+        deploy(t, expressRateLimit, { client }, { windowMs: 200 }),
+        deploy(t, expressRateLimit, { client }, { windowMs: 200, limit: () => 2 }),
+        deploy(t, fastifyRateLimit, { client }, { timeWindow: () => 200, ban: 1 }),
+      ]);
+      for (const get of applications) {
+        await until(async () => admitted(await times(5, () => get())) < 5);
+        await until(async () => (await get()).status === 200);
+      }
+    });
+
+    test("let the next request choose the window once one has ended", async (t) => {
+      const windows = [50, HOUR_MS, 1, 1];
+      const get = await deploy(
+        t,
+        fastifyRateLimit,
+        { client },
+        { timeWindow: () => windows.shift() ?? 0 },
+      );
+      await get();
+      await sleep(100);
+      const replies = await send(get, ["/", "/", "/"]);
+      assert.equal(replies[0]?.status, 200);
+      assert.equal(replies[2]?.status, 429);
+      assert.ok(Number(replies[2]?.headers["retry-after"]) > 3000);
+    });
+
+    test("keep denying under continueExceeding, until the caller pauses", async (t) => {
+      const get = await deploy(t, fastifyRateLimit, { client }, { continueExceeding: true }, "");
+      assert.equal(admitted(await times(3, () => get())), 2);
+      // This stands for the expiry of the admitted requests, which precedes that of the denial.
+      await client.reset(`fastify-${HOUR_MS}`, "global 127.0.0.1", { limit: "2/hour" });
+      assert.equal((await get()).status, 429);
+      await client.reset(`fastify-${HOUR_MS}-excess`, "global 127.0.0.1", { limit: "2/hour" });
+      assert.equal((await get()).status, 200);
+    });
+  });
+}
