@@ -2,9 +2,11 @@ import asyncio
 import secrets
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any, cast
 
 import pytest
+from hosts import Store, Stores, start_redis
 from support import TIMEOUT, Blocking, Cluster, start_cluster
 
 from distributed_rate_limiter import AsyncClient, Client
@@ -48,3 +50,16 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Client]]:
 @pytest.fixture
 def client(connect: Callable[..., Client], cluster: Cluster) -> Client:
     return connect(cluster.endpoints, token=cluster.admin_token)
+
+
+@pytest.fixture(scope="session")
+def stores() -> Iterator[Stores]:
+    with start_redis() as path, start_cluster("--nodes", "1") as cluster:
+        yield Stores(f"redis+unix://{path}", cluster.endpoints[0].replace("http", "drl"))
+
+
+@pytest.fixture
+def store(stores: Stores) -> Iterator[Store]:
+    """Our store for the host libraries."""
+    with ExitStack() as cleanup:
+        yield Store(stores.ours, cleanup)

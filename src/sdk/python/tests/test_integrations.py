@@ -11,11 +11,8 @@ from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 from typing import TypeAlias
 
-import limits
 import pytest
-from support import TIMEOUT, Cluster, listen, relay
-
-from distributed_rate_limiter.limits import RateLimiterStorage
+from support import TIMEOUT, Cluster
 
 HERE = Path(__file__).parent
 UVICORN = "uvicorn --log-level error --fd {fd} "
@@ -111,29 +108,3 @@ def test_the_example_limits_users_and_addresses(cluster: Cluster, tmp_path: Path
     with serve(UVICORN + "app:app", tmp_path, cluster) as port:
         policy = get(port, "/", key).headers["RateLimit-Policy"]
     assert policy == '"user";q=100;w=60, "ip";q=1000;w=3600'
-
-
-@pytest.mark.parametrize("strategy", ["fixed-window", "moving-window"])
-def test_the_storage_reads_from_the_last_decision(
-    cluster: Cluster, strategy: str, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("distributed_rate_limiter.limits._MAX_RECENT_AGE", TIMEOUT)
-    requests: list[bytes] = []
-
-    def record(request: bytes) -> bool:
-        requests.append(request)
-        return True
-
-    with listen(relay(cluster.endpoints[0], record)) as url:
-        uri = url.replace("http://", f"drl://:{cluster.admin_token}@")
-        storage = RateLimiterStorage(uri, timeout=TIMEOUT)
-        limiter, item = limits.strategies.STRATEGIES[strategy](storage), limits.parse("3/2 hours")
-        with storage.client:
-            assert limiter.hit(item, key, cost=2)
-            assert limiter.get_window_stats(item, key).remaining == 1
-            assert len(requests) == 1
-            assert not limiter.hit(item, key, cost=2)
-            assert not limiter.hit(item, key, cost=4)
-            limiter.clear(item, key)
-            assert limiter.test(item, key, cost=3)
-            assert storage.check()

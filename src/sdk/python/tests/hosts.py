@@ -1,0 +1,168 @@
+"""Compares a host library on Redis with the same library on our store.
+
+`UPDATE_README=1 pytest tests/test_host_*.py` rewrites the README's tables from the results.
+"""
+
+import inspect
+import os
+import re
+import secrets
+import shutil
+import subprocess
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import redis
+from django.core.exceptions import ImproperlyConfigured
+from limits.errors import ConfigurationError
+from support import TIMEOUT, eventually
+
+import distributed_rate_limiter.limits  # noqa: F401 (registers drl://)
+
+README = Path(__file__).parents[1] / "README.md"
+HOUR = 3600
+
+# What an end user might send to a key function or a cost function.
+HOSTILE_KEYS = ["k" * 70_000, "\ud800", "\0", "é/1/1/second"]
+HOSTILE_COSTS = [-1, "many", None, float("nan"), float("inf"), 10**30]
+
+# The notes that several hosts share.
+NO_RESET = "Clears nothing."
+FULL_KEY = "With `fixed-window`, a full key denies even a cost of 0."
+NOT_SWALLOWED = "Applies to outages only. Any key is counted, and an invalid cost is denied."
+
+
+@contextmanager
+def start_redis() -> Iterator[str]:
+    """Yields the path of a Redis server's socket."""
+    # Debian's redis-tools has the server under another name, and the name selects the program.
+    program = shutil.which("redis-server") or shutil.which("redis-check-rdb")
+    assert program, "Redis is not installed; run tools/install-test-programs"
+
+    def is_ready() -> object:
+        try:
+            with redis.Redis(unix_socket_path=path) as client:
+                return os.path.exists(path) and client.ping()
+        except redis.RedisError:
+            return False
+
+    with tempfile.TemporaryDirectory() as directory:
+        path = f"{directory}/socket"
+        command = ["redis-server", "--port", "0", "--unixsocket", path, "--save", ""]
+        with subprocess.Popen(command, executable=program, stdout=subprocess.DEVNULL) as server:
+            try:
+                eventually(is_ready)
+                yield path
+            finally:
+                server.kill()
+
+
+class Store:
+    """Redis or the cluster, with a key prefix that nothing else uses."""
+
+    def __init__(self, uri: str, cleanup: ExitStack) -> None:
+        self.uri = uri
+        self.is_ours = uri.startswith("drl")
+        self.prefix = secrets.token_hex(8)
+        self.options: dict[str, Any] = {"key_prefix": self.prefix, "socket_timeout": TIMEOUT}
+        self.cleanup = cleanup
+
+    def unreachable(self) -> "Store":
+        store = Store("drl://127.0.0.1:1" if self.is_ours else "redis://127.0.0.1:1", self.cleanup)
+        store.options["socket_timeout"] = 0.02
+        return store
+
+
+class Answer(NamedTuple):
+    admitted: bool
+    details: object = None
+
+
+Scenario = Callable[[Store], list[Answer]]
+
+
+@dataclass
+class Case:
+    options: str
+    """The options and methods that the scenario uses, separated by spaces."""
+    scenario: Scenario
+    note: str = ""
+    """How ours differs. A case without a note must give the same answers on both stores."""
+
+
+@dataclass
+class Stores:
+    redis: str
+    ours: str
+
+    def compare(self, case: Case) -> str:
+        """Returns the README's description of a case, and asserts that ours admits no more."""
+        with ExitStack() as cleanup:
+            expected = case.scenario(Store(self.redis, cleanup))
+            try:
+                actual = case.scenario(Store(self.ours, cleanup))
+            except (ConfigurationError, ImproperlyConfigured):
+                if not case.note:
+                    raise
+                return f"**Refused.** {case.note}"
+
+        for index, (ours, theirs) in enumerate(zip(actual, expected, strict=True)):
+            context = f"{case.options}, answer {index}: {ours}, but {theirs} with Redis"
+            assert theirs.admitted or not ours.admitted, context
+            assert case.note or ours == theirs, context
+        if not case.note:
+            return "The same."
+        is_stricter = sum(a.admitted for a in actual) < sum(a.admitted for a in expected)
+        assert is_stricter, f"{case.options} is not stricter; remove its note"
+        return f"**Stricter.** {case.note}"
+
+    def check_table(self, host: str, cases: list[Case], options: set[str]) -> None:
+        """Runs `cases`, which must cover the host's `options`, and checks the README's table."""
+        listed = {option for case in cases for option in case.options.split()}
+        assert options <= listed, f"no case covers {sorted(options - listed)}"
+
+        rows = defaultdict[str, set[str]](set)
+        for case in cases:
+            rows[self.compare(case)].update(case.options.split())
+        same = rows.pop("The same.").difference(*rows.values())
+        table = "| option or method | compared with Redis |\n|---|---|\n"
+        for result, names in [("The same.", same), *rows.items()]:
+            table += f"| {', '.join(f'`{name}`' for name in sorted(names))} | {result} |\n"
+
+        text = README.read_text()
+        marker = f"<!-- Generated by tests/test_host_{host}.py -->\n\n"
+        assert marker in text, f"the README lacks {marker}"
+        updated = re.sub(re.escape(marker) + r"(\|.*\n)*", lambda _: marker + table, text)
+        if os.environ.get("UPDATE_README"):
+            README.write_text(updated)
+        else:
+            assert text == updated, f"the table is stale; run with UPDATE_README=1 for:\n{table}"
+
+
+def parameters(*functions: Callable[..., object]) -> set[str]:
+    return {
+        name
+        for function in functions
+        for name, parameter in inspect.signature(function).parameters.items()
+        if parameter.kind != parameter.VAR_KEYWORD and name != "self"
+    }
+
+
+def members(*classes: type) -> set[str]:
+    return {name for cls in classes for name in vars(cls) if not name.startswith("_")}
+
+
+def http_answer(status: int, headers: Iterable[tuple[str, str]], body: object) -> Answer:
+    """Describes a response under an hourly limit, without its times."""
+    details = {name.lower(): value for name, value in headers}
+    if retry_after := details.get("retry-after"):
+        assert not retry_after.isdigit() or int(retry_after) <= HOUR, retry_after
+        details["retry-after"] = "seconds" if retry_after.isdigit() else "a date"
+    if "x-ratelimit-reset" in details:
+        details["x-ratelimit-reset"] = "a time"
+    return Answer(status != 429 and status < 500, (status, details, body))
