@@ -37,6 +37,7 @@ pages! {
     redis: "guides/redis.md",
     reverse_proxies: "guides/reverse-proxies.md",
     rust_client: "guides/rust-client.md",
+    testing_applications: "guides/testing.md",
     tower: "guides/tower.md",
     user_and_address: "guides/user-and-address.md",
     architecture: "internals/architecture.md",
