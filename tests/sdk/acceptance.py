@@ -182,7 +182,9 @@ async def test_stopped_nodes(command, cluster):
     ):
         started = time.monotonic()
         await eventually(expect_limited, application)
-        load = [tasks.create_task(generate_load(application, statuses)) for _ in range(LOAD_CALLERS)]
+        load = [
+            tasks.create_task(generate_load(application, statuses)) for _ in range(LOAD_CALLERS)
+        ]
         await eventually(expect_limited, application)
 
         signal_nodes(cluster, signal.SIGSTOP)

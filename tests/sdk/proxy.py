@@ -221,7 +221,9 @@ class Proxy:
         endpoints = [request["endpoint"] for request in self.requests(**fields)]
         is_spread = len(set(endpoints)) >= step.get("min_endpoints", 0)
         if not (minimum <= len(endpoints) <= maximum and is_spread):
-            raise ExpectationError(f"expected {step}, got {len(endpoints)} at endpoints {endpoints}")
+            raise ExpectationError(
+                f"expected {step}, got {len(endpoints)} at endpoints {endpoints}"
+            )
 
     def _is_faulty(self, endpoint):
         return endpoint in self._fault.get("endpoints", [endpoint])
