@@ -1,6 +1,7 @@
-"""Limits each user and each address, with the policies `user` and `ip` of a local node.
+"""Limits each user and each address, with policies that `tools/dev` serves.
 
-Run `uvicorn fastapi_app:app` here, then `curl -i -H 'x-user: alice' http://127.0.0.1:8000/`.
+Run `RATELIMIT_URL=http://127.0.0.1:7480 uvicorn fastapi_app:app` here, and then
+`curl -i -H 'x-user: alice' http://127.0.0.1:8000/`.
 """
 
 from fastapi import Depends, FastAPI
@@ -8,9 +9,9 @@ from fastapi import Depends, FastAPI
 from distributed_rate_limiter import AsyncClient, Rule
 from distributed_rate_limiter.fastapi import RateLimit
 
-limiter = AsyncClient("http://127.0.0.1:7480")
-per_user = Rule("user", key=lambda request: request.headers.get("x-user", ""))
-app = FastAPI(dependencies=[Depends(RateLimit(limiter, per_user, Rule("ip")))])
+limiter = AsyncClient()
+per_user = Rule("api", key=lambda request: request.headers.get("x-user", ""))
+app = FastAPI(dependencies=[Depends(RateLimit(limiter, per_user, Rule("per-address")))])
 
 
 @app.get("/")

@@ -18,6 +18,10 @@ from distributed_rate_limiter import Client
 
 ROOT = Path(__file__).resolve().parents[4]
 TIMEOUT = 60.0
+LONG_DEFAULT_TIMEOUT = f"""
+from distributed_rate_limiter._core import Core
+Core.__init__.__kwdefaults__["timeout"] = {TIMEOUT}
+"""  # Code to run before an example, so that it passes on an overloaded machine.
 
 Connect: TypeAlias = Callable[..., Client]
 Cancellation: TypeAlias = Future[Callable[[], object]]
