@@ -13,7 +13,7 @@ PER_USER = Rule("five", key=lambda request: request.headers.get("x-user"))
 
 def asgi_apps() -> Any:
     import slowapi
-    from fastapi import Depends, FastAPI, Request, Response
+    from fastapi import Depends, FastAPI, Request, Response, WebSocket
     from fastapi.responses import PlainTextResponse
     from slowapi.errors import RateLimitExceeded
 
@@ -36,6 +36,19 @@ def asgi_apps() -> Any:
     costly = Rule("five", key=rule.key, cost=lambda _: 5)
     teapot = PlainTextResponse("later", 418)
     app.mount("/custom/asgi", RateLimitMiddleware(hello, up, [costly], lambda *_: teapot))
+
+    async def greet(websocket: WebSocket) -> None:
+        await websocket.accept()
+        await websocket.send_text("hello")
+        await websocket.close()
+
+    twice = Rule(
+        "inline", key=lambda scope: scope["query_string"].decode(), limit=lambda _: "2/hour"
+    )
+    app.websocket("/websocket/fastapi/", dependencies=[Depends(RateLimit(up, twice))])(greet)
+    greeter = FastAPI()
+    greeter.websocket("/")(greet)
+    app.mount("/websocket/asgi", RateLimitMiddleware(greeter, up, [twice]))
 
     options: Any = {"timeout": TIMEOUT}
     limiter = app.state.limiter = slowapi.Limiter(

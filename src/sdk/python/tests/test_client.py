@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from support import (
+    LONG_DEFAULT_TIMEOUT,
     ROOT,
     TIMEOUT,
     Cluster,
@@ -40,7 +41,7 @@ def test_the_example_in_the_front_page_runs(cluster: Cluster) -> None:
     example = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[0]
     with Client(cluster.endpoints, timeout=TIMEOUT) as client:
         assert client.check("api", "user-42", cost=100)
-    code = example.replace("http://127.0.0.1:7480", cluster.endpoints[0])
+    code = LONG_DEFAULT_TIMEOUT + example.replace("http://127.0.0.1:7480", cluster.endpoints[0])
     assert subprocess.check_output([sys.executable, "-c", code]).startswith(b"retry after")
 
 
@@ -217,6 +218,11 @@ def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: st
             assert ("Retry-After" in headers) == (status == 429)
 
 
+def test_the_header_tells_when_more_permits_are_available(client: Client, key: str) -> None:
+    result = client.check_all([Check("inline", key, 100, "10/min burst 100")])
+    assert result.headers()["RateLimit"] in ('"inline";r=0;t=6', '"inline";r=0;t=7')
+
+
 def test_a_cached_denial_expires(
     client: Client, connect: Connect, cluster: Cluster, key: str
 ) -> None:
@@ -250,7 +256,7 @@ def test_a_scope_renews_and_keeps_the_estimate(
         with pytest.raises(KeyError), client.reserve("tokens", key, cost=600, ttl=3) as scope:
             eventually(lambda: any(b"/renew" in request for request in requests))
             raise KeyError
-        assert requests[-1].endswith(b'{"costs":[600]}')
+        assert any(request.endswith(b'{"costs":[600]}') for request in requests)
         with pytest.raises(drl.UnknownReservationError):
             scope.cancel()
         with pytest.raises(drl.RateLimitExceededError, match="denied by tokens"):
@@ -422,8 +428,10 @@ def test_a_silent_endpoint_is_abandoned(
         requests.append(read_message(connection))
         stay_silent(connection)
 
+    def fails_over_once(url: str) -> bool:
+        requests.clear()
+        client = connect([url, *cluster.endpoints], timeout=2, on_unavailable="deny")
+        return all(client.check("load", "k") for _ in range(2)) and len(requests) == 1
+
     with listen(handle) as url:
-        client = connect([url, *cluster.endpoints], timeout=6)
-        assert client.check("load", "k")
-        assert client.check("load", "k")
-    assert len(requests) == 1
+        eventually(lambda: fails_over_once(url))

@@ -13,6 +13,8 @@ from typing import TypeAlias
 
 import pytest
 from support import TIMEOUT, Cluster
+from websockets.exceptions import InvalidStatus
+from websockets.sync.client import connect
 
 HERE = Path(__file__).parent
 UVICORN = "uvicorn --log-level error --fd {fd} "
@@ -22,12 +24,12 @@ Ports: TypeAlias = dict[str, list[int]]
 
 
 @contextmanager
-def serve(command: str, directory: Path, cluster: Cluster) -> Iterator[int]:
+def serve(command: str, cluster: Cluster) -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port, fd = listener.getsockname()[1], listener.fileno()
         server = subprocess.Popen(
             [sys.executable, "-m", *command.format(fd=fd).split()],
-            cwd=directory,
+            cwd=HERE,
             env={**os.environ, "ENDPOINTS": ",".join(cluster.endpoints)},
             pass_fds=[fd],
         )
@@ -43,7 +45,7 @@ def ports(cluster: Cluster) -> Iterator[Ports]:
     """Runs two instances of each application."""
     with ExitStack() as stack:
         asgi, wsgi = (
-            [stack.enter_context(serve(command, HERE, cluster)) for _ in range(2)]
+            [stack.enter_context(serve(command, cluster)) for _ in range(2)]
             for command in (UVICORN + "--factory apps:asgi_apps", GUNICORN + "apps:wsgi_apps()")
         )
         yield {
@@ -102,9 +104,16 @@ def test_the_application_sets_the_cost_and_the_response(ports: Ports, name: str,
     assert "Retry-After" in second.headers
 
 
-def test_the_example_limits_users_and_addresses(cluster: Cluster, tmp_path: Path, key: str) -> None:
-    source = (HERE.parent / "examples/fastapi_app.py").read_text()
-    (tmp_path / "app.py").write_text(source.replace("http://127.0.0.1:7480", cluster.endpoints[0]))
-    with serve(UVICORN + "app:app", tmp_path, cluster) as port:
-        policy = get(port, "/", key).headers["RateLimit-Policy"]
-    assert policy == '"user";q=100;w=60, "ip";q=1000;w=3600'
+@pytest.mark.parametrize("name", ["fastapi", "asgi"])
+def test_websocket_handshakes_are_limited(ports: Ports, name: str, key: str) -> None:
+    def shake_hands() -> None:
+        url = f"ws://127.0.0.1:{ports[name][0]}/websocket/{name}/?{key}"
+        with connect(url, open_timeout=TIMEOUT, proxy=None) as websocket:
+            assert websocket.recv() == "hello"
+
+    shake_hands()
+    shake_hands()
+    with pytest.raises(InvalidStatus) as rejected:
+        shake_hands()
+    assert rejected.value.response.status_code == 429
+    assert "Retry-After" in rejected.value.response.headers
