@@ -27,6 +27,8 @@ export const MAX_KEY_BYTES = 256;
 const MAX_BODY_BYTES = 64 * 1024;
 /** The outages that say nothing about a key's counts. Any other one fails closed. */
 const MAY_FAIL_OPEN = ["unavailable", "overloaded", "deadline-exceeded", "body-timeout"];
+/** In a Worker, `fetch` reports a server that is down with Cloudflare's own statuses from 520. */
+const PROXY_FAILURES = [502, 503, 504, 520, 521, 522, 523, 524];
 
 type Json = Record<string, unknown>;
 
@@ -86,7 +88,7 @@ function retryAfterHeader({ retryAfter = "" }: HttpResponse): number {
 /** Throws if `response` is a proxy's report that it got no response from a node. */
 export function rejectProxyFailure(response: HttpResponse): void {
   const { status } = response;
-  if (status < 502 || status > 504 || parseProblem(response)) return;
+  if (!PROXY_FAILURES.includes(status) || parseProblem(response)) return;
   throw new TransportError(`a proxy responded with ${status}`, {
     code: "unavailable",
     wasSent: true,

@@ -11,6 +11,8 @@ const UNTRUSTED =
 // These two match messages, because the code may be just EPROTO.
 const TLS_ALERT = /SSL routines:.*alert/;
 const NOT_TLS = /SSL routines:.*(wrong version number|packet length too long)/;
+/** All that workerd says about a rejected certificate, but also about an unknown host name. */
+const WORKERD_OPAQUE = /^internal error/;
 
 /** Certificates and keys in PEM format. Only supported on Node. */
 export interface TlsOptions {
@@ -57,8 +59,9 @@ export function connectionError(
 ): RateLimiterError {
   // A failure to connect to several addresses has a code but no message.
   const message = cause.message || String(cause.code);
-  if (UNTRUSTED.test(cause.code ?? "") || TLS_ALERT.test(message)) {
-    const problem = `TLS with ${url.origin} failed (${message.trim()}); check the CA and the client certificate`;
+  const mayBeUntrusted = url.protocol === "https:" && WORKERD_OPAQUE.test(message);
+  if (mayBeUntrusted || UNTRUSTED.test(cause.code ?? "") || TLS_ALERT.test(message)) {
+    const problem = `TLS with ${url.origin} failed (${message.trim()}); check the host name, the CA and the client certificate`;
     return new UnauthorizedError(problem, { code: "tls-failed", cause });
   }
   if (NOT_TLS.test(message))

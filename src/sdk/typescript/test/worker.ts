@@ -24,4 +24,6 @@ app.get("/abandon", async (c) => {
   return c.text(await call.catch((error) => error.name));
 });
 
+app.onError((error, c) => c.text(error.name, 500));
+
 export default app;

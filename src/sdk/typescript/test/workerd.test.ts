@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import type { Readable } from "node:stream";
 import { after, type TestContext, test } from "node:test";
 import { Client } from "distributed-rate-limiter";
 import { build } from "esbuild";
@@ -19,13 +20,18 @@ const { outputFiles } = await build({
 });
 
 /** Starts the worker, which reaches the node through a faulty proxy. */
-async function startWorker(t: TestContext) {
-  const { endpoints, proxy } = await post(cluster.control, {});
+async function startWorker(t: TestContext, setup?: string) {
+  const { endpoints, proxy } = await post(cluster.control, { setup });
   const worker = new Miniflare({
     modules: [{ type: "ESModule", path: "worker.js", contents: outputFiles[0]?.text }],
     compatibilityDate: "2025-09-01",
     bindings: { RATELIMIT_URL: endpoints.join() },
     cf: false,
+    // workerd prints a stack trace for each failed connection.
+    handleRuntimeStdio(stdout: Readable, stderr: Readable) {
+      stdout.resume();
+      stderr.resume();
+    },
   });
   t.after(() => worker.dispose());
   const get = async (path: string) => {
@@ -71,4 +77,9 @@ test("clean-up outlives its request on workerd", async (t) => {
   await until(async () => (await held()) === 1);
   await post(proxy, { op: "fault", fault: "none" });
   await until(async () => (await held()) === 0);
+});
+
+test("an untrusted certificate never fails open on workerd", async (t) => {
+  const { get } = await startWorker(t, "untrusted-certificate");
+  for (let i = 0; i < 4; i++) assert.equal(await get("/limited?key=a"), "500 UnauthorizedError");
 });
