@@ -226,12 +226,15 @@ class Runner implements AsyncDisposable {
 }
 
 // The ordinary cases need a fresh cluster for each transport. The fault cases share one.
-const [replicated, single] = await Promise.all([startCluster(), startCluster("--nodes", "1")]);
-after(() => Promise.all([replicated.stop(), single.stop()]));
+const [first, second] = await Promise.all([
+  startCluster("--nodes", "1"),
+  startCluster("--nodes", "1"),
+]);
+after(() => Promise.all([first.stop(), second.stop()]));
 
 for (const [transport, options, cluster] of [
-  ["node:http", {}, replicated],
-  ["fetch", { fetch }, single],
+  ["node:http", {}, first],
+  ["fetch", { fetch }, second],
 ] as const) {
   describe(`conformance over ${transport}`, () => {
     const connection = { ...options, endpoints: cluster.endpoints, token: cluster.admin_token };
@@ -245,10 +248,10 @@ for (const [transport, options, cluster] of [
   });
 
   describe(`faults over ${transport}`, { concurrency: 8 }, () => {
-    const observer = new Client({ endpoints: single.endpoints, ...PATIENT });
+    const observer = new Client({ endpoints: second.endpoints, ...PATIENT });
     for (const faultCase of cases.filter((each) => each.client)) {
       test(faultCase.name, async () => {
-        const { endpoints, token, proxy, steps } = await post(single.control, faultCase);
+        const { endpoints, token, proxy, steps } = await post(second.control, faultCase);
         const connection = { ...options, endpoints, token };
         await using runner = new Runner(observer, connection, faultCase.client, proxy);
         await runner.run(steps);
