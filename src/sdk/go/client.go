@@ -1,8 +1,8 @@
 // Package ratelimit is a client for the distributed rate limiter's HTTP API, with middleware for
 // net/http.
 //
-// A call fails over between the endpoints until the client's timeout. A denial is a result, not an
-// error.
+// A call that fails is retried at the other endpoints, with at most five requests and within the
+// client's timeout. A denial is a result, not an error.
 //
 // If a call's context ends first, the call returns an error that matches the context's. That is
 // never treated as an outage, because end users can set deadlines and hang up.

@@ -71,7 +71,8 @@ func (e *endpoint) send(r request, deadline time.Time) (*response, *Error) {
 	if failure != nil && failure.isTransportFailure {
 		failure.recordInBreaker = sync.OnceFunc(func() { e.breaker.recordFailure(started) })
 	} else {
-		// A rejected certificate closes the breaker too, or else it would be hidden by the fallback.
+		// A rejected certificate closes the breaker too. An open breaker would report it as an outage,
+		// which may fail open.
 		e.breaker.recordResponse()
 	}
 	return resp, failure

@@ -80,8 +80,8 @@ func (m Middleware) admit(w http.ResponseWriter, r *http.Request) bool {
 // the proxy's address: use [ForwardedIP].
 func RemoteIP(r *http.Request) string { return withoutPort(r.RemoteAddr) }
 
-// ForwardedIP returns the caller's address behind so many proxies, each of which appends its peer to
-// X-Forwarded-For. The application must not be reachable except through them.
+// ForwardedIP returns the caller's address behind the given number of proxies, each of which appends
+// its peer to X-Forwarded-For. The application must not be reachable except through them.
 //
 // It counts from the right, because the caller controls the rest. Behind one proxy,
 // "10.0.0.1, 192.0.2.7" comes from 192.0.2.7, who claims to be 10.0.0.1. If the header has too few

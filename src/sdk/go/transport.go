@@ -72,7 +72,8 @@ func (t *transport) send(ctx context.Context, r request) (*response, error) {
 	return resp, nil
 }
 
-// check is like call for an encoded request of so many checks, which may become part of a batch.
+// check is like call, but its request may become part of a batch. checks is the number of checks
+// that body encodes.
 func (t *transport) check(ctx context.Context, body []byte, checks int) (AtomicDecision, error) {
 	return await(ctx, func() (AtomicDecision, error) {
 		var result AtomicDecision

@@ -5,7 +5,7 @@ const FAILURES_TO_OPEN = 3;
 /** The time between a failure and the next probe. */
 const PAUSE_MS = 1000;
 const PROBE_TIMEOUT_MS = 3000;
-/** How long a probe may be overdue before the last failure says nothing about the present. */
+/** If a probe is overdue by more than this, as in a frozen process, calls try the endpoint again. */
 const MAX_OVERDUE_MS = 5000;
 
 /** Resolves to whether the endpoint responded in time. Never rejects. */

@@ -248,8 +248,9 @@ function failedOpen({ source, allowed }: Decision): boolean {
  * Handles an error for a host that is set to ignore its store's errors, and admit the request.
  *
  * That is right for an outage, which is rethrown. But a wrong token, or a flood of new keys, must
- * not lift the limit. Hosts have no way to say so, other than this: they compute with the number of
- * hits after their `try` block, so one that throws when it is used reaches the error handler.
+ * not lift the limit, and the host would swallow whatever we throw here. So we return a `hits` that
+ * throws when it is used as a number. The host does that after its `try` block, from where the error
+ * reaches the application's error handler.
  */
 export function failOpenOnlyInOutage(error: unknown): Count {
   if (error instanceof UnavailableError && !error.failsClosed) throw error;

@@ -17,7 +17,10 @@ PROBE_TIMEOUT = 3.0
 
 
 def is_transport_failure(reply: Reply) -> bool:
-    """A TLS misconfiguration is none: an open breaker would turn it into a fail-open."""
+    """Whether `reply` counts towards opening a circuit breaker.
+
+    A TLS misconfiguration does not: an open breaker reports an outage, which may fail open.
+    """
     return isinstance(reply, AttemptFailed) and not (reply.tls_rejected or reply.not_tls)
 
 
@@ -100,7 +103,7 @@ class Balancer:
 
 
 def _probe(owner: weakref.ref[Balancer], endpoint: Endpoint, stop: threading.Event) -> None:
-    """Probes until the endpoint responds, or until the client is closed or garbage."""
+    """Probes until the endpoint responds, or until the client is closed or garbage-collected."""
     transport = SyncTransport()
     while not stop.wait(PROBE_PAUSE) and owner():
         deadline = monotonic() + PROBE_TIMEOUT

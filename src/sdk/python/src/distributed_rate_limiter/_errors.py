@@ -46,7 +46,8 @@ class UnauthorizedError(RateLimiterError):
 class UnknownReservationError(RateLimiterError):
     """The reservation was already settled or cancelled, or has expired.
 
-    The code is "reservation-expired" if the client gave it up because no renewal succeeded in time.
+    The code is "reservation-expired" if the client gave it up: no renewal succeeded in time, or
+    it has reached `max_hold`.
     """
 
 
