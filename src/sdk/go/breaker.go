@@ -7,8 +7,8 @@ import (
 )
 
 const (
-	breakerThreshold = 3 // calls in a row with a transport failure
-	probePause       = time.Second
+	failuresToOpen = 3 // calls in a row with a transport failure
+	probePause     = time.Second
 )
 
 // A breaker is the circuit breaker of one endpoint. While it is open, calls skip the endpoint and
@@ -27,7 +27,7 @@ type breaker struct {
 func (b *breaker) isOpen() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.failures >= breakerThreshold
+	return b.failures >= failuresToOpen
 }
 
 // recordResponse closes the breaker.
@@ -47,7 +47,7 @@ func (b *breaker) recordFailure(started time.Time) {
 		return
 	}
 	b.failures++
-	if b.failures >= breakerThreshold && !b.isProbing {
+	if b.failures >= failuresToOpen && !b.isProbing {
 		b.isProbing = true
 		go b.probeWhileOpen()
 	}
@@ -62,6 +62,6 @@ func (b *breaker) probeWhileOpen() {
 func (b *breaker) continueProbing() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.isProbing = b.failures >= breakerThreshold
+	b.isProbing = b.failures >= failuresToOpen
 	return b.isProbing
 }

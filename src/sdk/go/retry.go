@@ -26,13 +26,13 @@ const (
 type retries struct {
 	atMostOnce bool
 
-	failure   *Error // the one to report
-	requests  int
-	uncertain int         // requests that may have been counted
-	tried     []*endpoint // since the last backoff
-	recorded  []*endpoint // whose breakers have counted this call
-	backoff   time.Duration
-	notBefore time.Time // the latest retry time that a node has given
+	failure      *Error // the one to report
+	requests     int
+	maybeCounted int         // requests that may have been counted
+	tried        []*endpoint // since the last backoff
+	recorded     []*endpoint // whose breakers have counted this call
+	backoff      time.Duration
+	notBefore    time.Time // the latest retry time that a node has given
 }
 
 // record notes that an attempt at e failed.
@@ -42,7 +42,7 @@ func (r *retries) record(e *endpoint, failure *Error) {
 		r.requests++
 	}
 	if failure.MayHaveCounted {
-		r.uncertain++
+		r.maybeCounted++
 	}
 	if retryAt := time.Now().Add(failure.RetryAfter); retryAt.After(r.notBefore) {
 		r.notBefore = retryAt
@@ -62,11 +62,11 @@ func (r *retries) record(e *endpoint, failure *Error) {
 
 // delay returns how long to wait after the latest failure before trying next, or false to give up.
 func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
-	isRetriable := latest.wasNotSent || latest.kind == ErrUnavailable
-	isExhausted := r.requests >= maxRequests || r.uncertain > maxResends || (r.atMostOnce && r.uncertain > 0)
+	isRetryable := latest.wasNotSent || latest.kind == ErrUnavailable
+	isExhausted := r.requests >= maxRequests || r.maybeCounted > maxResends || (r.atMostOnce && r.maybeCounted > 0)
 	isAboutEndpoint := latest.wasNotSent || latest.isTransportFailure || latest.Code == "unavailable"
 	switch {
-	case !isRetriable, isExhausted:
+	case !isRetryable, isExhausted:
 		return 0, false
 	case isAboutEndpoint && !slices.Contains(r.tried, next):
 		return 0, true
@@ -83,6 +83,6 @@ func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
 // result returns the error of the whole call.
 func (r *retries) result() *Error {
 	result := *r.failure // the calls of a batch share their failure
-	result.MayHaveCounted = r.uncertain > 0
+	result.MayHaveCounted = r.maybeCounted > 0
 	return &result
 }

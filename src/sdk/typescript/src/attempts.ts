@@ -12,7 +12,7 @@ import { outageError, TransportError, UnauthorizedError, UnavailableError } from
 
 const MAX_REQUESTS = 5;
 const MAX_RESENDS = 2;
-const FIRST_BACKOFF_MS = 50;
+const INITIAL_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
 
 /** An outage, or a failed TLS handshake: another node's certificate may be in order. */
@@ -28,7 +28,7 @@ export class Attempts {
   /** A `performance.now()` time. */
   readonly deadline: number;
   #failures: { url: URL; error: Failure }[] = [];
-  #backoffMs = FIRST_BACKOFF_MS;
+  #backoffMs = INITIAL_BACKOFF_MS;
   /** The index in `#failures` of the first attempt since the last pause. */
   #roundStart = 0;
 
@@ -68,9 +68,9 @@ export class Attempts {
 
     const errors = this.#failures.map(({ error }) => error);
     const requests = errors.filter(wasSent).length;
-    const unknownOutcomes = errors.filter((error) => error.mayHaveCounted).length;
+    const maybeCounted = errors.filter((error) => error.mayHaveCounted).length;
     const maxResends = isRepeatable ? MAX_RESENDS : 0;
-    if (requests >= MAX_REQUESTS || unknownOutcomes > maxResends) return undefined;
+    if (requests >= MAX_REQUESTS || maybeCounted > maxResends) return undefined;
 
     const isUntried = !this.hasTried(url);
     if (!(last instanceof UnavailableError)) return isUntried ? 0 : undefined;

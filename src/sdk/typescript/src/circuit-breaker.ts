@@ -3,7 +3,7 @@ import { backgroundTimer, type Timer } from "./timers.js";
 
 const FAILURES_TO_OPEN = 3;
 /** The time between a failure and the next probe. */
-const PAUSE_MS = 1000;
+const PROBE_PAUSE_MS = 1000;
 const PROBE_TIMEOUT_MS = 3000;
 /** If a probe is overdue by more than this, as in a frozen process, calls try the endpoint again. */
 const MAX_OVERDUE_MS = 5000;
@@ -52,7 +52,7 @@ export class CircuitBreaker {
 
   #scheduleProbe(): void {
     if (this.#failures < FAILURES_TO_OPEN) return;
-    this.#probeDueAt = performance.now() + PAUSE_MS;
+    this.#probeDueAt = performance.now() + PROBE_PAUSE_MS;
     if (IS_REQUEST_SCOPED) return;
     clearTimeout(this.#timer);
     this.#timer = backgroundTimer(this.#probeDueAt, () => void this.#runProbe());
@@ -61,7 +61,7 @@ export class CircuitBreaker {
   async #runProbe(): Promise<void> {
     clearTimeout(this.#timer);
     // If the runtime drops this probe, another one becomes due.
-    this.#probeDueAt = performance.now() + PROBE_TIMEOUT_MS + PAUSE_MS;
+    this.#probeDueAt = performance.now() + PROBE_TIMEOUT_MS + PROBE_PAUSE_MS;
     if (await this.#probe(PROBE_TIMEOUT_MS)) this.close();
     else this.#scheduleProbe();
   }

@@ -76,7 +76,7 @@ class Admin:
         if not etag.isprintable():
             raise ValueError(f"invalid etag {etag!r}: pass the one from get_policies()")
         headers = f"Content-Type: application/toml\r\nIf-Match: {etag}\r\n"
-        request = Request("PUT", "/v1/policies", text.encode(), headers, resendable=False)
+        request = Request("PUT", "/v1/policies", text.encode(), headers, repeatable=False)
         try:
             return (yield from self._channel.call(request, lambda r: r.headers["etag"]))
         finally:
@@ -86,7 +86,7 @@ class Admin:
         """Changes a key. Resending the request could undo somebody else's later change."""
         body = b"" if fields is None else encode_body(fields)
         headers = "" if fields is None else JSON
-        request = Request(method, target, body, headers, resendable=False)
+        request = Request(method, target, body, headers, repeatable=False)
         try:
             yield from self._channel.call(request, expect_no_content)
         finally:

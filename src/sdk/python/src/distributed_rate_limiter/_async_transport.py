@@ -143,7 +143,7 @@ class AsyncTransport:
     async def _exchange(self, attempt: Attempt) -> Response:
         endpoint = attempt.endpoint
         # A request that cannot be resent must not risk a stale connection.
-        connection = self._take_idle(endpoint) if attempt.request.resendable else None
+        connection = self._take_idle(endpoint) if attempt.request.repeatable else None
         response = None
         try:
             async with asyncio.timeout(attempt.deadline - monotonic()):

@@ -48,7 +48,7 @@ class Request:
     target: str
     body: bytes = b""
     headers: str = ""
-    resendable: bool = True
+    repeatable: bool = True
     batch_size: int = 0
     """The number of checks, if the request may be coalesced into a batch."""
 

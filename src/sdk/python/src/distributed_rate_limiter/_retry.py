@@ -3,7 +3,7 @@
 | failure               | next attempt, at the next endpoint        | bound                  |
 |-----------------------|-------------------------------------------|------------------------|
 | not sent              | at once; backs off when all were tried    | the deadline           |
-| may have been counted | likewise, if the request is resendable    | `MAX_RESENDS`          |
+| may have been counted | likewise, if the request is repeatable    | `MAX_RESENDS`          |
 | 503 `unavailable`     | likewise, since it is about one node      | `MAX_REQUESTS`         |
 | any other 503         | after the backoff and the retry time      | `MAX_REQUESTS`         |
 | TLS rejected          | at once: another certificate may be valid | once for each endpoint |
@@ -24,7 +24,7 @@ from ._operation import Operation, Reply, T
 
 MAX_REQUESTS = 5
 MAX_RESENDS = 2
-FIRST_BACKOFF = 0.05
+INITIAL_BACKOFF = 0.05
 MAX_BACKOFF = 1.0
 MIN_ATTEMPT_SHARE = 0.05
 """An attempt is not worth starting with less than this part of the timeout left."""
@@ -40,7 +40,7 @@ class Channel:
     ) -> None:
         self.background_timeout = max(timeout, MIN_BACKGROUND_TIMEOUT)
         self._timeout = timeout
-        self._can_fail_over = len(endpoints) > 1
+        self._has_alternative = len(endpoints) > 1
         self._balancer = PerProcess(partial(Balancer, endpoints, rebalance_interval))
 
     def is_down(self) -> bool:
@@ -62,7 +62,7 @@ class Channel:
         timeout = self.background_timeout if background else self._timeout
         deadline = monotonic() + timeout
         # A silent endpoint must leave time to try another.
-        max_wait = timeout / 2 if self._can_fail_over and request.resendable else timeout
+        max_wait = timeout / 2 if self._has_alternative and request.repeatable else timeout
         endpoint = balancer.first()
         retries = None
 
@@ -88,9 +88,9 @@ class _Retries:
         self._balancer = balancer
         self._request = request
         self._last_start = last_start
-        self._backoff = FIRST_BACKOFF
+        self._backoff = INITIAL_BACKOFF
         self._requests = 0
-        self._maybe_executed = 0
+        self._maybe_counted = 0
         self._tried: set[Endpoint] = set()
         self._round: set[Endpoint] = set()  # Tried since the last pause.
         self._unreachable: set[Endpoint] = set()
@@ -110,7 +110,7 @@ class _Retries:
         # Suppose that a node says that the policy fails closed, and the retry then times out.
         # Reporting the timeout would let on_unavailable="allow" override the policy.
         final = self._fail_closed or error
-        final.may_have_counted = self._maybe_executed > 0 and self._request.method != "GET"
+        final.may_have_counted = self._maybe_counted > 0 and self._request.method != "GET"
         raise final
 
     def _record(self, endpoint: Endpoint, reply: Reply, error: RateLimiterError) -> None:
@@ -119,7 +119,7 @@ class _Retries:
         if _was_sent(reply):
             self._requests += 1
         if error.may_have_counted:
-            self._maybe_executed += 1
+            self._maybe_counted += 1
         if not may_fail_open(error):
             self._fail_closed = error
 
@@ -134,8 +134,8 @@ class _Retries:
     def _may_retry(self, error: RateLimiterError, following: Endpoint) -> bool:
         if error.code == "tls-failed":
             return following not in self._tried
-        max_resends = MAX_RESENDS if self._request.resendable else 0
-        within_bounds = self._requests < MAX_REQUESTS and self._maybe_executed <= max_resends
+        max_resends = MAX_RESENDS if self._request.repeatable else 0
+        within_bounds = self._requests < MAX_REQUESTS and self._maybe_counted <= max_resends
         return isinstance(error, UnavailableError) and within_bounds
 
     def _pause(self, reply: Reply, error: RateLimiterError, following: Endpoint) -> float:

@@ -122,7 +122,7 @@ class SyncTransport:
         deadline = attempt.deadline
         try:
             # A request that cannot be resent must not risk a stale connection.
-            connection = self._take_idle(endpoint) if attempt.request.resendable else None
+            connection = self._take_idle(endpoint) if attempt.request.repeatable else None
             connection = connection or _connect(endpoint, deadline)
         except OSError as error:
             raise AttemptFailed(error, sent=False) from error
