@@ -29,7 +29,9 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::StateId;
 use ratelimit_engine::{CheckMode, OnEvicted, PendingDecision};
 
-pub use self::deferred::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+pub use self::deferred::{
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, with_margin,
+};
 pub use self::forwarder::{Forwarder, ProxyOptions};
 use self::local::LocalExecutor;
 pub use self::local::LocalLimiter;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{iter, mem};
 
 use ratelimit_client::transport::tls::RemoteIdentity;
-use ratelimit_cluster::proxy::{CommandResponse, DeferredCheck, Hop};
+use ratelimit_cluster::proxy::{CommandResponse, DeferredCheck, Hop, with_margin};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::batch::{BatchedBody, BatchedRequest, read_request};
 use ratelimit_core::protocol::client::{
@@ -319,6 +319,12 @@ impl RequestBatch {
         self.requests.retain(|request| {
             let id = request.id;
             let timeout = request.timeout;
+            // A client must learn that a commit has failed before its own timeout, after which it
+            // may fail open whatever the policy says. A forwarding node has left a margin already.
+            let commit_timeout = match self.hop {
+                Hop::Client => with_margin(timeout),
+                Hop::Relayed | Hop::Forwarded => timeout,
+            };
             let is_slow = self.decisions.barriers(request).any(&is_slow);
             let (mode, range) = match &request.body {
                 AdmittedBody::Checks(mode, range) => (*mode, range),
@@ -326,7 +332,14 @@ impl RequestBatch {
                     if is_slow {
                         let policies = request.policies.clone();
                         let body = body.clone();
-                        pending.push_executed(id, policies, body, *barrier, self.arrived, timeout);
+                        pending.push_executed(
+                            id,
+                            policies,
+                            body,
+                            *barrier,
+                            self.arrived,
+                            commit_timeout,
+                        );
                     }
                     return !is_slow;
                 }
@@ -351,7 +364,7 @@ impl RequestBatch {
                 self.decisions.of(request).to_vec(),
                 indices.iter().map(|index| index - range.start),
                 self.arrived,
-                read_at.plus(timeout),
+                read_at.plus(commit_timeout),
             );
             for &index in indices {
                 destinations.push(DecisionIndex::new(key, index - range.start));
