@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::api::{ConnectError, Stopwatch};
+use ratelimit_core::api::{ConnectError, Outcome, Stopwatch};
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
 use tokio::sync::{Notify, watch};
 
@@ -13,6 +13,7 @@ use super::admin::Admin;
 use super::conn::{Dialer, EstablishedSession, Seed};
 use super::denial_cache::DenialCache;
 use super::driver::CallDriver;
+use super::observer::{Observer, OutcomeCallback};
 use super::options::{CallOptions, OnUnavailable, RetryPolicy, Routing};
 use super::pool::PoolContext;
 use super::route_watch::watch_routes;
@@ -38,6 +39,9 @@ pub const DEFAULT_DENIAL_CACHE_SIZE: usize = 10_000;
 /// The maximum of [`ClientBuilder::denial_cache`].
 pub const MAX_DENIAL_CACHE_SIZE: usize = 1 << 20;
 
+/// The default of [`ClientBuilder::rebalance_interval`].
+pub const DEFAULT_REBALANCE_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Configures a [`Client`]. [`seeds`](Self::seeds) and [`tls`](Self::tls) are required.
 ///
 /// An option that is out of range makes connecting fail with [`ConnectError::InvalidOption`].
@@ -52,6 +56,8 @@ pub struct ClientBuilder {
     denial_cache_size: usize,
     leases: bool,
     routing: Routing,
+    rebalance_interval: Duration,
+    on_outcome: Option<OutcomeCallback>,
 }
 
 impl Default for ClientBuilder {
@@ -65,6 +71,8 @@ impl Default for ClientBuilder {
             denial_cache_size: DEFAULT_DENIAL_CACHE_SIZE,
             leases: false,
             routing: Routing::default(),
+            rebalance_interval: DEFAULT_REBALANCE_INTERVAL,
+            on_outcome: None,
         }
     }
 }
@@ -104,6 +112,15 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets a callback for the application's own metrics. It gets the [`Outcome`] of every check,
+    /// peek, atomic check and reservation request that returns, even if no node was asked.
+    ///
+    /// It runs in the caller's task, so it must not block. If it panics, the call is not affected.
+    pub fn on_outcome(mut self, callback: impl Fn(&Outcome<'_>) + Send + Sync + 'static) -> Self {
+        self.on_outcome = Some(OutcomeCallback(Arc::new(callback)));
+        self
+    }
+
     /// Sets whether checks that may already have been counted are resent. By default they are.
     pub const fn retry_policy(mut self, retry_policy: RetryPolicy) -> Self {
         self.options.retry_policy = retry_policy;
@@ -131,6 +148,15 @@ impl ClientBuilder {
     /// Sets which node a request is sent to. The default is the key's owner.
     pub const fn routing(mut self, routing: Routing) -> Self {
         self.routing = routing;
+        self
+    }
+
+    /// Sets about how often a client with [`Routing::Seeds`] chooses its seed again at random, so
+    /// that clients spread out after a node has restarted. Pending calls finish where they are.
+    ///
+    /// It must be at least 1 ms. The default is [`DEFAULT_REBALANCE_INTERVAL`].
+    pub const fn rebalance_interval(mut self, interval: Duration) -> Self {
+        self.rebalance_interval = interval;
         self
     }
 
@@ -190,9 +216,9 @@ impl ClientBuilder {
     /// Returns a client immediately and connects in the background, for programs that must start
     /// even if no node is reachable.
     ///
-    /// Calls wait for the first connection attempt, up to their timeout. If it fails, they get the
-    /// [`on_unavailable`](Self::on_unavailable) fallback at once until a later attempt succeeds.
-    /// Failed attempts are logged.
+    /// Calls wait for the first connection, up to their timeout. Once an attempt has failed, new
+    /// calls get the [`on_unavailable`](Self::on_unavailable) fallback at once, until a later
+    /// attempt succeeds.
     ///
     /// ```no_run
     /// # use ratelimit_client::{Client, Credentials, OnUnavailable};
@@ -231,6 +257,9 @@ impl ClientBuilder {
         check_range("max_pending", self.max_pending, 1..=usize::MAX)?;
         let cache_size = self.denial_cache_size;
         check_range("denial_cache", cache_size, 0..=MAX_DENIAL_CACHE_SIZE)?;
+        let interval_ms =
+            usize::try_from(self.rebalance_interval.as_millis()).unwrap_or(usize::MAX);
+        check_range("rebalance_interval (in ms)", interval_ms, 1..=usize::MAX)?;
         if self.seeds.is_empty() {
             return Err(ConnectError::NoSeeds);
         }
@@ -256,7 +285,13 @@ impl ClientBuilder {
         let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));
         router.start(session);
         context.tasks.spawn(watch_routes(Arc::clone(&router)));
-        Client::new(CallDriver::new(router, denials, self.leases), self.options)
+        if self.routing == Routing::Seeds {
+            let rebalance = Arc::clone(&router).rebalance(self.rebalance_interval);
+            context.tasks.spawn(rebalance);
+        }
+        let observer = Observer::new(self.on_outcome);
+        let driver = CallDriver::new(router, denials, observer, self.leases);
+        Client::new(driver, self.options)
     }
 }
 

@@ -1,12 +1,13 @@
 //! The [`Client`], whose methods validate a call and pass it to the driver.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::api::{
     self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
-    KeyBackend, KeyCall, OverrideCursor, OverridePage, RateLimiter, Reservation, ReserveCall,
-    TokenKey, Usage, WaitCall,
+    KeyBackend, KeyCall, Operation, Outcome, OverrideCursor, OverridePage, RateLimiter,
+    Reservation, ReserveCall, Stopwatch, TokenKey, Usage, WaitCall,
 };
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::batch::CheckKind;
@@ -181,16 +182,18 @@ impl Client {
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> Vec<Result<Decision, Error>> {
-        let requests = checks
-            .into_iter()
-            .map(|check| check.into().to_request())
-            .collect();
+        let timer = self.driver.observer().start_timer();
+        let checks: Vec<Check<'a>> = checks.into_iter().map(Into::into).collect();
+        let requests = checks.iter().map(Check::to_request).collect();
         let results = self
             .driver
             .batch(requests, CheckKind::Check, self.options)
             .await;
-        let with_fallback = |result: Result<_, _>| result.or_else(|error| self.degrade(error));
-        results.into_iter().map(with_fallback).collect()
+        checks
+            .iter()
+            .zip(results)
+            .map(|(check, result)| self.finish(Operation::Check, check, result, timer))
+            .collect()
     }
 
     /// Counts all of the checks if all are allowed, and none of them otherwise.
@@ -477,18 +480,38 @@ impl Client {
 
     /// Closes the client and all of its clones.
     ///
-    /// New calls fail with [`Error::Closed`]. Pending ones, including the settlements of dropped
-    /// reservations, get up to five seconds to complete. When this returns, the nodes have been
-    /// notified and the process can exit. Dropping the last clone also closes the connections, but
-    /// waits for nothing.
+    /// It first waits up to ten seconds for the clean-up of dropped reservations and calls. Then
+    /// new calls fail with [`Error::Closed`], and pending ones get up to five seconds to complete.
+    /// When this returns, the nodes have been notified and the process can exit. Dropping the last
+    /// clone also closes the connections, but waits for nothing.
     ///
-    /// Unspent [leases](ClientBuilder::leases) are refunded first, which takes up to a second more.
+    /// Unspent [leases](ClientBuilder::leases) are refunded too, which takes up to a second more.
     ///
     /// # Errors
     /// This currently never fails. It returns a `Result` to match `Limiter::close`.
     pub async fn close(self) -> Result<(), Error> {
         self.driver.close().await;
         Ok(())
+    }
+
+    /// Applies the fallback to the result of a check, and reports the outcome.
+    fn finish(
+        &self,
+        operation: Operation,
+        check: &Check<'_>,
+        result: Result<Decision, Error>,
+        timer: Option<Stopwatch>,
+    ) -> Result<Decision, Error> {
+        let cause = result.as_ref().err().cloned();
+        let result = result.or_else(|error| self.degrade(error));
+        self.driver.observer().observe(&Outcome::new(
+            operation,
+            slice::from_ref(check),
+            result.as_ref().map(slice::from_ref),
+            cause.as_ref(),
+            timer.map_or(Duration::ZERO, |timer| timer.now()),
+        ));
+        result
     }
 
     /// Replaces an error with a degraded decision, if [`OnUnavailable`] says so.
@@ -515,21 +538,22 @@ impl RateLimiter for Client {
         // Separate futures keep that of a check small.
         if overrides.peek {
             return Box::pin(async move {
+                let timer = self.driver.observer().start_timer();
                 let requests = vec![check.to_request()];
-                self.driver
-                    .batch(requests, CheckKind::Peek, options)
-                    .await
-                    .remove(0)
-                    .or_else(|error| self.degrade(error))
+                let mut results = self.driver.batch(requests, CheckKind::Peek, options).await;
+                self.finish(Operation::Peek, &check, results.remove(0), timer)
             });
         }
 
         Box::pin(async move {
-            self.driver
-                .check(&check, options)
-                .await
-                .or_else(|error| self.degrade(error))
+            let timer = self.driver.observer().start_timer();
+            let result = self.driver.check(&check, options).await;
+            self.finish(Operation::Check, &check, result, timer)
         })
+    }
+
+    fn logs_failures(&self) -> bool {
+        true
     }
 
     fn check_all<'a>(
@@ -600,6 +624,20 @@ impl KeyBackend<Error> for Client {
 
     fn fallback(&self, error: Error) -> Result<WireDecision, Error> {
         Ok(WireDecision::from(&self.degrade(error)?))
+    }
+
+    fn observe(&self, outcome: &Outcome<'_>) {
+        self.driver.observer().observe(outcome);
+    }
+
+    fn for_cleanup(&self) -> Option<Arc<dyn KeyBackend<Error>>> {
+        let mut clone = self.clone();
+        clone.options.is_cleanup = true;
+        Some(Arc::new(clone))
+    }
+
+    fn spawn_cleanup(&self, task: BoxFuture<'static, ()>) {
+        self.driver.router().context().tasks.spawn_cleanup(task);
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

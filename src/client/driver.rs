@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,11 +15,12 @@ use ratelimit_core::types::{Decision, KeyHash, Slot};
 use tokio::sync::oneshot;
 
 use super::conn::{
-    CallFailure, EncodedChecks, EncodedRequest, MAX_CHECK_BYTES, Outcome, Payload, PendingResponse,
-    Reply, encode_check,
+    AttemptResult, CallFailure, EncodedChecks, EncodedRequest, MAX_CHECK_BYTES, Payload,
+    PendingResponse, Reply, encode_check,
 };
 use super::denial_cache::{DenialCache, DenialId};
 use super::lease::{LeaseHolder, LeaseStep, LeaseTable, Revocation};
+use super::observer::Observer;
 use super::options::{CallOptions, RetryPolicy};
 use super::retry::{RequestClass, RetryState};
 use super::router::ClientRouter;
@@ -36,6 +36,9 @@ const MAX_LEASE_WAITS: usize = 3;
 /// How long closing waits for the refunds of leases.
 const LEASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The least timeout of a request that no caller waits for, and how long closing waits for those.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The state that all clones of a client share. Dropping it stops the background tasks.
 #[derive(Debug)]
 pub(crate) struct CallDriver {
@@ -43,7 +46,7 @@ pub(crate) struct CallDriver {
     denials: Arc<DenialCache>,
     denial_hints: DenialHints,
     leases: Option<LeaseTable>,
-    logged_closed: AtomicBool,
+    observer: Observer,
 }
 
 /// A check of a batch that has no result yet.
@@ -55,18 +58,27 @@ struct BatchEntry<'a> {
 }
 
 impl CallDriver {
-    pub(crate) fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>, leases: bool) -> Self {
+    pub(crate) fn new(
+        router: Arc<ClientRouter>,
+        denials: Arc<DenialCache>,
+        observer: Observer,
+        leases: bool,
+    ) -> Self {
         Self {
             router,
             denials,
             denial_hints: DenialHints::default(),
             leases: leases.then(LeaseTable::new).flatten(),
-            logged_closed: AtomicBool::new(false),
+            observer,
         }
     }
 
     pub(crate) fn router(&self) -> &ClientRouter {
         &self.router
+    }
+
+    pub(crate) const fn observer(&self) -> &Observer {
+        &self.observer
     }
 
     fn now(&self) -> Duration {
@@ -119,7 +131,7 @@ impl CallDriver {
         let reply = self.send(retry, |params| {
             let mut buffer = [0; MAX_CHECK_BYTES];
             let encoded = encode_check(&check.to_request()?, &mut buffer)?;
-            self.enqueue(Payload::Check(encoded), params)
+            self.router.enqueue(Payload::Check(encoded), params)
         });
         match reply.await? {
             Reply::Decision(decision) => Ok(self.record_decision(id, cost, now, decision)),
@@ -192,7 +204,8 @@ impl CallDriver {
             let slot = route.map(|route| route.slot);
             let elapsed = driver.now().saturating_sub(started_at);
             let timeout = options.timeout.saturating_sub(elapsed);
-            let response = driver.command(class, slot, &request, timeout).await;
+            let remaining = CallOptions { timeout, ..options };
+            let response = driver.command(class, slot, &request, remaining).await;
             let Ok(ResponseBody::Leased {
                 decision,
                 extra,
@@ -229,13 +242,19 @@ impl CallDriver {
         receiver
     }
 
-    /// Refunds the leases, and closes the connections.
+    /// Waits for clean-up, refunds the leases, and closes the connections.
     pub(crate) async fn close(&self) {
+        let tasks = &self.router.context().tasks;
+        tokio::select! {
+            biased;
+            () = tasks.cleaned_up() => {}
+            () = tasks.sleep(CLEANUP_TIMEOUT) => {}
+        }
         if let Some(leases) = &self.leases {
             tokio::select! {
                 biased;
                 () = leases.close() => {}
-                () = self.router.context().tasks.sleep(LEASE_CLOSE_TIMEOUT) => {}
+                () = tasks.sleep(LEASE_CLOSE_TIMEOUT) => {}
             }
         }
         self.router.close().await;
@@ -249,7 +268,6 @@ impl CallDriver {
     ) -> Result<ResponseBody, Error> {
         let route = body.command_target().and_then(|target| self.route(target));
         let slot = route.map(|route| route.slot);
-        let timeout = options.timeout;
         match body {
             RequestBody::Reserve {
                 check,
@@ -269,7 +287,7 @@ impl CallDriver {
                     });
                 }
                 let response = self
-                    .command(check_class(options), slot, body, timeout)
+                    .command(check_class(options), slot, body, options)
                     .await?;
                 if let (ResponseBody::Reserved { decision, .. }, Some(id)) = (&response, id) {
                     let decision = decision.decision(check.cost);
@@ -280,16 +298,22 @@ impl CallDriver {
             RequestBody::Usage { .. }
             | RequestBody::Renew { .. }
             | RequestBody::GetOverride { .. } => {
-                self.command(RequestClass::Repeatable, slot, body, timeout)
+                self.command(RequestClass::Repeatable, slot, body, options)
                     .await
             }
             RequestBody::ListOverrides { cursor } => {
                 let slot = Some(KeyHash(*cursor).slot());
-                self.command(RequestClass::Repeatable, slot, body, timeout)
+                self.command(RequestClass::Repeatable, slot, body, options)
                     .await
             }
-            // The others may return permits or raise a limit, and are sent at most once.
+            // The others may return permits or raise a limit.
             _ => {
+                let class = match body {
+                    RequestBody::Settle { .. }
+                    | RequestBody::Cancel { .. }
+                    | RequestBody::Rollback { .. } => RequestClass::Close,
+                    _ => RequestClass::Refund,
+                };
                 let revocation = match body {
                     RequestBody::Reset { .. } | RequestBody::SetUsage { .. } => {
                         Some(Revocation::Forfeit)
@@ -299,8 +323,7 @@ impl CallDriver {
                 };
                 let _invalidation =
                     route.map(|route| KeyInvalidation::begin(self, route.denial_id, revocation));
-                self.command(RequestClass::Refund, slot, body, timeout)
-                    .await
+                self.command(class, slot, body, options).await
             }
         }
     }
@@ -310,11 +333,16 @@ impl CallDriver {
         class: RequestClass,
         slot: Option<Slot>,
         body: &RequestBody<'_>,
-        timeout: Duration,
+        options: CallOptions,
     ) -> Result<ResponseBody, Error> {
         let request = EncodedRequest::command(body)?;
-        let retry = RetryState::new(class, slot, self.now(), timeout);
-        let enqueue = |params: &SendParams| self.enqueue(Payload::Request(&request), params);
+        let retry = if options.is_cleanup {
+            let timeout = options.timeout.max(CLEANUP_TIMEOUT);
+            RetryState::new(class, slot, self.now(), timeout).without_fail_fast()
+        } else {
+            RetryState::new(class, slot, self.now(), options.timeout)
+        };
+        let enqueue = |params: &SendParams| self.router.enqueue(Payload::Request(&request), params);
         match self.send(retry, enqueue).await? {
             Reply::Body(body) => Ok(body),
             Reply::Decision(_) => Err(Error::UnexpectedResponse),
@@ -337,27 +365,6 @@ impl CallDriver {
                 self.router.context().tasks.sleep(delay).await;
             }
         }
-    }
-
-    fn enqueue(&self, payload: Payload<'_>, params: &SendParams) -> Result<PendingResponse, Error> {
-        let result = self.router.enqueue(payload, params);
-        // `OnUnavailable::Allow` would hide this error and allow everything from now on. Refunds
-        // are exempt, because reservations are often dropped while the program exits.
-        if matches!(result, Err(Error::Closed))
-            && !params.is_refund
-            && !self.logged_closed.swap(true, Ordering::Relaxed)
-        {
-            tracing::error!(
-                "the rate limiter client is closed or its runtime has shut down; no request will \
-                 be checked until a new client is created"
-            );
-        }
-        result
-    }
-
-    #[cfg(test)]
-    pub(crate) fn has_logged_closed(&self) -> bool {
-        self.logged_closed.load(Ordering::Relaxed)
     }
 
     #[cfg(test)]
@@ -511,8 +518,10 @@ impl CallDriver {
                 unsent = &unsent[count..];
                 // A frame sent after the deadline would be counted with nobody waiting for it.
                 let params = first.retry.params();
-                let enqueued = (self.now() < params.deadline)
-                    .then(|| self.enqueue(Payload::Request(&checks.to_request(peek)), params));
+                let enqueued = (self.now() < params.deadline).then(|| {
+                    self.router
+                        .enqueue(Payload::Request(&checks.to_request(peek)), params)
+                });
                 in_flight.push_back((count, enqueued));
             }
 
@@ -566,12 +575,12 @@ impl Drop for CallDriver {
 }
 
 /// Waits for the outcome of an attempt to enqueue a request.
-async fn outcome_of(enqueued: Result<PendingResponse, Error>) -> Outcome {
+async fn outcome_of(enqueued: Result<PendingResponse, Error>) -> AttemptResult {
     match enqueued {
         Ok(pending) => pending.await,
         Err(error) => {
             coop_yield().await;
-            Err(CallFailure::Fatal(error))
+            Err(CallFailure::NoConnection(error))
         }
     }
 }

@@ -10,14 +10,15 @@ use std::time::Duration;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
-use parking_lot::Mutex;
-use ratelimit_core::api::{BoxFuture, Check, Error, RateLimiter, Stopwatch};
-use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::api::{BoxFuture, Check, CheckOptions, Error, RateLimiter};
+use ratelimit_core::policy::Limits;
 use ratelimit_core::types::{
     Decision, HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, render_quotas,
 };
 use tower_layer::Layer;
 use tower_service::Service;
+
+use crate::observer::FailureLog;
 
 /// The shortest `Retry-After`, which is also used when no retry time is known.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -98,12 +99,12 @@ impl<B> DenialResponse<B> for DefaultDenial {
 /// |---|---|---|
 /// | denied | 429, with the same headers and `Retry-After` | `RESOURCE_EXHAUSTED` |
 /// | the key is missing, empty or longer than 256 bytes | 400 | `INVALID_ARGUMENT` |
+/// | the cost exceeds the limit | 400 | `INVALID_ARGUMENT` |
 /// | an outage, or any other error such as an unknown policy | 503, with `Retry-After` | `UNAVAILABLE` |
 ///
 /// **To fail open**, set both the policy's `on_failure` and the client's
 /// [`on_unavailable`](crate::ClientBuilder::on_unavailable) to allow. Degraded decisions get no
-/// `RateLimit` headers. Rejections caused by an outage are logged, as a warning at most every ten
-/// seconds.
+/// `RateLimit` headers. Failed checks are logged, as a warning at most once a minute.
 ///
 /// The layer is ready when the inner service is, and holds that readiness during the check. A
 /// request that is dropped during the check may have been counted.
@@ -164,9 +165,10 @@ struct LayerConfig {
     also: Vec<(String, Arc<dyn KeyExtractor>)>,
     cost: RequestFn<u64>,
     skip: RequestFn<bool>,
-    /// During an outage, every request is rejected.
-    log_throttle: Arc<Mutex<LogThrottle>>,
-    clock: Stopwatch,
+    limits: RequestFn<Option<Limits>>,
+    sends_headers: bool,
+    /// `None` if the limiter has a log of its own.
+    log: Option<Arc<FailureLog>>,
 }
 
 impl RateLimitLayer {
@@ -176,6 +178,7 @@ impl RateLimitLayer {
         policy: impl Into<String>,
         key: impl KeyExtractor,
     ) -> Self {
+        let log = (!limiter.logs_failures()).then(|| Arc::new(FailureLog::new()));
         Self {
             config: Arc::new(LayerConfig {
                 limiter: Arc::new(limiter),
@@ -185,8 +188,9 @@ impl RateLimitLayer {
                 also: Vec::new(),
                 cost: Arc::new(|_| 1),
                 skip: Arc::new(|_| false),
-                log_throttle: Arc::default(),
-                clock: Stopwatch::start(),
+                limits: Arc::new(|_| None),
+                sends_headers: true,
+                log,
             }),
             on_denied: Arc::new(DefaultDenial),
         }
@@ -219,6 +223,28 @@ impl<D> RateLimitLayer<D> {
         policy: impl Fn(&Parts) -> Option<&'static str> + Send + Sync + 'static,
     ) -> Self {
         Arc::make_mut(&mut self.config).policy = Arc::new(policy);
+        self
+    }
+
+    /// Computes the limits of each request, as an [inline policy](Check::limits) under the name of
+    /// its policy. `None` selects the configured policy of that name, which has its own counts.
+    /// Policies added with [`RateLimitLayer::also`] are not affected.
+    ///
+    /// Derive the limits from something that the end user cannot choose, such as a verified plan.
+    #[must_use]
+    pub fn limits(
+        mut self,
+        limits: impl Fn(&Parts) -> Option<Limits> + Send + Sync + 'static,
+    ) -> Self {
+        Arc::make_mut(&mut self.config).limits = Arc::new(limits);
+        self
+    }
+
+    /// Sets whether responses get the `RateLimit` and `RateLimit-Policy` headers, as they do by
+    /// default. A denial always gets `Retry-After`.
+    #[must_use]
+    pub fn headers(mut self, enabled: bool) -> Self {
+        Arc::make_mut(&mut self.config).sends_headers = enabled;
         self
     }
 
@@ -275,37 +301,24 @@ impl LayerConfig {
     async fn check(&self, policy: &str, request: &Parts) -> Result<Vec<Decision>, Error> {
         let key = self.key.extract(request).ok_or(KeyError::Empty)?;
         let cost = (self.cost)(request);
-        if self.also.is_empty() {
-            return Ok(vec![self.limiter.check(policy, &key).cost(cost).await?]);
+        let mut first = Check::new(policy, &key).cost(cost);
+        if let Some(limits) = (self.limits)(request) {
+            first = first.limits(limits);
         }
-        let mut targets = vec![(policy, key)];
+        if self.also.is_empty() {
+            let decision = self.limiter.decide(first, CheckOptions::default()).await?;
+            return Ok(vec![decision]);
+        }
+
+        let mut targets = Vec::new();
         for (policy, key) in &self.also {
             targets.push((policy, key.extract(request).ok_or(KeyError::Empty)?));
         }
-        let checks = targets
+        let others = targets
             .iter()
-            .map(|(policy, key)| Check::new(policy, key).cost(cost))
-            .collect();
+            .map(|(policy, key)| Check::new(policy, key).cost(cost));
+        let checks = std::iter::once(first).chain(others).collect();
         Ok(self.limiter.check_all(checks).await?.decisions)
-    }
-
-    /// Logs a rejection that was not caused by the key's counts.
-    fn log_rejection(&self, policy: &str, result: &Result<Decision, Error>) {
-        let cause: &dyn fmt::Display = match result {
-            Ok(decision) if decision.allowed || !decision.is_degraded() => return,
-            Ok(_) => &"denied by the client's on_unavailable",
-            Err(error @ Error::InvalidKey(_)) => {
-                tracing::debug!(%error, "request rejected: missing or invalid key");
-                return;
-            }
-            Err(error) => error,
-        };
-        let suppressed = self.log_throttle.lock().check(self.clock.now());
-        if let Some(suppressed) = suppressed {
-            tracing::warn!(policy, %cause, suppressed, "request rejected: rate limiter unavailable");
-        } else {
-            tracing::debug!(policy, %cause, "request rejected: rate limiter unavailable");
-        }
     }
 }
 
@@ -364,12 +377,16 @@ where
                 ),
                 Err(error) => (Err(error), Vec::new()),
             };
-            config.log_rejection(policy, &result);
+            if let Some(log) = &config.log {
+                log.record(&decisions, result.as_ref().err());
+            }
 
             // A degraded denial is an outage, and must not look like an exceeded limit.
             let decision = match result {
                 Ok(decision) if decision.allowed || !decision.is_degraded() => decision,
-                Err(Error::InvalidKey(_)) => return Ok(Rejection::InvalidKey.respond(&head)),
+                Err(error) if error.is_invalid_input() => {
+                    return Ok(Rejection::InvalidInput.respond(&head));
+                }
                 unavailable => {
                     let hint = unavailable
                         .err()
@@ -386,9 +403,14 @@ where
                 let custom = on_denied.respond(&decision);
                 custom.unwrap_or_else(|| Rejection::Denied.respond(&head))
             };
-            let also = config.also.iter().map(|(policy, _)| policy.as_str());
-            let policies = std::iter::once(policy).chain(also);
-            add_decision_headers(response.headers_mut(), policies, &decisions);
+            if config.sends_headers {
+                let also = config.also.iter().map(|(policy, _)| policy.as_str());
+                let policies = std::iter::once(policy).chain(also);
+                add_decision_headers(response.headers_mut(), policies, &decisions);
+            } else if !decision.allowed {
+                let retry_after = decision.retry_after.max(MIN_RETRY_AFTER);
+                add_retry_after(response.headers_mut(), retry_after);
+            }
             Ok(response)
         }))
     }
@@ -415,7 +437,7 @@ impl<T, E> fmt::Debug for RateLimitFuture<T, E> {
 #[derive(Debug, Clone, Copy)]
 enum Rejection {
     Denied,
-    InvalidKey,
+    InvalidInput,
     Unavailable,
 }
 
@@ -424,7 +446,7 @@ impl Rejection {
     fn respond<B: Default>(self, request: &Parts) -> Response<B> {
         let (http_status, grpc_status) = match self {
             Self::Denied => (StatusCode::TOO_MANY_REQUESTS, 8), // RESOURCE_EXHAUSTED
-            Self::InvalidKey => (StatusCode::BAD_REQUEST, 3),   // INVALID_ARGUMENT
+            Self::InvalidInput => (StatusCode::BAD_REQUEST, 3), // INVALID_ARGUMENT
             Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, 14), // UNAVAILABLE
         };
         let mut response = Response::new(B::default());

@@ -30,6 +30,7 @@
 
 // The modules, from the caller down to the socket:
 //
+// - `observer` logs failed checks, and passes each outcome to the application's callback.
 // - `driver` executes a call: a `lease`, the `denial_cache`, then attempts as `retry` directs.
 // - `router` keeps a `pool` of connections for each slot owner. `route_watch` feeds its
 //   `route_table`, and it publishes a `topology`, which picks the connection for a request.
@@ -45,6 +46,7 @@ mod denial_cache;
 mod driver;
 mod layer;
 mod lease;
+mod observer;
 mod options;
 #[doc(hidden)] // For the cluster crate.
 pub mod peer;
@@ -62,7 +64,7 @@ pub mod transport;
 pub use admin::Admin;
 pub use builder::{
     ClientBuilder, DEFAULT_CONNECTIONS, DEFAULT_DENIAL_CACHE_SIZE, DEFAULT_MAX_PENDING,
-    MAX_CONNECTIONS, MAX_DENIAL_CACHE_SIZE,
+    DEFAULT_REBALANCE_INTERVAL, MAX_CONNECTIONS, MAX_DENIAL_CACHE_SIZE,
 };
 pub use client::Client;
 pub use conn::Seed;
@@ -75,9 +77,9 @@ pub use layer::{
 pub use options::{OnUnavailable, RetryPolicy, Routing};
 pub use ratelimit_core::api::{
     AtomicDecision, BoxFuture, CertError, Check, CheckCall, CheckOptions, ConnectError,
-    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, KeyCall, MAX_ATOMIC_CHECKS, OverrideCursor,
-    OverridePage, ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError,
-    Usage, WaitCall,
+    DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, KeyCall, MAX_ATOMIC_CHECKS,
+    Operation, Outcome, OutcomeResult, OverrideCursor, OverridePage, ParseCursorError, RateLimiter,
+    Reservation, ReserveCall, Reserved, SettleError, Usage, WaitCall,
 };
 pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,

@@ -7,15 +7,19 @@ use ratelimit_core::types::{Decision, Source};
 
 use super::conn::MAX_RECONNECT_DELAY;
 
-/// The fallback used when no node can decide a request, that is, for every error for which
-/// [`Error::is_unavailable`] is true.
+/// The fallback used when no node can decide a request: none is reachable, the call times out, or
+/// the nodes stay out of service or overloaded through all retries.
+///
+/// An attacker may be able to cause overload, so limits against abuse should not fail open.
 ///
 /// When a node is reachable but the key's counts are not, for example because their owner is down,
 /// the policy's `on_failure` decides. By default it fails closed with a
 /// [counting failure](Error::is_counting_failure), which [`OnUnavailable::Allow`] does not
 /// override. **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
 ///
-/// Invalid requests, such as those for an unknown policy, are always errors.
+/// These are always errors: an invalid request or unknown policy, a rejected or expired
+/// certificate, a new key for which there is no room, [`Error::Overloaded`] in the client itself,
+/// [`Error::UnexpectedResponse`] and [`Error::Closed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum OnUnavailable {
     /// Return the error. This is the default.
@@ -30,15 +34,15 @@ pub enum OnUnavailable {
 impl OnUnavailable {
     /// Replaces `error` with a degraded decision, if this fallback applies to it.
     pub(crate) fn apply(self, error: Error) -> Result<Decision, Error> {
-        // An end user can provoke overload with a burst, so it must not switch off a limit.
-        let is_overload = matches!(
-            error.refusal(),
-            Some(ratelimit_core::protocol::error::WireError::Overloaded { .. })
+        let is_client_failure = matches!(
+            error,
+            Error::Overloaded | Error::UnexpectedResponse | Error::Closed
         );
-        let may_allow = error.is_unavailable() && !error.is_counting_failure() && !is_overload;
+        let is_outage = error.is_unavailable() && !is_client_failure;
+        let may_allow = is_outage && !error.is_counting_failure();
         match self {
             Self::Allow if may_allow => Ok(Decision::new(true, 0, 0, Source::Degraded)),
-            Self::Deny if error.is_unavailable() => Ok(Decision {
+            Self::Deny if is_outage => Ok(Decision {
                 // By then the client will have tried to reconnect.
                 retry_after: MAX_RECONNECT_DELAY,
                 ..Decision::new(false, 0, 0, Source::Degraded)
@@ -55,15 +59,14 @@ impl OnUnavailable {
 /// a key's usage are always sent at most once.
 ///
 /// Under either policy, a request that certainly had no effect is retried within its timeout: one
-/// that was never sent, was redirected to another owner, or was rejected by an overloaded node.
+/// that was never sent, was redirected to another owner, or was rejected by a node that was
+/// overloaded or unavailable. No call sends more than five requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum RetryPolicy {
     /// Resend, so that a check may be counted several times. This is the default.
     ///
-    /// A check is resent once after a lost connection, once more if the second connection turns
-    /// out to have been dead already (as after a cluster restart), and up to twice if a node
-    /// reports [`ResponseLost`](ratelimit_core::protocol::error::WireError::ResponseLost) while the
-    /// key's slot is moving.
+    /// A check is resent at most twice, after its connection was lost or a node reported a lost
+    /// response or a failed disk.
     #[default]
     AtLeastOnce,
     /// Never resend. The call fails, for example with [`Error::ConnectionLost`].
@@ -93,6 +96,8 @@ pub(crate) struct CallOptions {
     pub(crate) timeout: Duration,
     pub(crate) on_unavailable: OnUnavailable,
     pub(crate) retry_policy: RetryPolicy,
+    /// No caller waits for the request, so it can wait for a node to come back.
+    pub(crate) is_cleanup: bool,
 }
 
 impl Default for CallOptions {
@@ -101,12 +106,14 @@ impl Default for CallOptions {
             timeout: DEFAULT_TIMEOUT,
             on_unavailable: OnUnavailable::default(),
             retry_policy: RetryPolicy::default(),
+            is_cleanup: false,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::api::ConnectError;
     use ratelimit_core::protocol::error::WireError;
 
     use super::*;
@@ -114,12 +121,10 @@ mod tests {
     #[test]
     fn on_unavailable_replaces_outages_but_not_invalid_requests() {
         let outages = [
-            Error::Overloaded,
+            Error::Refused(WireError::Overloaded { retry_ms: 5 }),
             Error::ConnectionLost,
             Error::Refused(WireError::Unavailable),
         ];
-        let overloaded = Error::Refused(WireError::Overloaded { retry_ms: 5 });
-        assert!(OnUnavailable::Allow.apply(overloaded).is_err());
         for (fallback, allowed) in [
             (OnUnavailable::Error, None),
             (OnUnavailable::Allow, Some(true)),
@@ -131,7 +136,20 @@ mod tests {
                 assert!(decision.is_none_or(|decision| decision.is_degraded()));
             }
             let invalid = Error::Refused(WireError::InlineLimitsDisabled);
-            assert!(fallback.apply(invalid).is_err());
+            let expired = ConnectError::CertificateExpired {
+                address: ([127, 0, 0, 1], 7400).into(),
+                reason: String::new(),
+            };
+            let expired = Error::Unreachable(expired.into());
+            for error in [
+                invalid,
+                expired,
+                Error::Overloaded,
+                Error::UnexpectedResponse,
+                Error::Closed,
+            ] {
+                assert!(fallback.apply(error).is_err());
+            }
         }
     }
 

@@ -208,6 +208,7 @@ impl PeerClient {
             }
             Err(
                 CallFailure::NotSent
+                | CallFailure::NoConnection(_)
                 | CallFailure::Unreachable(_)
                 | CallFailure::TimedOut { sent: false },
             ) => Err(self.not_sent()),
@@ -246,7 +247,7 @@ struct PeerConnector {
 
 impl Connector for PeerConnector {
     const MAX_DELAY_WHEN_FULL: Duration = MAX_RECONNECT_DELAY;
-    const EXPECTS_CLOSE: bool = true;
+    const WARNS_OF_FAILURES: bool = true;
 
     /// Restarts a stale attempt when the peer is reported alive, but only once: a slow peer may be
     /// reported alive again and again.

@@ -3,11 +3,13 @@
 //! | failure | counted? | retry |
 //! |---|---|---|
 //! | not sent, or connection attempt failed | no | at once, on another connection |
+//! | no node is reachable | no | after a backoff, until the deadline; a new call fails at once |
 //! | `NotOwner` | no | at once, at the new owner; not twice in a row |
-//! | `Overloaded` | no | after a backoff |
-//! | connection lost | maybe | once, if repeatable; twice after a cluster restart |
-//! | `ResponseLost` | maybe | after a backoff, up to twice, if repeatable |
+//! | `Overloaded`, `Unavailable`, `CountsUnavailable`, `DeadlineExceeded` | no | after a backoff |
+//! | connection lost | maybe | at once, if repeatable |
+//! | `ResponseLost`, `StorageFailed` | maybe | after a backoff, if repeatable |
 //!
+//! A call sends at most five requests, of which at most two follow one that may have been counted.
 //! Nothing is retried after the deadline. Resending a check can charge its key twice, which is
 //! safe. Resending a refund could let the key exceed its limit, so refunds are not repeatable.
 
@@ -20,20 +22,17 @@ use ratelimit_core::types::{NodeId, Slot};
 use super::conn::{CallFailure, StaleFilter};
 use super::topology::SendParams;
 
-/// The maximum number of backoffs per call. Starting from 100 ms they add up to 1.5 s, longer than
-/// any slot takes to move, while an overloaded node sees each request at most five times.
-const MAX_BACKOFFS: u8 = 4;
+/// The maximum number of requests that one call sends.
+const MAX_REQUESTS: u8 = 5;
 
-/// The initial backoff after `ResponseLost`. By then, a slot whose replicas have just changed is
-/// being served again.
-const RESPONSE_LOST_BACKOFF_MS: u32 = 50;
+/// The maximum number of resends of a request that may have been counted. In a rolling restart, a
+/// slot can move twice during one check.
+const MAX_RESENDS: u8 = 2;
 
-/// The maximum number of resends after `ResponseLost`. In a rolling restart, a slot can move twice
-/// during one check.
-const MAX_RESPONSE_LOST_RESENDS: u8 = 2;
+/// The first backoff. By then, a slot whose replicas have just changed is being served again.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The maximum number of resends after a lost connection, apart from that for a cluster restart.
-const MAX_CONNECTION_LOST_RESENDS: u8 = 1;
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How a request may be retried and shed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +43,8 @@ pub(crate) enum RequestClass {
     AtMostOnce,
     /// Like `AtMostOnce`, and not shed when the owner's connections are full.
     Refund,
+    /// Closes a reservation. Not shed either, but repeatable, since the owner applies it only once.
+    Close,
 }
 
 #[derive(Debug, Clone)]
@@ -56,11 +57,12 @@ pub(crate) struct RetryState {
     may_have_counted: bool,
     /// The last retry followed a redirect.
     redirected: bool,
-    backoffs: u8,
-    response_lost_resends: u8,
-    connection_lost_resends: u8,
-    /// The additional resend after a suspected cluster restart has been used.
-    used_restart_resend: bool,
+    /// The requests that have been sent and have failed.
+    requests: u8,
+    resends: u8,
+    next_backoff: Duration,
+    /// The last response in which a node said that the policy fails closed.
+    counting_failure: Option<Box<WireError>>,
 }
 
 impl RetryState {
@@ -76,7 +78,8 @@ impl RetryState {
                 queued_at: now,
                 deadline: now.saturating_add(timeout),
                 prefer_owner: false,
-                is_refund: matches!(class, RequestClass::Refund),
+                is_refund: matches!(class, RequestClass::Refund | RequestClass::Close),
+                fail_fast: true,
                 stale_filter: None,
             },
             started_at: now,
@@ -84,11 +87,17 @@ impl RetryState {
             class,
             may_have_counted: false,
             redirected: false,
-            backoffs: 0,
-            response_lost_resends: 0,
-            connection_lost_resends: 0,
-            used_restart_resend: false,
+            requests: 0,
+            resends: 0,
+            next_backoff: INITIAL_BACKOFF,
+            counting_failure: None,
         }
+    }
+
+    /// Makes even the first attempt wait for a node, instead of failing if none is reachable.
+    pub(crate) const fn without_fail_fast(mut self) -> Self {
+        self.params.fail_fast = false;
+        self
     }
 
     /// Returns the parameters of the next attempt.
@@ -106,32 +115,27 @@ impl RetryState {
         jitter: f64,
     ) -> Result<Duration, Error> {
         self.params.prefer_owner = false;
-        let delay = match failure {
+        let is_new_call = std::mem::take(&mut self.params.fail_fast);
+        let delay = match &failure {
             CallFailure::NotSent | CallFailure::Unreachable(_) => Some(Duration::ZERO),
-            CallFailure::ConnectionLost { node, last_heard } => self
-                .on_connection_lost(node, last_heard)
-                .then_some(Duration::ZERO),
-            CallFailure::Refused(WireError::NotOwner { .. }) if !self.redirected => {
-                self.redirected = true;
-                self.params.prefer_owner = true;
-                Some(Duration::ZERO)
+            CallFailure::NoConnection(_) if is_new_call => None,
+            CallFailure::NoConnection(error) => {
+                self.may_wait_out(error).then(|| self.back_off(jitter))
             }
-            CallFailure::Refused(WireError::Overloaded { retry_ms }) => {
-                self.next_backoff(retry_ms, jitter)
+            CallFailure::ConnectionLost { node, last_heard } => {
+                self.requests += 1;
+                self.avoid_stale_connections(*node, *last_heard);
+                self.try_resend().then_some(Duration::ZERO)
             }
-            CallFailure::Refused(WireError::ResponseLost)
-                if self.class == RequestClass::Repeatable
-                    && self.response_lost_resends < MAX_RESPONSE_LOST_RESENDS =>
-            {
-                self.may_have_counted = true;
-                self.response_lost_resends += 1;
-                self.next_backoff(RESPONSE_LOST_BACKOFF_MS, jitter)
+            CallFailure::Refused(error) => {
+                self.requests += 1;
+                self.on_refusal(error, jitter)
             }
-            CallFailure::Refused(_) | CallFailure::TimedOut { .. } | CallFailure::Fatal(_) => None,
+            CallFailure::TimedOut { .. } | CallFailure::Fatal(_) => None,
         };
 
-        match delay {
-            Some(delay) if now + delay < self.params.deadline => {
+        match delay.filter(|_| self.requests < MAX_REQUESTS) {
+            Some(delay) if now.saturating_add(delay) < self.params.deadline => {
                 self.params.queued_at = now;
                 Ok(delay)
             }
@@ -143,28 +147,55 @@ impl RetryState {
         }
     }
 
-    /// Returns whether to resend, and steers the resend away from connections that may be dead too.
-    fn on_connection_lost(&mut self, node: NodeId, last_heard: Duration) -> bool {
-        // A client that was idle during a cluster restart discovers its dead connections one by
-        // one. If this is not the call's first loss and the connection had been silent since before
-        // the call, it gets one extra resend, on a connection that is known to be alive.
-        let suspects_restart = self.may_have_counted && last_heard < self.started_at;
+    /// Returns whether to try again after no connection has accepted the request.
+    fn may_wait_out(&self, error: &Error) -> bool {
+        match error {
+            Error::Unreachable(cause) => !cause.is_misconfiguration(),
+            Error::Overloaded => self.params.is_refund,
+            _ => false,
+        }
+    }
+
+    /// Returns the delay before the next attempt, if there is to be one.
+    fn on_refusal(&mut self, error: &WireError, jitter: f64) -> Option<Duration> {
+        if error.is_counting_failure() {
+            self.counting_failure = Some(Box::new(error.clone()));
+        }
+        match error {
+            WireError::NotOwner { .. } if !self.redirected => {
+                self.redirected = true;
+                self.params.prefer_owner = true;
+                Some(Duration::ZERO)
+            }
+            WireError::Overloaded { .. }
+            | WireError::Unavailable
+            | WireError::CountsUnavailable { .. }
+            | WireError::DeadlineExceeded => {
+                let retry_after = Duration::from_millis(error.retry_after_ms().unwrap_or(0));
+                Some(self.back_off(jitter).max(retry_after))
+            }
+            WireError::ResponseLost | WireError::StorageFailed => {
+                self.try_resend().then(|| self.back_off(jitter))
+            }
+            _ => None,
+        }
+    }
+
+    /// Records an attempt that may have been counted, and returns whether to resend it.
+    const fn try_resend(&mut self) -> bool {
         self.may_have_counted = true;
-        if self.class != RequestClass::Repeatable {
-            return false;
-        }
+        self.resends += 1;
+        let is_repeatable = matches!(self.class, RequestClass::Repeatable | RequestClass::Close);
+        is_repeatable && self.resends <= MAX_RESENDS
+    }
 
-        if suspects_restart && !self.used_restart_resend {
-            self.used_restart_resend = true;
-        } else if self.connection_lost_resends < MAX_CONNECTION_LOST_RESENDS {
-            self.connection_lost_resends += 1;
-        } else {
-            return false;
-        }
-
-        // After a suspected restart, avoid silent connections to any node. Otherwise avoid only
-        // those to the node that was lost.
-        self.params.stale_filter = Some(if self.used_restart_resend {
+    /// Steers a resend away from the connections that may have died with the one to `node`.
+    fn avoid_stale_connections(&mut self, node: NodeId, last_heard: Duration) {
+        // A client that was idle during a cluster restart discovers its dead connections one by
+        // one. So if this is not the call's first loss, and the connection had been silent since
+        // before the call, it avoids silent connections to any node.
+        let suspects_restart = self.may_have_counted && last_heard < self.started_at;
+        self.params.stale_filter = Some(if suspects_restart {
             StaleFilter {
                 node: None,
                 since: self.started_at,
@@ -175,33 +206,33 @@ impl RetryState {
                 since: self.params.queued_at,
             }
         });
-        true
     }
 
-    /// Returns `base_ms`, doubled for each earlier backoff and with jitter added.
-    fn next_backoff(&mut self, base_ms: u32, jitter: f64) -> Option<Duration> {
-        if self.backoffs == MAX_BACKOFFS {
-            return None;
-        }
-        let delay = Duration::from_millis(u64::from(base_ms.max(1)) << self.backoffs);
-        self.backoffs += 1;
+    /// Returns the next backoff with jitter added, and doubles it.
+    fn back_off(&mut self, jitter: f64) -> Duration {
+        let delay = self.next_backoff;
+        self.next_backoff = MAX_BACKOFF.min(delay * 2);
         // The slot may move again in the meantime.
         self.redirected = false;
-        Some(delay.mul_f64(1.0 + jitter / 2.0))
+        delay.mul_f64(1.0 + jitter / 2.0)
     }
 
     /// Converts the last failure into an error whose `may_have_counted` covers all attempts.
     fn final_error(&self, failure: CallFailure) -> Error {
-        let error = failure.into_error(self.timeout);
-        if !self.may_have_counted || !error.is_unavailable() {
-            return error;
+        let last = failure.into_error(self.timeout);
+        if !last.is_unavailable() {
+            return last;
         }
+        let may_have_counted = self.may_have_counted || last.may_have_counted();
+
+        // Once a node has said that the policy fails closed, a later timeout must not fail open.
+        let error = match &self.counting_failure {
+            Some(refusal) => WireError::clone(refusal).into(),
+            None => last,
+        };
         match error {
-            // A node has said that the policy fails closed, which `OnUnavailable` must respect.
-            _ if error.is_counting_failure() || self.response_lost_resends > 0 => {
-                WireError::ResponseLost.into()
-            }
-            _ if error.may_have_counted() => error,
+            _ if error.may_have_counted() == may_have_counted => error,
+            _ if error.is_counting_failure() => WireError::ResponseLost.into(),
             Error::Timeout { after, .. } => Error::Timeout {
                 after,
                 may_have_counted: true,
@@ -234,7 +265,7 @@ mod tests {
     #[test]
     fn backoffs_double_with_jitter_and_are_limited() {
         let overloaded = CallFailure::Refused(WireError::Overloaded { retry_ms: 100 });
-        for (jitter, expected) in [(0.0, [100, 200, 400, 800]), (1.0, [150, 300, 600, 1200])] {
+        for (jitter, expected) in [(0.0, [100, 100, 200, 400]), (1.0, [100, 150, 300, 600])] {
             let mut state = call(RequestClass::Refund);
             let mut next = || state.on_failure(overloaded.clone(), START, jitter);
             for delay_ms in expected {
@@ -248,37 +279,71 @@ mod tests {
     fn a_backoff_is_never_zero_and_never_passes_the_deadline() {
         let overloaded = WireError::Overloaded { retry_ms: 0 };
         let delay = refuse(&mut call(RequestClass::Repeatable), overloaded.clone());
-        assert_eq!(delay.unwrap(), MS);
+        assert_eq!(delay.unwrap(), INITIAL_BACKOFF);
         let mut short = RetryState::new(RequestClass::Repeatable, None, START, MS);
         assert!(refuse(&mut short, overloaded).is_err());
     }
 
     #[test]
-    fn other_refusals_are_not_retried() {
-        for error in [WireError::Unavailable, WireError::DeadlineExceeded] {
-            assert!(refuse(&mut call(RequestClass::Repeatable), error).is_err());
+    fn all_kinds_of_retry_share_five_requests() {
+        let mut state = call(RequestClass::Repeatable);
+        lose(&mut state, START).unwrap();
+        for error in [
+            WireError::Unavailable,
+            WireError::DeadlineExceeded,
+            WireError::StorageFailed,
+        ] {
+            refuse(&mut state, error).unwrap();
+        }
+        assert!(refuse(&mut state, WireError::Unavailable).is_err());
+    }
+
+    #[test]
+    fn a_request_that_may_have_counted_is_resent_twice() {
+        for class in [RequestClass::Repeatable, RequestClass::Close] {
+            let mut state = call(class);
+            lose(&mut state, START).unwrap();
+            refuse(&mut state, WireError::ResponseLost).unwrap();
+            assert!(lose(&mut state.clone(), START).is_err());
+            assert!(refuse(&mut state, WireError::ResponseLost).is_err());
         }
     }
 
     #[test]
-    fn a_check_is_sent_at_most_five_times_when_each_attempt_may_count() {
+    fn only_a_call_in_progress_waits_for_a_node_to_come_back() {
+        let unreachable = Error::Unreachable(crate::ConnectError::Unresponsive.into());
+        let failure = CallFailure::NoConnection(unreachable);
         let mut state = call(RequestClass::Repeatable);
-        for _ in 0..2 {
-            assert!(lose(&mut state, Duration::ZERO).is_ok());
-        }
-        for delay_ms in [50, 100] {
-            let delay = refuse(&mut state, WireError::ResponseLost);
+        assert!(
+            state
+                .clone()
+                .on_failure(failure.clone(), START, 0.0)
+                .is_err()
+        );
+
+        lose(&mut state, START).unwrap();
+        for delay_ms in [50, 100, 200, 400, 800, 1000, 1000] {
+            let delay = state.on_failure(failure.clone(), START, 0.0);
             assert_eq!(delay.unwrap(), MS * delay_ms);
         }
-        assert!(lose(&mut state.clone(), Duration::ZERO).is_err());
-        assert!(refuse(&mut state, WireError::ResponseLost).is_err());
     }
 
     #[test]
-    fn a_second_loss_on_a_live_connection_ends_the_call() {
-        let mut state = call(RequestClass::Repeatable);
-        assert!(lose(&mut state, START).is_ok());
-        assert!(lose(&mut state, START).is_err());
+    fn a_later_timeout_does_not_hide_that_the_policy_fails_closed() {
+        for sent in [false, true] {
+            let mut state = call(RequestClass::Repeatable);
+            let cause = crate::Outage::NoQuorum;
+            refuse(
+                &mut state,
+                WireError::CountsUnavailable { cause, retry_ms: 5 },
+            )
+            .unwrap();
+            let error = state
+                .on_failure(CallFailure::TimedOut { sent }, START, 0.0)
+                .unwrap_err();
+            assert!(error.is_counting_failure());
+            assert_eq!(error.may_have_counted(), sent);
+        }
     }
 
     #[test]
@@ -295,8 +360,8 @@ mod tests {
     fn the_final_error_reflects_an_earlier_attempt_that_may_have_counted() {
         for failure in [
             CallFailure::TimedOut { sent: false },
-            CallFailure::Fatal(Error::Overloaded),
-            CallFailure::Refused(WireError::Unavailable),
+            CallFailure::NoConnection(Error::Overloaded),
+            CallFailure::Refused(WireError::Overloaded { retry_ms: u32::MAX }),
         ] {
             let mut state = call(RequestClass::Repeatable);
             let first_attempt = state.clone().on_failure(failure.clone(), START, 0.0);

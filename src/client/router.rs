@@ -18,7 +18,7 @@ use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{NodeId, Slot};
 
 use super::conn::{
-    Connector, EnqueueError, EstablishedSession, FanOut, Health, NodeConnection, Payload,
+    Connector, Dialer, EnqueueError, EstablishedSession, FanOut, Health, NodeConnection, Payload,
     PendingResponse, Seed,
 };
 use super::denial_cache::DenialCache;
@@ -30,7 +30,8 @@ use super::topology::{SEED_POOL, SendParams, Topology};
 pub(crate) struct ClientRouter {
     context: Arc<PoolContext>,
     routing: Routing,
-    seeds: Arc<NodePool>,
+    /// Replaced under the `state` lock, when the client rebalances.
+    seeds: ArcSwap<NodePool>,
     topology: ArcSwap<Topology>,
     state: Mutex<RouterState>,
     /// Informed of changes to the cluster and its policies.
@@ -80,7 +81,7 @@ impl ClientRouter {
             context,
             routing,
             topology: ArcSwap::from_pointee(Topology::seeds_only(None, Arc::clone(&seeds))),
-            seeds,
+            seeds: ArcSwap::new(seeds),
             state: Mutex::default(),
             denials,
             rotation: AtomicUsize::new(0),
@@ -89,14 +90,78 @@ impl ClientRouter {
     }
 
     /// Starts the seed connections. The first one takes over `session`, if there is one.
-    pub(crate) fn start(self: &Arc<Self>, mut session: Option<EstablishedSession>) {
+    pub(crate) fn start(self: &Arc<Self>, session: Option<EstablishedSession>) {
         // Known as soon as `connect` returns, although the connections' tasks have yet to run.
         self.state.lock().cluster = session.as_ref().map(ClusterIdentity::of);
-        for (index, connection) in self.seeds.connections().iter().enumerate() {
-            let router = Arc::clone(self);
-            let task = connection.run(SeedConnector { router, index }, session.take());
+        self.run_seed_pool(&self.seeds.load(), &self.context.dialer, session);
+    }
+
+    fn run_seed_pool(
+        self: &Arc<Self>,
+        pool: &NodePool,
+        dialer: &Dialer,
+        mut session: Option<EstablishedSession>,
+    ) {
+        for (index, connection) in pool.connections().iter().enumerate() {
+            let connector = SeedConnector {
+                router: Arc::clone(self),
+                dialer: dialer.clone(),
+                index,
+            };
+            let task = connection.run(connector, session.take());
             self.context.tasks.spawn(task);
         }
+    }
+
+    /// Moves the seed pool to a random seed about every `interval`, until the client stops.
+    pub(crate) async fn rebalance(self: Arc<Self>, interval: Duration) {
+        loop {
+            let jitter = (interval / 4).mul_f64(rand::random());
+            tokio::time::sleep(interval.saturating_add(jitter)).await;
+
+            // Connect first, so that no call waits for a seed that turns out to be down.
+            let dialer = self.context.dialer.clone().shuffled();
+            let Ok(session) = dialer.connect().await else {
+                continue;
+            };
+            let Some(old_pool) = self.replace_seed_pool(&dialer, session) else {
+                continue;
+            };
+            for connection in old_pool.connections() {
+                connection.wait_until_idle().await;
+            }
+            old_pool.retire();
+        }
+    }
+
+    /// Sends new requests to the node of `session`, unless they go there already. Returns the pool
+    /// that was replaced.
+    fn replace_seed_pool(
+        self: &Arc<Self>,
+        dialer: &Dialer,
+        session: EstablishedSession,
+    ) -> Option<Arc<NodePool>> {
+        let NodeConnection {
+            node,
+            address,
+            cluster,
+            ..
+        } = session.connection;
+        let is_current = self
+            .established_connections()
+            .iter()
+            .any(|connection| connection.node == node && connection.address == address);
+        let mut state = self.state.lock();
+        if is_current || self.is_closed() || state.cluster_id() != Some(cluster) {
+            session.connection.close();
+            return None;
+        }
+
+        let pool = NodePool::for_seeds(&self.context);
+        self.run_seed_pool(&pool, dialer, Some(session));
+        let old_pool = self.seeds.swap(pool);
+        self.publish(&mut state);
+        Some(old_pool)
     }
 
     pub(crate) fn context(&self) -> &PoolContext {
@@ -118,7 +183,11 @@ impl ClientRouter {
             return Err(Error::Closed);
         }
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
-        let result = self.topology().enqueue(payload, params, rotation);
+        let mut result = self.topology().enqueue(payload, params, rotation);
+        if let Err(EnqueueError::Closed) = result {
+            // The pools may have been replaced during the search.
+            result = self.topology().enqueue(payload, params, rotation);
+        }
         result.map_err(|error| match error {
             EnqueueError::Down(error) => Error::Unreachable(error),
             EnqueueError::Closed if self.is_closed() => Error::Closed,
@@ -244,6 +313,7 @@ impl ClientRouter {
             }
             // Requests on the remaining connections would be counted in the old cluster.
             self.seeds
+                .load()
                 .connections()
                 .iter()
                 .filter_map(|connection| connection.current())
@@ -286,13 +356,13 @@ impl ClientRouter {
         });
         if self.routing == Routing::Seeds {
             // Keys are hashed only for the denial cache.
-            let topology = Topology::seeds_only(hasher, Arc::clone(&self.seeds));
+            let topology = Topology::seeds_only(hasher, self.seeds.load_full());
             return self.topology.store(Arc::new(topology));
         }
 
         // Give each owner a pool. It keeps the one it has, unless its address has changed.
         let mut obsolete = std::mem::take(&mut state.pools);
-        let mut pools = vec![Arc::clone(&self.seeds)];
+        let mut pools = vec![self.seeds.load_full()];
         let mut pool_indices: BTreeMap<NodeId, usize> = BTreeMap::new();
         pool_indices.extend(state.seed_node.map(|node| (node, SEED_POOL)));
         for node in state.routes.owners() {
@@ -361,6 +431,7 @@ impl RouterState {
 /// Connects to any seed, or failing that to any known node.
 struct SeedConnector {
     router: Arc<ClientRouter>,
+    dialer: Dialer,
     /// The connection's index in the seed pool.
     index: usize,
 }
@@ -368,8 +439,7 @@ struct SeedConnector {
 impl Connector for SeedConnector {
     async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
         let known = self.router.known_addresses();
-        let dialer = &self.router.context.dialer;
-        dialer.connect_excluding(&BTreeSet::new(), known).await
+        self.dialer.connect_excluding(&BTreeSet::new(), known).await
     }
 
     fn on_connected(&self, session: &EstablishedSession) {
@@ -469,7 +539,7 @@ mod tests {
         assert_retired(&old).await;
         assert_eq!(pool_of_slot(&router, 0).address(), Some(&"b:1".into()));
         set_owners(&router, &[(7, "invalid")]);
-        assert!(Arc::ptr_eq(&pool_of_slot(&router, 0), &router.seeds));
+        assert!(Arc::ptr_eq(&pool_of_slot(&router, 0), &router.seeds.load()));
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -42,6 +42,8 @@ impl Latch {
 pub(crate) struct ClientTasks {
     runtime: Handle,
     stopped: Arc<Latch>,
+    /// Has one receiver for each unfinished clean-up task.
+    cleanups: watch::Sender<()>,
 }
 
 impl ClientTasks {
@@ -51,6 +53,7 @@ impl ClientTasks {
         Self {
             runtime: Handle::current(),
             stopped: Arc::default(),
+            cleanups: watch::Sender::default(),
         }
     }
 
@@ -67,6 +70,20 @@ impl ClientTasks {
                 () = task => guard.disarm(),
             }
         });
+    }
+
+    /// Like [`ClientTasks::spawn`], for a task that [`ClientTasks::cleaned_up`] waits for.
+    pub(crate) fn spawn_cleanup(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let unfinished = self.cleanups.subscribe();
+        self.spawn(async move {
+            task.await;
+            drop(unfinished);
+        });
+    }
+
+    /// Resolves when no clean-up task is running.
+    pub(crate) async fn cleaned_up(&self) {
+        self.cleanups.closed().await;
     }
 
     /// Sleeps for `duration` or until the client stops. Can be awaited on any executor.

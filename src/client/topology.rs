@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::api::ConnectError;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::Slot;
@@ -37,6 +38,8 @@ pub(crate) struct SendParams {
     pub(crate) prefer_owner: bool,
     /// The request returns permits, which would stay counted if it were shed.
     pub(crate) is_refund: bool,
+    /// Skip connections whose circuit breaker is open. Set for the first attempt of a call.
+    pub(crate) fail_fast: bool,
     pub(crate) stale_filter: Option<StaleFilter>,
 }
 
@@ -171,8 +174,9 @@ impl Topology {
             })
             .or_else(|| search.try_others(Health::Up))
             .or_else(|| search.try_others(Health::Unresponsive))
-            // This fails, but yields the reason why the owner is down.
+            // These fail, but yield the reason why the nodes are down.
             .or_else(|| search.try_owner(Health::Down))
+            .or_else(|| search.try_others(Health::Down))
             .ok_or(search.error)
     }
 }
@@ -241,10 +245,20 @@ impl ConnectionSearch<'_> {
             if connection.health() != health {
                 continue;
             }
-            match connection.enqueue(self.payload, envelope, self.params.stale_filter) {
+            let unresponsive = || EnqueueError::Down(Arc::new(ConnectError::Unresponsive));
+            let result = if self.params.fail_fast && connection.is_breaker_open() {
+                Err(unresponsive())
+            } else {
+                connection.enqueue(self.payload, envelope, self.params.stale_filter)
+            };
+            let error = match result {
                 Ok(pending) => return Some(pending),
-                Err(error) if rank(&error) > rank(&self.error) => self.error = error,
-                Err(_) => {}
+                // A queue that has filled up behind a silent node means an outage, not overload.
+                Err(EnqueueError::Full) if health == Health::Unresponsive => unresponsive(),
+                Err(error) => error,
+            };
+            if rank(&error) > rank(&self.error) {
+                self.error = error;
             }
         }
         None
@@ -252,11 +266,12 @@ impl ConnectionSearch<'_> {
 }
 
 /// Ranks rejections by how informative they are to the caller.
-const fn rank(error: &EnqueueError) -> u8 {
+fn rank(error: &EnqueueError) -> u8 {
     match error {
         EnqueueError::Closed | EnqueueError::Stale => 0,
-        EnqueueError::Down(_) => 1,
-        EnqueueError::Full => 2,
+        EnqueueError::Down(cause) if !cause.is_misconfiguration() => 1,
+        EnqueueError::Down(_) => 2,
+        EnqueueError::Full => 3,
     }
 }
 
@@ -307,6 +322,7 @@ mod tests {
                 deadline: Duration::from_secs(60),
                 prefer_owner: false,
                 is_refund,
+                fail_fast: true,
                 stale_filter: None,
             };
             let pending = topology.enqueue(Payload::Check(&[]), &params, 0).ok();

@@ -36,8 +36,8 @@ pub(crate) trait Connector: Send + Sync + 'static {
     /// costs it a handshake, and thousands of clients may be waiting.
     const MAX_DELAY_WHEN_FULL: Duration = Duration::from_secs(10);
 
-    /// Whether it is routine, rather than worth a warning, that the node closes the stream.
-    const EXPECTS_CLOSE: bool = false;
+    /// Whether a failed connection is worth a warning. A client warns of failed checks instead.
+    const WARNS_OF_FAILURES: bool = false;
 
     /// Makes one connection attempt. Must be cancel safe.
     fn connect(&self) -> impl Future<Output = Result<EstablishedSession, ConnectError>> + Send;
@@ -99,6 +99,11 @@ impl ManagedConnection {
 
     pub(crate) fn health(&self) -> Health {
         self.multiplexer.health()
+    }
+
+    /// See [`Multiplexer::is_breaker_open`].
+    pub(crate) fn is_breaker_open(&self) -> bool {
+        self.multiplexer.is_breaker_open()
     }
 
     /// Returns the QUIC connection, if one is established.
@@ -169,7 +174,11 @@ impl ManagedConnection {
     ) {
         let mut backoff = Backoff::up_to(MAX_RECONNECT_DELAY);
         let mut backoff_when_full = Backoff::up_to(C::MAX_DELAY_WHEN_FULL);
-        let mut log = ConnectionLog::default();
+        let mut log = if C::WARNS_OF_FAILURES {
+            ConnectionLog::default()
+        } else {
+            ConnectionLog::quiet()
+        };
         let now = || self.multiplexer.now();
         loop {
             let attempt = if let Some(session) = first.take() {
@@ -191,8 +200,7 @@ impl ManagedConnection {
                         tracing::debug!(%address, cause, "connection closed");
                         return;
                     }
-                    if C::EXPECTS_CLOSE && matches!(end, SessionEnd::Stream(StreamError::Finished))
-                    {
+                    if matches!(end, SessionEnd::Stream(StreamError::Finished)) {
                         log.closed_by_peer(now(), address);
                     } else {
                         log.lost(now(), address, &cause);
@@ -292,12 +300,14 @@ impl ManagedConnection {
 
     async fn drain_when_retired(&self) {
         self.retired.wait().await;
-        let drained = async {
-            while !self.multiplexer.is_idle() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        timeout(DRAIN_TIMEOUT, drained).await.ok();
+        timeout(DRAIN_TIMEOUT, self.wait_until_idle()).await.ok();
+    }
+
+    /// Resolves when no caller is waiting.
+    pub(crate) async fn wait_until_idle(&self) {
+        while !self.multiplexer.is_idle() {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Resolves when the node is considered dead, and reports it as unresponsive before that.

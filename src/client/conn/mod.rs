@@ -26,4 +26,4 @@ pub(crate) use request::{MAX_CHECK_BYTES, encode_check};
 pub use send_queue::deadline_slack;
 pub(crate) use send_queue::{Destination, Envelope};
 pub(crate) use stream::{FanOut, StreamError, read_frame};
-pub(crate) use waiters::{CallFailure, Outcome, Reply};
+pub(crate) use waiters::{AttemptResult, CallFailure, Reply};

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::in_flight::{FlushPolicy, InFlight};
 use super::request::EncodedRequest;
 use super::send_queue::{Envelope, SendQueue};
-use super::waiters::{CallFailure, Outcome, WaiterId, WaiterSlab};
+use super::waiters::{AttemptResult, CallFailure, WaiterId, WaiterSlab};
 
 /// The size at which the writer stops adding frames to a write.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
@@ -29,6 +29,9 @@ const MAX_WRITE_BYTES: usize = 64 * 1024;
 /// The minimum interval between deadline scans, which hold the lock that callers need. A call may
 /// time out this much late.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How many requests in a row must time out before new calls stop waiting for a silent node.
+const TIMEOUTS_TO_OPEN_BREAKER: u8 = 3;
 
 /// Whether a connection can carry requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,6 +122,8 @@ struct MultiplexerState {
     last_heard: Duration,
     /// Whether the node has responded to any request on the current stream.
     has_responded: bool,
+    /// The requests that have timed out since the node last responded, recovered or reconnected.
+    timeouts: u8,
     waiters: WaiterSlab,
     queue: SendQueue,
     in_flight: InFlight,
@@ -140,6 +145,7 @@ impl Multiplexer {
                 node: NodeId::default(),
                 last_heard: Duration::ZERO,
                 has_responded: false,
+                timeouts: 0,
                 waiters: WaiterSlab::new(max_pending),
                 queue: SendQueue::default(),
                 in_flight: InFlight::default(),
@@ -161,6 +167,16 @@ impl Multiplexer {
     /// Returns the health without locking. It may be out of date by the time it is used.
     pub(super) fn health(&self) -> Health {
         self.health.load()
+    }
+
+    /// Returns whether new calls should skip a connection that is not [`Health::Down`] yet, which
+    /// takes a hung node several seconds.
+    ///
+    /// Timeouts alone do not open the circuit breaker: a node that echoes pings may be slow for one
+    /// key only. The pings and connection attempts are also the probes that close it.
+    pub(super) fn is_breaker_open(&self) -> bool {
+        matches!(self.health(), Health::Unresponsive | Health::Connecting)
+            && self.state.lock().timeouts >= TIMEOUTS_TO_OPEN_BREAKER
     }
 
     /// Returns whether no caller is waiting.
@@ -255,6 +271,7 @@ impl Multiplexer {
     ) {
         let mut state = self.state.lock();
         state.last_heard = now;
+        state.timeouts = 0;
         state.has_responded |= !responses.is_empty();
         for response in responses.drain(..) {
             let MultiplexerState {
@@ -282,6 +299,7 @@ impl Multiplexer {
             state.node = node;
             state.last_heard = self.now();
             state.has_responded = false;
+            state.timeouts = 0;
         });
     }
 
@@ -293,6 +311,8 @@ impl Multiplexer {
                 *unresponsive = value;
                 if value {
                     state.fail_queued(&CallFailure::NotSent, wakers);
+                } else {
+                    state.timeouts = 0;
                 }
             }
         });
@@ -489,14 +509,17 @@ impl PendingResponse {
 }
 
 impl Future for PendingResponse {
-    type Output = Outcome;
+    type Output = AttemptResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AttemptResult> {
         let Some(waiter) = self.waiter else {
             unreachable!("polled after completion");
         };
         let mut state = self.multiplexer.state.lock();
         let outcome = ready!(state.waiters.poll(waiter, cx.waker()));
+        if let Err(CallFailure::TimedOut { .. }) = outcome {
+            state.timeouts = state.timeouts.saturating_add(1);
+        }
         drop(state);
         self.waiter = None;
         Poll::Ready(outcome)
@@ -572,6 +595,33 @@ mod tests {
         assert!(body.is_unique(), "the queue still holds the request");
         mux.set_connected(NodeId(1), 100);
         assert!(is_writable(&mux, FlushPolicy::Immediate));
+    }
+
+    #[tokio::test]
+    async fn three_timeouts_open_the_breaker_while_the_node_is_silent() {
+        let mux = multiplexer(1);
+        mux.set_connected(NodeId(1), 100);
+        let time_out = async || {
+            let pending = enqueue(&mux, CHECK);
+            mux.expire(DEADLINE);
+            pending.await.unwrap_err();
+        };
+        mux.set_unresponsive(true);
+        for is_open in [false, false, true] {
+            time_out().await;
+            assert_eq!(mux.is_breaker_open(), is_open);
+        }
+
+        mux.set_unresponsive(false);
+        for _ in 0..3 {
+            time_out().await;
+        }
+        assert!(!mux.is_breaker_open(), "the node echoes pings");
+        mux.set_disconnected();
+        assert!(mux.is_breaker_open());
+        mux.set_connected(NodeId(1), 100);
+        mux.set_disconnected();
+        assert!(!mux.is_breaker_open(), "the count starts again");
     }
 
     #[test]

@@ -18,7 +18,7 @@ slotmap::new_key_type! {
 }
 
 /// The result of sending a request once.
-pub(crate) type Outcome = Result<Reply, CallFailure>;
+pub(crate) type AttemptResult = Result<Reply, CallFailure>;
 
 /// A successful response.
 #[derive(Debug, Clone)]
@@ -42,6 +42,8 @@ pub(crate) enum CallFailure {
     NotSent,
     /// The connection attempt failed, so the request was not sent.
     Unreachable(Arc<ConnectError>),
+    /// No connection accepted the request.
+    NoConnection(Error),
     /// An error that is never retried.
     Fatal(Error),
 }
@@ -60,7 +62,7 @@ impl CallFailure {
             Self::NotSent => timed_out(false),
             Self::ConnectionLost { .. } => Error::ConnectionLost,
             Self::Unreachable(error) => Error::Unreachable(error),
-            Self::Fatal(error) => error,
+            Self::NoConnection(error) | Self::Fatal(error) => error,
         }
     }
 }
@@ -69,7 +71,7 @@ impl CallFailure {
 enum WaiterStage {
     Queued,
     Sent,
-    Completed(Outcome),
+    Completed(AttemptResult),
 }
 
 #[derive(Debug)]
@@ -143,7 +145,7 @@ impl WaiterSlab {
     }
 
     /// Stores the outcome, unless the waiter is gone or already has one.
-    pub(super) fn complete(&mut self, id: WaiterId, outcome: Outcome) -> Option<Waker> {
+    pub(super) fn complete(&mut self, id: WaiterId, outcome: AttemptResult) -> Option<Waker> {
         let waiter = self.slab.get_mut(id).filter(|waiter| waiter.is_waiting())?;
         waiter.stage = WaiterStage::Completed(outcome);
         waiter.waker.take()
@@ -153,7 +155,7 @@ impl WaiterSlab {
     ///
     /// # Panics
     /// If the outcome has already been taken.
-    pub(super) fn poll(&mut self, id: WaiterId, waker: &Waker) -> Poll<Outcome> {
+    pub(super) fn poll(&mut self, id: WaiterId, waker: &Waker) -> Poll<AttemptResult> {
         let waiter = &mut self.slab[id];
         if waiter.is_waiting() {
             match &mut waiter.waker {
@@ -219,7 +221,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_millis(10);
     const LATER: Duration = Duration::from_millis(20);
-    const DONE: Outcome = Ok(Reply::Body(ResponseBody::Done));
+    const DONE: AttemptResult = Ok(Reply::Body(ResponseBody::Done));
     const LOST: CallFailure = CallFailure::ConnectionLost {
         node: NodeId(1),
         last_heard: Duration::ZERO,
@@ -234,7 +236,7 @@ mod tests {
         }
     }
 
-    fn outcome(waiters: &mut WaiterSlab, id: WaiterId) -> Option<Outcome> {
+    fn outcome(waiters: &mut WaiterSlab, id: WaiterId) -> Option<AttemptResult> {
         match waiters.poll(id, Waker::noop()) {
             Poll::Ready(outcome) => Some(outcome),
             Poll::Pending => None,

@@ -7,7 +7,9 @@ use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
 
 use super::clusters::TwoNodes;
-use super::fake_node::{FakeNode, NodeStream, decided, denied, describe, expect_request, granted};
+use super::fake_node::{
+    FakeNode, LONG_OVERLOAD, NodeStream, decided, denied, describe, expect_request, granted,
+};
 use crate::{Client, OnUnavailable, RetryPolicy};
 
 const REFUNDED: ResponseBody = ResponseBody::Refunded { permits: 2 };
@@ -174,13 +176,11 @@ async fn a_failed_check_rolls_back_the_others_unless_the_fallback_allows_it() {
         OnUnavailable::Allow,
         OnUnavailable::Deny,
     ] {
-        let client = client
-            .with_on_unavailable(on_unavailable)
-            .with_timeout(Duration::from_millis(500));
+        let client = client.with_on_unavailable(on_unavailable);
         let call = async { client.check_all(parts).await };
         let script = async {
             let frame = second.frame().await;
-            let failed = ResponseBody::Failed(WireError::Unavailable);
+            let failed = ResponseBody::Failed(LONG_OVERLOAD);
             second.respond(frame.request().id, failed).await;
             expect_request(&mut first, ("check", &a, 2), decided(granted(9))).await;
             if on_unavailable != OnUnavailable::Allow {
@@ -189,7 +189,7 @@ async fn a_failed_check_rolls_back_the_others_unless_the_fallback_allows_it() {
         };
         let (result, ()) = tokio::join!(call, script);
         match (on_unavailable, result) {
-            (OnUnavailable::Error, Err(Error::Refused(WireError::Unavailable))) => {}
+            (OnUnavailable::Error, Err(Error::Refused(LONG_OVERLOAD))) => {}
             (OnUnavailable::Deny, Ok(all)) => assert!(all.into_result().unwrap_err().degraded),
             (OnUnavailable::Allow, Ok(all)) => {
                 assert!(all.allowed && all.decisions[1].is_degraded());

@@ -92,7 +92,7 @@ async fn the_checks_of_a_batch_are_retried_independently() {
 }
 
 #[tokio::test]
-async fn a_batched_check_is_resent_after_only_one_lost_connection() {
+async fn a_batched_check_is_resent_after_only_two_lost_connections() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let script = async {
@@ -101,6 +101,9 @@ async fn a_batched_check_is_resent_after_only_one_lost_connection() {
         let mut stream = node.accept_client().await;
         let frame = stream.frame().await;
         stream.decide(&frame, |_| Err(OVERLOADED)).await;
+        stream.frame().await;
+        stream.close();
+        let mut stream = node.accept_client().await;
         stream.frame().await;
         stream.close();
         node.accept_client().await.frame().await

@@ -9,8 +9,8 @@ use ratelimit_core::protocol::routes::ReplicaRoutes;
 use ratelimit_core::types::{Grant, SlotTime, Source};
 
 use super::fake_node::{
-    FakeNode, NodeStream, RouteWatch, decided, denied, describe, expect_request, granted, reserved,
-    routes,
+    FakeNode, LONG_OVERLOAD, NodeStream, RouteWatch, decided, denied, describe, expect_request,
+    granted, reserved, routes,
 };
 use crate::{Client, ClientBuilder, Routing};
 
@@ -231,7 +231,7 @@ async fn a_settlement_repeated_on_drop_invalidates_the_denial() {
     let script = expect_request(stream, ("reserve", "user", 4), response);
     let (reserved, ()) = tokio::join!(async { client.reserve("api", "user", 4).await }, script);
     let reservation = reserved.unwrap().reservation.unwrap();
-    let failed = ResponseBody::Failed(WireError::Unavailable);
+    let failed = ResponseBody::Failed(LONG_OVERLOAD);
     let script = expect_request(stream, ("settle", "user", 1), failed);
     let error = tokio::join!(reservation.settle(1), script).0.unwrap_err();
     fixture.assert_sent(5).await;

@@ -152,7 +152,8 @@ async fn a_lazy_client_uses_the_fallback_until_a_node_is_reachable() {
     let builder = node.client().on_unavailable(OnUnavailable::Allow);
     let client = builder.connect_lazy().unwrap();
     let check = async || client.check("api", "user").await.unwrap();
-    let (decision, ()) = tokio::join!(check(), node.refuse());
+    node.refuse_until_down(&client).await;
+    let decision = check().await;
     assert!(decision.allowed && decision.is_degraded());
     let server = async {
         node.accept_client()

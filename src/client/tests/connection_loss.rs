@@ -129,23 +129,6 @@ async fn a_timeout_after_a_lost_connection_reports_that_the_check_may_have_count
 }
 
 #[tokio::test]
-async fn a_second_lost_connection_fails_the_check() {
-    let node = FakeNode::start();
-    let (client, mut stream) = node.connected(node.client()).await;
-    let call = async { client.check("api", "user").await.unwrap_err() };
-    let script = async {
-        stream.frame().await;
-        stream.close();
-        let mut stream = node.accept_client().await;
-        stream.frame().await;
-        stream.close();
-    };
-    let (error, ()) = tokio::join!(call, script);
-    assert!(matches!(error, Error::ConnectionLost), "{error:?}");
-    assert!(error.may_have_counted() && error.is_unavailable());
-}
-
-#[tokio::test]
 async fn at_most_once_requests_are_never_resent() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
@@ -254,16 +237,8 @@ async fn calls_fail_at_once_while_no_node_is_reachable() {
     let (client, stream) = node.connected(node.client()).await;
     assert!(client.is_connected());
     stream.close();
-    // A call queued after the loss fails when the reconnect is refused.
-    let lost = async {
-        loop {
-            match client.check("api", "user").await.unwrap_err() {
-                Error::ConnectionLost => {}
-                other => return other,
-            }
-        }
-    };
-    let (error, ()) = tokio::join!(lost, node.refuse());
+    node.refuse_until_down(&client).await;
+    let error = client.check("api", "user").await.unwrap_err();
     assert!(matches!(error, Error::Unreachable(_)), "{error:?}");
     assert!(error.is_unavailable() && !error.may_have_counted());
     assert!(!client.is_connected());
@@ -346,17 +321,11 @@ fn calls_fail_with_closed_after_the_runtime_shuts_down() {
     let _stream = node_runtime.block_on(node.accept_client());
     let client: Client = node_runtime.block_on(connecting).unwrap().unwrap();
     drop(client_runtime);
-    let has_logged = || client.driver.has_logged_closed();
     let refund = node_runtime.block_on(client.refund("api", "user", GRANT).into_future());
     assert!(matches!(refund, Err(Error::Closed)), "{refund:?}");
-    assert!(
-        !has_logged(),
-        "refunds are common during shutdown and are not logged"
-    );
+    // Failing open would switch the limits off for good.
     let allowing = client.with_on_unavailable(OnUnavailable::Allow);
-    let decision = node_runtime.block_on(async { allowing.check("api", "user").await });
-    assert!(decision.unwrap().is_degraded() && has_logged());
-    let error = node_runtime.block_on(async { client.check("api", "user").await });
+    let error = node_runtime.block_on(async { allowing.check("api", "user").await });
     assert!(matches!(error, Err(Error::Closed)), "{error:?}");
 }
 

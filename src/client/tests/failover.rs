@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::clusters::{KEY, ThreeNodes, TwoNodes, grant, replicated_routes, start_three_nodes};
 use super::fake_node::{FakeNode, granted, wait_for_healthy_pools};
 use crate::transport::tls::ClientAuth;
-use crate::{Error, RetryPolicy};
+use crate::{ConnectError, Error, RetryPolicy};
 
 #[tokio::test]
 async fn requests_go_to_the_next_replica_while_the_owner_is_down() {
@@ -238,4 +238,24 @@ async fn a_dead_node_is_detected_even_if_all_calls_time_out_sooner() {
     let error = connection.quic.closed().await;
     let by_client = matches!(error, quinn::ConnectionError::LocallyClosed);
     assert!(by_client, "{error}, and not by QUIC after half a minute");
+}
+
+#[tokio::test]
+async fn calls_stop_waiting_for_a_silent_node_after_three_timeouts() {
+    let node = FakeNode::start();
+    let client = node.client().connect_lazy().unwrap();
+    // With the clock paused, the connection attempt cannot time out before the calls do.
+    tokio::time::pause();
+    for _ in 0..3 {
+        let result = client
+            .check("api", KEY)
+            .timeout(Duration::from_millis(10))
+            .await;
+        assert!(matches!(result, Err(Error::Timeout { .. })), "{result:?}");
+    }
+    let error = client.check("api", KEY).await.unwrap_err();
+    let Error::Unreachable(cause) = error else {
+        panic!("{error:?}");
+    };
+    assert!(matches!(*cause, ConnectError::Unresponsive), "{cause:?}");
 }

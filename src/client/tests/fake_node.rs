@@ -28,6 +28,9 @@ use crate::transport::tls::{ClientAuth, Credentials};
 use crate::transport::with_ping_replies;
 use crate::{Client, ClientBuilder};
 
+/// An outage that ends a call at once, because its retry time is after every deadline.
+pub(super) const LONG_OVERLOAD: WireError = WireError::Overloaded { retry_ms: u32::MAX };
+
 #[derive(Clone)]
 pub(super) struct FakeNode {
     /// The node id. All fake nodes belong to cluster 1.
@@ -104,6 +107,15 @@ impl FakeNode {
     /// Refuses the next connection before its handshake.
     pub(super) async fn refuse(&self) {
         self.endpoint.accept().await.unwrap().refuse();
+    }
+
+    /// Refuses the next connection, and waits until `client` has noticed.
+    pub(super) async fn refuse_until_down(&self, client: &Client) {
+        self.refuse().await;
+        let seeds = Arc::clone(&client.driver.router().topology().pools()[0]);
+        while !seeds.has_connection(Health::Down) {
+            tokio::task::yield_now().await;
+        }
     }
 
     pub(super) async fn accept_client(&self) -> NodeStream {

@@ -7,8 +7,10 @@ use ratelimit_core::api::{Error, Reservation};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 
-use super::fake_node::{FakeNode, NodeStream, expect_request, granted, proposed_id, reserved};
-use crate::Client;
+use super::fake_node::{
+    FakeNode, LONG_OVERLOAD, NodeStream, expect_request, granted, proposed_id, reserved,
+};
+use crate::{Client, OnUnavailable, RetryPolicy};
 
 /// Reserves 10 permits, and has the node assign `id`.
 async fn reserve(client: &Client, stream: &mut NodeStream, id: u64) -> Reservation {
@@ -28,7 +30,7 @@ async fn a_dropped_reservation_repeats_its_last_unfinished_attempt() {
     expect_request(&mut stream, ("settle", "user", 10), ResponseBody::Done).await;
 
     let failing = reserve(&client, &mut stream, 22).await;
-    let failed = ResponseBody::Failed(WireError::Unavailable);
+    let failed = ResponseBody::Failed(LONG_OVERLOAD);
     let script = expect_request(&mut stream, ("settle", "user", 3), failed);
     let error = tokio::join!(failing.settle(3), script).0.unwrap_err();
     drop(error.into_reservation().unwrap());
@@ -38,6 +40,10 @@ async fn a_dropped_reservation_repeats_its_last_unfinished_attempt() {
     let interrupted = reserve(&client, &mut stream, 23).await;
     assert!(interrupted.cancel().now_or_never().is_none());
     expect_request(&mut stream, ("cancel", "user", 23), ResponseBody::Done).await;
+
+    // The future is never polled.
+    drop(reserve(&client, &mut stream, 26).await.settle(7));
+    expect_request(&mut stream, ("settle", "user", 7), ResponseBody::Done).await;
 
     let settled = reserve(&client, &mut stream, 24).await;
     let script = expect_request(&mut stream, ("settle", "user", 4), ResponseBody::Done);
@@ -134,4 +140,41 @@ async fn closing_the_client_fails_the_renewal() {
     let reservation = reserve(&client, &mut stream, 21).await;
     client.close().await.unwrap();
     assert!(matches!(reservation.renewal_failed().await, Error::Closed));
+}
+
+#[tokio::test]
+async fn a_reserve_request_that_failed_open_is_rolled_back_even_if_it_arrives_late() {
+    let node = FakeNode::start();
+    let builder = node
+        .client()
+        .on_unavailable(OnUnavailable::Allow)
+        .retry_policy(RetryPolicy::AtMostOnce);
+    let (client, mut stream) = node.connected(builder).await;
+    let script = async {
+        stream.frame().await;
+        stream.close();
+    };
+    let (reserved, ()) = tokio::join!(client.reserve("api", "user", 10), script);
+    let decision = reserved.unwrap().decision;
+    assert!(decision.allowed && decision.is_degraded());
+
+    let mut stream = node.accept_client().await;
+    let not_yet = ResponseBody::Failed(WireError::UnknownReservation);
+    for response in [not_yet, ResponseBody::Done] {
+        expect_request(&mut stream, ("rollback", "user", 0), response).await;
+    }
+}
+
+#[tokio::test]
+async fn a_settlement_during_an_outage_fails_at_once_and_is_sent_when_the_node_is_back() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let reservation = reserve(&client, &mut stream, 21).await;
+    stream.close();
+    node.refuse_until_down(&client).await;
+
+    let error = Error::from(reservation.settle(3).await.unwrap_err());
+    assert!(matches!(error, Error::Unreachable(_)), "{error:?}");
+    let mut stream = node.accept_client().await;
+    expect_request(&mut stream, ("settle", "user", 3), ResponseBody::Done).await;
 }

@@ -204,6 +204,7 @@ async fn the_fallback_applies_when_all_nodes_are_down() {
     let client = cluster
         .client
         .with_retry_policy(RetryPolicy::AtMostOnce)
+        .with_timeout(std::time::Duration::from_millis(200))
         .with_on_unavailable(OnUnavailable::Allow);
     other.close();
     cluster.stream.close();

@@ -27,9 +27,18 @@ pub(crate) struct ConnectionLog {
     logged_cause: String,
     /// The number of consecutive failures with a different cause.
     other_causes: u32,
+    is_quiet: bool,
 }
 
 impl ConnectionLog {
+    /// Creates a log that reports everything at debug level.
+    pub(crate) fn quiet() -> Self {
+        Self {
+            is_quiet: true,
+            ..Self::default()
+        }
+    }
+
     /// Logs that the connection was established.
     pub(crate) fn restored(&mut self, now: Duration, address: SocketAddr) {
         if self.outage_interval.take().is_some() {
@@ -67,6 +76,10 @@ impl ConnectionLog {
 
     /// Like [`LogThrottle::check`], with an interval that doubles while the cause stays the same.
     fn check_failure(&mut self, now: Duration, cause: &str) -> Option<u64> {
+        if self.is_quiet {
+            return None;
+        }
+
         // Ignore digits: the error for a certificate that is not valid yet includes the current
         // time.
         let cause: String = cause.chars().filter(|c| !c.is_ascii_digit()).collect();

@@ -20,11 +20,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, select};
+use futures_util::future::{FutureExt, join, join_all, select};
 use siphasher::sip::SipHasher13;
 
 use super::Stopwatch;
-use super::backend::{BackendError, FinishOnDrop, SharedBackend};
+use super::backend::{BackendError, FinishOnDrop, SharedBackend, cleanup_backend};
 use super::handle::ReservationHandle;
 use super::hints::DenialHints;
 use super::outcome::AtomicOutcome;
@@ -38,6 +38,10 @@ pub const MAX_ATOMIC_CHECKS: usize = 16;
 
 /// A rollback gets at least this long, even if the caller has stopped waiting.
 const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a reserve request that got no response is given to arrive, after its rollback has
+/// overtaken it.
+const LATE_REQUEST_WAIT: Duration = Duration::from_secs(1);
 
 /// The least remaining time with which an atomic check is tried again. With less, it would probably
 /// time out and leave permits in doubt.
@@ -109,7 +113,17 @@ pub async fn reserve_atomic<E: BackendError>(
             }
         })
     });
-    let (_, atomic) = task.await;
+    let (call, atomic) = task.await;
+    if atomic.is_allowed() {
+        // A part that failed open may have been reserved, but the handle will not close it.
+        let in_doubt = atomic
+            .parts
+            .iter()
+            .filter(|part| part.counted == Counted::Maybe);
+        for rollback in in_doubt.filter_map(|part| call.rollback_task(part)) {
+            backend.spawn_cleanup(Box::pin(rollback.map(drop)));
+        }
+    }
     let outcome = atomic.outcome();
     (outcome, atomic.is_allowed().then(|| atomic.into_handle()))
 }
@@ -296,6 +310,7 @@ impl<E: BackendError> AtomicCall<E> {
 
     /// Stores the result of a part, and updates its key's denial hint.
     fn record(&self, part: &mut Part<E>, result: Result<WireDecision, E>) {
+        part.error = result.as_ref().err().cloned();
         let result = result.or_else(|error| self.backend.fallback(error));
         // Also hint at keys that are used up and checks that are invalid: both will fail next time.
         let retry_after_ms = match &result {
@@ -322,18 +337,12 @@ impl<E: BackendError> AtomicCall<E> {
     /// Rolls back what `parts` have counted. Slow rollbacks continue in the background, and their
     /// parts count as unrefunded.
     async fn roll_back(&self, parts: Vec<&mut Part<E>>) {
-        let timeout = self.remaining().max(MIN_ROLLBACK_TIMEOUT);
         let mut rollbacks = Vec::new();
         for part in parts {
-            let Some(rollback) = part.rollback() else {
+            let Some(task) = self.rollback_task(part) else {
                 continue;
             };
-            let backend = Arc::clone(&self.backend);
-            let target = part.target.clone();
-            let task = FinishOnDrop::new(&self.backend, async move {
-                let body = rollback.request(target.get());
-                backend.roll_back(&body, timeout).await
-            });
+            let task = FinishOnDrop::new(&self.backend, task);
             rollbacks.push(async move {
                 match task.await {
                     Ok(_) => {
@@ -353,6 +362,34 @@ impl<E: BackendError> AtomicCall<E> {
             let timer = self.backend.sleep(self.time_after_denial());
             select(pin!(join_all(rollbacks)), timer).await;
         }
+    }
+
+    /// Returns a task that undoes `part`, or `None` if there is nothing that can be undone.
+    fn rollback_task(
+        &self,
+        part: &Part<E>,
+    ) -> Option<impl Future<Output = Result<ResponseBody, E>> + Send + use<E>> {
+        let rollback = part.rollback()?;
+        let is_in_doubt = part.counted == Counted::Maybe;
+        let target = part.target.clone();
+        let backend = cleanup_backend(&self.backend);
+        let timeout = self.remaining().max(MIN_ROLLBACK_TIMEOUT);
+        Some(async move {
+            let body = rollback.request(target.get());
+            let result = backend.roll_back(&body, timeout).await;
+
+            // The reserve request may still be on its way, over another connection or node.
+            let is_unknown =
+                |error: &E| error.to_error().refusal() == Some(&WireError::UnknownReservation);
+            if is_in_doubt && result.as_ref().is_err_and(is_unknown) {
+                Arc::clone(&backend).spawn_cleanup(Box::pin(async move {
+                    backend.sleep(LATE_REQUEST_WAIT).await;
+                    let repeat = rollback.request(target.get());
+                    _ = backend.roll_back(&repeat, timeout).await;
+                }));
+            }
+            result
+        })
     }
 }
 
@@ -469,6 +506,7 @@ impl<E: BackendError> AtomicCheck<E> {
         AtomicOutcome {
             results: results.collect(),
             unrefunded: self.unrefunded(),
+            first_error: self.parts.iter().find_map(|part| part.error.clone()),
         }
     }
 
@@ -495,6 +533,8 @@ struct Part<E> {
     is_hinted: bool,
     /// `None` until the current attempt has decided the part.
     result: Option<Result<WireDecision, E>>,
+    /// The error of the last request, even if `result` has a degraded decision in its place.
+    error: Option<E>,
     counted: Counted,
 }
 
@@ -513,6 +553,7 @@ impl<E> Part<E> {
             reservation: None,
             is_hinted: false,
             result: None,
+            error: None,
             counted: Counted::No,
         }
     }

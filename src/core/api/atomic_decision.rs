@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Stopwatch;
 use super::atomic_check::{check_atomic_batch, validate_size};
 use super::backend::SharedBackend;
+use super::call_outcome::{Operation, Outcome};
 use super::check::Check;
 use super::error::Error;
 use super::outcome::{AtomicError, AtomicOutcome};
@@ -45,10 +47,7 @@ impl AtomicDecision {
         })
     }
 
-    pub(super) fn from_outcome(
-        outcome: AtomicOutcome<Error>,
-        checks: &[Check<'_>],
-    ) -> Result<Self, Error> {
+    fn from_outcome(outcome: AtomicOutcome<Error>, checks: &[Check<'_>]) -> Result<Self, Error> {
         match outcome.into_result() {
             Ok(atomic) => Ok(Self {
                 allowed: atomic.allowed,
@@ -93,9 +92,32 @@ pub async fn check_all(
     checks: Vec<Check<'_>>,
     timeout: Duration,
 ) -> Result<AtomicDecision, Error> {
-    let requests = to_requests(&checks)?;
-    let mut outcomes = check_atomic_batch(backend, &[&requests], timeout).await;
-    AtomicDecision::from_outcome(outcomes.swap_remove(0), &checks)
+    let decide = async {
+        let requests = to_requests(&checks)?;
+        let mut outcomes = check_atomic_batch(Arc::clone(&backend), &[&requests], timeout).await;
+        Ok(outcomes.swap_remove(0))
+    };
+    decide_observed(&backend, Operation::CheckAll, &checks, decide).await
+}
+
+/// Runs `decide`, converts its outcome for the caller, and reports it to the backend.
+pub(super) async fn decide_observed(
+    backend: &SharedBackend<Error>,
+    operation: Operation,
+    checks: &[Check<'_>],
+    decide: impl Future<Output = Result<AtomicOutcome<Error>, Error>>,
+) -> Result<AtomicDecision, Error> {
+    let clock = Stopwatch::start();
+    let mut cause = None;
+    let result = decide.await.and_then(|mut outcome| {
+        cause = outcome.first_error.take();
+        AtomicDecision::from_outcome(outcome, checks)
+    });
+
+    let decisions = result.as_ref().map(|atomic| atomic.decisions.as_slice());
+    let outcome = Outcome::new(operation, checks, decisions, cause.as_ref(), clock.now());
+    backend.observe(&outcome);
+    result
 }
 
 /// Validates an atomic check and returns it in wire form.

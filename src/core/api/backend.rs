@@ -9,6 +9,7 @@ use futures_util::future::FutureExt;
 use tokio::runtime::Handle;
 
 use super::BoxFuture;
+use super::call_outcome::Outcome;
 use super::error::Error;
 use super::hints::DenialHints;
 use crate::protocol::batch::CheckKind;
@@ -50,7 +51,20 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
         Err(error)
     }
 
-    /// Runs clean-up work in the background. Dropping it instead is safe: permits stay counted.
+    /// Receives the outcome of each atomic check and reservation request of an application.
+    fn observe(&self, _outcome: &Outcome<'_>) {}
+
+    /// Returns the backend for requests that no caller waits for, if it treats those differently.
+    fn for_cleanup(&self) -> Option<SharedBackend<E>> {
+        None
+    }
+
+    /// Like [`Self::spawn`], for a short task that should finish before the backend is closed.
+    fn spawn_cleanup(&self, task: BoxFuture<'static, ()>) {
+        self.spawn(task);
+    }
+
+    /// Runs a task in the background. Dropping it instead is safe: permits stay counted.
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(task);
@@ -63,6 +77,11 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
 }
 
 pub(crate) type SharedBackend<E> = Arc<dyn KeyBackend<E>>;
+
+/// See [`KeyBackend::for_cleanup`].
+pub(super) fn cleanup_backend<E: BackendError>(backend: &SharedBackend<E>) -> SharedBackend<E> {
+    backend.for_cleanup().unwrap_or_else(|| Arc::clone(backend))
+}
 
 /// The error type of a [`KeyBackend`].
 pub trait BackendError: Clone + From<WireError> + Into<Error> + Send + Sync + 'static {
@@ -127,7 +146,7 @@ impl<E: BackendError, T: Send + 'static> Drop for FinishOnDrop<E, T> {
             return;
         };
         let on_abandoned = self.on_abandoned;
-        self.backend.spawn(Box::pin(async move {
+        self.backend.spawn_cleanup(Box::pin(async move {
             let output = task.await;
             if let Some(dispose) = on_abandoned {
                 dispose(output).await;

@@ -42,6 +42,8 @@ pub enum Error {
     #[error("the connection was lost before the response arrived")]
     ConnectionLost,
     /// No node is reachable, so nothing was sent. The client keeps reconnecting in the background.
+    ///
+    /// It is no outage if the cause is a [misconfiguration](ConnectError::is_misconfiguration).
     #[error("no node is reachable; the client keeps reconnecting")]
     Unreachable(#[source] Arc<ConnectError>),
     /// The limiter rejected the request.
@@ -61,6 +63,10 @@ pub enum Error {
         #[source]
         source: Arc<Self>,
     },
+    /// A reservation is no longer renewed, because it has been open for its
+    /// [`max_hold`](crate::api::ReserveCall::max_hold).
+    #[error("the reservation is no longer renewed after {0:?}; close it sooner, or raise max_hold")]
+    MaxHoldReached(Duration),
     /// The client was closed, its tokio runtime has shut down, or one of its tasks panicked. A
     /// request that was already sent may have been counted.
     #[error("the client is closed or its runtime has shut down; create a new client")]
@@ -81,24 +87,27 @@ impl Error {
             Self::Refused(error) => {
                 matches!(error, WireError::StorageFailed | WireError::ResponseLost)
             }
-            Self::InvalidKey(_) | Self::Overloaded | Self::Unreachable(_) => false,
+            Self::InvalidKey(_)
+            | Self::Overloaded
+            | Self::Unreachable(_)
+            | Self::MaxHoldReached(_) => false,
         }
     }
 
-    /// Returns `true` if the limiter was unavailable, and `false` if the request was at fault.
+    /// Returns `true` if the limiter was unavailable, and `false` if the request or the
+    /// configuration was at fault.
     ///
-    /// `OnUnavailable` applies to these errors. A later call may succeed,
-    /// except after [`Error::Closed`].
+    /// After such an error a later call may succeed, except after [`Error::Closed`].
     pub fn is_unavailable(&self) -> bool {
         match self {
             Self::Overloaded
             | Self::Timeout { .. }
             | Self::ConnectionLost
-            | Self::Unreachable(_)
             | Self::UnexpectedResponse
             | Self::Closed => true,
             Self::RollbackIncomplete { source, .. } => source.is_unavailable(),
-            Self::InvalidKey(_) => false,
+            Self::Unreachable(cause) => !cause.is_misconfiguration(),
+            Self::InvalidKey(_) | Self::MaxHoldReached(_) => false,
             Self::Refused(error) => match error {
                 WireError::Overloaded { .. }
                 | WireError::DeadlineExceeded
@@ -134,6 +143,16 @@ impl Error {
         match self {
             Self::Refused(error) => error.is_counting_failure(),
             Self::RollbackIncomplete { source, .. } => source.is_counting_failure(),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the key is invalid or the cost exceeds a limit. Both usually come from an
+    /// end user's request, which a web service should answer with 400.
+    pub fn is_invalid_input(&self) -> bool {
+        match self {
+            Self::InvalidKey(_) | Self::Refused(WireError::CostAboveLimit { .. }) => true,
+            Self::RollbackIncomplete { source, .. } => source.is_invalid_input(),
             _ => false,
         }
     }
@@ -214,6 +233,9 @@ pub enum ConnectError {
         /// How long the client waited.
         after: Duration,
     },
+    /// The nodes have stopped responding, so calls no longer wait for them.
+    #[error("the nodes have stopped responding; check that they are running and reachable")]
+    Unresponsive,
     /// The node did not present a node certificate of this cluster.
     #[error(
         "the node at {address} is not trusted ({reason}); check that the CA certificate belongs \
@@ -312,4 +334,21 @@ pub enum ConnectError {
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+}
+
+impl ConnectError {
+    /// Returns whether the client and the server reject each other's certificate or protocol. That
+    /// does not end by itself, so failing open would switch the limits off for good.
+    pub const fn is_misconfiguration(&self) -> bool {
+        matches!(
+            self,
+            Self::Tls(_)
+                | Self::NodeNotTrusted { .. }
+                | Self::NodeExpired { .. }
+                | Self::CertificateRefused { .. }
+                | Self::CertificateExpired { .. }
+                | Self::WrongProtocol { .. }
+                | Self::VersionMismatch { .. }
+        )
+    }
 }

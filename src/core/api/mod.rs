@@ -8,6 +8,7 @@ mod atomic_check;
 mod atomic_decision;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 mod backend;
+mod call_outcome;
 mod cert_error;
 mod check;
 mod error;
@@ -37,6 +38,7 @@ use std::time::Duration;
 pub use atomic_check::MAX_ATOMIC_CHECKS;
 pub use atomic_decision::{AtomicDecision, check_all};
 pub use backend::{BackendError, KeyBackend};
+pub use call_outcome::{Operation, Outcome, OutcomeResult};
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
 pub use check::Check;
 pub use error::{ConnectError, Error};
@@ -47,7 +49,9 @@ pub use overrides::{
     set_usage,
 };
 pub use rate_limiter::{CheckCall, CheckOptions, RateLimiter, WaitCall};
-pub use reservation::{DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError};
+pub use reservation::{
+    DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError,
+};
 use tokio::time::Instant;
 pub use usage::Usage;
 

@@ -13,6 +13,8 @@ pub struct AtomicOutcome<E> {
     pub results: Vec<Result<WireDecision, E>>,
     /// The permits that may remain counted although the atomic check was not allowed.
     pub(crate) unrefunded: u64,
+    /// The first error of any check, even if a degraded decision has replaced it.
+    pub(crate) first_error: Option<E>,
 }
 
 /// An atomic check that was allowed or denied.
@@ -47,6 +49,7 @@ impl<E: BackendError> AtomicOutcome<E> {
         Self {
             results,
             unrefunded: 0,
+            first_error: None,
         }
     }
 

@@ -109,6 +109,11 @@ pub trait RateLimiter: Send + Sync {
         })
     }
 
+    /// Returns whether the limiter logs its failed checks, so that middleware need not.
+    fn logs_failures(&self) -> bool {
+        false
+    }
+
     /// Checks a key and counts the cost if allowed. See `Client::check`.
     fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a>
     where
@@ -185,6 +190,10 @@ impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
         checks: Vec<Check<'a>>,
     ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
         L::check_batch(self, checks)
+    }
+
+    fn logs_failures(&self) -> bool {
+        L::logs_failures(self)
     }
 }
 

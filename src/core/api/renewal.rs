@@ -34,6 +34,7 @@ impl Renewal {
         backend: &SharedBackend<Error>,
         handle: ReservationHandle,
         ttl: Duration,
+        max_hold: Duration,
         since_request: Stopwatch,
         timeout: Duration,
     ) -> Self {
@@ -53,6 +54,9 @@ impl Renewal {
             tokio::select! {
                 biased;
                 () = sender.closed() => {}
+                () = sleep(max_hold.saturating_sub(since_request.now())) => {
+                    sender.send_replace(Some(Error::MaxHoldReached(max_hold)));
+                }
                 error = renew_until_failure(weak, handle, validity, timeout) => {
                     tracing::debug!(%error, "cannot renew a reservation");
                     sender.send_replace(Some(error));
@@ -248,6 +252,15 @@ mod tests {
         let replies = [(0, None), outage, (0, None)];
         let error = assert_lost_at(95, &replies, &[0, 20, 35, 55]).await;
         assert!(matches!(error, Error::Timeout { .. }), "the outage ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forgotten_reservation_is_renewed_for_an_hour() {
+        let (owner, reservation) = reserve(&vec![(0, None); 1000]).await;
+        let error = reservation.renewal_failed().await;
+        assert!(matches!(error, Error::MaxHoldReached(_)), "{error:?}");
+        sleep(TTL).await;
+        assert_eq!(owner.requests.lock().last(), Some(&3580));
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,8 +9,9 @@ use futures_util::future::FutureExt;
 use tokio::task::coop::unconstrained;
 
 use super::atomic_check::reserve_atomic;
-use super::atomic_decision::{AtomicDecision, to_requests};
-use super::backend::{KeyBackend, SharedBackend};
+use super::atomic_decision::{AtomicDecision, decide_observed, to_requests};
+use super::backend::{KeyBackend, SharedBackend, cleanup_backend};
+use super::call_outcome::Operation;
 use super::check::Check;
 use super::error::Error;
 use super::handle::ReservationHandle;
@@ -22,6 +23,9 @@ use crate::types::Decision;
 
 /// The default of [`ReserveCall::ttl`].
 pub const DEFAULT_RESERVATION_TTL: Duration = Duration::from_secs(60);
+
+/// The default of [`ReserveCall::max_hold`].
+pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(3600);
 
 /// A reservation request that runs when awaited. See `Client::reserve`
 /// and `Client::reserve_all`.
@@ -36,6 +40,7 @@ pub struct ReserveCall<'a, D = Decision> {
     timeout: Duration,
     checks: Vec<Check<'a>>,
     ttl: Duration,
+    max_hold: Duration,
     id: Option<&'a str>,
     to_decision: fn(AtomicDecision) -> D,
 }
@@ -66,6 +71,7 @@ impl<'a, D> ReserveCall<'a, D> {
             timeout,
             checks,
             ttl: DEFAULT_RESERVATION_TTL,
+            max_hold: DEFAULT_MAX_HOLD,
             id: None,
             to_decision,
         }
@@ -77,6 +83,14 @@ impl<'a, D> ReserveCall<'a, D> {
     /// `max_ttl`, the call fails with [`WireError::InvalidArgument`].
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
+        self
+    }
+
+    /// Sets for how long the [`Reservation`] renews itself, so that one which is never closed does
+    /// not hold its permit forever. After that, [`Reservation::renewal_failed`] resolves, and the
+    /// reservation expires within its time to live. The default is [`DEFAULT_MAX_HOLD`].
+    pub const fn max_hold(mut self, max_hold: Duration) -> Self {
+        self.max_hold = max_hold;
         self
     }
 
@@ -98,12 +112,18 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let requests = to_requests(&self.checks)?;
-            let backend = Arc::clone(&self.backend);
             let since_request = Stopwatch::start();
-            let (outcome, handle) =
-                reserve_atomic(backend, &requests, self.ttl, self.id, self.timeout).await;
-            let decision = AtomicDecision::from_outcome(outcome, &self.checks)?;
+            let mut handle = None;
+            let reserve = async {
+                let requests = to_requests(&self.checks)?;
+                let backend = Arc::clone(&self.backend);
+                let (outcome, reserved) =
+                    reserve_atomic(backend, &requests, self.ttl, self.id, self.timeout).await;
+                handle = reserved;
+                Ok(outcome)
+            };
+            let decision =
+                decide_observed(&self.backend, Operation::Reserve, &self.checks, reserve).await?;
 
             let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
             let reservation = handle.map(|handle| {
@@ -111,6 +131,7 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
                     &self.backend,
                     handle.clone(),
                     self.ttl,
+                    self.max_hold,
                     since_request,
                     self.timeout,
                 );
@@ -185,6 +206,9 @@ impl Completion {
 /// For each key, the limiter applies only the first settlement or cancellation that reaches it, so
 /// it is safe to retry after any error. If the reservation is dropped after an attempt that failed
 /// or was interrupted, that attempt is repeated once in the background.
+///
+/// # Cancel safety
+/// A settlement or cancellation takes effect even if its future is dropped, polled or not.
 #[must_use = "settle or cancel the reservation, or its estimate stays counted in full"]
 pub struct Reservation {
     backend: SharedBackend<Error>,
@@ -204,8 +228,8 @@ impl Reservation {
     /// The [`SettleError`] hands the reservation back for a retry, unless the cause is
     /// [`WireError::UnknownReservation`]: it has expired, or an earlier attempt has closed it. A
     /// reservation of several checks needs [`Reservation::settle_all`].
-    pub async fn settle(self, actual: u64) -> Result<(), SettleError> {
-        self.settle_all([actual]).await
+    pub fn settle(self, actual: u64) -> impl Future<Output = Result<(), SettleError>> {
+        self.settle_all([actual])
     }
 
     /// Like [`Reservation::settle`], with one actual cost per check, in the order of the checks.
@@ -213,23 +237,19 @@ impl Reservation {
     /// # Errors
     /// The same as for [`Reservation::settle`]. After an error some keys may be settled already,
     /// and a retry settles the others. The wrong number of costs is [`WireError::Malformed`].
-    pub async fn settle_all(self, costs: impl Into<Vec<u64>>) -> Result<(), SettleError> {
-        let costs = costs.into();
-        if let Err(error) = self.handle.validate_costs(&costs) {
-            return Err(SettleError {
-                error: error.into(),
-                reservation: Some(Box::new(self)),
-            });
-        }
-        self.complete(Completion::Settle(costs)).await
+    pub fn settle_all(
+        self,
+        costs: impl Into<Vec<u64>>,
+    ) -> impl Future<Output = Result<(), SettleError>> {
+        self.complete(Completion::Settle(costs.into()))
     }
 
     /// Refunds the whole estimate, because the work was not done.
     ///
     /// # Errors
     /// The same as for [`Reservation::settle`].
-    pub async fn cancel(self) -> Result<(), SettleError> {
-        self.complete(Completion::Cancel).await
+    pub fn cancel(self) -> impl Future<Output = Result<(), SettleError>> {
+        self.complete(Completion::Cancel)
     }
 
     /// Restarts the [time to live](ReserveCall::ttl) now, ahead of the next automatic renewal.
@@ -249,6 +269,8 @@ impl Reservation {
     /// another caller, even if an attempt is still unanswered. The error is then that of the last
     /// failed attempt, or else [`Error::Timeout`].
     ///
+    /// After [`ReserveCall::max_hold`], the error is [`Error::MaxHoldReached`].
+    ///
     /// The error is [`WireError::UnknownReservation`] if the reservation was closed elsewhere. It
     /// is [`Error::Closed`] if the task cannot run: the client is closed, or an embedded `Limiter`
     /// made the reservation outside a tokio runtime. That runtime needs its time driver enabled.
@@ -259,9 +281,28 @@ impl Reservation {
         }
     }
 
-    async fn complete(mut self, completion: Completion) -> Result<(), SettleError> {
-        // Stored first, so that `drop` repeats an attempt that fails or is interrupted.
-        let completion = self.on_drop.insert(completion);
+    fn complete(mut self, completion: Completion) -> impl Future<Output = Result<(), SettleError>> {
+        let validation = match &completion {
+            Completion::Settle(costs) => self.handle.validate_costs(costs),
+            Completion::Cancel => Ok(()),
+        };
+        // Stored before the first poll, so that `drop` repeats an attempt that fails, is
+        // interrupted or never starts.
+        if validation.is_ok() {
+            self.on_drop = Some(completion.clone());
+        }
+        async move {
+            match validation {
+                Ok(()) => self.send(completion).await,
+                Err(error) => Err(SettleError {
+                    error: error.into(),
+                    reservation: Some(Box::new(self)),
+                }),
+            }
+        }
+    }
+
+    async fn send(mut self, completion: Completion) -> Result<(), SettleError> {
         let result = completion
             .send(&*self.backend, &self.handle, self.timeout)
             .await;
@@ -306,7 +347,7 @@ impl Drop for Reservation {
         let Some(completion) = self.on_drop.take() else {
             return;
         };
-        let backend = Arc::clone(&self.backend);
+        let backend = cleanup_backend(&self.backend);
         let handle = self.handle.clone();
         let timeout = self.timeout;
         // `unconstrained`, because the current task may have exhausted its budget.
@@ -317,7 +358,7 @@ impl Drop for Reservation {
         }));
         // Poll once here, so that the request is queued ahead of the caller's next one.
         if task.as_mut().now_or_never().is_none() {
-            self.backend.spawn(task);
+            self.backend.spawn_cleanup(task);
         }
     }
 }

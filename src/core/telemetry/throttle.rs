@@ -24,7 +24,7 @@ impl Default for LogThrottle {
 impl LogThrottle {
     pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 
-    pub(crate) const fn new(interval: Duration) -> Self {
+    pub const fn new(interval: Duration) -> Self {
         Self {
             interval,
             last_line: None,

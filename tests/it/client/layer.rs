@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::client::{GlobalKey, HeaderKey, KeyExtractor, RateLimitLayer};
 use distributed_rate_limiter::testing::Server;
-use distributed_rate_limiter::{Client, Limits, OnUnavailable, Policy};
+use distributed_rate_limiter::{Client, Limits, OnUnavailable, Policy, PolicySet};
 use http::request::Parts;
 use http::{HeaderName, Request, Response};
 use tower_layer::Layer;
@@ -274,7 +274,53 @@ async fn the_global_key_makes_all_requests_share_one_limit() {
     assert_eq!(summary(&mut service.clone(), Some("b")).await[0], "429");
 }
 
-/// Counts the warnings that the layer logs on this thread.
+#[tokio::test]
+async fn a_cost_above_the_limit_gives_400_and_no_warning() {
+    let warnings = Warnings::capture();
+    let (_server, client) = start().await;
+    let single = RateLimitLayer::new(client, "other", GlobalKey).cost(|_| 2);
+    for layer in [single.clone(), single.also("api", GlobalKey)] {
+        let mut service = layer.layer(CountingService::default());
+        assert_eq!(summary(&mut service, None).await, ["400", "", "", ""]);
+    }
+    assert_eq!(warnings.count(), 0);
+}
+
+#[tokio::test]
+async fn without_headers_a_denial_still_has_its_retry_time() {
+    let (_server, client) = start().await;
+    let layer = RateLimitLayer::new(client, "other", GlobalKey).headers(false);
+    let mut service = layer.layer(CountingService::default());
+    assert_eq!(summary(&mut service, None).await, ["200", "", "", ""]);
+    assert_eq!(summary(&mut service, None).await, ["429", "", "", "_"]);
+}
+
+#[tokio::test]
+async fn limits_can_depend_on_the_request() {
+    let free: Limits = "1/hour".parse().unwrap();
+    let mut policies = PolicySet::default();
+    policies
+        .policies
+        .insert("api".to_owned(), Policy::new(free));
+    policies.allow_inline_limits = true;
+    let server = Server::start_with(&policies, |_| {}).unwrap();
+    let builder = server.client().timeout(Duration::from_secs(60));
+    let client = builder.connect().await.unwrap();
+    let layer = RateLimitLayer::new(client, "api", API_KEY).limits(|request| {
+        (request.headers["x-api-key"] == "pro").then(|| "2/hour".parse().unwrap())
+    });
+    let mut service = layer.layer(CountingService::default());
+    for (key, statuses) in [("free", [200, 429, 429]), ("pro", [200, 200, 429])] {
+        for status in statuses {
+            assert_eq!(
+                send(&mut service, &[("x-api-key", key)]).await.status(),
+                status
+            );
+        }
+    }
+}
+
+/// Counts the warnings that the layer and the client log on this thread.
 struct Warnings {
     count: Arc<AtomicU32>,
     _subscriber: DefaultGuard,
@@ -288,7 +334,7 @@ impl Warnings {
             counter.fetch_add(1, Ordering::Relaxed);
             std::io::sink()
         });
-        let filter = Targets::new().with_target("ratelimit_client::layer", Level::WARN);
+        let filter = Targets::new().with_target("ratelimit_client", Level::WARN);
         let subscriber = tracing_subscriber::registry().with(lines).with(filter);
         Self {
             count,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::Source;
 use distributed_rate_limiter::client::{NodeCommand, Routing};
+use futures_util::future::join_all;
 
 use super::{eventually_async, policies};
 use crate::support::{Cluster, eventually};
@@ -37,8 +38,11 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     let client = client.routing(Routing::Seeds).connect().await.unwrap();
     let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();
     let mut own = Vec::new();
-    for key in &keys {
-        if let Ok(decision) = client.check("long", key).await
+    let checks = keys
+        .iter()
+        .map(|key| client.check("long", key).into_future());
+    for (key, result) in keys.iter().zip(join_all(checks).await) {
+        if let Ok(decision) = result
             && decision.source == Source::Owner
         {
             own.push(key);
@@ -53,9 +57,10 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
         log().contains(removal_message)
     })
     .await;
-    for key in own {
+    let checks = own.iter().map(|key| ("long", key.as_str()));
+    for (key, result) in own.iter().zip(client.check_batch(checks).await) {
         // No node with the counts is reachable, so `on_failure` applies.
-        let result = client.check("long", key).await.unwrap_err();
+        let result = result.unwrap_err();
         assert!(
             result.is_counting_failure() && !result.may_have_counted(),
             "{key}: {result:?}"

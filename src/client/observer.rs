@@ -1,0 +1,143 @@
+//! Tells the application how its checks end: through the log, and through its callback.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ratelimit_core::api::{Error, Outcome, Stopwatch};
+use ratelimit_core::telemetry::{LogThrottle, error_chain};
+use ratelimit_core::types::{Decision, Source};
+
+/// The shortest time from a warning or a recovery to the next warning.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The callback of [`ClientBuilder::on_outcome`](crate::ClientBuilder::on_outcome).
+#[derive(Clone)]
+pub(crate) struct OutcomeCallback(pub(crate) Arc<dyn Fn(&Outcome<'_>) + Send + Sync>);
+
+impl fmt::Debug for OutcomeCallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OutcomeCallback")
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Observer {
+    log: FailureLog,
+    callback: Option<OutcomeCallback>,
+}
+
+impl Observer {
+    pub(crate) fn new(callback: Option<OutcomeCallback>) -> Self {
+        Self {
+            log: FailureLog::new(),
+            callback,
+        }
+    }
+
+    /// Starts timing a call, if there is a callback to receive its duration.
+    pub(crate) fn start_timer(&self) -> Option<Stopwatch> {
+        self.callback.as_ref().map(|_| Stopwatch::start())
+    }
+
+    pub(crate) fn observe(&self, outcome: &Outcome<'_>) {
+        self.log.record(outcome.decisions(), outcome.error);
+        if let Some(OutcomeCallback(callback)) = &self.callback {
+            // The panic hook has already reported a panic.
+            _ = catch_unwind(AssertUnwindSafe(|| callback(outcome)));
+        }
+    }
+}
+
+/// Logs the start and the end of an outage, rather than each of its checks.
+#[derive(Debug)]
+pub(crate) struct FailureLog {
+    throttle: Mutex<LogThrottle>,
+    /// The last line was a warning. Changed only under the lock of `throttle`.
+    has_warned: AtomicBool,
+    clock: Stopwatch,
+}
+
+impl FailureLog {
+    pub(crate) fn new() -> Self {
+        Self {
+            throttle: Mutex::new(LogThrottle::new(WARNING_INTERVAL)),
+            has_warned: AtomicBool::new(false),
+            clock: Stopwatch::start(),
+        }
+    }
+
+    /// Records a call. `error` is its error, or the cause of a degraded decision.
+    pub(crate) fn record(&self, decisions: &[Decision], error: Option<&Error>) {
+        let is_from_node =
+            |decision: &Decision| !matches!(decision.source, Source::Cached | Source::Leased);
+        if error.is_some() || decisions.iter().any(Decision::is_degraded) {
+            self.record_failure(error);
+        } else if self.has_warned.load(Ordering::Relaxed) && decisions.iter().any(is_from_node) {
+            self.record_recovery();
+        }
+    }
+
+    #[cold]
+    fn record_failure(&self, error: Option<&Error>) {
+        // An end user must not be able to use up the warning of an outage.
+        if let Some(error) = error.filter(|error| error.is_invalid_input()) {
+            tracing::debug!(%error, "invalid key or cost");
+            return;
+        }
+
+        let mut throttle = self.throttle.lock();
+        let Some(suppressed) = throttle.check(self.clock.now()) else {
+            return;
+        };
+        self.has_warned.store(true, Ordering::Relaxed);
+        let cause = match error {
+            Some(error) => error_chain(error),
+            None => "the key's counts are unavailable, and its policy fails open".to_owned(),
+        };
+        tracing::warn!(cause, suppressed, "rate limiter check failed");
+    }
+
+    #[cold]
+    fn record_recovery(&self) {
+        let mut throttle = self.throttle.lock();
+        if self.has_warned.swap(false, Ordering::Relaxed) {
+            // Calls that began during the outage may yet time out, which is no new outage.
+            throttle.restart(self.clock.now());
+            tracing::info!("rate limiter recovered");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_core::types::KeyError;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_outage_warns_and_only_a_node_ends_it() {
+        let log = FailureLog::new();
+        let has_warned = || log.has_warned.load(Ordering::Relaxed);
+        let decided_by = |source| log.record(&[Decision::new(true, 1, 0, source)], None);
+
+        log.record(&[], Some(&KeyError::Empty.into()));
+        assert!(!has_warned());
+        log.record(&[], Some(&Error::ConnectionLost));
+        decided_by(Source::Cached);
+        decided_by(Source::Leased);
+        assert!(has_warned());
+
+        tokio::time::advance(WARNING_INTERVAL).await;
+        decided_by(Source::Owner);
+        log.record(&[], Some(&Error::ConnectionLost));
+        assert!(!has_warned(), "a straggler is no new outage");
+
+        tokio::time::advance(WARNING_INTERVAL).await;
+        decided_by(Source::Degraded);
+        assert!(has_warned());
+    }
+}
