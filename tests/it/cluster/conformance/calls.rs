@@ -1,27 +1,18 @@
-//! The Rust client passes the conformance table of the SDKs. See `tests/sdk/README.md`.
+//! Runs the steps that are calls of the client, and verifies their results.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distributed_rate_limiter::policy::{Limits, OverrideLimits};
 use distributed_rate_limiter::{
-    AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, Reservation, Role,
-    WireError,
+    AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, Reservation, WireError,
 };
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, HANG_TIMEOUT};
+use super::{items, text};
 
-const POLICIES: &str = include_str!("../../sdk/limits.toml");
-const CASES: &str = include_str!("../../sdk/conformance.json");
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap()
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().unwrap().iter()
-}
+/// The open reservations of a case, by name.
+pub(super) type Reservations = BTreeMap<String, Reservation>;
 
 fn to_limits(list: &Value) -> Limits {
     let limits: Vec<&str> = items(list).map(text).collect();
@@ -60,6 +51,7 @@ fn decision_json(decision: &Decision) -> Value {
         "window_ms": decision.window.as_millis(),
         "remaining": decision.remaining,
         "retry_after_ms": decision.retry_after.as_millis(),
+        "replenish_after_ms": decision.replenish_after.as_millis(),
         "source": decision.source,
         "shadow_denied": decision.shadow_denied,
     })
@@ -101,7 +93,7 @@ async fn list_overrides(client: &Client, policy: Option<&str>) -> Result<Value, 
 }
 
 /// Returns the code with which the HTTP API reports the same error.
-const fn problem_code(error: &Error) -> &'static str {
+pub(super) const fn problem_code(error: &Error) -> &'static str {
     match error {
         Error::InvalidKey(KeyError::Empty) => "key-empty",
         Error::InvalidKey(KeyError::TooLong { .. }) => "key-too-long",
@@ -110,14 +102,19 @@ const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::UnknownReservation) => "unknown-reservation",
         Error::Refused(WireError::ReservationRequired) => "reservation-required",
         Error::Refused(WireError::InvalidArgument { .. }) => "invalid-argument",
+        Error::Refused(WireError::NewKeyRefused { .. }) => "new-key-refused",
+        Error::Refused(WireError::Overloaded { .. }) => "overloaded",
+        Error::Refused(WireError::CountsUnavailable { .. }) => "counts-unavailable",
+        Error::Refused(WireError::ResponseLost) => "response-lost",
+        Error::Refused(WireError::StorageFailed) => "storage-failed",
         _ => "unexpected",
     }
 }
 
 /// Runs a step, and returns its result in the form of the HTTP API.
-async fn run(
+pub(super) async fn run(
     client: &Client,
-    reservations: &mut BTreeMap<String, Reservation>,
+    reservations: &mut Reservations,
     step: &Value,
 ) -> Result<Value, Error> {
     let checks = || items(&step["checks"]).map(to_check);
@@ -155,6 +152,9 @@ async fn run(
             }
             if let Some(ttl_ms) = step["ttl_ms"].as_u64() {
                 call = call.ttl(Duration::from_millis(ttl_ms));
+            }
+            if let Some(max_hold_ms) = step["max_hold_ms"].as_u64() {
+                call = call.max_hold(Duration::from_millis(max_hold_ms));
             }
             let reserved = call.await?;
             if let Some(name) = step["as"].as_str() {
@@ -201,6 +201,9 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
 
 fn is_subset(expected: &Value, actual: &Value) -> bool {
     match (expected, actual) {
+        (Value::Object(range), Value::Number(number)) => {
+            (range["min"].as_u64()..=range["max"].as_u64()).contains(&number.as_u64())
+        }
         (Value::Object(fields), _) => fields
             .iter()
             .all(|(name, value)| is_subset(value, &actual[name])),
@@ -212,27 +215,20 @@ fn is_subset(expected: &Value, actual: &Value) -> bool {
     }
 }
 
-#[tokio::test]
-async fn the_client_passes_the_conformance_table() {
-    let cluster = Cluster::start(3, POLICIES).await;
-    let builder = cluster.client().tls(cluster.credentials(Role::Admin));
-    let client = builder.timeout(HANG_TIMEOUT).connect().await.unwrap();
-    let cases: Value = serde_json::from_str(CASES).unwrap();
-    let mut failures = Vec::new();
-    for case in items(&cases) {
-        let mut reservations = BTreeMap::new();
-        for step in items(&case["steps"]) {
-            let result = run(&client, &mut reservations, step).await;
-            let passed = match (&result, step.get("error")) {
-                (Ok(actual), None) => step.get("expect").is_none_or(|e| is_subset(e, actual)),
-                (Err(error), Some(code)) => code == problem_code(error),
-                _ => false,
-            };
-            if !passed {
-                failures.push(format!("{}: {step} gave {result:?}", case["name"]));
-                break;
-            }
+/// Compares the result of a step with its `expect`, `error` and `may_have_counted`.
+pub(super) fn verify(step: &Value, result: &Result<Value, Error>) -> Result<(), String> {
+    let passed = match (result, step.get("error")) {
+        (Ok(actual), None) => step.get("expect").is_none_or(|e| is_subset(e, actual)),
+        (Err(error), Some(code)) => {
+            let has_code = code == true || code == problem_code(error);
+            let may_have_counted = step["may_have_counted"].as_bool();
+            has_code && may_have_counted.is_none_or(|e| e == error.may_have_counted())
         }
+        _ => false,
+    };
+    if passed {
+        Ok(())
+    } else {
+        Err(format!("{step} gave {result:?}"))
     }
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
