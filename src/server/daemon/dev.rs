@@ -36,7 +36,10 @@ const DEMO_PERMITS: u64 = 10;
 /// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Polling starts fast, for a single node, and slows down while a cluster moves its slots.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The sample policies, with inline limits enabled so that every feature can be tried.
@@ -78,9 +81,11 @@ fn forward_stdin(lines: mpsc::Sender<String>) -> anyhow::Result<()> {
     let forward = move || {
         for line in io::stdin().lines().map_while(Result::ok) {
             if lines.blocking_send(line.trim().to_owned()).is_err() {
-                break;
+                return;
             }
         }
+        // Unlike a command, a signal also interrupts a cluster that is still starting.
+        kill_process(getpid(), Signal::TERM).ok();
     };
     let thread = thread::Builder::new().name("stdin".to_owned());
     thread.spawn(forward).context("cannot start a thread")?;
@@ -157,9 +162,8 @@ impl<'a> DevCluster<'a> {
     async fn supervise(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
         let mut exits = signal(SignalKind::child())?;
         let mut restarts = signal(SignalKind::user_defined1())?;
-        let takes_commands = self.arguments.json;
         let (sender, mut commands) = mpsc::channel(1);
-        if takes_commands {
+        if self.arguments.json {
             forward_stdin(sender)?;
         }
 
@@ -182,11 +186,10 @@ impl<'a> DevCluster<'a> {
                         SignalAction::Reload => self.nodes.iter().for_each(DevNode::reload),
                         SignalAction::Stop(_) => return Ok(()),
                     },
-                    line = commands.recv(), if takes_commands => match line.as_deref() {
-                        Some("reset") => break,
-                        Some("") => {}
-                        Some(other) => anyhow::bail!("unknown command {other:?}; send `reset`"),
-                        None => return Ok(()),
+                    Some(line) = commands.recv() => match line.as_str() {
+                        "reset" => break,
+                        "" => {}
+                        other => anyhow::bail!("unknown command {other:?}; send `reset`"),
                     },
                     _ = exits.recv() => self.report_exits(),
                     _ = restarts.recv() => self.restart(),
@@ -238,6 +241,7 @@ impl<'a> DevCluster<'a> {
 
     /// Repeats `attempt` until it returns a value. Fails if a node exits.
     async fn poll<T>(&mut self, attempt: impl AsyncFn() -> Option<T>) -> anyhow::Result<T> {
+        let mut interval = FIRST_POLL_INTERVAL;
         loop {
             let result = attempt().await;
             for node in &mut self.nodes {
@@ -249,7 +253,8 @@ impl<'a> DevCluster<'a> {
             if let Some(value) = result {
                 return Ok(value);
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(interval).await;
+            interval = interval.mul_f64(1.25).min(MAX_POLL_INTERVAL);
         }
     }
 
