@@ -319,6 +319,7 @@ mod tests {
                 window_ms: 60_000,
                 degraded: false,
                 reset_after_ms,
+                replenish_after_ms: 1000,
                 retry_after_ms,
             }),
         }
@@ -352,6 +353,7 @@ mod tests {
         assert_eq!(headers(&[degraded(None)]), []);
         let counted = headers(&[outcome(3, 2000, None)]);
         assert_eq!(counted.len(), 5);
+        assert!(counted.contains(&header("ratelimit", "\"login\";r=3;t=1".to_owned())));
         assert_eq!(headers(&[degraded(None), outcome(3, 2000, None)]), counted);
         assert_eq!(degraded(None).into_status().current_limit, None);
         let denied = headers(&[degraded(Some(2000))]);
