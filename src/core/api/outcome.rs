@@ -113,6 +113,7 @@ mod tests {
         let outcome = AtomicOutcome {
             results: vec![Err(overloaded), Err(WireError::ResponseLost)],
             unrefunded: 0,
+            first_error: None,
         };
         let failure = outcome.into_result().unwrap_err();
         assert_eq!((failure.index, failure.error), (1, WireError::ResponseLost));
