@@ -8,14 +8,14 @@ import (
 	"strings"
 )
 
-// A Checker is what middleware needs of a [Client], so that a test can substitute a stub.
-type Checker interface {
+// A Limiter is what middleware needs of a [Client], so that a test can substitute a stub.
+type Limiter interface {
 	CheckAll(ctx context.Context, checks ...Check) (AtomicDecision, error)
 }
 
 // Middleware limits HTTP requests, including WebSocket handshakes, and sets the RateLimit headers.
 type Middleware struct {
-	Client Checker
+	Client Limiter
 
 	// Checks returns the policies, keys, costs and inline limits of a request, which are counted all
 	// or not at all. A request without checks is not limited.

@@ -198,15 +198,15 @@ func TestLimitPerRequestWithoutHeaders(t *testing.T) {
 	}
 }
 
-// A fixedChecker always gives the same decision.
-type fixedChecker ratelimit.Decision
+// A fixedLimiter always gives the same decision.
+type fixedLimiter ratelimit.Decision
 
-func (f fixedChecker) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
+func (f fixedLimiter) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
 	return ratelimit.AtomicDecision{Allowed: f.Allowed, Decisions: []ratelimit.Decision{ratelimit.Decision(f)}}, nil
 }
 
 func TestHeaderHasTheTimeUntilMorePermits(t *testing.T) {
-	emptied := fixedChecker{Policy: "p", Allowed: true, ResetAfter: 10 * time.Minute, ReplenishAfter: 5500 * time.Millisecond}
+	emptied := fixedLimiter{Policy: "p", Allowed: true, ResetAfter: 10 * time.Minute, ReplenishAfter: 5500 * time.Millisecond}
 	app := serve(t, ratelimit.Middleware{Client: emptied, Checks: perUser})
 	equal(t, "RateLimit", get(t, app, "alice").Header.Get("RateLimit"), `"p";r=0;t=6`)
 }

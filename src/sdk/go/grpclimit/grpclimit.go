@@ -20,7 +20,7 @@ import (
 
 // An Interceptor limits calls, and sends the RateLimit headers as header metadata.
 type Interceptor struct {
-	Client ratelimit.Checker
+	Client ratelimit.Limiter
 
 	// Checks returns the policies, keys, costs and inline limits of a call, which are counted all or
 	// not at all. A call without checks is not limited. request is nil for a stream.

@@ -33,7 +33,7 @@ def _problem(_scope: Scope, verdict: Verdict) -> App:
 class RateLimitMiddleware:
     """Counts each HTTP request and WebSocket handshake against all `rules` or none.
 
-    The rules' functions receive the scope. `on_reject` returns the application that answers a
+    The rules' functions receive the scope. `on_rejected` returns the application that answers a
     rejected request, such as a Starlette response. A server without the `websocket.http.response`
     extension answers a rejected handshake with 403 instead.
 
@@ -45,14 +45,14 @@ class RateLimitMiddleware:
         app: App,
         client: AsyncLimiter,
         rules: Iterable[Rule],
-        on_reject: Callable[[Scope, Verdict], App] = _problem,
+        on_rejected: Callable[[Scope, Verdict], App] = _problem,
         *,
         headers: bool = True,
     ) -> None:
         self.app = app
         self._client = client
         self._rules = tuple(rules)
-        self._on_reject = on_reject
+        self._on_rejected = on_rejected
         self._headers = headers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -70,7 +70,7 @@ class RateLimitMiddleware:
         if verdict.allowed:
             await self.app(scope, receive, send_with_headers)
         elif scope["type"] == "http":
-            await self._on_reject(scope, verdict)(scope, receive, send_with_headers)
+            await self._on_rejected(scope, verdict)(scope, receive, send_with_headers)
         else:
             await self._reject_handshake(verdict, scope, receive, send_with_headers)
 
@@ -85,4 +85,4 @@ class RateLimitMiddleware:
                 message = {**message, "type": "websocket." + message["type"]}
             await send(message)
 
-        await self._on_reject(scope, verdict)(scope, receive, send_as_handshake_response)
+        await self._on_rejected(scope, verdict)(scope, receive, send_as_handshake_response)

@@ -21,8 +21,8 @@ def _rejection(request: HTTPConnection, verdict: Verdict) -> Exception:
 class RateLimit:
     """Counts each HTTP request and WebSocket handshake against all `rules` or none.
 
-    The rules' functions receive the `Request` or the `WebSocket`. `on_reject` returns the exception
-    to raise. With `headers=False`, only `Retry-After` remains of the rate limit headers.
+    The rules' functions receive the `Request` or the `WebSocket`. `on_rejected` returns the
+    exception to raise. With `headers=False`, only `Retry-After` remains of the rate limit headers.
 
     FastAPI drops a dependency's headers if the route accepts a WebSocket or returns a `Response` of
     its own: pass it `result.headers()`, or use the ASGI middleware.
@@ -32,19 +32,19 @@ class RateLimit:
         self,
         client: AsyncLimiter,
         *rules: Rule,
-        on_reject: Callable[[HTTPConnection, Verdict], Exception] = _rejection,
+        on_rejected: Callable[[HTTPConnection, Verdict], Exception] = _rejection,
         headers: bool = True,
     ) -> None:
         self._client = client
         self._rules = rules
-        self._on_reject = on_reject
+        self._on_rejected = on_rejected
         self._headers = headers
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AtomicDecision | None:
         address = request.client.host if request.client else None
         verdict = await evaluate_async(self._client, self._rules, request, address, self._headers)
         if not verdict.allowed:
-            raise self._on_reject(request, verdict)
+            raise self._on_rejected(request, verdict)
         for name, value in verdict.headers.items():
             response.headers.append(name, value)
         return verdict.result

@@ -22,7 +22,7 @@ def _problem(_environ: WSGIEnvironment, verdict: Verdict) -> WSGIApplication:
 class RateLimitMiddleware:
     """Counts each request against all `rules` or none. Their functions receive the environ.
 
-    `on_reject` returns the application that answers a rejected request, such as a Flask response.
+    `on_rejected` returns the application that answers a rejected request, such as a Flask response.
     Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
     """
 
@@ -31,14 +31,14 @@ class RateLimitMiddleware:
         app: WSGIApplication,
         client: Limiter,
         rules: Iterable[Rule],
-        on_reject: Callable[[WSGIEnvironment, Verdict], WSGIApplication] = _problem,
+        on_rejected: Callable[[WSGIEnvironment, Verdict], WSGIApplication] = _problem,
         *,
         headers: bool = True,
     ) -> None:
         self.app = app
         self._client = client
         self._rules = tuple(rules)
-        self._on_reject = on_reject
+        self._on_rejected = on_rejected
         self._headers = headers
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -50,5 +50,5 @@ class RateLimitMiddleware:
         ) -> Callable[[bytes], object]:
             return start_response(status, [*headers, *verdict.headers.items()], exc_info)
 
-        app = self.app if verdict.allowed else self._on_reject(environ, verdict)
+        app = self.app if verdict.allowed else self._on_rejected(environ, verdict)
         return app(environ, start_with_headers)
