@@ -28,9 +28,9 @@ type Middleware struct {
 	// is 429, or 503 if the result is [AtomicDecision.DeniedByOutage].
 	OnDenied func(http.ResponseWriter, *http.Request, AtomicDecision)
 
-	// OnError writes the response to a request that could not be checked. The default is 503 for
-	// an outage, 400 if [IsCallerError], and otherwise 500. It is not called if the request's context
-	// has ended, which its sender can bring about; that request gets 503.
+	// OnError writes the response to a request that could not be checked. The default is 503 if
+	// [IsTemporary], 400 if [IsCallerError], and otherwise 500. It is not called if the request's
+	// context has ended, which its sender can bring about; that request gets 503.
 	OnError func(http.ResponseWriter, *http.Request, error)
 }
 
@@ -111,6 +111,14 @@ func IsCallerError(err error) bool {
 	return errors.As(err, &e) && (e.Code == "key-empty" || e.Code == "key-too-long" || e.Code == "key-not-utf8" || e.Code == "cost-above-limit")
 }
 
+// IsTemporary reports whether the same call may succeed later: err is an outage, or the nodes have
+// no room for a new key.
+func IsTemporary(err error) bool {
+	var e *Error
+	isFull := errors.As(err, &e) && e.Code == "new-key-refused"
+	return isFull || errors.Is(err, ErrUnavailable)
+}
+
 func writeDenial(w http.ResponseWriter, _ *http.Request, result AtomicDecision) {
 	status := http.StatusTooManyRequests
 	if result.DeniedByOutage() {
@@ -122,7 +130,7 @@ func writeDenial(w http.ResponseWriter, _ *http.Request, result AtomicDecision) 
 func writeError(w http.ResponseWriter, _ *http.Request, err error) {
 	status := http.StatusInternalServerError
 	switch {
-	case errors.Is(err, ErrUnavailable):
+	case IsTemporary(err):
 		status = http.StatusServiceUnavailable
 		w.Header().Set("Retry-After", ceilSeconds(degradedRetryAfter))
 	case IsCallerError(err):

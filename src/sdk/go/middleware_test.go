@@ -220,3 +220,17 @@ func TestForwardedIPCountsFromTheRight(t *testing.T) {
 		equal(t, fmt.Sprint("address behind ", proxies), ratelimit.ForwardedIP(r, proxies), want)
 	}
 }
+
+// A fullLimiter has no room for any key.
+type fullLimiter struct{}
+
+func (fullLimiter) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
+	return ratelimit.AtomicDecision{}, &ratelimit.Error{Code: "new-key-refused"}
+}
+
+func TestRefusedNewKeyGets503(t *testing.T) {
+	app := serve(t, ratelimit.Middleware{Client: fullLimiter{}, Checks: perUser})
+	response := get(t, app, "alice")
+	equal(t, "status", response.StatusCode, http.StatusServiceUnavailable)
+	equal(t, "Retry-After", response.Header.Get("Retry-After"), "1")
+}

@@ -3,7 +3,6 @@ package grpclimit
 
 import (
 	"context"
-	"errors"
 	"net"
 	"net/http"
 
@@ -34,9 +33,9 @@ type Interceptor struct {
 	OnDenied func(context.Context, ratelimit.AtomicDecision) error
 
 	// OnError returns the error of a call that could not be checked, or nil to let it proceed. The
-	// default is Unavailable for an outage and InvalidArgument if [ratelimit.IsCallerError]; any
-	// other error becomes Internal. It is not called if the call's context has ended, which its
-	// sender can bring about.
+	// default is Unavailable if [ratelimit.IsTemporary] and InvalidArgument if
+	// [ratelimit.IsCallerError]; any other error becomes Internal. It is not called if the call's
+	// context has ended, which its sender can bring about.
 	OnError func(context.Context, error) error
 }
 
@@ -106,7 +105,7 @@ func denialStatus(result ratelimit.AtomicDecision) error {
 
 func errorStatus(err error) error {
 	switch {
-	case errors.Is(err, ratelimit.ErrUnavailable):
+	case ratelimit.IsTemporary(err):
 		return status.Error(codes.Unavailable, "rate limiter unavailable")
 	case ratelimit.IsCallerError(err):
 		return status.Error(codes.InvalidArgument, "invalid rate limit key or cost")

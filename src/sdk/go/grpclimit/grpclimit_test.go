@@ -126,6 +126,13 @@ func TestTwoServersPassExactlyTheLimit(t *testing.T) {
 	}
 }
 
+// A fullLimiter has no room for any key.
+type fullLimiter struct{}
+
+func (fullLimiter) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
+	return ratelimit.AtomicDecision{}, &ratelimit.Error{Code: "new-key-refused"}
+}
+
 func TestStatusCodes(t *testing.T) {
 	custom := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
 	custom.OnDenied = func(context.Context, ratelimit.AtomicDecision) error { return status.Error(codes.PermissionDenied, "") }
@@ -141,6 +148,7 @@ func TestStatusCodes(t *testing.T) {
 		{"outage with Allow", perUser(t, "api", down, ratelimit.Allow), "u", codes.OK},
 		{"oversized key", perUser(t, "api", down, ratelimit.Allow), strings.Repeat("u", 300), codes.InvalidArgument},
 		{"unknown policy", perUser(t, "missing", cluster.Endpoints, ratelimit.Allow), "u", codes.Internal},
+		{"no room", grpclimit.Interceptor{Client: fullLimiter{}, Checks: custom.Checks}, "u", codes.Unavailable},
 		{"OnDenied", custom, "abuser", codes.PermissionDenied},
 		{"OnError", custom, "", codes.Unauthenticated},
 	} {

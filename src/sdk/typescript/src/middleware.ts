@@ -38,7 +38,10 @@ export interface MiddlewareOptions {
 
 /** Why a request is rejected. */
 export interface Rejection {
-  /** 429 if it is over a limit, 503 during an outage, and 400 if its key or cost is invalid. */
+  /**
+   * 429 if it is over a limit, 503 during an outage or if there is no room for its key, and 400 if
+   * its key or cost is invalid.
+   */
   status: 400 | 429 | 503;
   /** The body of the default response. */
   message: string;
@@ -140,6 +143,9 @@ async function decide(limiter: Limiter, checks: readonly Check[]): Promise<Verdi
     if (error instanceof UnavailableError) {
       const retryAfter = String(Math.max(1, Math.ceil(error.retryAfterMs / 1000)));
       return { headers: { "Retry-After": retryAfter }, rejection: { ...UNAVAILABLE, error } };
+    }
+    if (error instanceof InvalidRequestError && error.code === "new-key-refused") {
+      return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, error } };
     }
     if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
       return { headers: {}, rejection: { ...INVALID, error } };

@@ -172,6 +172,18 @@ test("the middleware can omit all headers but Retry-After", async (t) => {
   }
 });
 
+test("the middleware answers 503 if there is no room for a new key", async (t) => {
+  let keys = 0;
+  for (const application of withRule({ policy: "one-key" })) {
+    const get = await deploy(t, () => application(observer));
+    await until(async () => {
+      const { status } = await get(`new-${keys++}`);
+      assert.notEqual(status, 500);
+      return status === 503;
+    });
+  }
+});
+
 test("the middleware takes a stub", async (t) => {
   const stub: Limiter = {
     checkAll: async () => ({ allowed: false, retryAfterMs: 7000, decisions: [] }),
