@@ -4,11 +4,12 @@ import (
 	"cmp"
 	"errors"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 )
 
-// warningInterval is the least time between two warnings about failed checks.
+// warningInterval is the least time between two warnings of one kind.
 const warningInterval = time.Minute
 
 // An Operation is a kind of call that has an [Outcome].
@@ -45,11 +46,10 @@ type reporter struct {
 	onOutcome func(Outcome)
 	logPanic  sync.Once
 
-	mu          sync.Mutex
-	isFailing   bool // the last line was a warning
-	warnedAt    time.Time
-	recoveredAt time.Time
-	suppressed  int
+	// Each kind of warning has its own throttle, so that none can hide an outage.
+	outages      throttledWarning
+	rejections   throttledWarning
+	reservations throttledWarning
 }
 
 // report describes a call that started at start. result is empty if the call returned an error.
@@ -63,12 +63,13 @@ func (r *reporter) report(operation Operation, checks []Check, start time.Time, 
 
 	var failure *Error
 	if errors.As(cause, &failure) {
-		// An end user can cause these at will, and must not use up the warning of an outage.
+		// An end user can cause these at will, and must not use up a warning.
 		if failure.Code != "cancelled" && !IsCallerError(failure) {
-			r.logFailure(start, failure, checks)
+			r.checkFailed(start, failure, checks)
 		}
 	} else if result.hasSource(SourceOwner) || result.hasSource(SourceProxied) {
-		r.logRecovery(start)
+		r.outages.logRecovery(r.log(), start, checks)
+		r.rejections.logRecovery(r.log(), start, checks)
 	}
 
 	if r.onOutcome == nil {
@@ -99,42 +100,86 @@ func (r *reporter) callBack(outcome Outcome) {
 	r.onOutcome(outcome)
 }
 
-// logFailure warns at most once per warningInterval. A recovery does not restart the interval, so a
-// mix of good and bad keys cannot flood the log.
-func (r *reporter) logFailure(start time.Time, failure *Error, checks []Check) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	isStraggler := start.Before(r.recoveredAt)
-	if isStraggler || time.Since(r.warnedAt) < warningInterval {
-		r.suppressed++
+func (r *reporter) checkFailed(start time.Time, failure *Error, checks []Check) {
+	warning := &r.rejections
+	if failure.kind == ErrUnavailable {
+		warning = &r.outages
+	}
+	warning.logFailure(r.log(), "rate limiter check failed", start, failure, checks)
+}
+
+// cleanupFinished logs the error, if any, of clean-up that no caller waits for.
+func (r *reporter) cleanupFinished(start time.Time, err error, checks []Check) {
+	var failure *Error
+	if !errors.As(err, &failure) || failure.kind == ErrUnknownReservation {
+		return // nothing is held any more
+	}
+	const problem = "could not close a reservation"
+	if failure.kind == ErrUnavailable {
+		r.outages.logFailure(r.log(), "rate limiter check failed: "+problem, start, failure, checks)
+	} else {
+		r.reservations.logFailure(r.log(), "rate limiter "+problem, start, failure, checks)
+	}
+}
+
+func (r *reporter) log() *slog.Logger { return cmp.Or(r.logger, slog.Default()) }
+
+// A throttledWarning logs at most one warning per warningInterval, and one recovery for each. A
+// recovery does not restart the interval, so a mix of good and bad keys cannot flood the log.
+type throttledWarning struct {
+	mu          sync.Mutex
+	isFailing   bool     // the last line was a warning
+	affected    []string // the policies that a call must have to show a recovery
+	warnedAt    time.Time
+	recoveredAt time.Time
+	suppressed  int
+}
+
+func (w *throttledWarning) logFailure(logger *slog.Logger, message string, start time.Time, failure *Error, checks []Check) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	isStraggler := start.Before(w.recoveredAt)
+	if isStraggler || time.Since(w.warnedAt) < warningInterval {
+		w.suppressed++
 		return
 	}
 
-	attributes := []any{"cause", failure.Code, "policies", policiesOf(checks), "suppressed", r.suppressed}
+	policies := policiesOf(checks)
+	attributes := []any{"cause", failure.Code, "policies", policies, "suppressed", w.suppressed}
 	// Other details come from a response, which might repeat a key or a token.
 	if failure.isTransportFailure || failure.wasNotSent {
 		attributes = append(attributes, "detail", failure.Detail)
 	}
-	r.log().Warn("rate limiter check failed", attributes...)
-	r.isFailing = true
-	r.warnedAt = time.Now()
-	r.suppressed = 0
+	logger.Warn(message, attributes...)
+	w.isFailing = true
+	w.warnedAt = time.Now()
+	w.suppressed = 0
+
+	// Any decision shows that the nodes are back, but not that an unknown policy now exists.
+	w.affected = nil
+	if !failure.mayFailOpen() {
+		w.affected = policies
+	}
 }
 
 // logRecovery logs the first success of a call that started after a warning.
-func (r *reporter) logRecovery(start time.Time) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if !r.isFailing || start.Before(r.warnedAt) {
+func (w *throttledWarning) logRecovery(logger *slog.Logger, start time.Time, checks []Check) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if !w.isFailing || start.Before(w.warnedAt) {
 		return
 	}
-	r.log().Info("rate limiter recovered", "suppressed", r.suppressed)
-	r.isFailing = false
-	r.recoveredAt = time.Now()
-	r.suppressed = 0
+	policies := policiesOf(checks)
+	for _, policy := range w.affected {
+		if !slices.Contains(policies, policy) {
+			return
+		}
+	}
+	logger.Info("rate limiter recovered", "suppressed", w.suppressed)
+	w.isFailing = false
+	w.recoveredAt = time.Now()
+	w.suppressed = 0
 }
-
-func (r *reporter) log() *slog.Logger { return cmp.Or(r.logger, slog.Default()) }
 
 func policiesOf(checks []Check) []string {
 	policies := make([]string, len(checks))

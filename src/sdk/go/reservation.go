@@ -44,7 +44,8 @@ func ID(id string) ReserveOption { return func(c *reserveConfig) { c.id = id } }
 //
 // Settling, cancelling and closing are clean-up: they finish, within the client's timeout, even if
 // their context has ended. While every endpoint's circuit breaker is open, they return nil at once
-// and are attempted in the background.
+// and are attempted in the background. If they return [ErrUnavailable], they are repeated once in
+// the background. Failures in the background are logged.
 //
 // If it was denied, or allowed by a fallback, it holds nothing and its methods do nothing. It is
 // safe for concurrent use.
@@ -163,12 +164,23 @@ func (c *Client) undoReserve(req request, checks []Check, reply reserveReply) {
 	if mayHaveCounted(reply.err) && !errors.Is(reply.err, ErrProtocol) {
 		// Only the token can cancel a reservation, and the same ID yields the same token.
 		req.callOptions = c.background
+		start := time.Now()
 		reply = c.sendReserve(context.Background(), req, checks)
+		c.reporter.cleanupFinished(start, reply.err, checks)
 	}
 	if reply.path != "" {
-		cancel := request{method: http.MethodDelete, path: reply.path, noContent: true, callOptions: c.background}
-		_ = c.release(cancel, checks)
+		cancel := request{method: http.MethodDelete, path: reply.path, noContent: true}
+		c.releaseInBackground(cancel, checks)
 	}
+}
+
+func (c *Client) releaseInBackground(req request, checks []Check) {
+	req.callOptions = c.background
+	c.cleanups.start(func() {
+		start := time.Now()
+		err := c.release(req, checks)
+		c.reporter.cleanupFinished(start, err, checks)
+	})
 }
 
 // release sends the request that settles or cancels a reservation of checks.
@@ -271,12 +283,17 @@ func (r *Reservation) end(req request) error {
 
 	c := r.client
 	if c.transport.balancer.allOpen() {
-		req.callOptions = c.background
-		c.cleanups.start(func() { _ = c.release(req, r.checks) })
+		c.releaseInBackground(req, r.checks)
 		return nil
 	}
 	req.ignoreBreakers = true // the last one may open in the meantime
 	done := make(chan error)
-	c.cleanups.start(func() { done <- c.release(req, r.checks) })
+	c.cleanups.start(func() {
+		err := c.release(req, r.checks)
+		if errors.Is(err, ErrUnavailable) {
+			c.releaseInBackground(req, r.checks)
+		}
+		done <- err
+	})
 	return <-done
 }

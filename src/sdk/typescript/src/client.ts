@@ -77,8 +77,13 @@ export class Client implements AsyncDisposable {
     this.#endpoints = new Endpoints(settings);
     this.#batcher = new Batcher(this.#endpoints, settings.timeoutMs);
     this.#denials = new DenialCache(options.denialCacheSize ?? 10_000);
-    this.#reserver = new Reserver(this.#endpoints, this.#denials, settings.timeoutMs);
     this.#reporter = new Reporter(options.logger ?? console, options.onOutcome);
+    this.#reserver = new Reserver(
+      this.#endpoints,
+      this.#denials,
+      this.#reporter,
+      settings.timeoutMs,
+    );
     this.#timeoutMs = settings.timeoutMs;
     this.#onUnavailable = settings.onUnavailable;
   }

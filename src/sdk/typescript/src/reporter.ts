@@ -1,8 +1,8 @@
-import { RateLimiterError } from "./errors.js";
+import { RateLimiterError, UnavailableError } from "./errors.js";
 import type { AtomicDecision, Check } from "./types.js";
 
 const WARNING_INTERVAL_MS = 60_000;
-/** Any end user can cause these with a key or a cost. They must not hide an outage's warning. */
+/** Any end user can cause these with a key or a cost. They must not use up a warning. */
 const UNLOGGED_CODES = ["key-empty", "key-too-long", "cost-above-limit", "bad-request"];
 
 /** The part of `console` that the client uses. The loggers of pino and winston have it too. */
@@ -19,7 +19,7 @@ export interface Outcome {
   readonly result: "allowed" | "denied" | "error";
   /** Whether `onUnavailable` or a policy's `on_failure` decided. */
   readonly degraded: boolean;
-  /** What the call rejected with, or the error that `onUnavailable` replaced. */
+  /** What the call rejected with, or the cause of a degraded decision. */
   readonly error: unknown;
   readonly durationMs: number;
 }
@@ -34,27 +34,28 @@ interface Call {
 
 /** Tells the application about its calls: all of them by a callback, and failures in its log. */
 export class Reporter {
-  readonly #logger: Logger;
   readonly #onOutcome: ((outcome: Outcome) => unknown) | undefined;
-  #warnedAt = Number.NEGATIVE_INFINITY;
-  #suppressed = 0;
-  #awaitsRecovery = false;
+  // Each kind of warning has its own throttle, so that none can hide an outage.
+  readonly #outages: ThrottledWarning;
+  readonly #rejections: ThrottledWarning;
+  readonly #reservations: ThrottledWarning;
 
   constructor(logger: Logger, onOutcome?: (outcome: Outcome) => unknown) {
-    this.#logger = logger;
     this.#onOutcome = onOutcome;
+    this.#outages = new ThrottledWarning(logger);
+    this.#rejections = new ThrottledWarning(logger);
+    this.#reservations = new ThrottledWarning(logger);
   }
 
   /** Reports a call's decision, its error, or both if the error led to a degraded decision. */
   report(call: Call, decision: AtomicDecision | undefined, error?: unknown): void {
     const degraded = decision?.decisions.find(({ source }) => source === "degraded");
-    if (error instanceof RateLimiterError) {
-      const isCallersFault = error === call.signal?.reason || UNLOGGED_CODES.includes(error.code);
-      if (!isCallersFault) this.#logFailure(`${error.code}: ${error.message}`, decision);
-    } else if (degraded) {
-      this.#logFailure(`the counts of policy "${degraded.policy}" are unavailable`, decision);
-    } else if (decision && this.#awaitsRecovery) {
-      this.#logRecovery(call, decision);
+    const cause = degraded && !error ? countsUnavailable(degraded.policy) : error;
+    if (cause instanceof RateLimiterError) {
+      this.#logFailure(call, decision, cause);
+    } else if (decision) {
+      this.#outages.recover(call, decision);
+      this.#rejections.recover(call, decision);
     }
 
     const onOutcome = this.#onOutcome;
@@ -65,35 +66,84 @@ export class Reporter {
         policies: call.checks.map(({ policy }) => policy),
         result: resultOf(decision),
         degraded: degraded !== undefined,
-        error,
+        error: cause,
         durationMs: performance.now() - call.startedAt,
       }),
     );
   }
 
-  /** A recovery does not restart the interval, so alternating outcomes cannot flood the log. */
-  #logFailure(cause: string, decision: AtomicDecision | undefined): void {
+  /** Logs the failure of clean-up that no caller waits for. */
+  cleanUpFailed(error: unknown): void {
+    // The error's message might quote the reservation's token.
+    const cause = error instanceof RateLimiterError ? error.code : "unexpected error";
+    const problem = `could not close a reservation: ${cause}`;
+    if (error instanceof UnavailableError) {
+      this.#outages.warn(`rate limiter check failed: ${problem}`);
+    } else {
+      this.#reservations.warn(`rate limiter ${problem}`);
+    }
+  }
+
+  #logFailure(call: Call, decision: AtomicDecision | undefined, error: RateLimiterError): void {
+    const isCallersFault = error === call.signal?.reason || UNLOGGED_CODES.includes(error.code);
+    if (isCallersFault) return;
+
+    const isOutage = error instanceof UnavailableError;
+    const warning = isOutage ? this.#outages : this.#rejections;
+    // Any decision shows that the nodes are back, but not that an unknown policy now exists.
+    const affected = isOutage && !error.failsClosed ? [] : call.checks.map(({ policy }) => policy);
+    const effect = decision ? `, and the request was ${resultOf(decision)}` : "";
+    warning.warn(`rate limiter check failed${effect}: ${error.code}: ${error.message}`, affected);
+  }
+}
+
+/**
+ * Logs at most one warning per interval, and one recovery for each. A recovery does not restart the
+ * interval, so alternating outcomes cannot flood the log.
+ */
+class ThrottledWarning {
+  readonly #logger: Logger;
+  #warnedAt = Number.NEGATIVE_INFINITY;
+  #suppressed = 0;
+  #awaitsRecovery = false;
+  #affected: readonly string[] = [];
+
+  constructor(logger: Logger) {
+    this.#logger = logger;
+  }
+
+  /** If particular policies are `affected`, only a decision for them is a recovery. */
+  warn(message: string, affected: readonly string[] = []): void {
     const now = performance.now();
     if (now - this.#warnedAt < WARNING_INTERVAL_MS) {
       this.#suppressed++;
       return;
     }
-    const effect = decision ? `, and the request was ${resultOf(decision)}` : "";
     const others = this.#suppressed > 0 ? `; ${this.#suppressed} more were suppressed` : "";
-    const message = `rate limiter check failed${effect}: ${cause}${others}`;
     this.#warnedAt = now;
     this.#suppressed = 0;
     this.#awaitsRecovery = true;
-    void ignoreErrors(() => this.#logger.warn(message));
+    this.#affected = affected;
+    void ignoreErrors(() => this.#logger.warn(message + others));
   }
 
-  #logRecovery(call: Call, { decisions }: AtomicDecision): void {
+  recover(call: Call, { decisions }: AtomicDecision): void {
+    if (!this.#awaitsRecovery) return;
     // Neither a cached denial nor a call from before the failure shows that the failure is over.
     const isCached = decisions.some(({ source }) => source === "cached");
     if (isCached || call.startedAt < this.#warnedAt) return;
+    const policies = call.checks.map(({ policy }) => policy);
+    if (!this.#affected.every((policy) => policies.includes(policy))) return;
+
     this.#awaitsRecovery = false;
     void ignoreErrors(() => this.#logger.info("rate limiter recovered"));
   }
+}
+
+/** The cause of a decision that a node has degraded. */
+function countsUnavailable(policy: string): UnavailableError {
+  const message = `the counts of policy "${policy}" are unavailable`;
+  return new UnavailableError(message, { code: "counts-unavailable", failsClosed: true });
 }
 
 function resultOf(decision: AtomicDecision | undefined): Outcome["result"] {

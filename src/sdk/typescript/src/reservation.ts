@@ -46,6 +46,7 @@ export interface ReservationHandle {
  *
  * Settling, cancelling and closing take no signal, since they must also happen after the caller has
  * left. While every circuit breaker is open, they return at once and continue in the background.
+ * After an `UnavailableError`, they are repeated once in the background. Failures there are logged.
  */
 export class Reservation implements AtomicDecision, AsyncDisposable {
   readonly allowed: boolean;
@@ -86,7 +87,6 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
 
   /**
    * Replaces the estimates with the real costs, one for each check. They may be lower or higher.
-   * After an `UnavailableError`, it is safe to call this again.
    */
   async settle(costs: number | readonly number[]): Promise<void> {
     this.#end();
@@ -99,7 +99,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     }
   }
 
-  /** Refunds the estimates. After an `UnavailableError`, it is safe to call this again. */
+  /** Refunds the estimates. */
   async cancel(): Promise<void> {
     this.#end();
     await this.#handle?.cancel();

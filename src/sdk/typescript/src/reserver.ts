@@ -11,6 +11,7 @@ import {
   expectNoContent,
   field,
 } from "./protocol.js";
+import type { Reporter } from "./reporter.js";
 import { Reservation, type ReserveOptions } from "./reservation.js";
 import { abortable } from "./timers.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
@@ -31,13 +32,15 @@ interface Reserved {
 export class Reserver {
   readonly #endpoints: Endpoints;
   readonly #denials: DenialCache;
+  readonly #reporter: Reporter;
   readonly #timeoutMs: number;
   readonly #tasks = new Set<Promise<unknown>>();
   #isClosed = false;
 
-  constructor(endpoints: Endpoints, denials: DenialCache, timeoutMs: number) {
+  constructor(endpoints: Endpoints, denials: DenialCache, reporter: Reporter, timeoutMs: number) {
     this.#endpoints = endpoints;
     this.#denials = denials;
+    this.#reporter = reporter;
     this.#timeoutMs = timeoutMs;
   }
 
@@ -63,9 +66,9 @@ export class Reserver {
       autoRenew,
       settle: (costs) => {
         const body = JSON.stringify({ costs });
-        return this.#finish(checks, { method: "POST", path: `${path}/settle`, body });
+        return this.#track(this.#finish(checks, { method: "POST", path: `${path}/settle`, body }));
       },
-      cancel: () => this.#finish(checks, { method: "DELETE", path }),
+      cancel: () => this.#track(this.#finish(checks, { method: "DELETE", path })),
       renew: (signal) => this.#renew(path, signal),
     });
   }
@@ -95,18 +98,19 @@ export class Reserver {
       if (this.#isClosed) throw closedError(true);
       return reserved;
     } catch (error) {
-      void this.#track(this.#undo(checks, body, opening));
+      this.#inBackground(this.#undo(checks, body, opening));
       throw error;
     }
   }
 
   /** Cancels a reservation that its caller never received. If this fails too, it expires. */
   async #undo(checks: Check[], body: string, opening: Promise<Reserved>): Promise<void> {
-    const { path } = await opening.catch((error) => {
-      if (!(error instanceof UnavailableError && error.mayHaveCounted)) throw error;
+    const reserved = await opening.catch((error) => {
+      if (!(error instanceof UnavailableError && error.mayHaveCounted)) return undefined;
       // The same id returns the reservation whose response was lost, if there is one.
       return this.#open(checks, body, CLEAN_UP_TIMEOUT_MS);
     });
+    const path = reserved?.path;
     if (path) await this.#release(checks, { method: "DELETE", path }, CLEAN_UP_TIMEOUT_MS);
   }
 
@@ -118,10 +122,17 @@ export class Reserver {
 
   /** Settles or cancels for a caller, who does not wait for a limiter that is known to be down. */
   async #finish(checks: Check[], request: HttpRequest): Promise<void> {
-    if (this.#endpoints.isReachable()) {
-      await this.#track(this.#release(checks, request, this.#timeoutMs));
-    } else {
-      void this.#track(this.#release(checks, request, CLEAN_UP_TIMEOUT_MS));
+    if (!this.#endpoints.isReachable()) {
+      this.#inBackground(this.#release(checks, request, CLEAN_UP_TIMEOUT_MS));
+      return;
+    }
+    try {
+      await this.#release(checks, request, this.#timeoutMs);
+    } catch (error) {
+      if (error instanceof UnavailableError) {
+        this.#inBackground(this.#release(checks, request, CLEAN_UP_TIMEOUT_MS));
+      }
+      throw error;
     }
   }
 
@@ -135,6 +146,13 @@ export class Reserver {
     } finally {
       this.#denials.invalidate(checks);
     }
+  }
+
+  /** Tracks clean-up that no caller waits for, and logs it if the reservation may still be open. */
+  #inBackground(cleanUp: Promise<void>): void {
+    this.#track(cleanUp).catch((error) => {
+      if (!(error instanceof UnknownReservationError)) this.#reporter.cleanUpFailed(error);
+    });
   }
 
   /** Lets `task` finish before the client closes, or before the runtime ends the request. */

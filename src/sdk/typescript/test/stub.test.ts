@@ -6,7 +6,9 @@ import { setImmediate } from "node:timers/promises";
 import {
   Client,
   type ClientOptions,
+  type Outcome,
   rateLimitHeaders,
+  UnavailableError,
   UnknownReservationError,
 } from "distributed-rate-limiter";
 
@@ -231,4 +233,17 @@ test("a reservation that is held for too long is reported as lost", async (t) =>
   await advanceTo(10_000);
   assert.deepEqual(sentAt, [0, 1000, 2000, 3000]);
   assert.match(signal.reason.message, /maxHoldMs/);
+});
+
+test("the outcome of a decision that a node degraded has a cause", async (t) => {
+  const granted = result(true);
+  const decisions = granted.decisions.map((each) => ({ ...each, source: "degraded" }));
+  const outcomes: Outcome[] = [];
+  const onOutcome = (outcome: Outcome) => outcomes.push(outcome);
+  const { client } = stub(t, () => json(200, { ...granted, decisions }), { onOutcome });
+  await client.check("p", "k");
+
+  const error = outcomes[0]?.error;
+  assert.ok(error instanceof UnavailableError);
+  assert.equal(error.code, "counts-unavailable");
 });

@@ -201,9 +201,8 @@ class ReservationState:
             return
         try:
             yield from self._core.channel.call(request, expect_no_content)
-        except (AbandonedError, UnavailableError) as error:
-            if error.code in ("cancelled", "deadline-exceeded"):
-                self._close_in_background(request)
+        except (AbandonedError, UnavailableError):
+            self._close_in_background(request)
             raise
         except UnknownReservationError as error:
             # An earlier attempt whose response was lost may have closed the reservation.
