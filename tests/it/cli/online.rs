@@ -121,7 +121,9 @@ fn check_prints_the_decision_and_exits_accordingly() {
         let retry = shown["retry_after_ms"].as_u64().unwrap();
         assert_eq!(retry > 0, exit == 1, "{shown}");
         let times = shown.as_object_mut().unwrap();
-        for time in ["retry_after_ms", "replenish_after_ms", "reset_after_ms"] { assert!(times.remove(time).is_some(), "{time}"); }
+        for time in ["retry_after_ms", "replenish_after_ms", "reset_after_ms"] {
+            assert!(times.remove(time).is_some(), "{time}");
+        }
         let expected = json!({
             "allowed": exit == 0, "limit": 2, "remaining": remaining, "source": "owner",
             "shadow_denied": false, "window_ms": 3_600_000,
