@@ -13,9 +13,9 @@ use super::admin::Admin;
 use super::conn::{Dialer, EstablishedSession, Seed};
 use super::denial_cache::DenialCache;
 use super::driver::CallDriver;
-use super::observer::{Observer, OutcomeCallback};
 use super::options::{CallOptions, OnUnavailable, RetryPolicy, Routing};
 use super::pool::PoolContext;
+use super::reporter::{OutcomeCallback, Reporter};
 use super::route_watch::watch_routes;
 use super::router::ClientRouter;
 use super::tasks::ClientTasks;
@@ -289,8 +289,8 @@ impl ClientBuilder {
             let rebalance = Arc::clone(&router).rebalance(self.rebalance_interval);
             context.tasks.spawn(rebalance);
         }
-        let observer = Observer::new(self.on_outcome);
-        let driver = CallDriver::new(router, denials, observer, self.leases);
+        let reporter = Reporter::new(self.on_outcome);
+        let driver = CallDriver::new(router, denials, reporter, self.leases);
         Client::new(driver, self.options)
     }
 }

@@ -182,7 +182,7 @@ impl Client {
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> Vec<Result<Decision, Error>> {
-        let timer = self.driver.observer().start_timer();
+        let timer = self.driver.reporter().start_timer();
         let checks: Vec<Check<'a>> = checks.into_iter().map(Into::into).collect();
         let requests = checks.iter().map(Check::to_request).collect();
         let results = self
@@ -504,7 +504,7 @@ impl Client {
     ) -> Result<Decision, Error> {
         let cause = result.as_ref().err().cloned();
         let result = result.or_else(|error| self.degrade(error));
-        self.driver.observer().observe(&Outcome::new(
+        self.driver.reporter().report(&Outcome::new(
             operation,
             slice::from_ref(check),
             result.as_ref().map(slice::from_ref),
@@ -538,7 +538,7 @@ impl RateLimiter for Client {
         // Separate futures keep that of a check small.
         if overrides.peek {
             return Box::pin(async move {
-                let timer = self.driver.observer().start_timer();
+                let timer = self.driver.reporter().start_timer();
                 let requests = vec![check.to_request()];
                 let mut results = self.driver.batch(requests, CheckKind::Peek, options).await;
                 self.finish(Operation::Peek, &check, results.remove(0), timer)
@@ -546,7 +546,7 @@ impl RateLimiter for Client {
         }
 
         Box::pin(async move {
-            let timer = self.driver.observer().start_timer();
+            let timer = self.driver.reporter().start_timer();
             let result = self.driver.check(&check, options).await;
             self.finish(Operation::Check, &check, result, timer)
         })
@@ -626,8 +626,8 @@ impl KeyBackend<Error> for Client {
         Ok(WireDecision::from(&self.degrade(error)?))
     }
 
-    fn observe(&self, outcome: &Outcome<'_>) {
-        self.driver.observer().observe(outcome);
+    fn report(&self, outcome: &Outcome<'_>) {
+        self.driver.reporter().report(outcome);
     }
 
     fn for_cleanup(&self) -> Option<Arc<dyn KeyBackend<Error>>> {

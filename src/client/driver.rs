@@ -20,8 +20,8 @@ use super::conn::{
 };
 use super::denial_cache::{DenialCache, DenialId};
 use super::lease::{LeaseHolder, LeaseStep, LeaseTable, Revocation};
-use super::observer::Observer;
 use super::options::{CallOptions, RetryPolicy};
+use super::reporter::Reporter;
 use super::retry::{RequestClass, RetryState};
 use super::router::ClientRouter;
 use super::topology::{KeyRoute, SendParams};
@@ -46,7 +46,7 @@ pub(crate) struct CallDriver {
     denials: Arc<DenialCache>,
     denial_hints: DenialHints,
     leases: Option<LeaseTable>,
-    observer: Observer,
+    reporter: Reporter,
 }
 
 /// A check of a batch that has no result yet.
@@ -61,7 +61,7 @@ impl CallDriver {
     pub(crate) fn new(
         router: Arc<ClientRouter>,
         denials: Arc<DenialCache>,
-        observer: Observer,
+        reporter: Reporter,
         leases: bool,
     ) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl CallDriver {
             denials,
             denial_hints: DenialHints::default(),
             leases: leases.then(LeaseTable::new).flatten(),
-            observer,
+            reporter,
         }
     }
 
@@ -77,8 +77,8 @@ impl CallDriver {
         &self.router
     }
 
-    pub(crate) const fn observer(&self) -> &Observer {
-        &self.observer
+    pub(crate) const fn reporter(&self) -> &Reporter {
+        &self.reporter
     }
 
     fn now(&self) -> Duration {

@@ -18,7 +18,7 @@ use ratelimit_core::types::{
 use tower_layer::Layer;
 use tower_service::Service;
 
-use crate::observer::FailureLog;
+use crate::reporter::FailureLog;
 
 /// The shortest `Retry-After`, which is also used when no retry time is known.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);

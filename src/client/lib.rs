@@ -30,7 +30,7 @@
 
 // The modules, from the caller down to the socket:
 //
-// - `observer` logs failed checks, and passes each outcome to the application's callback.
+// - `reporter` logs failed checks, and passes each outcome to the application's callback.
 // - `driver` executes a call: a `lease`, the `denial_cache`, then attempts as `retry` directs.
 // - `router` keeps a `pool` of connections for each slot owner. `route_watch` feeds its
 //   `route_table`, and it publishes a `topology`, which picks the connection for a request.
@@ -46,11 +46,11 @@ mod denial_cache;
 mod driver;
 mod layer;
 mod lease;
-mod observer;
 mod options;
 #[doc(hidden)] // For the cluster crate.
 pub mod peer;
 mod pool;
+mod reporter;
 mod retry;
 mod route_table;
 mod route_watch;

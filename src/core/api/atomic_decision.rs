@@ -97,11 +97,11 @@ pub async fn check_all(
         let mut outcomes = check_atomic_batch(Arc::clone(&backend), &[&requests], timeout).await;
         Ok(outcomes.swap_remove(0))
     };
-    decide_observed(&backend, Operation::CheckAll, &checks, decide).await
+    decide_and_report(&backend, Operation::CheckAll, &checks, decide).await
 }
 
 /// Runs `decide`, converts its outcome for the caller, and reports it to the backend.
-pub(super) async fn decide_observed(
+pub(super) async fn decide_and_report(
     backend: &SharedBackend<Error>,
     operation: Operation,
     checks: &[Check<'_>],
@@ -116,7 +116,7 @@ pub(super) async fn decide_observed(
 
     let decisions = result.as_ref().map(|atomic| atomic.decisions.as_slice());
     let outcome = Outcome::new(operation, checks, decisions, cause.as_ref(), clock.now());
-    backend.observe(&outcome);
+    backend.report(&outcome);
     result
 }
 

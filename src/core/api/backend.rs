@@ -52,7 +52,7 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
     }
 
     /// Receives the outcome of each atomic check and reservation request of an application.
-    fn observe(&self, _outcome: &Outcome<'_>) {}
+    fn report(&self, _outcome: &Outcome<'_>) {}
 
     /// Returns the backend for requests that no caller waits for, if it treats those differently.
     fn for_cleanup(&self) -> Option<SharedBackend<E>> {

@@ -9,7 +9,7 @@ use futures_util::future::FutureExt;
 use tokio::task::coop::unconstrained;
 
 use super::atomic_check::reserve_atomic;
-use super::atomic_decision::{AtomicDecision, decide_observed, to_requests};
+use super::atomic_decision::{AtomicDecision, decide_and_report, to_requests};
 use super::backend::{KeyBackend, SharedBackend, cleanup_backend};
 use super::call_outcome::Operation;
 use super::check::Check;
@@ -123,7 +123,7 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
                 Ok(outcome)
             };
             let decision =
-                decide_observed(&self.backend, Operation::Reserve, &self.checks, reserve).await?;
+                decide_and_report(&self.backend, Operation::Reserve, &self.checks, reserve).await?;
 
             let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
             let reservation = handle.map(|handle| {

@@ -25,12 +25,12 @@ impl fmt::Debug for OutcomeCallback {
 }
 
 #[derive(Debug)]
-pub(crate) struct Observer {
+pub(crate) struct Reporter {
     log: FailureLog,
     callback: Option<OutcomeCallback>,
 }
 
-impl Observer {
+impl Reporter {
     pub(crate) fn new(callback: Option<OutcomeCallback>) -> Self {
         Self {
             log: FailureLog::new(),
@@ -43,7 +43,7 @@ impl Observer {
         self.callback.as_ref().map(|_| Stopwatch::start())
     }
 
-    pub(crate) fn observe(&self, outcome: &Outcome<'_>) {
+    pub(crate) fn report(&self, outcome: &Outcome<'_>) {
         self.log.record(outcome.decisions(), outcome.error);
         if let Some(OutcomeCallback(callback)) = &self.callback {
             // The panic hook has already reported a panic.
