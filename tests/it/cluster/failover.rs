@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::Source;
 use distributed_rate_limiter::client::{Check, Client, NodeCommand, ReplicaGroup, RetryPolicy};
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{
@@ -273,8 +274,9 @@ async fn without_a_quorum_nothing_is_granted_and_no_count_is_lost() {
     // Let the grants that were in flight when the quorum was lost finish.
     sleep(Duration::from_secs(2)).await;
     let mut denied = 0;
-    for n in 0..60 {
-        match survivor.check("long", &format!("key-{}", n % 12)).await {
+    let checks = (0..60).map(async |n| survivor.check("long", &format!("key-{}", n % 12)).await);
+    for result in join_all(checks).await {
+        match result {
             Ok(decision) => {
                 assert!(!decision.allowed, "granted without a quorum: {decision:?}");
                 denied += 1;
