@@ -343,7 +343,13 @@ impl CallDriver {
             RetryState::new(class, slot, self.now(), options.timeout)
         };
         let enqueue = |params: &SendParams| self.router.enqueue(Payload::Request(&request), params);
-        match self.send(retry, enqueue).await? {
+        let reply = self.send(retry, enqueue).await;
+        if options.is_cleanup
+            && let Err(error) = &reply
+        {
+            self.reporter.report_failed_cleanup(error);
+        }
+        match reply? {
             Reply::Body(body) => Ok(body),
             Reply::Decision(_) => Err(Error::UnexpectedResponse),
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ratelimit_core::api::{Error, Outcome, Stopwatch};
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
 use ratelimit_core::types::{Decision, Source};
 
@@ -43,6 +44,17 @@ impl Reporter {
         self.callback.as_ref().map(|_| Stopwatch::start())
     }
 
+    /// Logs the error of a request that no caller waits for.
+    pub(crate) fn report_failed_cleanup(&self, error: &Error) {
+        // An earlier attempt may have succeeded, and reservations are often dropped at exit.
+        if !matches!(
+            error,
+            Error::Refused(WireError::UnknownReservation) | Error::Closed
+        ) {
+            self.log.record_failure(Some(error));
+        }
+    }
+
     pub(crate) fn report(&self, outcome: &Outcome<'_>) {
         self.log.record(outcome.decisions(), outcome.error);
         if let Some(OutcomeCallback(callback)) = &self.callback {
@@ -55,8 +67,10 @@ impl Reporter {
 /// Logs the start and the end of an outage, rather than each of its checks.
 #[derive(Debug)]
 pub(crate) struct FailureLog {
-    throttle: Mutex<LogThrottle>,
-    /// The last line was a warning. Changed only under the lock of `throttle`.
+    outages: Mutex<LogThrottle>,
+    /// For errors such as an unknown policy, which must not hide an outage.
+    rejections: Mutex<LogThrottle>,
+    /// An outage has been logged, but not its end. Changed only under the lock of `outages`.
     has_warned: AtomicBool,
     clock: Stopwatch,
 }
@@ -64,7 +78,8 @@ pub(crate) struct FailureLog {
 impl FailureLog {
     pub(crate) fn new() -> Self {
         Self {
-            throttle: Mutex::new(LogThrottle::new(WARNING_INTERVAL)),
+            outages: Mutex::new(LogThrottle::new(WARNING_INTERVAL)),
+            rejections: Mutex::new(LogThrottle::new(WARNING_INTERVAL)),
             has_warned: AtomicBool::new(false),
             clock: Stopwatch::start(),
         }
@@ -83,17 +98,26 @@ impl FailureLog {
 
     #[cold]
     fn record_failure(&self, error: Option<&Error>) {
-        // An end user must not be able to use up the warning of an outage.
+        // An end user must not be able to use up a warning.
         if let Some(error) = error.filter(|error| error.is_invalid_input()) {
             tracing::debug!(%error, "invalid key or cost");
             return;
         }
 
-        let mut throttle = self.throttle.lock();
+        // A rejected certificate counts too, since any later decision shows that it has been fixed.
+        let is_outage = error
+            .is_none_or(|error| error.is_unavailable() || matches!(error, Error::Unreachable(_)));
+        let mut throttle = if is_outage {
+            self.outages.lock()
+        } else {
+            self.rejections.lock()
+        };
         let Some(suppressed) = throttle.check(self.clock.now()) else {
             return;
         };
-        self.has_warned.store(true, Ordering::Relaxed);
+        if is_outage {
+            self.has_warned.store(true, Ordering::Relaxed);
+        }
         let cause = match error {
             Some(error) => error_chain(error),
             None => "the key's counts are unavailable, and its policy fails open".to_owned(),
@@ -103,7 +127,7 @@ impl FailureLog {
 
     #[cold]
     fn record_recovery(&self) {
-        let mut throttle = self.throttle.lock();
+        let mut throttle = self.outages.lock();
         if self.has_warned.swap(false, Ordering::Relaxed) {
             // Calls that began during the outage may yet time out, which is no new outage.
             throttle.restart(self.clock.now());

@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tracing::instrument::WithSubscriber;
 
 /// A flag that is set once and can be awaited.
 #[derive(Debug, Default)]
@@ -74,6 +75,8 @@ impl ClientTasks {
 
     /// Like [`ClientTasks::spawn`], for a task that [`ClientTasks::cleaned_up`] waits for.
     pub(crate) fn spawn_cleanup(&self, task: impl Future<Output = ()> + Send + 'static) {
+        // The task finishes a caller's work, so a failure belongs in that caller's log.
+        let task = task.with_current_subscriber();
         let unfinished = self.cleanups.subscribe();
         self.spawn(async move {
             task.await;
