@@ -69,7 +69,7 @@ pub use builder::{
 pub use client::Client;
 pub use conn::Seed;
 #[doc(hidden)] // For the cluster crate.
-pub use conn::{EncodedChecks, EncodedRequest, Handshake, deadline_slack};
+pub use conn::{EncodedChecks, EncodedRequest, Handshake, deadline_slack, response_margin};
 pub use layer::{
     DefaultDenial, DenialResponse, GlobalKey, HeaderKey, KeyExtractor, RateLimit, RateLimitFuture,
     RateLimitLayer,

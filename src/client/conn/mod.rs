@@ -23,7 +23,7 @@ pub(crate) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};
 pub(crate) use multiplexer::{EnqueueError, Health, Payload, PendingResponse, StaleFilter};
 pub use request::{EncodedChecks, EncodedRequest};
 pub(crate) use request::{MAX_CHECK_BYTES, encode_check};
-pub use send_queue::deadline_slack;
 pub(crate) use send_queue::{Destination, Envelope};
+pub use send_queue::{deadline_slack, response_margin};
 pub(crate) use stream::{FanOut, StreamError, read_frame};
 pub(crate) use waiters::{AttemptResult, CallFailure, Reply};

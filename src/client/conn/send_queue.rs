@@ -23,16 +23,23 @@ pub(super) const MAX_COALESCED_CHECKS: usize = 64;
 /// How many frames at the back of the queue a check tries to join. It nearly always joins the last.
 const MAX_OPEN_FRAMES: usize = 8;
 
-/// Deadlines this close together may always share a frame.
-const MIN_DEADLINE_SLACK: Duration = Duration::from_millis(5);
-
 /// The number of sent batches whose buffers are kept for reuse.
 const MAX_SPARE_BATCHES: usize = 4;
 
+/// Returns how long before a request's `timeout` a node gives up on it, so that the response still
+/// reaches the caller: 10 %, from 1 to 50 ms.
+pub fn response_margin(timeout: Duration) -> Duration {
+    (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(50))
+}
+
 /// Returns how far a check's deadline may differ from that of a frame's first check, given the
 /// time that the first check had `remaining`.
+///
+/// The caller with the earliest deadline must still get the node's response. If it timed out
+/// instead, it could fail open although the policy fails closed. Deadlines differ in both
+/// directions, and a forwarding node coalesces again, so this uses up at most half of the margin.
 pub fn deadline_slack(remaining: Duration) -> Duration {
-    (remaining / 4).max(MIN_DEADLINE_SLACK)
+    response_margin(remaining) / 8
 }
 
 /// The role that the receiving node is expected to play for a check.
@@ -382,14 +389,35 @@ mod tests {
     }
 
     #[test]
+    fn the_node_responds_before_the_earliest_deadline_of_a_frame() {
+        for later_by_ms in 0..200 {
+            let mut fixture = Fixture::new();
+            let deadline = DEADLINE + Duration::from_millis(later_by_ms);
+            fixture.push_check("early", 1, ENVELOPE);
+            fixture.push_check(
+                "late",
+                1,
+                Envelope {
+                    deadline,
+                    ..ENVELOPE
+                },
+            );
+
+            let frame_deadline = fixture.pop_all().1[0].deadline;
+            let margin = response_margin(frame_deadline.saturating_sub(NOW));
+            assert!(frame_deadline < DEADLINE + margin, "{later_by_ms} ms");
+        }
+    }
+
+    #[test]
     fn different_destinations_and_distant_deadlines_get_separate_frames() {
         let mut fixture = Fixture::new();
         // The first two share a frame, and so do the next two.
         let envelopes = [
             (Destination::Owner, 500),
-            (Destination::Owner, 625),
+            (Destination::Owner, 506),
             (Destination::Proxy, 500),
-            (Destination::Proxy, 375),
+            (Destination::Proxy, 494),
             (Destination::Owner, 1000),
         ]
         .map(|(destination, timeout_ms)| Envelope {
