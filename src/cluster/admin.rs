@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ratelimit_core::protocol::admin::{
-    ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeState, NodeStatus, RingNode,
+    ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeCommand, NodeState, NodeStatus,
+    RingNode,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::replicas::ReplicaLink;
@@ -13,6 +14,7 @@ use ratelimit_core::types::{SLOT_COUNT, Slot};
 use ratelimit_engine::{Engine, clock};
 
 use super::activity::ActivityHistory;
+use super::audit::{Actor, admin_change};
 use super::controller::{self, ClusterHandle};
 use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
 use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
@@ -54,9 +56,40 @@ impl AdminApi {
         self.open_connections.store(open as u64, Ordering::Relaxed);
     }
 
+    /// Executes `request`, and records it in the audit log if it is a change.
     pub async fn handle(
         self: &Arc<Self>,
         request: &AdminRequest<'_>,
+        actor: &Actor,
+    ) -> Result<AdminResponse, WireError> {
+        let old = match request {
+            AdminRequest::Node(command) => self.value_replaced_by(*command).await,
+            _ => None,
+        };
+        admin_change::record(actor, request, old, self.execute(request, actor)).await
+    }
+
+    /// The value that `command` is about to replace, as far as this node knows it.
+    async fn value_replaced_by(&self, command: NodeCommand) -> Option<String> {
+        let ring = controller::ring_status(&self.engine, &self.cluster).await;
+        let member = |id| ring.nodes.iter().find(|member| member.node == id);
+        match command {
+            NodeCommand::Drain | NodeCommand::Resume | NodeCommand::Leave => {
+                Some(member(ring.node)?.state.to_string())
+            }
+            NodeCommand::Remove { node } => Some(member(node)?.state.to_string()),
+            NodeCommand::Weight(_) => Some(member(ring.node)?.weight.to_string()),
+            NodeCommand::Replicas(_) if ring.replicas.wanted > 0 => {
+                Some(ring.replicas.wanted.to_string())
+            }
+            _ => None,
+        }
+    }
+
+    async fn execute(
+        self: &Arc<Self>,
+        request: &AdminRequest<'_>,
+        _actor: &Actor,
     ) -> Result<AdminResponse, WireError> {
         let engine = &self.engine;
         let cluster = &self.cluster;

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`proxy`] | forwards a check to the owner of its slot | yes |
 //! | [`admin`] | admin requests and node status | yes |
+//! | [`audit`] | logs who has changed what | yes |
 //! | [`init`] | creates a cluster from nodes that wait for one | yes |
 //! | [`overview`] | polls all nodes and merges their views, for the CLI and the console | yes |
 //! | [`activity`] | the last 15 minutes of this node's traffic | no |
@@ -44,6 +45,7 @@
 
 pub mod activity;
 pub mod admin;
+pub mod audit;
 pub mod consensus;
 pub mod controller;
 pub mod gossip;

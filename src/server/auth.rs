@@ -3,14 +3,16 @@
 //! A handler calls [`Authenticator::authenticate`] once, before it reads the request's body, and
 //! asks the [`Caller`] about every policy before it counts anything.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Extensions;
 use parking_lot::{Mutex, RwLock};
+use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_core::policy::descriptors::Wildcard;
 use ratelimit_core::telemetry::LogThrottle;
-use ratelimit_core::types::{BearerToken, TokenRole};
+use ratelimit_core::types::{BearerToken, Role, TokenRole};
 use ratelimit_engine::clock::mono_now;
 use tonic::Status;
 
@@ -169,6 +171,21 @@ impl Caller {
             .clone()
     }
 
+    /// Describes the caller for the audit log.
+    pub(crate) fn actor(&self, address: Option<IpAddr>, protocol: Protocol) -> Actor {
+        let token = match &self.0 {
+            Identity::Anonymous(_) => None,
+            Identity::Token(token) => Some(token),
+        };
+        let is_admin = token.is_some_and(|token| token.role == TokenRole::Admin);
+        Actor {
+            name: token.map(|token| Arc::clone(&token.name)),
+            role: if is_admin { Role::Admin } else { Role::Client },
+            address,
+            protocol,
+        }
+    }
+
     /// Permits checks, reservations, reading usage and resetting inline keys. For an inline limit,
     /// `policy` is the name that the caller gave it.
     pub(crate) fn may_check(&self, policy: &str) -> Result<(), AccessError> {
@@ -226,7 +243,7 @@ impl Caller {
 
 #[derive(Debug)]
 struct KnownToken {
-    name: String,
+    name: Arc<str>,
     hash: SecretHash,
     role: TokenRole,
     policies: Option<Vec<Wildcard>>,
@@ -237,7 +254,7 @@ impl KnownToken {
     fn new(token: &AccessToken) -> Self {
         let compile = |patterns: &[String]| patterns.iter().map(|p| Wildcard::new(p)).collect();
         Self {
-            name: token.name.clone(),
+            name: token.name.as_str().into(),
             hash: SecretHash::of(token.secret.as_bytes()),
             role: token.role,
             policies: token.policies.as_deref().map(compile),

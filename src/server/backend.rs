@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::policy::address::Ipv6Prefix;
@@ -42,7 +43,11 @@ pub(crate) trait Backend: Debug + Send + Sync + 'static {
     fn grants(&self) -> &dyn GrantTracker;
 
     /// Executes an admin request. The frontend has already authorized it.
-    fn admin<'a>(&'a self, request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse>;
+    fn admin<'a>(
+        &'a self,
+        request: &'a AdminRequest<'_>,
+        actor: &'a Actor,
+    ) -> BoxFuture<'a, AdminResponse>;
 
     /// Builds the reply to a hello that negotiated protocol `version`.
     fn welcome(&self, version: u16) -> Welcome;

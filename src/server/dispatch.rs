@@ -9,7 +9,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use ratelimit_cluster::audit::{Actor, key_change};
+use ratelimit_cluster::proxy::{
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, with_margin,
+};
 use ratelimit_core::api;
 use ratelimit_core::api::{
     AtomicOutcome, BoxFuture, DenialHints, KeyBackend, ReservationHandle, TokenKey,
@@ -21,7 +24,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::telemetry::{HistogramSnapshot, StripedHistogram};
-use ratelimit_core::types::{MonoTime, max_queue_wait};
+use ratelimit_core::types::{MonoTime, Role, max_queue_wait};
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, PendingDecision, release_command_response,
 };
@@ -306,7 +309,12 @@ impl Dispatcher {
     }
 
     /// Executes a request other than a check or a peek, and resolves once its effect is durable.
+    ///
+    /// Refuses what belongs in the audit log, which must go through [`change`](Self::change).
     pub(crate) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
+        if key_change::is_audited(body) {
+            return ResponseBody::Failed(role_refused(Role::Admin));
+        }
         let call = self.activity().start_call(CheckPolicies::of_command(body));
         let Some(timeout) = self
             .wait_for_room(Admission::has_capacity, 1, timeout)
@@ -316,7 +324,65 @@ impl Dispatcher {
         };
 
         let started = self.now();
-        let response = match self.backend().command(body, timeout, Hop::Client) {
+        let pending = self.backend().command(body, timeout, Hop::Client);
+        let response = self.finish_command(pending, timeout).await;
+        // A rejection has no latency to record.
+        if !matches!(response, ResponseBody::Failed(WireError::Overloaded { .. })) {
+            let outcome = CheckOutcome::of_reservation(&response);
+            call.finish([outcome], self.now().since(started));
+        }
+        response
+    }
+
+    /// Changes a key on behalf of `actor`, and records that in the audit log. Resolves once the
+    /// change is durable.
+    pub(crate) async fn change(
+        &self,
+        actor: &Actor,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+    ) -> ResponseBody {
+        if body.is_admin_command() && !actor.is_admin() {
+            return ResponseBody::Failed(role_refused(Role::Admin));
+        }
+        let admitted = self.wait_for_room(Admission::has_capacity, 1, timeout);
+        match admitted.await {
+            Some(timeout) => self.start_change(actor, body, timeout).await,
+            None => ResponseBody::Failed(self.reject_overloaded()),
+        }
+    }
+
+    /// Starts a [`change`](Self::change) that has been authorized and admitted.
+    ///
+    /// It runs to its end even if the returned task is dropped, so that a caller cannot keep the
+    /// old value and the outcome out of the audit log by hanging up.
+    pub(crate) fn start_change(
+        &self,
+        actor: &Actor,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+    ) -> BoxedTask<ResponseBody> {
+        let entry = key_change::begin(actor, body);
+        let pending = self.backend().command(body, timeout, Hop::Client);
+        let dispatcher = self.clone();
+        let task = tokio::spawn(async move {
+            let response = dispatcher
+                .finish_command(pending, with_margin(timeout))
+                .await;
+            if let Some(entry) = entry {
+                key_change::finish(entry, &response);
+            }
+            response
+        });
+        Box::pin(async {
+            let lost = ResponseBody::Failed(WireError::ResponseLost);
+            task.await.unwrap_or(lost)
+        })
+    }
+
+    /// Waits for the commit of an executed command, or runs a deferred one.
+    async fn finish_command(&self, pending: CommandResponse, timeout: Duration) -> ResponseBody {
+        match pending {
             CommandResponse::Ready(body, barrier) => {
                 self.release_command(body, barrier, timeout).await
             }
@@ -328,10 +394,7 @@ impl Dispatcher {
                 let _permit = self.admission().track_deferred(1);
                 task.await
             }
-        };
-        let outcome = CheckOutcome::of_reservation(&response);
-        call.finish([outcome], self.now().since(started));
-        response
+        }
     }
 
     /// Counts all of `checks` or none. If the future is dropped, the call finishes in the
@@ -541,6 +604,12 @@ impl<P> Drop for OpenConnection<P> {
         self.permit = None;
         self.dispatcher.report_open_connections();
     }
+}
+
+/// The error for a caller that lacks the role `needed`.
+pub(crate) fn role_refused(needed: Role) -> WireError {
+    let needed = needed.to_string();
+    WireError::RoleRefused { needed }
 }
 
 /// Polls `future` once. Unlike `FutureExt::now_or_never`, this registers the current task's waker.

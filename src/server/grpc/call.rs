@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ratelimit_cluster::audit::Actor;
 use ratelimit_core::api::OwnedTarget;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody,
@@ -168,6 +169,7 @@ impl GrpcCheck {
     /// Clears all counts of the key.
     pub(super) async fn reset(
         &self,
+        actor: &Actor,
         dispatcher: &Dispatcher,
         deadline: MonoTime,
     ) -> Result<(), WireError> {
@@ -175,7 +177,7 @@ impl GrpcCheck {
             target: self.target.get(),
         };
         let timeout = dispatcher.time_until(deadline);
-        refunded_permits(dispatcher.command(&reset, timeout).await).map(drop)
+        refunded_permits(dispatcher.change(actor, &reset, timeout).await).map(drop)
     }
 }
 

@@ -12,6 +12,7 @@ use axum::extract::State;
 use axum::response::Response;
 use http::{StatusCode, Uri};
 use ratelimit_client::transport::tls::CertExpiry;
+use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
 };
@@ -135,11 +136,19 @@ impl StatusProbe {
         let dispatcher = self.dispatcher.clone();
         // Spawned, so that the query completes for the other callers even if this one is cancelled.
         let query = tokio::spawn(async move {
-            let status = match dispatcher.backend().admin(&AdminRequest::NodeStatus).await {
+            let status = match dispatcher
+                .backend()
+                .admin(&AdminRequest::NodeStatus, &Actor::THIS_NODE)
+                .await
+            {
                 AdminResponse::NodeStatus(status) => Some(status),
                 _ => None,
             };
-            let ring = match dispatcher.backend().admin(&AdminRequest::RingStatus).await {
+            let ring = match dispatcher
+                .backend()
+                .admin(&AdminRequest::RingStatus, &Actor::THIS_NODE)
+                .await
+            {
                 AdminResponse::RingStatus(ring) => *ring,
                 _ => RingStatus::default(),
             };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use ratelimit_cluster::admin::AdminApi;
+use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, RequestRouter,
 };
@@ -92,9 +93,13 @@ impl Backend for NodeBackend {
         Arc::clone(self.engine.policies().current().descriptors())
     }
 
-    fn admin<'a>(&'a self, request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse> {
+    fn admin<'a>(
+        &'a self,
+        request: &'a AdminRequest<'_>,
+        actor: &'a Actor,
+    ) -> BoxFuture<'a, AdminResponse> {
         Box::pin(async move {
-            let response = self.admin.handle(request).await;
+            let response = self.admin.handle(request, actor).await;
             response.unwrap_or_else(AdminResponse::Failed)
         })
     }

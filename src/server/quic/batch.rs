@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 use std::{iter, mem};
 
-use ratelimit_client::transport::tls::RemoteIdentity;
+use ratelimit_cluster::audit::{Actor, key_change};
 use ratelimit_cluster::proxy::{CommandResponse, DeferredCheck, Hop, with_margin};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::batch::{BatchedBody, BatchedRequest, read_request};
@@ -13,13 +13,13 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::FrameBuffer;
-use ratelimit_core::types::{MonoTime, Role};
+use ratelimit_core::types::{MonoTime, Role, SlotTime};
 use ratelimit_engine::{CheckMode, CommitBarrier, PendingDecision};
 
 use super::framing::{encode_decisions, encode_error, encode_response};
 use super::pending::{DecisionIndex, MAX_COUPLING, PendingResponses};
 use crate::activity::{CheckOutcome, CheckPolicies};
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Dispatcher, role_refused};
 
 /// Capacity of each vector that an idle stream retains.
 const IDLE_CAPACITY: usize = 256;
@@ -37,7 +37,7 @@ pub(super) struct BadFrame;
 pub(super) struct RequestBatch {
     dispatcher: Dispatcher,
     hop: Hop,
-    remote: RemoteIdentity,
+    actor: Actor,
     /// The earliest time at which the batch can have arrived.
     arrived: MonoTime,
     /// How long the batch may have been queued before it was read. It is deducted from each
@@ -93,12 +93,12 @@ enum AdmittedBody {
 }
 
 impl RequestBatch {
-    pub(super) fn new(dispatcher: Dispatcher, hop: Hop, remote: RemoteIdentity) -> Self {
+    pub(super) fn new(dispatcher: Dispatcher, hop: Hop, actor: Actor) -> Self {
         Self {
             arrived: dispatcher.now(),
             dispatcher,
             hop,
-            remote,
+            actor,
             queued_ms: 0,
             spare: Checks::default(),
             decisions: BatchDecisions::default(),
@@ -210,29 +210,24 @@ impl RequestBatch {
             PolicyRef::Inline { namespace, .. } => namespace != Namespace::Native,
             PolicyRef::Named(_) => false,
         });
-        let is_privileged = matches!(
-            self.remote,
-            RemoteIdentity::Authenticated(Role::Node | Role::Admin)
-        );
-        if (uses_other_namespace || is_admin_command) && !is_privileged {
-            let needed = Role::Admin.to_string();
-            return Err(WireError::RoleRefused { needed });
+        if (uses_other_namespace || is_admin_command) && !self.actor.is_admin() {
+            return Err(role_refused(Role::Admin));
+        }
+
+        // A refund that names no grant would be a reset that leaves no line in the audit log. Nodes
+        // forward such refunds for the Envoy rules that allow them.
+        if let BatchedBody::Command(RequestBody::Refund { target, at_ms, .. }) = &request.body
+            && *at_ms == SlotTime::MAX.as_ms()
+            && matches!(target.policy, PolicyRef::Named(_))
+            && self.actor.role != Role::Node
+        {
+            return Err(role_refused(Role::Node));
         }
         Ok(())
     }
 
-    /// Checks authorization, deadline and capacity, and returns the remaining timeout.
+    /// Checks deadline and capacity, and returns the remaining timeout.
     fn admit(&self, request: &BatchedRequest<'_>, in_flight: usize) -> Result<Duration, WireError> {
-        // Even the reset of an inline key needs a certificate.
-        let is_reset = matches!(
-            request.body,
-            BatchedBody::Command(RequestBody::Reset { .. })
-        );
-        if is_reset && self.remote == RemoteIdentity::Anonymous {
-            let needed = Role::Client.to_string();
-            return Err(WireError::RoleRefused { needed });
-        }
-
         let timeout_ms = u64::from(request.deadline_ms).saturating_sub(self.queued_ms);
         if timeout_ms == 0 {
             return Err(WireError::DeadlineExceeded);
@@ -265,6 +260,14 @@ impl RequestBatch {
         let body = match request.body {
             BatchedBody::Check(range) => AdmittedBody::Checks(CheckMode::Consume, range),
             BatchedBody::Peek(range) => AdmittedBody::Checks(CheckMode::Peek, range),
+            // A change that another node passes on is in that node's audit log.
+            BatchedBody::Command(command)
+                if self.hop == Hop::Client && key_change::is_audited(&command) =>
+            {
+                let task = self.dispatcher.start_change(&self.actor, &command, timeout);
+                pending.push_change(id, task, self.arrived);
+                return Ok(());
+            }
             BatchedBody::Command(command) => {
                 let backend = self.dispatcher.backend();
                 match backend.command(&command, timeout, self.hop) {

@@ -29,6 +29,7 @@ use quinn::{
 };
 use ratelimit_client::transport::tls::{Alpn, RemoteIdentity};
 use ratelimit_client::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
+use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::error::WireError;
@@ -323,7 +324,10 @@ impl QuicFrontend {
                         RequestStream::new(dispatcher, hop, connection, send, recv, buffer);
                     streams.spawn(stream.serve(shutdown.clone()))
                 }
-                StreamKind::Admin => streams.spawn(serve_admin_stream(dispatcher, send, recv)),
+                StreamKind::Admin => {
+                    let actor = Actor::of_connection(connection);
+                    streams.spawn(serve_admin_stream(dispatcher, actor, send, recv))
+                }
             };
         };
 

@@ -258,6 +258,17 @@ impl PendingResponses {
         }));
     }
 
+    /// Adds a task from [`Dispatcher::start_change`].
+    pub(super) fn push_change(
+        &mut self,
+        id: u64,
+        task: BoxedTask<ResponseBody>,
+        arrived: MonoTime,
+    ) {
+        let key = self.insert(PendingRequest::command(id, arrived));
+        self.tasks.push(command_task(key, task));
+    }
+
     /// Adds a deferred command, or returns `Overloaded` without starting it.
     pub(super) fn push_command(
         &mut self,

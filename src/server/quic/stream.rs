@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
 use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::endpoint::wait_for_silence;
-use ratelimit_client::transport::tls::RemoteIdentity;
+use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
@@ -90,7 +90,7 @@ impl RequestStream {
         input: FrameBuffer,
     ) -> Self {
         Self {
-            batch: RequestBatch::new(dispatcher.clone(), hop, RemoteIdentity::of(&connection)),
+            batch: RequestBatch::new(dispatcher.clone(), hop, Actor::of_connection(&connection)),
             pending: PendingResponses::new(&dispatcher),
             last_polled: dispatcher.now(),
             dispatcher,
@@ -344,6 +344,7 @@ async fn read_chunks(recv: &mut RecvStream, chunks: &mut [Bytes]) -> ReadResult 
 /// Serves an admin stream, which carries one request and one response.
 pub(super) async fn serve_admin_stream(
     dispatcher: Dispatcher,
+    actor: Actor,
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> StreamEnd {
@@ -354,7 +355,7 @@ pub(super) async fn serve_admin_stream(
         Err(end) => return end,
     };
     let response = match decode::<AdminRequest<'_>>(frame) {
-        Ok(request) => dispatcher.backend().admin(&request).await,
+        Ok(request) => dispatcher.backend().admin(&request, &actor).await,
         Err(error) => admin_error(error.to_string()),
     };
     write_admin_response(limits, &mut send, response).await

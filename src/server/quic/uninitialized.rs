@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use quinn::{Connection, Endpoint, Incoming};
 use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::tls::Alpn;
+use ratelimit_cluster::audit::{Actor, admin_change};
 use ratelimit_cluster::init::ClusterInit;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
@@ -106,19 +107,34 @@ async fn serve_admin(
         return code;
     }
 
+    let actor = Actor::of_connection(connection);
     while let Ok((mut send, mut recv)) = connection.accept_bi().await {
         let mut buffer = FrameBuffer::with_max(MAX_ADMIN_REQUEST_BYTES);
         let Ok(frame) = read_admin_request(limits, &mut send, &mut recv, &mut buffer).await else {
             continue;
         };
         let result = match decode(frame) {
-            Ok(AdminRequest::Init(step)) => init.handle(step).await,
-            _ => Err(WireError::CommandRefused {
-                reason: CloseCode::Uninitialized.to_string(),
+            Ok(request) => {
+                admin_change::record(&actor, &request, None, execute(&request, init)).await
+            }
+            Err(error) => Err(WireError::Malformed {
+                reason: error.to_string(),
             }),
         };
-        let response = result.map_or_else(AdminResponse::Failed, AdminResponse::Init);
+        let response = result.unwrap_or_else(AdminResponse::Failed);
         write_admin_response(limits, &mut send, response).await;
     }
     CloseCode::Done
+}
+
+async fn execute(
+    request: &AdminRequest<'_>,
+    init: &ClusterInit<'_>,
+) -> Result<AdminResponse, WireError> {
+    match request {
+        AdminRequest::Init(step) => init.handle(*step).await.map(AdminResponse::Init),
+        _ => Err(WireError::CommandRefused {
+            reason: CloseCode::Uninitialized.to_string(),
+        }),
+    }
 }

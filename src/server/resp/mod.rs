@@ -23,8 +23,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, PolicyKey, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::Role;
 use ratelimit_engine::CheckMode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -213,7 +215,7 @@ impl RespConnection {
                 .await;
             pipeline.write_replies(&results, &mut self.output);
             if let Some(targets) = pipeline.deletion() {
-                match delete(&self.dispatcher, targets).await {
+                match delete(&self.dispatcher, self.remote, targets).await {
                     Ok(deleted) => write_integer(&mut self.output, deleted),
                     Err(error) => write_limiter_error(&mut self.output, &error),
                 }
@@ -273,11 +275,22 @@ impl RespConnection {
 }
 
 /// Resets `targets` in order, and returns how many of them had counts. Stops at the first error.
-async fn delete(dispatcher: &Dispatcher, targets: Vec<PolicyKey<'_>>) -> Result<u64, WireError> {
+async fn delete(
+    dispatcher: &Dispatcher,
+    remote: IpAddr,
+    targets: Vec<PolicyKey<'_>>,
+) -> Result<u64, WireError> {
+    // All clients share one password, so they have no names.
+    let actor = Actor {
+        name: None,
+        role: Role::Client,
+        address: Some(remote),
+        protocol: Protocol::Redis,
+    };
     let mut deleted = 0;
     for target in targets {
         let reset = RequestBody::Reset { target };
-        match dispatcher.command(&reset, CHECK_TIMEOUT).await {
+        match dispatcher.change(&actor, &reset, CHECK_TIMEOUT).await {
             ResponseBody::Refunded { permits } => deleted += u64::from(permits > 0),
             other => return Err(other.into_error().unwrap_or(WireError::Unavailable)),
         }

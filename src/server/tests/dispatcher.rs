@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::CheckMode;
@@ -196,12 +197,15 @@ async fn commands_wait_like_checks() {
         target: single_check("free", "k").target,
     };
     assert_eq!(
-        dispatcher.command(&reset, LONG).await,
+        dispatcher.change(&Actor::THIS_NODE, &reset, LONG).await,
         ResponseBody::Refunded { permits: 0 }
     );
     backend.in_doubt_slots.lock().insert(0);
     let lost = ResponseBody::Failed(WireError::ResponseLost);
-    assert_eq!(dispatcher.command(&reset, LONG).await, lost);
+    assert_eq!(
+        dispatcher.change(&Actor::THIS_NODE, &reset, LONG).await,
+        lost
+    );
     let cancel = RequestBody::Cancel {
         target: single_check("free", "k").target,
         reservation: 1,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
@@ -338,7 +339,11 @@ impl Backend for FakeBackend {
         Arc::clone(&self.rules.lock())
     }
 
-    fn admin<'a>(&'a self, request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse> {
+    fn admin<'a>(
+        &'a self,
+        request: &'a AdminRequest<'_>,
+        _actor: &'a Actor,
+    ) -> BoxFuture<'a, AdminResponse> {
         Box::pin(async move {
             match request {
                 AdminRequest::NodeStatus => {

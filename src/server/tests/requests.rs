@@ -290,18 +290,26 @@ async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admi
 }
 
 #[tokio::test]
-async fn anonymous_client_may_check_but_not_reset() {
+async fn only_nodes_may_refund_a_configured_policy_without_naming_the_grant() {
     let node = TestNode::start(ServerLimits::default());
-    let anonymous = Credentials::anonymous(&node.authority).unwrap();
-    let config = client_config(&anonymous, ALPN_CLIENT).unwrap();
-    let mut client = TestClient::handshake(node.try_connect(config).await.unwrap()).await;
-    let reset = request(1, inline_reset());
-    client.send_frames(&[reset, check(2, &["free"])]).await;
-    let needed = "client".to_owned();
-    let refused = failed(1, WireError::RoleRefused { needed });
-    assert_eq!(client.response().await, refused);
-    assert_eq!(client.response().await, decisions(2, &[true]));
-    assert!(node.backend.commands().is_empty());
+    let refund = RequestBody::Refund {
+        target: single_check("free", "k").target,
+        at_ms: u64::MAX,
+        cost: 1,
+    };
+    for role in Role::ALL {
+        let config = node.config(role, ALPN_CLIENT);
+        let mut client = TestClient::handshake(node.try_connect(config).await.unwrap()).await;
+        client.send_frames(&[request(1, refund.clone())]).await;
+        let expected = match role {
+            Role::Node => ResponseBody::Refunded { permits: 1 },
+            _ => ResponseBody::Failed(WireError::RoleRefused {
+                needed: "node".to_owned(),
+            }),
+        };
+        assert_eq!(client.response().await.body, expected, "{role}");
+    }
+    assert_eq!(node.backend.commands().len(), 1);
 }
 
 #[tokio::test]

@@ -28,6 +28,7 @@ use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use http::StatusCode;
+use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_core::policy::{CalendarPeriod, MAX_POLICY_NAME_BYTES, RawLimit, is_policy_name};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, NodeState, RingStatus};
 use ratelimit_core::protocol::client::{Namespace, PolicyRef};
@@ -56,6 +57,7 @@ use crate::auth::Caller;
 use crate::dispatch::Dispatcher;
 use crate::long_key::{escape_invalid_utf8, prefixed_sha256};
 use crate::openapi::{Document, JSON};
+use crate::tcp::RemoteAddress;
 
 pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";
 
@@ -121,6 +123,7 @@ impl GubernatorService {
     async fn get_rate_limits(
         &self,
         caller: &Caller,
+        remote: Option<RemoteAddress>,
         requests: &[RateLimitReq],
         timeout: Duration,
     ) -> Result<Vec<RateLimitResp>, Status> {
@@ -131,7 +134,9 @@ impl GubernatorService {
             .map(|request| Item::new(request, now_ms))
             .collect();
         let deadline = decision_deadline(self.dispatcher.now(), timeout);
-        let executed = tokio::time::timeout(timeout, self.execute_all(&items, deadline)).await;
+        let actor = caller.actor(remote.map(|remote| remote.0), Protocol::Grpc);
+        let executed =
+            tokio::time::timeout(timeout, self.execute_all(&actor, &items, deadline)).await;
         let responses = executed.unwrap_or_else(|_| {
             vec![RateLimitResp::failed(WireError::ResponseLost.to_string()); items.len()]
         });
@@ -150,7 +155,12 @@ impl GubernatorService {
 
     /// Executes the items in order. Consecutive checks, and consecutive peeks, are decided as one
     /// batch.
-    async fn execute_all(&self, items: &[Item<'_>], deadline: MonoTime) -> Vec<RateLimitResp> {
+    async fn execute_all(
+        &self,
+        actor: &Actor,
+        items: &[Item<'_>],
+        deadline: MonoTime,
+    ) -> Vec<RateLimitResp> {
         let mut responses = Vec::with_capacity(items.len());
         for batch in items.chunk_by(can_batch) {
             let mode = match batch[0].action {
@@ -171,7 +181,7 @@ impl GubernatorService {
                 .await
                 .into_iter();
             for item in batch {
-                responses.push(self.execute(item, results.next(), deadline).await);
+                responses.push(self.execute(actor, item, results.next(), deadline).await);
             }
         }
         responses
@@ -180,6 +190,7 @@ impl GubernatorService {
     /// Finishes one item. `result` is the result of its check or peek, if it has one.
     async fn execute(
         &self,
+        actor: &Actor,
         item: &Item<'_>,
         result: Option<CheckResult>,
         deadline: MonoTime,
@@ -209,7 +220,7 @@ impl GubernatorService {
                 }
                 Err(error) => RateLimitResp::failed(error.to_string()),
             },
-            ItemAction::Reset(check) => match check.reset(dispatcher, deadline).await {
+            ItemAction::Reset(check) => match check.reset(actor, dispatcher, deadline).await {
                 // In Gubernator, only the leaky bucket goes on to count the hits.
                 Ok(()) if item.request.is_leaky() => {
                     let hits = item.request.hits.max(0).unsigned_abs();
@@ -251,7 +262,10 @@ impl GubernatorService {
         let ready = is_ready(self.ready.clone()).await;
         let _turn = self.ring_query.lock().await;
         let backend = self.dispatcher.backend();
-        match backend.admin(&AdminRequest::RingStatus).await {
+        match backend
+            .admin(&AdminRequest::RingStatus, &Actor::THIS_NODE)
+            .await
+        {
             AdminResponse::RingStatus(ring) => health_response(ready, &ring),
             _ => health_response(ready, &RingStatus::default()),
         }
@@ -524,10 +538,11 @@ impl ClientStreamingService<GetRateLimitsReq> for GubernatorService {
         Box::pin(async move {
             let timeout = call_timeout(request.metadata());
             let caller = Caller::of(request.extensions());
+            let remote = request.extensions().get().copied();
             let responses = match read_message(request.into_inner(), &service.dispatcher).await {
                 Ok(message) => {
                     service
-                        .get_rate_limits(&caller, &message.requests, timeout)
+                        .get_rate_limits(&caller, remote, &message.requests, timeout)
                         .await?
                 }
                 Err(status) => service.refuse_unread(&status),
@@ -551,6 +566,7 @@ impl UnaryService<HealthCheckReq> for GubernatorService {
 async fn get_rate_limits_json(
     State(service): State<GubernatorService>,
     Extension(caller): Extension<Caller>,
+    remote: Option<Extension<RemoteAddress>>,
     body: Result<Bytes, BytesRejection>,
 ) -> axum::response::Response {
     let body = match body {
@@ -561,10 +577,11 @@ async fn get_rate_limits_json(
         }
     };
 
+    let remote = remote.map(|Extension(remote)| remote);
     let result = match serde_json::from_slice::<Object<GetRateLimitsReq>>(&body) {
         Ok(Object(message)) => {
             service
-                .get_rate_limits(&caller, &message.requests, MAX_TIMEOUT)
+                .get_rate_limits(&caller, remote, &message.requests, MAX_TIMEOUT)
                 .await
         }
         Err(error) => {

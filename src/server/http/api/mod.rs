@@ -17,6 +17,7 @@ use axum::response::Response;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, Uri};
+use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 use serde::de::DeserializeOwned;
@@ -115,6 +116,10 @@ impl ApiRequest {
         self.uri.path().strip_prefix(prefix).unwrap_or_default()
     }
 
+    fn actor(&self) -> Actor {
+        self.caller.actor(Some(self.remote), Protocol::Http)
+    }
+
     fn query(&self, allowed: &[Param]) -> Result<QueryParams<'_>, ApiError> {
         QueryParams::parse(self.uri.query(), allowed)
     }
@@ -151,7 +156,11 @@ impl ApiRequest {
         command: &RequestBody<'_>,
         timeout: Duration,
     ) -> Result<StatusCode, ApiError> {
-        let response = self.api.dispatcher.command(command, timeout).await;
+        let response = self
+            .api
+            .dispatcher
+            .change(&self.actor(), command, timeout)
+            .await;
         response.into_result()?;
         Ok(StatusCode::NO_CONTENT)
     }

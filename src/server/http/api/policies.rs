@@ -70,7 +70,13 @@ async fn execute(
     request: &ApiRequest,
     command: &AdminRequest<'_>,
 ) -> Result<ActivePolicies, WireError> {
-    match request.api.dispatcher.backend().admin(command).await {
+    match request
+        .api
+        .dispatcher
+        .backend()
+        .admin(command, &request.actor())
+        .await
+    {
         AdminResponse::ActivePolicies(active) | AdminResponse::Applied(active) => Ok(active),
         AdminResponse::Failed(error) => Err(error),
         other => unreachable!("{other:?} does not answer a request about the policy file"),

@@ -17,6 +17,7 @@ use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, StatusCode};
 use ratelimit_client::{Admin, Credentials};
+use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, HotKeys, NodeActivity};
 use ratelimit_core::types::MonoTime;
@@ -244,7 +245,10 @@ impl ClusterMonitor {
     }
 
     async fn admin(&self, request: AdminRequest<'static>) -> AdminResponse {
-        self.dispatcher.backend().admin(&request).await
+        self.dispatcher
+            .backend()
+            .admin(&request, &Actor::THIS_NODE)
+            .await
     }
 }
 

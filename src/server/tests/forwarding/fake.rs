@@ -7,6 +7,7 @@ use std::time::Duration;
 use crossbeam::channel::{Receiver, Sender, bounded};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, LocalLimiter, RequestRouter,
 };
@@ -277,7 +278,11 @@ impl Backend for RouterBackend {
         Arc::default()
     }
 
-    fn admin<'a>(&'a self, _request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse> {
+    fn admin<'a>(
+        &'a self,
+        _request: &'a AdminRequest<'_>,
+        _actor: &'a Actor,
+    ) -> BoxFuture<'a, AdminResponse> {
         Box::pin(async { AdminResponse::Failed(WireError::Unavailable) })
     }
 

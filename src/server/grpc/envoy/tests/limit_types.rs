@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ratelimit_cluster::audit::Actor;
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
 
@@ -27,7 +28,10 @@ async fn set_override(node: &TestNode, key: &str, value: KeyOverride) {
         target: PolicyKey::named("api", key),
         value: Some(value),
     };
-    let response = node.dispatcher().command(&command, Duration::from_secs(60));
+    let actor = Actor::THIS_NODE;
+    let response = node
+        .dispatcher()
+        .change(&actor, &command, Duration::from_secs(60));
     assert_eq!(response.await, ResponseBody::Done);
 }
 

@@ -423,7 +423,7 @@ async fn call_fake_backend(items: &[(&str, i64)]) -> Vec<RateLimitResp> {
     });
     let requests: Vec<_> = requests.collect();
     let caller = Authenticator::default().authenticate(None).unwrap();
-    let responses = service.get_rate_limits(&caller, &requests, Duration::from_secs(3));
+    let responses = service.get_rate_limits(&caller, None, &requests, Duration::from_secs(3));
     responses.await.unwrap()
 }
 

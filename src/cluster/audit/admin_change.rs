@@ -1,0 +1,95 @@
+//! Describes changes of a node or of the whole cluster.
+
+use ratelimit_core::protocol::admin::{
+    AdminRequest, AdminResponse, InitOutcome, InitStep, NodeCommand,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{NodeId, Role};
+
+use super::entry::Outcome;
+use super::{Actor, AuditEntry};
+
+/// Runs `execution`, which carries out `request`, and writes a line if that is a change.
+///
+/// `old` is the value that the request replaces, if the response will not tell. If the future is
+/// dropped once it has started, the line has the outcome `unknown`.
+pub async fn record(
+    actor: &Actor,
+    request: &AdminRequest<'_>,
+    old: Option<String>,
+    execution: impl Future<Output = Result<AdminResponse, WireError>>,
+) -> Result<AdminResponse, WireError> {
+    let mut entry = begin(actor, request);
+    if let Some(old) = old {
+        entry = entry.map(|entry| entry.with_old(old));
+    }
+
+    let result = execution.await;
+    if let Some(entry) = entry {
+        match &result {
+            Ok(response) => finish(entry, response),
+            Err(error) => entry.fail(error),
+        }
+    }
+    result
+}
+
+fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
+    let entry = |action| AuditEntry::new(actor, action);
+    Some(match request {
+        AdminRequest::Node(command) => begin_node_command(actor, *command),
+        AdminRequest::PolicyApply(_) | AdminRequest::PolicyReplace(..) => entry("policies.apply"),
+        // The node that passes an operator's request on has recorded it.
+        AdminRequest::Init(InitStep::Create(_) | InitStep::Confirm(_))
+            if actor.role == Role::Node =>
+        {
+            return None;
+        }
+        AdminRequest::Init(_) => entry("cluster.init"),
+        AdminRequest::Inspect(_)
+        | AdminRequest::Policies
+        | AdminRequest::NodeStatus
+        | AdminRequest::RingStatus
+        | AdminRequest::KeyOwner(_)
+        | AdminRequest::ActivePolicies
+        | AdminRequest::Slot(_)
+        | AdminRequest::Hot
+        | AdminRequest::Activity { .. } => return None,
+    })
+}
+
+fn begin_node_command(actor: &Actor, command: NodeCommand) -> AuditEntry {
+    let entry = |action| AuditEntry::new(actor, action);
+    match command {
+        NodeCommand::Drain => entry("node.drain").with_new("draining"),
+        NodeCommand::Resume => entry("node.resume").with_new("alive"),
+        NodeCommand::Leave => entry("node.leave").with_new("leaving"),
+        NodeCommand::Remove { node } => {
+            entry("node.remove").with_new(format_args!("{} removed", NodeId(node)))
+        }
+        NodeCommand::Weight(weight) => entry("node.set-weight").with_new(weight),
+        NodeCommand::Replicas(replicas) => entry("cluster.set-replicas").with_new(replicas),
+        NodeCommand::EndQuarantines(age_ms) => {
+            entry("node.end-quarantines").with_new(format_args!("none older than {age_ms} ms"))
+        }
+        NodeCommand::AcknowledgeLoss => entry("node.acknowledge-loss"),
+        NodeCommand::ResumeAfterLoss => entry("node.resume-after-loss"),
+        NodeCommand::ConfirmClock => entry("node.confirm-clock"),
+    }
+}
+
+fn finish(entry: AuditEntry, response: &AdminResponse) {
+    match response {
+        AdminResponse::Failed(error) => entry.fail(error),
+        AdminResponse::Applied(policies) => entry.with_new(policies.version).succeed(),
+        AdminResponse::Init(InitOutcome::Created(nodes)) => {
+            entry.with_new(nodes.join(",")).succeed();
+        }
+        AdminResponse::Init(InitOutcome::Exists) => {
+            entry.end(Outcome::Failed, "the cluster exists already");
+        }
+        // The founder may have created the cluster, and its response have been lost.
+        AdminResponse::Init(InitOutcome::Pending(reason)) => entry.end(Outcome::Unknown, reason),
+        _ => entry.succeed(),
+    }
+}

@@ -1,0 +1,61 @@
+//! Describes changes of one key, whichever frontend has received them.
+
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
+
+use super::{Actor, AuditEntry};
+
+/// Whether `request` belongs in the audit log.
+pub const fn is_audited(request: &RequestBody<'_>) -> bool {
+    action(request).is_some()
+}
+
+const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
+    Some(match request {
+        RequestBody::Reset { .. } => "usage.reset",
+        RequestBody::SetUsage { .. } => "usage.set",
+        RequestBody::SetOverride { .. } => "override.set",
+        RequestBody::Check(_)
+        | RequestBody::Peek(_)
+        | RequestBody::Refund { .. }
+        | RequestBody::Reserve { .. }
+        | RequestBody::Settle { .. }
+        | RequestBody::Cancel { .. }
+        | RequestBody::Rollback { .. }
+        | RequestBody::Renew { .. }
+        | RequestBody::Lease { .. }
+        | RequestBody::Usage { .. }
+        | RequestBody::GetOverride { .. }
+        | RequestBody::ListOverrides { .. }
+        | RequestBody::ReplicaRoutes { .. } => return None,
+    })
+}
+
+/// Returns the entry for `request`, unless that is not [audited](is_audited).
+pub fn begin(actor: &Actor, request: &RequestBody<'_>) -> Option<AuditEntry> {
+    let mut entry = AuditEntry::new(actor, action(request)?);
+    if let Some(target) = request.command_target() {
+        entry = entry.with_target(target);
+    }
+    Some(match request {
+        RequestBody::Reset { .. } => entry.with_new(0),
+        RequestBody::SetUsage { used, .. } => entry.with_new(usage_list(used.iter().copied())),
+        _ => entry,
+    })
+}
+
+/// Writes the line, with the old value that the key's owner has reported in `response`.
+pub fn finish(entry: AuditEntry, response: &ResponseBody) {
+    match response {
+        ResponseBody::Failed(error) => entry.fail(error),
+        ResponseBody::Refunded { permits } => entry.with_old(permits).succeed(),
+        _ => entry.succeed(),
+    }
+}
+
+/// Formats one usage per limit, as in `-,500`. A dash stands for a limit that is left as it is.
+fn usage_list(used: impl Iterator<Item = Option<u64>>) -> String {
+    let values: Vec<String> = used
+        .map(|used| used.map_or_else(|| "-".to_owned(), |used| used.to_string()))
+        .collect();
+    values.join(",")
+}
