@@ -18,7 +18,7 @@ use std::fmt;
 use ratelimit_core::types::{NodeId, Slot};
 
 /// The format version that this build reads and writes.
-pub(crate) const FORMAT_VERSION: u32 = 5;
+pub(crate) const FORMAT_VERSION: u32 = 6;
 
 pub(super) const FORMAT: &str = "format";
 pub(super) const IDENTITY: &str = "identity";
