@@ -5,61 +5,61 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_core::protocol::admin::{ActivitySample, NodeActivity, PolicyActivity};
+use ratelimit_core::protocol::admin::{ActivitySample, NodeActivity};
 use ratelimit_core::types::MonoTime;
 
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 const MAX_AGE: Duration = Duration::from_secs(15 * 60);
 
+/// The most policies in the latest sample, from which the current rates are taken.
 const MAX_POLICIES: usize = 256;
 
-/// A ring buffer of samples, and the busiest policies of the latest one.
-#[derive(Debug, Default)]
-pub struct ActivityHistory(Mutex<Samples>);
+/// The most policies in each earlier sample. It bounds a node's history to about 1 MB.
+const MAX_PAST_POLICIES: usize = 64;
 
+/// A ring buffer of samples: oldest first, each with the time at which it ended.
 #[derive(Debug, Default)]
-struct Samples {
-    /// Oldest first, each with the time at which it ended.
-    samples: VecDeque<(MonoTime, ActivitySample)>,
-    policies: Vec<PolicyActivity>,
-}
+pub struct ActivityHistory(Mutex<VecDeque<(MonoTime, ActivitySample)>>);
 
 impl ActivityHistory {
     /// Appends the traffic from `start` to `end`.
-    pub fn push(
-        &self,
-        start: MonoTime,
-        end: MonoTime,
-        mut sample: ActivitySample,
-        mut policies: Vec<PolicyActivity>,
-    ) {
+    pub fn push(&self, start: MonoTime, end: MonoTime, mut sample: ActivitySample) {
         sample.span_ms = millis(end.since(start));
-        policies.sort_by_key(|policy| Reverse(policy.checks.total()));
-        policies.truncate(MAX_POLICIES);
-        policies.shrink_to_fit();
-        let mut inner = self.0.lock();
-        inner.samples.retain(|(at, _)| end.since(*at) < MAX_AGE);
-        inner.samples.push_back((end, sample));
-        inner.policies = policies;
+        sample
+            .policies
+            .sort_by_key(|policy| Reverse(policy.checks.total()));
+        sample.policies.truncate(MAX_POLICIES);
+
+        let mut samples = self.0.lock();
+        samples.retain(|(at, _)| end.since(*at) < MAX_AGE);
+        append_sample(&mut samples, end, sample);
     }
 
     pub(crate) fn report(&self, now: MonoTime, max_samples: usize) -> NodeActivity {
-        let inner = self.0.lock();
-        let skipped = inner.samples.len().saturating_sub(max_samples);
-        let samples = inner
-            .samples
-            .iter()
-            .skip(skipped)
-            .map(|(at, sample)| ActivitySample {
-                age_ms: millis(now.since(*at)),
-                ..sample.clone()
-            });
+        let all = self.0.lock();
+        let skipped = all.len().saturating_sub(max_samples);
+        let samples = all.iter().skip(skipped).map(|(at, sample)| ActivitySample {
+            age_ms: millis(now.since(*at)),
+            ..sample.clone()
+        });
         NodeActivity {
             samples: samples.collect(),
-            policies: inner.policies.clone(),
         }
     }
+}
+
+/// Appends a sample that ended at `end`, and drops the less busy policies of the previous one.
+pub fn append_sample<T>(
+    samples: &mut VecDeque<(T, ActivitySample)>,
+    end: T,
+    sample: ActivitySample,
+) {
+    if let Some((_, previous)) = samples.back_mut() {
+        previous.policies.truncate(MAX_PAST_POLICIES);
+        previous.policies.shrink_to_fit();
+    }
+    samples.push_back((end, sample));
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -68,7 +68,7 @@ fn millis(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_core::protocol::admin::CheckCounts;
+    use ratelimit_core::protocol::admin::{CheckCounts, PolicyActivity};
 
     use super::*;
 
@@ -91,7 +91,7 @@ mod tests {
                 checks: allowed(n),
                 ..ActivitySample::default()
             };
-            history.push(at(5 * n), at(5 * n + 5), sample, Vec::new());
+            history.push(at(5 * n), at(5 * n + 5), sample);
         }
         assert_eq!(history.report(at(1002), 1000).samples.len(), 180);
         let latest: Vec<_> = history
@@ -110,8 +110,18 @@ mod tests {
             policy: n.to_string(),
             checks: allowed(n),
         });
-        history.push(at(0), at(5), ActivitySample::default(), policies.collect());
-        let policies = history.report(at(5), 1).policies;
-        assert_eq!((policies.len(), policies[0].policy.as_str()), (256, "999"));
+        let sample = ActivitySample {
+            policies: policies.collect(),
+            ..ActivitySample::default()
+        };
+        history.push(at(0), at(5), sample.clone());
+        history.push(at(5), at(10), sample);
+
+        let samples = history.report(at(10), 2).samples;
+        let kept: Vec<_> = samples
+            .iter()
+            .map(|sample| (sample.policies.len(), sample.policies[0].policy.as_str()))
+            .collect();
+        assert_eq!(kept, [(64, "999"), (256, "999")]);
     }
 }

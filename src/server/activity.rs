@@ -132,7 +132,7 @@ impl ActivityRecorder {
     ///
     /// The policies are those that were named in requests, sorted by name. They need not exist,
     /// because an overloaded node rejects a request without validating it.
-    pub(crate) fn take(&self) -> (ActivitySample, Vec<PolicyActivity>) {
+    pub(crate) fn take(&self) -> ActivitySample {
         let mut checks = CheckCounts::default();
         let mut by_policy: BTreeMap<PolicyName, CheckCounts> = BTreeMap::new();
         let mut latencies: BTreeMap<u64, u64> = BTreeMap::new();
@@ -151,17 +151,16 @@ impl ActivityRecorder {
             }
         }
 
-        let sample = ActivitySample {
-            checks,
-            latencies: latencies.into_iter().collect(),
-            ..ActivitySample::default()
-        };
-
         let policies = by_policy.into_iter().map(|(name, checks)| PolicyActivity {
             policy: String::from_utf8_lossy(&name).into_owned(),
             checks,
         });
-        (sample, policies.collect())
+        ActivitySample {
+            checks,
+            latencies: latencies.into_iter().collect(),
+            policies: policies.collect(),
+            ..ActivitySample::default()
+        }
     }
 }
 

@@ -386,8 +386,6 @@ pub struct HotKey {
 pub struct NodeActivity {
     /// The latest samples of the last 15 minutes, oldest first, about 5 seconds each.
     pub samples: Vec<ActivitySample>,
-    /// The checks of up to 256 of the busiest policies during the latest sample.
-    pub policies: Vec<PolicyActivity>,
 }
 
 /// A node's traffic during one period.
@@ -402,6 +400,9 @@ pub struct ActivitySample {
     /// A histogram of request latencies: `(inclusive upper bound in µs, requests)`, in ascending
     /// order and without empty buckets.
     pub latencies: Vec<(u64, u64)>,
+    /// The checks of the busiest policies, in descending order: up to 256 policies in the node's
+    /// latest sample, and up to 64 in earlier ones.
+    pub policies: Vec<PolicyActivity>,
 }
 
 /// The checks of one policy during one period.

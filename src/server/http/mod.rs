@@ -71,8 +71,8 @@ const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 /// there is one.
 const METRICS_PATH: &str = "/metrics";
 
-/// Like the metrics, but the main listener keeps it for callers with a token, so that the console
-/// works there too.
+/// This path and those below it are like the metrics, but the main listener keeps them for callers
+/// with a token, so that the console works there too.
 const CLUSTER_PATH: &str = "/v1/cluster";
 
 /// The configuration of the HTTP listener.
@@ -225,7 +225,7 @@ impl HttpFrontend {
     fn split_routes(&self, mut routes: Vec<Route>) -> (Vec<Route>, Vec<Route>) {
         let mut probes = routes.clone();
         probes.retain(|Route { path, .. }| {
-            PROBE_PATHS.contains(path) || [METRICS_PATH, CLUSTER_PATH].contains(path)
+            PROBE_PATHS.contains(path) || *path == METRICS_PATH || path.starts_with(CLUSTER_PATH)
         });
         if self.has_probe_listener {
             for route in &mut routes {
@@ -234,7 +234,7 @@ impl HttpFrontend {
                         Problem::NotFound
                             .with_detail("this has moved to the address in probe_listen")
                     });
-                } else if route.path == CLUSTER_PATH {
+                } else if route.path.starts_with(CLUSTER_PATH) {
                     let guard = from_fn_with_state(self.auth.clone(), cluster::require_token);
                     route.handlers = route.handlers.clone().route_layer(guard);
                 }
@@ -316,6 +316,7 @@ impl HttpFrontend {
             Route::new("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
             Route::new("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
             Route::new(CLUSTER_PATH, "GET", get(cluster::get).with_state(Arc::clone(&monitor))),
+            Route::new("/v1/cluster/policies/{policy}", "GET", get(cluster::policy).with_state(Arc::clone(&monitor))),
             Route::new("/v1/hot-keys", "GET", get(cluster::hot_keys).with_state(monitor)),
             Route::new("/healthz", "GET, HEAD", get(health::healthz)),
             Route::new("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),

@@ -16,14 +16,14 @@ pub(super) async fn sample_activity(backend: Arc<NodeBackend>, server: Arc<Serve
     let mut start = clock::mono_now();
     while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
         let end = clock::mono_now();
-        let (sample, mut policies) = server.dispatcher().activity().take();
+        let mut sample = server.dispatcher().activity().take();
         let configured = backend.engine().policies().current();
         // Requests can name policies that do not exist.
-        policies.retain(|activity| {
+        sample.policies.retain(|activity| {
             activity.policy == INLINE_POLICIES_LABEL || configured.named(&activity.policy).is_ok()
         });
         let history = backend.admin_api().activity();
-        history.push(start, end, sample, policies);
+        history.push(start, end, sample);
         start = end;
     }
 }

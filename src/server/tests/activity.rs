@@ -13,10 +13,10 @@ const LONG: Duration = Duration::from_secs(3600);
 
 /// Takes the counts, as `policy allowed/denied/unavailable`, and the number of latencies.
 fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
-    let (sample, policies) = dispatcher.activity().take();
+    let sample = dispatcher.activity().take();
     let mut total = CheckCounts::default();
     let mut lines = Vec::new();
-    for policy in policies {
+    for policy in sample.policies {
         let name = policy.policy;
         let it = policy.checks;
         total += it;

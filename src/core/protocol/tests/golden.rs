@@ -538,10 +538,10 @@ fn activity_has_a_stable_encoding() {
             span_ms: 2,
             checks: checks(3),
             latencies: vec![(6, 7)],
-        }],
-        policies: vec![PolicyActivity {
-            policy: "api".to_owned(),
-            checks: checks(8),
+            policies: vec![PolicyActivity {
+                policy: "api".to_owned(),
+                checks: checks(8),
+            }],
         }],
     };
     assert_golden(

@@ -449,7 +449,7 @@ mod tests {
             policy.checks.allowed = 500 * n;
             policy.checks.unavailable = u64::from(n == 29);
             sample.checks += policy.checks;
-            activity.policies.push(policy);
+            sample.policies.push(policy);
 
             let mut key = HotKey {
                 policy: "api".into(),

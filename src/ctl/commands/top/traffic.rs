@@ -75,7 +75,7 @@ impl Traffic {
                 continue;
             };
             traffic.total.add(sample.checks, sample.span_ms);
-            for policy in &activity.policies {
+            for policy in &sample.policies {
                 let rates = policies.entry(policy.policy.clone()).or_default();
                 rates.add(policy.checks, sample.span_ms);
             }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use ratelimit_cluster::activity::append_sample;
 use ratelimit_cluster::overview::NodeId;
 use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, NodeActivity, PolicyActivity};
 use schemars::JsonSchema;
@@ -69,6 +70,15 @@ pub(super) struct Point {
     p99_us: Option<u64>,
 }
 
+/// The traffic of one policy at one time.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PolicyTrafficPoint")]
+pub(super) struct PolicyPoint {
+    age_ms: i64,
+    #[serde(flatten)]
+    rates: Rates,
+}
+
 /// The samples of all nodes. They outlive the node that reported them.
 #[derive(Debug, Default)]
 pub(super) struct History(BTreeMap<NodeId, NodeHistory>);
@@ -77,8 +87,8 @@ pub(super) struct History(BTreeMap<NodeId, NodeHistory>);
 struct NodeHistory {
     /// The samples, oldest first, each with the time at which it ended.
     samples: VecDeque<(i64, ActivitySample)>,
-    /// The checks during the latest sample, or `None` if the node missed the last poll.
-    policies: Option<Vec<PolicyActivity>>,
+    /// Whether the node answered the last poll.
+    is_responding: bool,
     boot_counter: u64,
     polled_ms: Option<i64>,
     /// Samples before this time may have been lost before they were fetched.
@@ -104,7 +114,7 @@ impl History {
         let previous_poll = node.polled_ms.replace(now_ms);
         let was_watched = previous_poll.is_some_and(|at| now_ms - at <= MAX_SAMPLE_AGE_MS);
         let Some(traffic) = traffic else {
-            node.policies = None;
+            node.is_responding = false;
             if !was_watched {
                 node.incomplete_until_ms = Some(now_ms);
             }
@@ -118,14 +128,14 @@ impl History {
         }
 
         node.boot_counter = traffic.boot_counter;
-        node.policies = Some(traffic.activity.policies);
+        node.is_responding = true;
         for sample in traffic.activity.samples {
             let end = now_ms - clamp(sample.age_ms);
             // A sample that is fetched twice gets two slightly different end times, so its middle
             // decides whether it is new.
             let middle = end - clamp(sample.span_ms) / 2;
             if node.samples.back().is_none_or(|(last, _)| middle > *last) {
-                node.samples.push_back((end, sample));
+                append_sample(&mut node.samples, end, sample);
             }
         }
     }
@@ -138,7 +148,7 @@ impl History {
             node.incomplete_until_ms.take_if(|until| *until <= oldest);
             // The node has left the cluster.
             if node.polled_ms < Some(now_ms - MAX_SAMPLE_AGE_MS) {
-                node.policies = None;
+                node.is_responding = false;
             }
             node.polled_ms > Some(oldest)
         });
@@ -152,6 +162,25 @@ impl History {
 
     /// Returns the points since the first sample, oldest first. The last one is always at `now_ms`.
     pub(super) fn points(&self, now_ms: i64) -> Vec<Point> {
+        self.plot(now_ms, Point::new)
+    }
+
+    /// Like [`Self::points`], for one policy.
+    pub(super) fn policy_points(&self, policy: &str, now_ms: i64) -> Vec<PolicyPoint> {
+        self.plot(now_ms, |age_ms, samples| {
+            let mut rates = Rates::default();
+            for sample in samples {
+                let found = sample.policies.iter().find(|entry| entry.policy == policy);
+                if let Some(activity) = found {
+                    rates.add(activity.checks, sample.span_ms);
+                }
+            }
+            PolicyPoint { age_ms, rates }
+        })
+    }
+
+    /// Calls `point` with the age of each point, and the nodes' samples at that time.
+    fn plot<P>(&self, now_ms: i64, point: impl Fn(i64, &[&ActivitySample]) -> P) -> Vec<P> {
         let mut points = Vec::new();
         for age_ms in (0..WINDOW_MS / INTERVAL_MS).rev().map(|n| n * INTERVAL_MS) {
             let samples: Vec<_> = self
@@ -160,7 +189,7 @@ impl History {
                 .filter_map(|node| node.sample_at(now_ms - age_ms))
                 .collect();
             if !samples.is_empty() || !points.is_empty() || age_ms == 0 {
-                points.push(Point::new(age_ms, &samples));
+                points.push(point(age_ms, &samples));
             }
         }
         points
@@ -168,7 +197,7 @@ impl History {
 
     /// Returns the current rates of a node that responds.
     pub(super) fn node_rates(&self, node: NodeId) -> Option<Rates> {
-        let node = self.0.get(&node).filter(|node| node.policies.is_some())?;
+        let node = self.0.get(&node).filter(|node| node.is_responding)?;
         let mut rates = Rates::default();
         if let Some((_, sample)) = node.samples.back() {
             rates.add(sample.checks, sample.span_ms);
@@ -180,8 +209,10 @@ impl History {
     pub(super) fn policy_rates(&self) -> BTreeMap<&str, Rates> {
         let mut rates: BTreeMap<&str, Rates> = BTreeMap::new();
         for node in self.0.values() {
-            if let (Some(policies), Some((_, sample))) = (&node.policies, node.samples.back()) {
-                for PolicyActivity { policy, checks } in policies {
+            if node.is_responding
+                && let Some((_, sample)) = node.samples.back()
+            {
+                for PolicyActivity { policy, checks } in &sample.policies {
                     rates
                         .entry(policy)
                         .or_default()
@@ -205,9 +236,8 @@ impl NodeHistory {
             return (time_ms > start - MAX_JITTER_MS).then_some(sample);
         }
         let (end, sample) = self.samples.back()?;
-        let is_responding = self.policies.is_some();
         let is_recent = time_ms - end <= MAX_SAMPLE_AGE_MS;
-        (is_responding && is_recent).then_some(sample)
+        (self.is_responding && is_recent).then_some(sample)
     }
 }
 
@@ -263,17 +293,16 @@ mod tests {
             span_ms: 5000,
             checks: checks(rate),
             latencies: vec![(rate, rate)],
+            policies: vec![PolicyActivity {
+                policy: "api".to_owned(),
+                checks: checks(rate),
+            }],
         });
-        let policy = PolicyActivity {
-            policy: "api".to_owned(),
-            checks: checks(*rates.last().unwrap()),
-        };
         NodeTraffic {
             boot_counter,
             uptime_ms: age_ms + 5000 * rates.len() as u64,
             activity: NodeActivity {
                 samples: samples.collect(),
-                policies: vec![policy],
             },
         }
     }
@@ -295,6 +324,22 @@ mod tests {
             assert_eq!((newest.age_ms, newest.p50_us), (0, Some(100)));
             assert_eq!(history.policy_rates()["api"], newest.rates);
         }
+    }
+
+    #[test]
+    fn a_policy_has_its_own_past_traffic_of_all_nodes() {
+        let mut mixed = traffic(1, 2500, &[10, 20]);
+        mixed.activity.samples[0].policies[0].policy = "login".to_owned();
+        let mut history = History::default();
+        history.record(A, 0, Some(traffic(1, 2500, &[1, 2])));
+        history.record(B, 0, Some(mixed));
+
+        let rates = |policy| -> Vec<f64> {
+            let points = history.policy_points(policy, 0);
+            points.iter().map(|point| point.rates.allowed).collect()
+        };
+        assert_eq!(rates("api"), [1.0, 22.0, 22.0]);
+        assert_eq!(rates("login"), [10.0, 0.0, 0.0]);
     }
 
     #[test]

@@ -15,11 +15,13 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, Uri};
 use ratelimit_client::{Admin, Credentials};
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
-use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, HotKeys, NodeActivity};
+use ratelimit_core::protocol::admin::{
+    AdminRequest, AdminResponse, HotKeys, NodeActivity, PolicySummary,
+};
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::clock::mono_now;
 use tokio::join;
@@ -27,11 +29,12 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use self::history::{History, NodeTraffic};
-use self::view::{ClusterView, HotKeysView};
+use self::view::{ClusterView, HotKeysView, PolicyDetailView};
 use super::health::StatusProbe;
 use super::key_source::HeaderLookup as _;
 use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
+use super::request::decode_path;
 use super::response::json;
 use crate::auth::Authenticator;
 use crate::dispatch::Dispatcher;
@@ -56,6 +59,25 @@ pub(super) async fn get(State(monitor): State<Arc<ClusterMonitor>>) -> Result<Re
         (CACHE_CONTROL, "no-store"),
     ];
     Ok((headers, monitor.latest().await?.json.clone()).into_response())
+}
+
+/// `GET /v1/cluster/policies/{policy}`.
+pub(super) async fn policy(
+    State(monitor): State<Arc<ClusterMonitor>>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    let last_segment = uri.path().rsplit('/').next().unwrap_or_default();
+    let name = decode_path(last_segment)?;
+    let data = monitor.latest().await?;
+    let state = monitor.state.lock().await;
+    let view = PolicyDetailView::new(&name, &state.history, &data.policies, now_ms());
+    drop(state);
+
+    let view = view.ok_or_else(|| {
+        let detail = "no policy has this name; `ratelimitctl policy show` prints the active ones";
+        Problem::UnknownPolicy.with_detail(detail)
+    })?;
+    Ok(json(StatusCode::OK, &view).map(Body::from))
 }
 
 /// `GET /v1/hot-keys`.
@@ -115,6 +137,8 @@ struct ClusterData {
     /// The encoded [`ClusterView`].
     json: Bytes,
     hot_keys: Vec<HotKeys>,
+    /// Sorted by name.
+    policies: Vec<PolicySummary>,
 }
 
 /// What a node reports besides its status. A part is `None` if it could not be fetched.
@@ -229,6 +253,7 @@ impl ClusterMonitor {
         Some(ClusterData {
             json: serde_json::to_vec(&view).ok()?.into(),
             hot_keys: all_hot_keys,
+            policies,
         })
     }
 
@@ -291,6 +316,22 @@ pub(super) fn describe(document: &mut Document) {
         )
         .json_response::<ClusterView<'_>>(200, "The cluster as this node sees it")
         .problems(&[Problem::Unauthorized, Problem::Unavailable]);
+
+    document
+        .operation("get", "/v1/cluster/policies/{policy}", "getPolicyTraffic")
+        .summary("The limits and recent traffic of one policy")
+        .description("It needs a token only where /v1/cluster does.")
+        .path_parameter(
+            "policy",
+            "A policy's name, or (inline) for all inline policies.",
+        )
+        .json_response::<PolicyDetailView<'_>>(200, "The policy's checks in the whole cluster")
+        .problems(&[
+            Problem::BadRequest,
+            Problem::Unauthorized,
+            Problem::UnknownPolicy,
+            Problem::Unavailable,
+        ]);
 
     document
         .operation("get", "/v1/hot-keys", "getHotKeys")

@@ -2,10 +2,11 @@
 
 use ratelimit_cluster::overview::{ClusterSnapshot, Health, HealthState, NodeId, NodeSummary};
 use ratelimit_core::protocol::admin::{HotKeys, NodeState, PolicySummary};
+use ratelimit_engine::INLINE_POLICIES_LABEL;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::history::{History, INTERVAL_MS, Point, Rates};
+use super::history::{History, INTERVAL_MS, Point, PolicyPoint, Rates};
 
 /// The number of policies shown, out of possibly tens of thousands.
 const MAX_POLICIES: usize = 50;
@@ -195,8 +196,7 @@ fn busiest_policies<'a>(
     ranked.truncate(MAX_POLICIES);
     let view = |(name, rates): (&'a str, Rates)| {
         // The entry that stands for all inline policies is not configured.
-        let index = policies.binary_search_by_key(&name, |policy| policy.name.as_str());
-        let policy = index.ok().map(|index| &policies[index]);
+        let policy = find_policy(policies, name);
         PolicyView {
             name,
             limits: policy.map(|p| p.limits.as_slice()).unwrap_or_default(),
@@ -207,8 +207,44 @@ fn busiest_policies<'a>(
     ranked.into_iter().map(view).collect()
 }
 
+fn find_policy<'a>(policies: &'a [PolicySummary], name: &str) -> Option<&'a PolicySummary> {
+    let index = policies.binary_search_by_key(&name, |policy| policy.name.as_str());
+    index.ok().map(|index| &policies[index])
+}
+
 fn hex_id(node: u128) -> String {
     format!("{node:032x}")
+}
+
+/// The body of `GET /v1/cluster/policies/{policy}`. It contains no keys.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PolicyDetail")]
+pub(super) struct PolicyDetailView<'a> {
+    limits: &'a [String],
+    shadow: bool,
+    /// Up to 15 minutes, oldest first. A past point lacks the checks at nodes where the policy was
+    /// not among the 64 busiest.
+    points: Vec<PolicyPoint>,
+}
+
+impl<'a> PolicyDetailView<'a> {
+    /// Returns `None` if there is no such policy. `policies` must be sorted by name.
+    pub(super) fn new(
+        name: &str,
+        history: &History,
+        policies: &'a [PolicySummary],
+        now_ms: i64,
+    ) -> Option<Self> {
+        let policy = find_policy(policies, name);
+        if policy.is_none() && name != INLINE_POLICIES_LABEL {
+            return None;
+        }
+        Some(Self {
+            limits: policy.map(|p| p.limits.as_slice()).unwrap_or_default(),
+            shadow: policy.is_some_and(|policy| policy.shadow),
+            points: history.policy_points(name, now_ms),
+        })
+    }
 }
 
 /// The body of `GET /v1/hot-keys`.

@@ -385,11 +385,13 @@ async fn the_cluster_view_needs_a_token_only_where_a_probe_listener_replaces_it(
         http.probe_listen = ANY_PORT.parse().ok();
         http.token = BearerToken::parse(TOKEN).ok();
     });
-    for (token, status) in [(None, 401), (Some(UNKNOWN), 401), (Some(TOKEN), 200)] {
-        assert_eq!(node.send(start, token, None).await.status, status);
-    }
     let mut probes = RawConnection::connect(node.server.node().probe_address().unwrap()).await;
-    assert_eq!(probes.request(&bodiless(start, &[])).await.status, 200);
+    for start in [start, "GET /v1/cluster/policies/billing"] {
+        for (token, status) in [(None, 401), (Some(UNKNOWN), 401), (Some(TOKEN), 200)] {
+            assert_eq!(node.send(start, token, None).await.status, status);
+        }
+        assert_eq!(probes.request(&bodiless(start, &[])).await.status, 200);
+    }
 }
 
 #[tokio::test]

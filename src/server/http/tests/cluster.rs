@@ -36,6 +36,16 @@ async fn a_single_node_describes_itself_and_its_policies() {
     let policy = &view["policies"][0];
     assert_eq!(policy["name"], "api");
     assert_eq!(policy["limits"].as_array().unwrap().len(), 1);
+
+    let detail = node.send("GET /v1/cluster/policies/api", &[]).await.json();
+    assert_eq!(detail["limits"], policy["limits"]);
+    assert_eq!(detail["points"][0]["allowed"], json!(0.0));
+    let inline = node
+        .send("GET /v1/cluster/policies/%28inline%29", &[])
+        .await;
+    assert_eq!(inline.status, 200);
+    let unknown = node.send("GET /v1/cluster/policies/apy", &[]).await;
+    assert_eq!(unknown.json()["code"], "unknown-policy");
 }
 
 #[tokio::test]
