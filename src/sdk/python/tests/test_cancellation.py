@@ -3,12 +3,18 @@
 import asyncio
 import signal
 import threading
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from unittest.mock import patch
 
 import anyio
 import pytest
+from starlette.responses import StreamingResponse
+from starlette.types import Message
 from support import TIMEOUT, Cluster, eventually, listen, relay
 
-from distributed_rate_limiter import AsyncClient, Client
+from distributed_rate_limiter import AsyncClient, Client, RateLimiterError
+from distributed_rate_limiter._reservation import ReservationState
 
 
 def cost_and_permits(cluster: Cluster, key: str) -> list[int]:
@@ -85,3 +91,39 @@ def test_an_interrupted_blocking_reservation_is_returned(cluster: Cluster, key: 
         client.reserve("streams", key, cost=100, ttl=3600)
     signal.signal(signal.SIGUSR1, previous)
     assert cost_and_permits(cluster, key) == [0, 0]
+
+
+def test_a_block_in_an_abandoned_generator_is_not_renewed(cluster: Cluster, key: str) -> None:
+    """The caller stops reading and hangs up, so the generator is suspended at its `yield`."""
+
+    async def main(client: AsyncClient) -> None:
+        errors = asyncio.Queue[RateLimiterError]()
+        stalled = asyncio.Event()
+
+        async def chunks() -> AsyncGenerator[str]:
+            async with client.reserve(
+                "streams", key, cost=100, ttl=3600, on_renewal_error=errors.put_nowait
+            ) as reservation:
+                try:
+                    yield "chunk"
+                finally:
+                    await reservation.settle(7)
+
+        async def send(message: Message) -> None:
+            if message["type"] == "http.response.body":
+                stalled.set()
+                await anyio.sleep_forever()
+
+        async def receive() -> Message:
+            await stalled.wait()
+            return {"type": "http.disconnect"}
+
+        async with client, aclosing(chunks()) as body:
+            await StreamingResponse(body)({"type": "http"}, receive, send)
+            loss = await asyncio.wait_for(errors.get(), TIMEOUT)
+            assert loss.code == "reservation-expired"
+
+    with patch.object(ReservationState, "time_to_tick", return_value=0.1):
+        asyncio.run(main(AsyncClient(cluster.endpoints, timeout=TIMEOUT)))
+    # A generator that is closed within the time to live still records the real cost.
+    assert cost_and_permits(cluster, key) == [7, 0]

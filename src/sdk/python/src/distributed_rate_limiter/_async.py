@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import weakref
 from collections.abc import AsyncIterator, Generator, Iterable, Sequence
 from typing import Any, Self, Unpack
 
@@ -208,12 +209,28 @@ class AsyncReservation:
         await self._run(self._state.renew())
 
     async def __aenter__(self) -> Self:
+        holder = asyncio.current_task()
+        assert holder is not None
+        holder.add_done_callback(self._holder_finished)
+        # A cancelled task's traceback would keep a generator with this block from being collected.
+        self._holder = weakref.ref(holder)
         self._renewal = asyncio.create_task(self._keep_alive())
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        if holder := self._holder():
+            holder.remove_done_callback(self._holder_finished)
         self._renewal.cancel()
         await self._close(self._state.leave_scope())
+
+    def _holder_finished(self, holder: asyncio.Task[Any]) -> None:
+        """Called if the block outlives the task that entered it, as in a suspended generator.
+
+        A task that ended normally may have handed the generator on. Settling here would discard
+        the real cost, which the generator may yet report when it is closed.
+        """
+        if holder.cancelled():
+            self._state.is_orphaned = True
 
     async def _close(self, operation: Operation[None]) -> None:
         def log_failure(error: BaseException | None) -> None:

@@ -46,8 +46,8 @@ class UnauthorizedError(RateLimiterError):
 class UnknownReservationError(RateLimiterError):
     """The reservation was already settled or cancelled, or has expired.
 
-    The code is "reservation-expired" if the client gave it up: no renewal succeeded in time, or
-    it has reached `max_hold`.
+    The code is "reservation-expired" if the client gave it up: no renewal succeeded in time, it
+    has reached `max_hold`, or its task was cancelled without leaving the `async with` block.
     """
 
 

@@ -62,6 +62,7 @@ class ReservationState:
         self._confirmed_at = 0.0
         self._attempted_at = 0.0
         self._closed = False
+        self.is_orphaned = False  # Its task was cancelled without leaving the block.
         self._failure: RateLimiterError | None = None
         self._loss: UnknownReservationError | None = None
 
@@ -132,6 +133,9 @@ class ReservationState:
         self._attempted_at = monotonic()
         if self._attempted_at >= self._opened_at + self._max_hold:
             message = "the reservation has reached max_hold; stop its work, or raise max_hold"
+            self._report(UnknownReservationError(message, "reservation-expired"))
+        elif self.is_orphaned:
+            message = "the reservation's task was cancelled; close the generator that holds it"
             self._report(UnknownReservationError(message, "reservation-expired"))
         elif self._attempted_at >= self._deadline():
             message = "the reservation was not renewed within its time to live; stop its work"
