@@ -12,7 +12,7 @@ from support import TIMEOUT, Connect, eventually, listen, read_message
 
 import distributed_rate_limiter as drl
 from distributed_rate_limiter._core import Core
-from distributed_rate_limiter._http import Response
+from distributed_rate_limiter._http import AttemptFailed, Response
 from distributed_rate_limiter._operation import Operation
 from distributed_rate_limiter._reservation import ReservationState
 
@@ -36,7 +36,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in ("_core", "_cache", "_report", "_reservation", "_retry"):
+    for module in ("_balancer", "_core", "_cache", "_report", "_reservation", "_retry"):
         monkeypatch.setattr(f"distributed_rate_limiter.{module}.monotonic", lambda: clock.now)
     monkeypatch.setattr("distributed_rate_limiter._cache.DenialCache._all_cleared_at", 0)
     return clock
@@ -166,3 +166,25 @@ def test_a_listing_continues_after_an_empty_page(connect: Connect) -> None:
     with listen(stub(respond)) as url:
         overrides = list(connect([url]).list_overrides("p"))
     assert overrides == [drl.Override("p", "k", ("5/min",), expires_in=1.5)]
+
+
+def test_requests_from_before_a_recovery_do_not_open_the_breaker() -> None:
+    core = Core("http://node", timeout=3600)
+    *stragglers, latest = [core.check(drl.Check("p", "k")) for _ in range(4)]
+    for call in [*stragglers, latest]:
+        next(call)
+    with pytest.raises(StopIteration):
+        latest.send(Response(200, result(True)))
+    for call in stragglers:
+        call.send(AttemptFailed(TimeoutError(), sent=True))
+    assert not core.channel.is_down()
+
+
+def test_an_oversized_url_is_not_sent(connect: Connect) -> None:
+    requests: list[bytes] = []
+    with (
+        listen(stub(requests.append)) as url,
+        pytest.raises(drl.InvalidRequestError, match="shorten the key"),
+    ):
+        connect([url]).usage("p", "é" * 6000)
+    assert not requests

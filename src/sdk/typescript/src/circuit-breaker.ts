@@ -16,11 +16,12 @@ type Probe = (timeoutMs: number) => Promise<boolean>;
  * in the background until it responds.
  *
  * Timers end with their request on workerd, and stand still while a serverless function is frozen.
- * So the state is only a count and a time, and a call starts the probe if no timer has.
+ * So the state is only a count and times, and a call starts the probe if no timer has.
  */
 export class CircuitBreaker {
   readonly #probe: Probe;
   #failures = 0;
+  #closedAt = 0;
   #probeDueAt = 0;
   #timer: Timer | undefined;
 
@@ -37,7 +38,9 @@ export class CircuitBreaker {
     return false;
   }
 
-  recordFailure(): void {
+  /** Counts a failed attempt, unless the endpoint has responded to another one since. */
+  recordFailure(sentAt: number): void {
+    if (sentAt < this.#closedAt) return;
     const now = performance.now();
     this.#failures++;
     const hasJustOpened = this.#failures === FAILURES_TO_OPEN;
@@ -47,6 +50,7 @@ export class CircuitBreaker {
 
   close(): void {
     this.#failures = 0;
+    this.#closedAt = performance.now();
     clearTimeout(this.#timer);
   }
 

@@ -15,6 +15,7 @@ import {
   expectNoContent,
   expectStatus,
   normalizeChecks,
+  validatePath,
 } from "./protocol.js";
 import { type Outcome, Reporter } from "./reporter.js";
 import { Reservation, type ReserveOptions } from "./reservation.js";
@@ -290,6 +291,7 @@ export class Client implements AsyncDisposable {
 
   async #run<T>(request: HttpRequest, operation: Omit<Operation<T>, "request">): Promise<T> {
     this.#beginCall(operation.signal);
+    validatePath(request.path);
     this.#endpoints.requireReachable();
     const attempts = new Attempts(performance.now() + this.#timeoutMs);
     return this.#endpoints.run({ ...operation, request: () => request }, attempts);

@@ -76,7 +76,8 @@ export class Endpoints {
       if (pauseMs === undefined) break;
       if (pauseMs > 0) await sleep(pauseMs, signal);
       signal?.throwIfAborted();
-      const remainingMs = attempts.deadline - performance.now();
+      const sentAt = performance.now();
+      const remainingMs = attempts.deadline - sentAt;
       if (remainingMs <= 0 || this.#isClosed) break;
 
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
@@ -90,7 +91,7 @@ export class Endpoints {
         return operation.decode(response, url);
       } catch (error) {
         signal?.throwIfAborted();
-        this.#noteFailure(endpoint, error, attempts);
+        this.#noteFailure(endpoint, sentAt, error, attempts);
         if (!isRetryable(error)) throw error;
         attempts.record(url, error);
       }
@@ -133,14 +134,14 @@ export class Endpoints {
     return next ?? (candidates[0] as Endpoint);
   }
 
-  #noteFailure(endpoint: Endpoint, error: unknown, attempts: Attempts): void {
+  #noteFailure(endpoint: Endpoint, sentAt: number, error: unknown, attempts: Attempts): void {
     if (this.#isClosed) return;
     if (!(error instanceof TransportError)) {
       // Something responded. An open breaker would turn a rejected certificate into an outage.
       endpoint.breaker.close();
     } else if (!attempts.hasTried(endpoint.url)) {
       this.#lastFailure = error;
-      endpoint.breaker.recordFailure();
+      endpoint.breaker.recordFailure(sentAt);
     }
 
     const isEndpointAtFault = isRetryable(error) || error instanceof ProtocolError;

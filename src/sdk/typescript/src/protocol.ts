@@ -25,6 +25,8 @@ import type {
 
 export const MAX_KEY_BYTES = 256;
 const MAX_BODY_BYTES = 64 * 1024;
+/** Half of the largest request head that a node accepts. */
+const MAX_URL_BYTES = 32 * 1024;
 /** The outages that say nothing about a key's counts. Any other one fails closed. */
 const MAY_FAIL_OPEN = ["unavailable", "overloaded", "deadline-exceeded", "body-timeout"];
 /** In a Worker, `fetch` reports a server that is down with Cloudflare's own statuses from 520. */
@@ -153,6 +155,13 @@ export function encodeBody(fields: Json): string {
     throw new InvalidRequestError(message, { code: "body-too-large" });
   }
   return body;
+}
+
+/** A node may close the connection on an oversized URL, which would open the circuit breaker. */
+export function validatePath(path: string): void {
+  if (path.length <= MAX_URL_BYTES) return;
+  const message = `the URL has more than ${MAX_URL_BYTES} bytes; shorten the key`;
+  throw new InvalidRequestError(message, { code: "bad-request" });
 }
 
 /** JSON has no NaN or infinity, and the node would take the resulting `null` for a default. */

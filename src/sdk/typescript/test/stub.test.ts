@@ -247,3 +247,25 @@ test("the outcome of a decision that a node degraded has a cause", async (t) => 
   assert.ok(error instanceof UnavailableError);
   assert.equal(error.code, "counts-unavailable");
 });
+
+test("requests from before a recovery do not open the breaker", async (t) => {
+  const respond = ({ pathname }: URL) => {
+    if (pathname === "/v1/check") return json(200, result(true));
+    return new Promise<Response>((resolve) => setTimeout(resolve, 1000, json(504, "")));
+  };
+  const { client, advanceTo } = stub(t, respond, { onUnavailable: "allow" });
+  const stragglers = Promise.allSettled(["a", "b", "c"].map((key) => client.reset("p", key)));
+  await advanceTo(500);
+  await client.check("p", "k");
+  await advanceTo(1000);
+  await stragglers;
+  assert.equal((await client.check("p", "k")).source, "owner");
+});
+
+test("an oversized URL is not sent, so it cannot open the breaker", async (t) => {
+  const { client, sentAt } = stub(t, () => new Response(null, { status: 204 }));
+  const key = "é".repeat(6000);
+  await assert.rejects(client.usage("p", key), { code: "bad-request" });
+  await assert.rejects(client.block("p", key), { code: "bad-request" });
+  assert.deepEqual(sentAt, []);
+});

@@ -4,6 +4,7 @@ import random
 import threading
 import weakref
 from collections.abc import Container, Sequence
+from math import inf
 from time import monotonic
 
 from ._batch import Attempt
@@ -38,6 +39,7 @@ class Balancer:
         self._preferred = endpoints[0]
         self._rebalance_at = monotonic()
         self._failures: dict[Endpoint, int] = {}
+        self._responded_at = dict.fromkeys(endpoints, -inf)
         self._open: dict[Endpoint, threading.Event] = {}  # The event stops the probes.
 
     def all_open(self) -> bool:
@@ -64,6 +66,7 @@ class Balancer:
             self._preferred = self.after(endpoint)
 
     def record_response(self, endpoint: Endpoint) -> None:
+        self._responded_at[endpoint] = monotonic()
         if endpoint not in self._failures:
             return
         with self._lock:
@@ -71,9 +74,10 @@ class Balancer:
             if stop_probing := self._open.pop(endpoint, None):
                 stop_probing.set()
 
-    def record_failure(self, endpoint: Endpoint, failure: AttemptFailed) -> None:
+    def record_failure(self, endpoint: Endpoint, failure: AttemptFailed, sent_at: float) -> None:
+        """Counts a failed attempt, unless the endpoint has responded to another one since."""
         with self._lock:
-            if failure.recorded:
+            if failure.recorded or sent_at < self._responded_at[endpoint]:
                 return
             failure.recorded = True
             self._failures[endpoint] = self._failures.get(endpoint, 0) + 1

@@ -26,6 +26,7 @@ from ._types import (
 
 MAX_KEY_SIZE = 256
 MAX_BODY_SIZE = 64 * 1024
+MAX_URL_SIZE = 32 * 1024  # Half of the largest request head that a node accepts.
 MAX_COST = 2**64 - 1
 
 _encode_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
@@ -39,6 +40,13 @@ def encode_body(fields: object) -> bytes:
         message = f"the request has {len(body)} bytes, but at most {MAX_BODY_SIZE} are allowed"
         raise InvalidRequestError(message, "body-too-large")
     return body
+
+
+def validate_target(target: str) -> None:
+    """A node may close the connection on an oversized URL, which would open the circuit breaker."""
+    if len(target) > MAX_URL_SIZE:
+        message = f"the URL has more than {MAX_URL_SIZE} bytes; shorten the key"
+        raise InvalidRequestError(message, "bad-request")
 
 
 def encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:

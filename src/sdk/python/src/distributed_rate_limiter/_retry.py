@@ -16,7 +16,7 @@ from time import monotonic
 
 from ._balancer import Balancer, is_transport_failure
 from ._batch import Attempt
-from ._codec import interpret
+from ._codec import interpret, validate_target
 from ._errors import ProtocolError, RateLimiterError, UnavailableError, may_fail_open
 from ._fork import PerProcess
 from ._http import AttemptFailed, Endpoint, Request, Response
@@ -54,6 +54,7 @@ class Channel:
         self, request: Request, parse: Callable[[Response], T], *, background: bool = False
     ) -> Operation[T]:
         """Sends `request` until it is answered. In the `background`, even if `is_down()`."""
+        validate_target(request.target)
         balancer = self._balancer.get()
         if balancer.all_open() and not background:
             message = "no endpoint is responding; calls fail at once until a probe reaches one"
@@ -67,7 +68,8 @@ class Channel:
         retries = None
 
         while True:
-            reply = yield Attempt(endpoint, request, min(deadline, monotonic() + max_wait))
+            sent_at = monotonic()
+            reply = yield Attempt(endpoint, request, min(deadline, sent_at + max_wait))
             assert reply is not None
             if not is_transport_failure(reply):
                 balancer.record_response(endpoint)
@@ -76,7 +78,7 @@ class Channel:
             except RateLimiterError as error:
                 last_start = deadline - timeout * MIN_ATTEMPT_SHARE
                 retries = retries or _Retries(balancer, request, last_start)
-                endpoint, pause = retries.plan(endpoint, reply, error)
+                endpoint, pause = retries.plan(endpoint, sent_at, reply, error)
             if pause:
                 yield pause
 
@@ -97,10 +99,10 @@ class _Retries:
         self._fail_closed: RateLimiterError | None = None
 
     def plan(
-        self, endpoint: Endpoint, reply: Reply, error: RateLimiterError
+        self, endpoint: Endpoint, sent_at: float, reply: Reply, error: RateLimiterError
     ) -> tuple[Endpoint, float]:
         """Returns the next endpoint and the pause before it, or raises the call's error."""
-        self._record(endpoint, reply, error)
+        self._record(endpoint, sent_at, reply, error)
         following = self._balancer.after(endpoint, avoid=self._round)
         if self._may_retry(error, following):
             pause = self._pause(reply, error, following)
@@ -113,7 +115,9 @@ class _Retries:
         final.may_have_counted = self._maybe_counted > 0 and self._request.method != "GET"
         raise final
 
-    def _record(self, endpoint: Endpoint, reply: Reply, error: RateLimiterError) -> None:
+    def _record(
+        self, endpoint: Endpoint, sent_at: float, reply: Reply, error: RateLimiterError
+    ) -> None:
         self._tried.add(endpoint)
         self._round.add(endpoint)
         if _was_sent(reply):
@@ -127,7 +131,7 @@ class _Retries:
         if is_transport_failure(reply) and endpoint not in self._unreachable:
             assert isinstance(reply, AttemptFailed)
             self._unreachable.add(endpoint)
-            self._balancer.record_failure(endpoint, reply)
+            self._balancer.record_failure(endpoint, reply, sent_at)
         if _is_about_endpoint(reply, error) or error.code == "overloaded":
             self._balancer.leave(endpoint)
 
