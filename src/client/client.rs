@@ -7,7 +7,7 @@ use std::time::Duration;
 use ratelimit_core::api::{
     self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
     KeyBackend, KeyCall, Operation, Outcome, OverrideCursor, OverridePage, RateLimiter,
-    Reservation, ReserveCall, Stopwatch, TokenKey, Usage, WaitCall,
+    Reservation, ReserveCall, Stopwatch, Usage, WaitCall,
 };
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::batch::CheckKind;
@@ -300,14 +300,14 @@ impl Client {
     /// client has never been connected.
     #[doc(hidden)]
     pub fn reservation_token(&self, reservation: Reservation) -> Option<String> {
-        let key = TokenKey::new(&self.driver.router().key_secret()?);
+        let key = self.driver.router().token_key()?;
         Some(key.seal(&reservation.into_handle()))
     }
 
     /// Returns the reservation of a token from this cluster, for `ratelimitctl`.
     #[doc(hidden)]
     pub fn reservation_from_token(&self, token: &str) -> Option<Reservation> {
-        let handle = TokenKey::new(&self.driver.router().key_secret()?).open(token)?;
+        let handle = self.driver.router().token_key()?.open(token)?;
         let backend = Arc::new(self.clone());
         Some(Reservation::from_handle(
             backend,

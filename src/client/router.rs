@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
-use ratelimit_core::api::{ConnectError, Error};
+use ratelimit_core::api::{ConnectError, Error, TokenKey};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::routes::ReplicaRoutes;
 use ratelimit_core::routing::KeyHasher;
@@ -237,8 +237,9 @@ impl ClientRouter {
         self.state.lock().cluster_id()
     }
 
-    pub(crate) fn key_secret(&self) -> Option<[u8; 16]> {
-        self.state.lock().cluster.map(|cluster| cluster.key_secret)
+    pub(crate) fn token_key(&self) -> Option<TokenKey> {
+        let cluster = self.state.lock().cluster?;
+        Some(TokenKey::new(cluster.id, &cluster.key_secret))
     }
 
     /// Returns the addresses of all known nodes, which serve as additional seeds.

@@ -469,7 +469,10 @@ impl Dispatcher {
 
     /// Returns the key of the cluster's reservation tokens.
     pub(crate) fn token_key(&self) -> &TokenKey {
-        let derive = || TokenKey::new(&self.backend().welcome(VERSIONS.1).key_secret);
+        let derive = || {
+            let welcome = self.backend().welcome(VERSIONS.1);
+            TokenKey::new(welcome.cluster, &welcome.key_secret)
+        };
         self.inner.token_key.get_or_init(derive)
     }
 

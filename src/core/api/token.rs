@@ -3,7 +3,8 @@
 //!
 //! A token is `base64url(nonce || ciphertext || tag)` under ChaCha20-Poly1305 (RFC 8439). The nonce
 //! is an HMAC of the plaintext, as in SIV (RFC 5297), so the same reservation always has the same
-//! token. Both keys are derived from the cluster's key secret, so every node accepts it.
+//! token. Both keys are derived from the cluster's key secret and id, so every node accepts it.
+//! A cluster that was restored from a backup has the same secret but a new id, and so does not.
 //!
 //! Tokens need no replay protection: each part of a reservation can be closed only once.
 
@@ -26,8 +27,9 @@ pub struct TokenKey {
 }
 
 impl TokenKey {
-    pub fn new(key_secret: &[u8; 16]) -> Self {
-        let master = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(key_secret);
+    pub fn new(cluster: u128, key_secret: &[u8; 16]) -> Self {
+        let material = [*key_secret, cluster.to_le_bytes()].concat();
+        let master = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(&material);
         let cipher = master.expand(&[b"cipher"], &CHACHA20_POLY1305);
         let nonces = master.expand(&[b"nonces"], hmac::HMAC_SHA256);
         Self {
@@ -79,12 +81,14 @@ mod tests {
 
     #[test]
     fn a_token_is_deterministic_opaque_and_valid_only_in_its_cluster() {
-        let [node, peer, stranger] = [1, 1, 2].map(|byte| TokenKey::new(&[byte; 16]));
+        let [node, peer, stranger] = [1, 1, 2].map(|byte| TokenKey::new(1, &[byte; 16]));
         let token = node.seal(&handle(7));
         assert_eq!(peer.seal(&handle(7)), token);
         assert_ne!(node.seal(&handle(8))[..16], token[..16], "a new nonce");
         assert_eq!(peer.open(&token), Some(handle(7)));
         assert_eq!(stranger.open(&token), None);
+        let restored = TokenKey::new(2, &[1; 16]);
+        assert_eq!(restored.open(&token), None);
 
         let is_url_safe = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         assert!(token.chars().all(is_url_safe), "{token}");
@@ -94,7 +98,7 @@ mod tests {
 
     #[test]
     fn an_altered_truncated_or_extended_token_is_rejected() {
-        let key = TokenKey::new(&[1; 16]);
+        let key = TokenKey::new(1, &[1; 16]);
         let token = key.seal(&handle(7));
         for position in 0..token.len() {
             assert_eq!(key.open(&token[..position]), None);
