@@ -9,6 +9,7 @@ use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
     KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, RingStatus,
 };
+use ratelimit_core::protocol::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use ratelimit_core::protocol::client::PolicyKey;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
@@ -137,6 +138,31 @@ impl Admin {
         }
     }
 
+    /// Begins a backup, for `ratelimitctl`.
+    #[doc(hidden)]
+    pub async fn backup_header(&self) -> Result<BackupHeader, Error> {
+        match self.call(&AdminRequest::BackupHeader).await? {
+            AdminResponse::BackupHeader(header) => Ok(header),
+            _ => Err(Error::UnexpectedResponse),
+        }
+    }
+
+    /// Reads some of the requested slots that the node serves, for `ratelimitctl`.
+    #[doc(hidden)]
+    pub async fn backup_page(
+        &self,
+        request: BackupPageRequest,
+        timeout: Duration,
+    ) -> Result<BackupPage, Error> {
+        match self
+            .call_within(timeout, &AdminRequest::BackupPage(request))
+            .await?
+        {
+            AdminResponse::BackupPage(page) => Ok(page),
+            _ => Err(Error::UnexpectedResponse),
+        }
+    }
+
     /// Returns the node's view of the cluster.
     pub async fn ring(&self) -> Result<RingStatus, Error> {
         match self.call(&AdminRequest::RingStatus).await? {
@@ -239,15 +265,23 @@ impl Admin {
 
     /// Sends a request, and converts an error response into `Err`.
     async fn call(&self, request: &AdminRequest<'_>) -> Result<AdminResponse, Error> {
+        self.call_within(self.timeout, request).await
+    }
+
+    async fn call_within(
+        &self,
+        timeout: Duration,
+        request: &AdminRequest<'_>,
+    ) -> Result<AdminResponse, Error> {
         let mut encoded = Vec::new();
         frame::encode_within(MAX_ADMIN_REQUEST_BYTES, request, &mut encoded).map_err(|error| {
             let reason = error.to_string();
             WireError::Malformed { reason }
         })?;
 
-        let Ok(result) = tokio::time::timeout(self.timeout, self.round_trip(&encoded)).await else {
+        let Ok(result) = tokio::time::timeout(timeout, self.round_trip(&encoded)).await else {
             return Err(Error::Timeout {
-                after: self.timeout,
+                after: timeout,
                 may_have_counted: true,
             });
         };

@@ -7,11 +7,12 @@ use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeCommand, NodeState, NodeStatus,
     RingNode,
 };
+use ratelimit_core::protocol::backup::{BackupPage, BackupPageRequest, BackupPolicies};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::replicas::ReplicaLink;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::{SLOT_COUNT, Slot};
-use ratelimit_engine::{Engine, clock};
+use ratelimit_engine::{Engine, backup, clock};
 
 use super::activity::ActivityHistory;
 use super::audit::{Actor, admin_change};
@@ -112,6 +113,10 @@ impl AdminApi {
                 AdminResponse::Activity(self.activity.report(clock::mono_now(), max_samples).into())
             }
             AdminRequest::Init(_) => AdminResponse::Init(InitOutcome::Exists),
+            AdminRequest::BackupHeader => AdminResponse::BackupHeader(backup::header(engine)),
+            AdminRequest::BackupPage(request) => {
+                AdminResponse::BackupPage(self.backup_page(request).await?)
+            }
             AdminRequest::RingStatus => {
                 AdminResponse::RingStatus(controller::ring_status(engine, cluster).await.into())
             }
@@ -138,6 +143,15 @@ impl AdminApi {
                 AdminResponse::Applied(self.apply_policies(Some(*expected), text).await?)
             }
         })
+    }
+
+    async fn backup_page(&self, request: &BackupPageRequest) -> Result<BackupPage, WireError> {
+        let parts = backup::read_page(&self.engine, request.clone()).await?;
+        // After the rows, so that the policies have the tiers that their overrides name.
+        let ActivePolicies { version, text, .. } = self.cluster.active_policies().to_admin();
+        let is_newer = version > request.policy_version;
+        let policies = is_newer.then_some(BackupPolicies { version, text });
+        Ok(BackupPage { parts, policies })
     }
 
     /// Runs `work` on the blocking pool. It may visit tens of thousands of policies, which would

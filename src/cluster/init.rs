@@ -12,6 +12,9 @@
 //!    cluster exists while one of its members keeps dialling it.
 //!
 //! The other nodes then join the founder as they would join any cluster.
+//!
+//! With `--restore`, the operator sends a backup straight to the founder, which initializes its data
+//! directory from it after the same checks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,12 +24,15 @@ use parking_lot::Mutex;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Client, Error};
 use ratelimit_core::protocol::admin::{InitOutcome, InitStep};
+use ratelimit_core::protocol::backup::RestoreStep;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::clock::mono_now;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+
+use crate::upload::BackupUpload;
 
 /// How long the founder waits for a seed.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,6 +57,7 @@ pub struct ClusterInit<'a> {
     started: MonoTime,
     /// When a member of a cluster last dialled this node.
     last_dialled: Mutex<Option<MonoTime>>,
+    upload: BackupUpload,
 }
 
 impl<'a> ClusterInit<'a> {
@@ -60,6 +67,7 @@ impl<'a> ClusterInit<'a> {
         advertise: &'a str,
         credentials: &'a Credentials,
         expected_cluster: Option<u128>,
+        upload: BackupUpload,
     ) -> Self {
         Self {
             seeds: seeds.iter().map(String::as_str).collect(),
@@ -69,6 +77,7 @@ impl<'a> ClusterInit<'a> {
             should_create: watch::Sender::new(false),
             started: mono_now(),
             last_dialled: Mutex::new(None),
+            upload,
         }
     }
 
@@ -96,8 +105,8 @@ impl<'a> ClusterInit<'a> {
     }
 
     /// # Errors
-    /// [`WireError::CommandRefused`] if the join lists do not determine a single founder, or this
-    /// node expects an existing cluster.
+    /// [`WireError::CommandRefused`] if the join lists do not determine a single founder, this
+    /// node expects an existing cluster, or a backup cannot be restored.
     pub async fn handle(&self, step: InitStep<'_>) -> Result<InitOutcome, WireError> {
         if *self.should_create.borrow() {
             return Ok(being_created());
@@ -116,25 +125,84 @@ impl<'a> ClusterInit<'a> {
 
         let founder = *self.seeds.first().expect("a waiting node has seeds");
         match step {
-            InitStep::Create(theirs) | InitStep::Confirm(theirs) if theirs != founder => {
-                Err(WireError::CommandRefused {
-                    reason: format!(
-                        "the join lists differ: that of {} has {founder} as its lowest address, \
+            InitStep::Create(theirs)
+            | InitStep::Confirm(theirs)
+            | InitStep::Restore {
+                step: RestoreStep::Begin {
+                    founder: theirs, ..
+                },
+                ..
+            } if theirs != founder => Err(WireError::CommandRefused {
+                reason: format!(
+                    "the join lists differ: that of {} has {founder} as its lowest address, \
                          and another has {theirs}; start every node with the same --join list",
-                        self.advertise
-                    ),
-                })
-            }
+                    self.advertise
+                ),
+            }),
             InitStep::Request if self.advertise != founder => {
                 let step = InitStep::Create(founder);
                 self.send_step(founder, step, CREATE_TIMEOUT).await
             }
-            InitStep::Request | InitStep::Create(_) => self.create_cluster(founder).await,
+            InitStep::Request | InitStep::Create(_) => self.create_cluster(founder, None).await,
             InitStep::Confirm(_) => Ok(InitOutcome::Confirmed),
+            InitStep::FindFounder => Ok(InitOutcome::Founder(founder.to_owned())),
+            InitStep::Restore { upload, step } => self.restore(founder, upload, step).await,
         }
     }
 
-    async fn create_cluster(&self, founder: &str) -> Result<InitOutcome, WireError> {
+    async fn restore(
+        &self,
+        founder: &str,
+        upload: u64,
+        step: RestoreStep<'_>,
+    ) -> Result<InitOutcome, WireError> {
+        match step {
+            RestoreStep::Begin {
+                accept_stale_usage,
+                wall_ms,
+                ..
+            } => {
+                // The seeds are asked again at the end. Asking now avoids a futile upload.
+                let outcome = self.confirm_with_seeds(founder).await?;
+                if outcome == InitOutcome::Confirmed {
+                    self.upload.begin(upload, accept_stale_usage, wall_ms)?;
+                }
+                Ok(outcome)
+            }
+            RestoreStep::Data(bytes) => {
+                self.upload.write(upload, bytes)?;
+                Ok(InitOutcome::Confirmed)
+            }
+            RestoreStep::Finish => self.create_cluster(founder, Some(upload)).await,
+        }
+    }
+
+    /// Creates the cluster, from the backup in `upload` if there is one.
+    async fn create_cluster(
+        &self,
+        founder: &str,
+        upload: Option<u64>,
+    ) -> Result<InitOutcome, WireError> {
+        let outcome = self.confirm_with_seeds(founder).await?;
+        if outcome != InitOutcome::Confirmed {
+            return Ok(outcome);
+        }
+
+        // Of two concurrent requests, only the first creates the cluster. All requests run in one
+        // task, and nothing below awaits.
+        if *self.should_create.borrow() {
+            return Ok(being_created());
+        }
+        if let Some(upload) = upload {
+            self.upload.finish(upload)?;
+        }
+        self.should_create.send_replace(true);
+        let seeds = self.seeds.iter().map(|&seed| seed.to_owned());
+        Ok(InitOutcome::Created(seeds.collect()))
+    }
+
+    /// Returns [`InitOutcome::Confirmed`] if every other seed waits for this founder.
+    async fn confirm_with_seeds(&self, founder: &str) -> Result<InitOutcome, WireError> {
         let others = self.seeds.iter().skip(1);
         let step = InitStep::Confirm(founder);
 
@@ -150,16 +218,7 @@ impl<'a> ClusterInit<'a> {
         let refusal = replies
             .into_iter()
             .find(|reply| *reply != Ok(InitOutcome::Confirmed));
-        if let Some(refusal) = refusal {
-            return refusal;
-        }
-
-        // Of two concurrent requests, only the first reports that it has created the cluster.
-        if self.should_create.send_replace(true) {
-            return Ok(being_created());
-        }
-        let seeds = self.seeds.iter().map(|&seed| seed.to_owned());
-        Ok(InitOutcome::Created(seeds.collect()))
+        refusal.unwrap_or(Ok(InitOutcome::Confirmed))
     }
 
     /// Sends `step` to a seed. One that cannot be reached yields [`InitOutcome::Pending`].

@@ -57,6 +57,7 @@ pub(crate) mod replication;
 #[cfg(test)]
 mod test_util;
 pub(crate) mod transfer;
+pub mod upload;
 
 use std::sync::Arc;
 

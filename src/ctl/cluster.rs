@@ -81,6 +81,11 @@ impl<'a> ClusterClient<'a> {
         Ok(join_all(requests).await)
     }
 
+    /// The connection to a node that has answered the latest poll.
+    pub(crate) fn connection(&self, reply: &NodeReply) -> Option<&Admin> {
+        self.poller.as_ref()?.connection(reply.node)
+    }
+
     fn poller(&mut self) -> Result<&mut ClusterPoller, CliError> {
         let poller = match self.poller.take() {
             Some(poller) => poller,

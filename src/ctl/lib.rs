@@ -4,6 +4,7 @@
 //! [`commands`] builds a value that implements [`output::Render`], so it can be printed as text or
 //! as JSON. Commands that need the view of every node use [`cluster`].
 
+mod atomic_file;
 mod cluster;
 mod commands;
 mod connect;
@@ -86,6 +87,10 @@ enum Command {
     Slot(commands::slot::SlotArgs),
     /// Create a cluster, check its health, set its replica count, or recover from a data loss
     Cluster(commands::cluster::ClusterArgs),
+    /// Back up the policies, overrides, blocks and usage of a running cluster
+    Backup(commands::backup::BackupArgs),
+    /// Create a single node's data directory from a backup
+    Restore(commands::backup::restore::RestoreArgs),
     /// Show the most requested and most denied keys
     Hot(commands::hot::HotArgs),
     /// Show a live dashboard of the cluster
@@ -136,6 +141,8 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
         Command::Ring(args) => block_on(args.run(connector, output)),
         Command::Slot(args) => block_on(args.run(connector, output)),
         Command::Cluster(args) => block_on(args.run(connector, output)),
+        Command::Backup(args) => block_on(args.run(connector, output)),
+        Command::Restore(args) => args.run(output),
         Command::Hot(args) => block_on(args.run(connector, output)),
         Command::Node(args) => block_on(args.run(connector, output)),
         Command::Reset(args) => block_on(args.run(connector, output)),

@@ -22,7 +22,7 @@
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
 //! runs the [`checkpointer`] in the background, and updates the [`key_budgets`] from the
-//! [`disk_space`].
+//! [`disk_space`]. [`backup`] copies the rows to a file, and builds a data directory from one.
 //!
 //! Applications get [`Limiter`] and [`config`] from the `distributed-rate-limiter` crate.
 //! Everything else is internal to the workspace.
@@ -35,6 +35,7 @@
 )]
 
 pub mod algorithm;
+pub mod backup;
 #[doc(hidden)]
 pub mod bench;
 mod checkpointer;

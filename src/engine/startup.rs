@@ -244,8 +244,7 @@ pub fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
         path: path.clone(),
         create: options.create,
         new_identity,
-        // An unreadable boot ID is treated as a reboot.
-        boot: BootId::parse(&clock::boot_id()).unwrap_or_else(|| BootId(rand::random())),
+        boot: current_boot(),
         slot_clocks: Arc::clone(&slot_clocks),
     })?;
     if options.create && !store.open_state().created {
@@ -262,8 +261,13 @@ pub fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
     })
 }
 
+/// The machine's boot ID. An unreadable one is treated as a reboot.
+pub(crate) fn current_boot() -> BootId {
+    BootId::parse(&clock::boot_id()).unwrap_or_else(|| BootId(rand::random()))
+}
+
 /// The identity to use if the data directory turns out to be new.
-fn new_identity(role: NodeRole) -> NodeIdentity {
+pub(crate) fn new_identity(role: NodeRole) -> NodeIdentity {
     match role {
         NodeRole::Standalone | NodeRole::Bootstrap => NodeIdentity {
             node: NodeId(rand::random()),

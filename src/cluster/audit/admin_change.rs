@@ -3,6 +3,7 @@
 use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, InitOutcome, InitStep, NodeCommand,
 };
+use ratelimit_core::protocol::backup::RestoreStep;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{NodeId, Role};
 
@@ -45,7 +46,19 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
         {
             return None;
         }
-        AdminRequest::Init(_) => entry("cluster.init"),
+        AdminRequest::Init(InitStep::Request | InitStep::Create(_) | InitStep::Confirm(_)) => {
+            entry("cluster.init")
+        }
+        AdminRequest::Init(InitStep::Restore { step, .. }) => match step {
+            RestoreStep::Begin {
+                accept_stale_usage, ..
+            } => entry("cluster.begin-restore")
+                .with_new(format_args!("accept_stale_usage={accept_stale_usage}")),
+            RestoreStep::Data(_) => return None,
+            RestoreStep::Finish => entry("cluster.restore"),
+        },
+        // It changes nothing, but copies all data out of the cluster.
+        AdminRequest::BackupHeader => entry("cluster.begin-backup"),
         AdminRequest::Inspect(_)
         | AdminRequest::Policies
         | AdminRequest::NodeStatus
@@ -54,6 +67,8 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
         | AdminRequest::ActivePolicies
         | AdminRequest::Slot(_)
         | AdminRequest::Hot
+        | AdminRequest::Init(InitStep::FindFounder)
+        | AdminRequest::BackupPage(_)
         | AdminRequest::Activity { .. } => return None,
     })
 }

@@ -17,8 +17,8 @@ impl LossAlert {
         if self.is_raised && !was_raised {
             tracing::warn!(
                 slots,
-                "slots lost data, including any stored overrides; restore those from an export with \
-                 `ratelimitctl override import`, then clear this alert with `ratelimitctl cluster \
+                "slots lost data, including any stored overrides; recover those from your latest \
+                 `ratelimitctl backup`, then clear this alert with `ratelimitctl cluster \
                  acknowledge-loss`. Calendar quotas in these slots are unavailable until their period \
                  ends, unless you set a key's usage with `ratelimitctl usage`, and concurrency limits \
                  for max_ttl. `acknowledge-loss --resume` serves them at once from what has survived"

@@ -211,7 +211,8 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         let slots = plural(quarantined, "slot");
         let cause = format!("the counts of {slots} were lost and their keys are quarantined");
         let action = "Wait: each key recovers one window of its policy after the loss. \
-                      `ratelimitctl usage --set` restores a key at once.";
+                      `ratelimitctl usage --set` restores a key at once, and \
+                      `ratelimitctl cluster acknowledge-loss --resume` accepts the stale usage of all.";
         faults.push(Fault {
             slots: quarantined,
             effect: "are fully or partly unavailable".to_owned(),
@@ -335,7 +336,7 @@ fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         let slots = plural(lost, "slot");
         faults.push(Fault::new(
             format!("{slots} lost data, including any stored overrides"),
-            "Restore the overrides with `ratelimitctl override import`, then run \
+            "Recover the overrides from your latest backup, then run \
              `ratelimitctl cluster acknowledge-loss`. With `--resume`, that also ends the quarantine.",
         ));
     }

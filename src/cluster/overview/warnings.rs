@@ -58,8 +58,8 @@ fn failed_storage(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 pub fn lost_slots_warning(count: u64) -> Option<String> {
     (count > 0).then(|| {
         format!(
-            "{} lost data, including any stored overrides; restore those from an export with \
-             `override import`, then clear this alert with `cluster acknowledge-loss`",
+            "{} lost data, including any stored overrides; recover those from your latest \
+             backup, then clear this alert with `cluster acknowledge-loss`",
             plural(count, "slot")
         )
     })

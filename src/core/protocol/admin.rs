@@ -13,6 +13,7 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
+use super::backup::{BackupHeader, BackupPage, BackupPageRequest, RestoreStep};
 use super::client::PolicyKey;
 use super::error::WireError;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
@@ -49,6 +50,10 @@ pub enum AdminRequest<'a> {
     },
     /// A step of creating a cluster. Any member of a cluster returns [`InitOutcome::Exists`].
     Init(#[serde(borrow)] InitStep<'a>),
+    /// Begins a backup.
+    BackupHeader,
+    /// Reads rows for a backup.
+    BackupPage(BackupPageRequest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +74,8 @@ pub enum AdminResponse {
     Hot(Box<HotKeys>),
     Activity(Box<NodeActivity>),
     Init(InitOutcome),
+    BackupHeader(BackupHeader),
+    BackupPage(BackupPage),
 }
 
 /// The steps by which nodes with empty data directories create a cluster. The *founder* is the
@@ -81,6 +88,16 @@ pub enum InitStep<'a> {
     Create(&'a str),
     /// From the founder at this address to a seed, which confirms that it waits for that founder.
     Confirm(&'a str),
+    /// From an operator to any node, which returns the address of its founder.
+    FindFounder,
+    /// From an operator to the founder, in place of `Create`.
+    Restore {
+        /// A random id that all steps of one attempt share.
+        upload: u64,
+        /// The step.
+        #[serde(borrow)]
+        step: RestoreStep<'a>,
+    },
 }
 
 /// The result of `Admin::init_cluster`.
@@ -92,9 +109,12 @@ pub enum InitOutcome {
     Exists,
     /// No cluster can be created yet, for this reason. Nothing has changed; try again.
     Pending(String),
-    /// A seed's consent to the founder. Only nodes receive this.
+    /// A seed's consent to the founder, or the founder's to the next step of a restore.
     #[doc(hidden)]
     Confirmed,
+    /// The address of the founder.
+    #[doc(hidden)]
+    Founder(String),
 }
 
 /// A command that changes cluster membership or settings. "The node" is the one that receives it.

@@ -12,6 +12,7 @@
 
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod admin;
+pub mod backup;
 pub mod batch;
 pub mod bounded;
 pub mod client;

@@ -1,5 +1,6 @@
 //! The subcommands, one module each.
 
+pub(crate) mod backup;
 pub(crate) mod certs;
 pub(crate) mod check;
 pub(crate) mod cluster;

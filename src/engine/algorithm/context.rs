@@ -61,7 +61,7 @@ impl WallTime {
         self.unix_ms.saturating_sub(self.max_error_ms)
     }
 
-    pub(super) const fn latest_ms(self) -> u64 {
+    pub(crate) const fn latest_ms(self) -> u64 {
         self.unix_ms.saturating_add(self.max_error_ms)
     }
 }

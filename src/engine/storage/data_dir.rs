@@ -4,6 +4,7 @@
 //! DIR/lock        held by the process that uses the directory
 //! DIR/watermark   see `watermark.rs`
 //! DIR/db/         RocksDB
+//! DIR/db.staged/  a restore that has not finished; see `staged.rs`
 //! DIR/set-aside/  a numbered directory for each `db` and `watermark` that were damaged or stale
 //! ```
 
@@ -18,7 +19,16 @@ use super::store::StoreError;
 
 /// A directory with only these entries counts as empty: our own files from before the database was
 /// created, the default certificate directory, and what file systems put at the root of a disk.
-const IGNORED_ENTRIES: [&str; 5] = ["lock", "watermark", SET_ASIDE, "certs", "lost+found"];
+const IGNORED_ENTRIES: [&str; 6] = [
+    "lock",
+    "watermark",
+    STAGED,
+    SET_ASIDE,
+    "certs",
+    "lost+found",
+];
+
+const STAGED: &str = "db.staged";
 
 /// Lies inside the data directory, which may be a mount point and so cannot be renamed.
 const SET_ASIDE: &str = "set-aside";
@@ -38,6 +48,7 @@ pub(super) struct DataDir {
     pub(super) lock: PathBuf,
     pub(super) watermark: PathBuf,
     pub(super) db: PathBuf,
+    pub(super) staged: PathBuf,
 }
 
 /// What a path contains, going by file names alone.
@@ -64,6 +75,7 @@ impl DataDir {
             lock: root.join("lock"),
             watermark: root.join("watermark"),
             db: root.join("db"),
+            staged: root.join(STAGED),
         }
     }
 
@@ -104,6 +116,14 @@ impl DataDir {
     pub(super) fn create(&self) -> io::Result<()> {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700).recursive(true).create(&self.db)
+    }
+
+    /// Deletes what a restore has left behind, if anything. The caller must hold the lock.
+    pub(super) fn remove_staged(&self) -> io::Result<()> {
+        match fs::remove_dir_all(&self.staged) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
     }
 
     /// Syncs the directory and its parent, so that new entries survive a power loss.

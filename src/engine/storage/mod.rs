@@ -30,11 +30,13 @@ pub(crate) mod recovery;
 pub(crate) mod replicated;
 pub(crate) mod rocks;
 pub(crate) mod row_writer;
+pub(crate) mod staged;
 pub mod store;
 pub(crate) mod timings;
 pub mod waiter;
 pub(crate) mod watermark;
 
+pub(crate) use meta::FORMAT_VERSION;
 pub use meta::NodeIdentity;
 
 #[cfg(test)]

@@ -37,6 +37,8 @@ pub enum OpenError {
     NotADirectory { path: PathBuf },
     #[error("data directory {path} is empty; mount its disk, or {FIRST_START_HINT}")]
     Empty { path: PathBuf },
+    #[error("data directory {path} already holds a node's data; restore into an empty directory")]
+    NotEmpty { path: PathBuf },
     #[error("{path} is not a data directory: it contains `{name}`; use an empty directory")]
     NotADatabase { path: PathBuf, name: String },
     #[error("data directory {path} is used by another process; stop it or set data_dir")]

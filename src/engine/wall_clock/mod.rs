@@ -111,6 +111,12 @@ impl WallClockMonitor {
         self.update(|trust, _| trust.await_peers());
     }
 
+    /// The latest Unix time that it can be now, or `None` while the clock cannot be trusted.
+    pub(crate) fn latest_ms(&self) -> Option<u64> {
+        let time = self.trusted_time(clock::wall_and_boot_now());
+        time.map(WallTime::latest_ms)
+    }
+
     /// Applies `change`, evaluates the clock and publishes the result.
     fn update(&self, change: impl FnOnce(&mut ClockTrust, ClockReading)) -> ClockHealth {
         let mut trust = self.trust.lock();

@@ -5,6 +5,7 @@ use futures_util::future::{join, join_all};
 use ratelimit_client::transport::endpoint::{QuicSocket, ServerEndpointConfig};
 use ratelimit_cluster::controller::{ClusterOptions, join_cluster};
 use ratelimit_cluster::init::ClusterInit;
+use ratelimit_cluster::upload::BackupUpload;
 use ratelimit_engine::NodeRole;
 
 use super::error::StartError;
@@ -16,6 +17,7 @@ pub(super) async fn wait_for_cluster(
     options: &ClusterOptions<'_>,
     sockets: &[QuicSocket],
     config: &ServerEndpointConfig,
+    upload: BackupUpload,
 ) -> Result<NodeRole, StartError> {
     let mut endpoints = Vec::new();
     for socket in sockets.iter().filter_map(QuicSocket::duplicate) {
@@ -34,6 +36,7 @@ pub(super) async fn wait_for_cluster(
         &options.advertise,
         options.credentials,
         options.config.id,
+        upload,
     );
 
     // The endpoints are served until `finish` is dropped, which happens once the role is known.

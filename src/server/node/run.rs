@@ -11,6 +11,7 @@ use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile, to_versi
 use ratelimit_cluster::gossip::policies::selector::PolicyFileState;
 use ratelimit_cluster::open_engine;
 use ratelimit_cluster::proxy::RequestRouter;
+use ratelimit_cluster::upload::BackupUpload;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::block_on;
@@ -138,6 +139,7 @@ impl Node {
                 &cluster_options,
                 &sockets,
                 &endpoint_config,
+                BackupUpload::new(options.data_dir.clone(), options.max_clock_error),
             ))
             .await?
         } else {

@@ -11,6 +11,7 @@ use crate::protocol::admin::{
     InitStep, KeyInspection, LimitInspection, NodeActivity, NodeCommand, NodeStatus,
     PolicyActivity, PolicySummary,
 };
+use crate::protocol::backup::{BackupHeader, BackupPage, BackupPolicies, SlotPart};
 use crate::protocol::client::{
     CheckRequest, EarlyDecision, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
     ResponseBody, WireDecision, WireSource, WireUsage,
@@ -523,6 +524,34 @@ fn admin_response_encodings_are_stable() {
     for (response, golden) in cases {
         assert_golden(&response, golden);
     }
+}
+
+#[test]
+fn what_backup_files_store_has_a_stable_encoding() {
+    let header = BackupHeader {
+        storage_format: 1,
+        cluster: 2,
+        key_secret: [3; 16],
+        taken_at_ms: 4,
+    };
+    assert_golden(&header, "1300000001020303030303030303030303030303030304");
+
+    let part = SlotPart {
+        slot: crate::types::Slot::new(1).unwrap(),
+        rows: vec![(2, vec![3])],
+        next: Some(4),
+        clock_ms: 5,
+        latest_wall_ms: Some(6),
+    };
+    let policies = BackupPolicies {
+        version: 7,
+        text: "a".to_owned(),
+    };
+    let page = BackupPage {
+        parts: vec![part],
+        policies: Some(policies),
+    };
+    assert_golden(&page, "0f000000010101020103010405010601070161");
 }
 
 #[test]

@@ -12,9 +12,10 @@ use crate::format::{NodeId, duration, escape, millis, number};
 use crate::output::{self, Output, Page, Render};
 use crate::prompt::confirm;
 
-const MAY_BE_MISSING: &str = "A surviving copy lacks the grants, blocks and override changes that \
-    had not reached it, and any rows that were corrupt. A slot without a copy starts from zero. \
-    Keys can exceed their limits by the missing grants, and deleted overrides can return.";
+const MAY_BE_MISSING: &str = "A surviving copy or a restored backup lacks the grants, blocks and \
+    override changes that had not reached it, and any rows that were corrupt. A slot without a copy \
+    starts from zero. Keys can exceed their limits by the missing grants, and deleted overrides can \
+    return.";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct AcknowledgeLossArgs {

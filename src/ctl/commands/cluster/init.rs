@@ -1,5 +1,6 @@
 //! `cluster init`: creates a cluster from the nodes that are waiting for one.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use ratelimit_client::InitOutcome;
@@ -9,6 +10,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::cluster::{ClusterClient, ClusterSnapshot};
+use crate::commands::backup::restore::{BackupFile, RestoreOutput};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, plural};
@@ -23,6 +25,12 @@ pub(super) struct InitArgs {
     /// How long to wait for the nodes to start
     #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = parse_duration)]
     wait: Duration,
+    /// Start from this backup; the cluster that it was taken from must be stopped
+    #[arg(long, value_name = "FILE")]
+    restore: Option<PathBuf>,
+    /// Skip the quarantine; keys can exceed their limits by what was granted since the backup
+    #[arg(long, requires = "restore")]
+    accept_stale_usage: bool,
 }
 
 impl InitArgs {
@@ -34,15 +42,24 @@ impl InitArgs {
     }
 
     async fn init(&self, connector: &Connector) -> Result<InitOutput, CliError> {
+        let backup = self.restore.as_deref().map(BackupFile::open).transpose()?;
         let started = mono_now();
         loop {
-            let error = match request_init(connector).await {
+            let outcome = match &backup {
+                Some(backup) => {
+                    Box::pin(backup.init_cluster(connector, self.accept_stale_usage)).await
+                }
+                None => request_init(connector).await,
+            };
+            let error = match outcome {
                 Ok(InitOutcome::Created(seeds)) => {
+                    let restored = backup.map(|backup| backup.output(self.accept_stale_usage));
                     let wait = async |cluster: &mut ClusterClient<'_>| {
-                        wait_until_formed(connector, cluster, seeds.len()).await
+                        wait_until_formed(connector, cluster, seeds.len(), restored).await
                     };
                     return ClusterClient::scope(connector, wait).await;
                 }
+                Ok(InitOutcome::Exists) if backup.is_some() => return Err(cluster_exists()),
                 Ok(InitOutcome::Exists) => return Ok(InitOutput::default()),
                 Ok(InitOutcome::Pending(reason)) => {
                     CliError::message(Exit::Unreachable, escape(&reason))
@@ -63,6 +80,14 @@ impl InitArgs {
     }
 }
 
+fn cluster_exists() -> CliError {
+    let message = "the nodes already have a cluster, and a backup can only start a new one";
+    CliError::message(Exit::Rejected, message).hint(
+        "if a node has logged `restored a backup`, an earlier attempt succeeded; otherwise stop \
+         every node of that cluster, and start the new ones with empty data directories",
+    )
+}
+
 async fn request_init(connector: &Connector) -> Result<InitOutcome, CliError> {
     let admin = connector
         .connect_admin(connector.endpoints(), INIT_TIMEOUT)
@@ -77,13 +102,15 @@ async fn wait_until_formed(
     connector: &Connector,
     cluster: &mut ClusterClient<'_>,
     seeds: usize,
+    restored: Option<RestoreOutput>,
 ) -> Result<InitOutput, CliError> {
     let mut stall_detector = StallDetector::default();
     loop {
         // The endpoints do not respond until they have joined.
         let replies = cluster.poll().await.unwrap_or_default();
-        if replies.is_empty() {
-            // The founder may have crashed before it stored the cluster.
+        if replies.is_empty() && restored.is_none() {
+            // The founder may have crashed before it stored the cluster. A restore is stored before
+            // the founder responds.
             request_init(connector).await.ok();
         }
 
@@ -98,6 +125,7 @@ async fn wait_until_formed(
                 created: true,
                 nodes: Some(nodes as u64),
                 replicas: Some(redundancy.possible),
+                restored,
             });
         }
 
@@ -123,6 +151,8 @@ struct InitOutput {
     created: bool,
     nodes: Option<u64>,
     replicas: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored: Option<RestoreOutput>,
 }
 
 impl Render for InitOutput {
@@ -140,5 +170,8 @@ impl Render for InitOutput {
             format!("{created}; it tolerates the loss of any one")
         };
         page.line(&summary);
+        if let Some(restored) = &self.restored {
+            restored.render(page);
+        }
     }
 }

@@ -22,6 +22,7 @@ use crate::output::Output;
 const HELP: &str = "\
 Examples:
   ratelimitctl cluster init
+  ratelimitctl cluster init --restore limits.backup
   ratelimitctl cluster status
   ratelimitctl cluster status --node limits-2.example:7400
   ratelimitctl cluster set replicas 3
@@ -45,7 +46,7 @@ enum ClusterCommand {
     /// data directory. The command returns when all of them have joined and the replicas are in
     /// sync.
     ///
-    /// If the cluster already exists, it changes nothing and exits with 0.
+    /// If the cluster already exists, it changes nothing and exits with 0, or with --restore with 4.
     Init(InitArgs),
     /// Show the health of the cluster, or with --node the health and counters of one node
     ///
@@ -81,9 +82,9 @@ enum ClusterCommand {
     },
     /// Clear the alert about slots that lost their stored overrides
     ///
-    /// A slot that loses data may lose overrides and blocks of its keys. Restore them with
-    /// `override import` first. Without --resume, this only clears the alert. Stored `unlimited`
-    /// overrides then apply again.
+    /// A slot that loses data may lose overrides and blocks of its keys. Recover them from a backup
+    /// first. Without --resume, this only clears the alert. Stored `unlimited` overrides then apply
+    /// again. After a restore, --resume accepts the backup's stale usage.
     ///
     /// Exits with 1 if any node could not be reached.
     AcknowledgeLoss(AcknowledgeLossArgs),

@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use tempfile::NamedTempFile;
 
 use super::{OverrideObject, retry};
+use crate::atomic_file::AtomicFile;
 use crate::connect::Connector;
-use crate::error::{CliError, Exit};
+use crate::error::CliError;
 use crate::format::{duration, escape, plural};
 use crate::output::{Column, Output, Page, Render, StdoutError};
 
@@ -140,25 +140,10 @@ impl ExportArgs {
             return Ok(());
         }
 
-        // Renaming over a device or a link would replace it instead of writing to it.
-        if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
-            let message = format!("{} is not a regular file", path.display());
-            return Err(CliError::message(Exit::Usage, message).hint("pass `-` to write to stdout"));
-        }
-        let write_error = |error: io::Error| {
-            let context = format!("cannot write {}", path.display());
-            CliError::usage(anyhow::Error::new(error).context(context))
-        };
-
-        // Write beside the destination and rename, so that a failed export leaves the old file.
-        let dir = path
-            .parent()
-            .filter(|dir| !dir.as_os_str().is_empty())
-            .unwrap_or_else(|| Path::new("."));
-        let file = NamedTempFile::new_in(dir).map_err(write_error)?;
+        let file = AtomicFile::create(path)?;
+        let write_error = |error| file.write_error(error);
         let exported = self.write(connector, file.as_file(), write_error).await?;
-        file.as_file().sync_all().map_err(write_error)?;
-        file.persist(path).map_err(|it| write_error(it.error))?;
+        file.commit()?;
         Ok(output.print(&ExportOutput { exported })?)
     }
 

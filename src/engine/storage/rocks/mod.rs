@@ -61,6 +61,7 @@ impl RocksStore {
         let Some(lock) = DirLock::acquire(&dir).map_err(io_error)? else {
             return Err(OpenError::InUse { path: path.clone() });
         };
+        dir.remove_staged().map_err(io_error)?;
 
         let (mut watermark_file, watermark) =
             WatermarkFile::open(&dir.watermark).map_err(io_error)?;
@@ -425,7 +426,7 @@ impl fmt::Debug for RocksStore {
 
 /// Whether the database has to be created. Fails if the directory is unusable, or if it has no
 /// database and `may_create` is false.
-fn needs_creation(dir: &DataDir, may_create: bool) -> Result<bool, OpenError> {
+pub(super) fn needs_creation(dir: &DataDir, may_create: bool) -> Result<bool, OpenError> {
     let path = dir.root.clone();
     let content = dir.content();
     match content.map_err(|error| OpenError::from_io(&path, error))? {

@@ -1,0 +1,228 @@
+//! `backup`: copies every slot from its owner into one file.
+
+pub(crate) mod restore;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::BufWriter;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ratelimit_client::{Admin, Error};
+use ratelimit_core::protocol::backup::{BackupHeader, BackupPageRequest, BackupPolicies};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{MonoTime, SLOT_COUNT, Slot, StateId};
+use ratelimit_engine::backup::{BackupSummary, BackupWriter};
+use ratelimit_engine::clock::mono_now;
+use ratelimit_engine::config::parse_duration;
+use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use crate::atomic_file::AtomicFile;
+use crate::cluster::{ClusterClient, NodeReply};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{bar, bytes, escape, percent, plural};
+use crate::output::{self, Output, Page, Render};
+use crate::stall::POLL_INTERVAL;
+
+/// The timeout of a request that carries rows, for which a node reads or writes its disk.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+
+const BAR_WIDTH: u16 = 30;
+
+const HELP: &str = "\
+Checks continue during the backup. Every node that owns slots must be reachable at its advertised
+address. An existing file is replaced only once the backup is complete.
+
+The file contains the cluster's hash secret and the keys that have overrides, so only its owner can
+read it. Restore it with `cluster init --restore`, or for a single node with `restore`.
+
+Examples:
+  ratelimitctl backup limits.backup
+
+Requires an admin certificate.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct BackupArgs {
+    /// File to write
+    file: PathBuf,
+    /// How long to wait for slots that are unavailable
+    #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = parse_duration)]
+    wait: Duration,
+}
+
+impl BackupArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        // Being killed by one of these would leave the temporary file behind.
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::internal)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(CliError::internal)?;
+        let interrupted = || CliError::message(Exit::Negative, "interrupted; nothing was written");
+
+        let file = AtomicFile::create(&self.file)?;
+        let write = async |cluster: &mut ClusterClient<'_>| {
+            tokio::select! {
+                written = self.write(connector, cluster, &file) => written,
+                _ = interrupt.recv() => Err(interrupted()),
+                _ = terminate.recv() => Err(interrupted()),
+            }
+        };
+        let written = Box::pin(ClusterClient::scope(connector, write)).await;
+        output::clear_status();
+        let summary = written?;
+        file.commit()?;
+
+        let file = self.file.display().to_string();
+        output.print(&BackupOutput { file, summary })?;
+        Ok(Exit::Success)
+    }
+
+    async fn write(
+        &self,
+        connector: &Connector,
+        cluster: &mut ClusterClient<'_>,
+        file: &AtomicFile<'_>,
+    ) -> Result<BackupSummary, CliError> {
+        let header = connector.with_admin(Admin::backup_header).await?;
+        let mut backup = Backup::begin(file, header)?;
+        loop {
+            // Slots move and nodes come and go, so each round asks every node for what is missing.
+            let failures = match cluster.poll().await {
+                Ok(nodes) => backup.read_nodes(cluster, &nodes).await?,
+                Err(error) => vec![error.to_string()],
+            };
+            if backup.cursors.is_empty() {
+                let finished = backup.writer.finish(backup.policies);
+                return finished.map_err(|error| file.write_error(error));
+            }
+            if mono_now().since(backup.last_progress) >= self.wait {
+                return Err(incomplete(backup.cursors.len(), &failures));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn incomplete(missing_slots: usize, failures: &[String]) -> CliError {
+    let slots = plural(missing_slots as u64, "slot");
+    let mut message = format!("cannot read {slots}, so nothing was written");
+    for failure in failures {
+        message.push_str("; ");
+        message.push_str(failure);
+    }
+    CliError::message(Exit::Unreachable, message)
+        .hint("`ratelimitctl cluster status` says why slots are unavailable")
+}
+
+/// A backup in progress.
+struct Backup<'a> {
+    file: &'a AtomicFile<'a>,
+    writer: BackupWriter<BufWriter<&'a File>>,
+    cluster: u128,
+    /// The incomplete slots, each with the lowest state id that has not been read.
+    cursors: BTreeMap<Slot, u128>,
+    /// The newest set of any node that has provided rows. A node that is cut off provides none.
+    policies: BackupPolicies,
+    last_progress: MonoTime,
+}
+
+impl<'a> Backup<'a> {
+    fn begin(file: &'a AtomicFile<'a>, header: BackupHeader) -> Result<Self, CliError> {
+        let cluster = header.cluster;
+        let writer = BackupWriter::new(BufWriter::new(file.as_file()), header);
+        let cursors = Slot::all().map(|slot| (slot, StateId::first_in_slot(slot).0));
+        Ok(Self {
+            file,
+            writer: writer.map_err(|error| file.write_error(error))?,
+            cluster,
+            cursors: cursors.collect(),
+            policies: BackupPolicies::default(),
+            last_progress: mono_now(),
+        })
+    }
+
+    /// Reads from one node after the other. Returns a description of each one that is unavailable.
+    async fn read_nodes(
+        &mut self,
+        cluster: &ClusterClient<'_>,
+        nodes: &[NodeReply],
+    ) -> Result<Vec<String>, CliError> {
+        let mut failures = Vec::new();
+        for node in nodes {
+            let Some(admin) = cluster.connection(node) else {
+                failures.extend(node.unreachable().as_ref().map(ToString::to_string));
+                continue;
+            };
+            match self.read_node(admin).await {
+                Err(error) if error.is_unreachable() => {
+                    failures.push(format!("{}: {error}", escape(&node.address)));
+                }
+                result => result?,
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Reads pages until the node has none of the missing slots.
+    async fn read_node(&mut self, admin: &Admin) -> Result<(), CliError> {
+        while !self.cursors.is_empty() {
+            let total = u64::from(SLOT_COUNT);
+            show_progress("backing up", total - self.cursors.len() as u64, total);
+
+            let request = BackupPageRequest {
+                cluster: self.cluster,
+                cursors: self.cursors.values().copied().collect(),
+                policy_version: self.policies.version,
+            };
+            let page = match admin.backup_page(request, TRANSFER_TIMEOUT).await {
+                Ok(page) if page.parts.is_empty() => break,
+                Ok(page) => page,
+                Err(error @ Error::Refused(WireError::CommandRefused { .. })) => {
+                    return Err(error.into());
+                }
+                // Another node may take the slots over.
+                Err(error) => return Err(CliError::new(Exit::Unreachable, error)),
+            };
+
+            if let Some(newer) = page.policies {
+                self.policies = newer;
+            }
+            for part in page.parts {
+                let requested = match part.next {
+                    Some(cursor) => self.cursors.insert(part.slot, cursor),
+                    None => self.cursors.remove(&part.slot),
+                };
+                requested.ok_or(Error::UnexpectedResponse)?;
+                let written = self.writer.write_part(part);
+                written.map_err(|error| self.file.write_error(error))?;
+            }
+            self.last_progress = mono_now();
+        }
+        Ok(())
+    }
+}
+
+/// Draws a progress bar, if stderr is a terminal.
+fn show_progress(activity: &str, done: u64, total: u64) {
+    let filled = bar(done, total, BAR_WIDTH);
+    let width = usize::from(BAR_WIDTH);
+    let share = percent(done, total);
+    output::eprint_status(&format!("{activity} [{filled:width$}] {share}"));
+}
+
+#[derive(Debug, Serialize)]
+struct BackupOutput {
+    file: String,
+    #[serde(flatten)]
+    summary: BackupSummary,
+}
+
+impl Render for BackupOutput {
+    fn render(&self, page: &mut Page) {
+        let rows = plural(self.summary.rows, "row");
+        let size = bytes(self.summary.bytes);
+        page.line(&format!("backed up {rows} to {} ({size})", self.file));
+    }
+}
