@@ -88,6 +88,9 @@ resources:
   requests: {cpu: 250m, memory: 1Gi}
   limits: {memory: 4Gi}
 
+# Whether `helm install` runs a Job that creates an empty cluster. Turn it off to restore a backup.
+init: true
+
 # For the init Job and the containers that issue certificates.
 initResources:
   requests: {cpu: 50m, memory: 64Mi}

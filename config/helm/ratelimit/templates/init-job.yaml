@@ -23,7 +23,7 @@ spec:
   volumes: {{- include "ratelimit.certVolumes" $roles | nindent 4 }}
 {{- end }}
 
-{{- if .Release.IsInstall }}
+{{- if and .Release.IsInstall .Values.init }}
 {{- $name := include "ratelimit.name" . }}
 {{- $pod := include "ratelimit.initPod" . }}
 # Creates the cluster, and does nothing if it exists. This is not a hook: `helm install --wait` runs
