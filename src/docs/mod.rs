@@ -57,6 +57,7 @@ pages! {
     console: "operations/console.md",
     installing: "operations/installing.md",
     kubernetes: "operations/kubernetes.md",
+    backup: "operations/backup.md",
     lost_nodes: "operations/lost-nodes.md",
     monitoring: "operations/monitoring.md",
     restarting: "operations/restarting.md",
