@@ -62,8 +62,9 @@ pub use ratelimit_client::{
     ConnectError, Credentials, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT,
     Decision, Denied, Error, Grant, KeyCall, KeyError, KeyOverride, KeyRefusal, Limit, LimitKind,
     Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage, OverrideCursor, OverrideEntry,
-    OverrideLimits, OverridePage, ParseCursorError, RateLimiter, Reservation, ReserveCall,
-    Reserved, RetryPolicy, Role, SettleError, Source, Usage, WaitCall, WireError, transport,
+    OverrideLayer, OverrideLimits, OverridePage, ParseCursorError, ParseLayerError, RateLimiter,
+    Reservation, ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage, WaitCall,
+    WireError, transport,
 };
 pub use ratelimit_core::policy::{self, Policy, PolicySet};
 pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};

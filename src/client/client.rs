@@ -9,7 +9,7 @@ use ratelimit_core::api::{
     KeyBackend, KeyCall, Operation, Outcome, OverrideCursor, OverridePage, RateLimiter,
     Reservation, ReserveCall, Stopwatch, Usage, WaitCall,
 };
-use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::policy::{KeyOverride, OverrideLayer};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::types::{Decision, Grant};
@@ -358,7 +358,7 @@ impl Client {
     }
 
     /// Clears the counts of `key` under `policy`, and lifts a `block_for` block. The key keeps its
-    /// override. For a configured policy, this requires an admin certificate.
+    /// other overrides. For a configured policy, this requires an admin certificate.
     ///
     /// For an inline policy, pass its full name: `native/NAME` for this client's own, for which a
     /// client certificate is enough. Those of other frontends, such as `redis/throttle`, require an
@@ -372,8 +372,9 @@ impl Client {
         KeyCall::reset(self, self.options.timeout, Check::new(policy, key))
     }
 
-    /// Gives `key` its own limits under a configured policy, replacing any earlier override and
-    /// lifting a `block_for` block. The key keeps its usage. This requires an admin certificate.
+    /// Sets the [layer of `value`](KeyOverride::layer) for `key` under a configured policy, and
+    /// returns what that layer held before. The key keeps its other [layers](OverrideLayer) and its
+    /// usage. This requires an admin certificate.
     ///
     /// When the call returns, the override is synced to disk and no node decides by the old limits.
     /// Other clients may repeat a cached denial for up to a second more. Because of the sync, the
@@ -385,8 +386,9 @@ impl Client {
     /// # async fn example(admin: Client) -> Result<(), Error> {
     /// admin.set_override("api", "user-7", KeyOverride::tier("pro")).await?;
     ///
+    /// // After an hour, the key is in its tier again.
     /// let block = KeyOverride::blocked().expires_in(Duration::from_secs(3600));
-    /// admin.set_override("api", "user-8", block).await?;
+    /// admin.set_override("api", "user-7", block).await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -401,12 +403,12 @@ impl Client {
         policy: &str,
         key: &str,
         value: KeyOverride,
-    ) -> Result<(), Error> {
-        api::set_override(self, policy, key, Some(value), self.options.timeout).await
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::set_override(self, policy, key, value, self.options.timeout).await
     }
 
-    /// Returns the key's stored override, with the time that is left until it expires. This
-    /// requires an admin certificate.
+    /// Returns the override in the key's top layer, with the time that is left until it expires.
+    /// This requires an admin certificate.
     ///
     /// # Errors
     /// The same as for [`Client::usage`].
@@ -415,15 +417,60 @@ impl Client {
         policy: &str,
         key: &str,
     ) -> Result<Option<KeyOverride>, Error> {
-        api::get_override(self, policy, key, self.options.timeout).await
+        api::get_override(self, policy, key, None, self.options.timeout).await
     }
 
-    /// Deletes the key's stored override, if it has one. Otherwise like [`Client::set_override`].
+    /// Like [`Self::get_override`], for one layer, even if another lies on top of it.
+    ///
+    /// # Errors
+    /// The same as for [`Client::usage`].
+    pub async fn get_override_layer(
+        &self,
+        policy: &str,
+        key: &str,
+        layer: OverrideLayer,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::get_override(self, policy, key, Some(layer), self.options.timeout).await
+    }
+
+    /// Lifts the key's top layer, if it has any, and returns what that held. A second call lifts
+    /// the next layer, so code that retries should use [`Self::delete_override_layer`].
+    ///
+    /// Otherwise like [`Client::set_override`].
     ///
     /// # Errors
     /// The same as for [`Client::set_override`].
-    pub async fn delete_override(&self, policy: &str, key: &str) -> Result<(), Error> {
-        api::set_override(self, policy, key, None, self.options.timeout).await
+    pub async fn delete_override(
+        &self,
+        policy: &str,
+        key: &str,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::delete_override(self, policy, key, None, self.options.timeout).await
+    }
+
+    /// Like [`Self::delete_override`], for one layer, even if another lies on top of it.
+    ///
+    /// # Errors
+    /// The same as for [`Client::set_override`].
+    pub async fn delete_override_layer(
+        &self,
+        policy: &str,
+        key: &str,
+        layer: OverrideLayer,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::delete_override(self, policy, key, Some(layer), self.options.timeout).await
+    }
+
+    /// Lifts the key's block, whether an admin or `block_for` has imposed it, and returns it. The
+    /// key keeps its other layers and its usage.
+    ///
+    /// Otherwise like [`Client::set_override`].
+    ///
+    /// # Errors
+    /// The same as for [`Client::set_override`].
+    pub async fn unblock(&self, policy: &str, key: &str) -> Result<Option<KeyOverride>, Error> {
+        self.delete_override_layer(policy, key, OverrideLayer::Block)
+            .await
     }
 
     /// Returns one page of the stored overrides of all policies; `None` asks for the first. This

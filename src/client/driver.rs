@@ -318,7 +318,9 @@ impl CallDriver {
                     RequestBody::Reset { .. } | RequestBody::SetUsage { .. } => {
                         Some(Revocation::Forfeit)
                     }
-                    RequestBody::SetOverride { .. } => Some(Revocation::Refund),
+                    RequestBody::SetOverride { .. } | RequestBody::DeleteOverride { .. } => {
+                        Some(Revocation::Refund)
+                    }
                     _ => None,
                 };
                 let _invalidation =

@@ -86,7 +86,7 @@ pub use ratelimit_core::policy::address::{
 };
 pub use ratelimit_core::policy::{
     CalendarPeriod, KeyOverride, Limit, LimitError, LimitKind, Limits, OverrideEntry,
-    OverrideLimits,
+    OverrideLayer, OverrideLimits, ParseLayerError,
 };
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HotKey, HotKeys,

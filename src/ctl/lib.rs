@@ -71,7 +71,7 @@ enum Command {
     Renew(commands::reservation::TokenArgs),
     /// Refund a reservation
     Cancel(commands::reservation::TokenArgs),
-    /// Show a key's owner and replicas, and its counts, override and reservations
+    /// Show a key's owner and replicas, and its counts, overrides and reservations
     Inspect(commands::inspect::InspectArgs),
     /// Set, list, export or import the overrides of individual keys
     Override(commands::overrides::OverrideArgs),

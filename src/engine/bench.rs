@@ -74,6 +74,7 @@ impl CommitBench {
     pub fn check(&self, hash: u128, now: SlotTime) -> bool {
         let query = KeyQuery {
             id: StateId(hash),
+            name: crate::algorithm::KeyNameRef::default(),
             policy: &self.policy,
             limits: &self.policy.limits,
             layout: self.layout,

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use ratelimit_core::policy::{Durability, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideEntry};
+use ratelimit_core::policy::{Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{Slot, SlotTime, StateId};
@@ -15,7 +15,7 @@ use super::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::slot_to_real_ms;
 use crate::storage::store::StoreOp;
-use crate::table::{KeyQuery, LockedKey, UpdateError, overrides};
+use crate::table::{KeyQuery, LayerChange, LockedKey, UpdateError, overrides};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
@@ -193,56 +193,59 @@ impl CommandRunner {
         used: &[Option<u64>],
         on_evicted: OnEvicted,
     ) -> Result<Option<CommitBarrier>, NotExecuted> {
-        self.change_synced(query, on_evicted, |key| key.set_usage(used))
+        let ((), barrier) =
+            self.change_synced(query, on_evicted, |key| Ok(((), key.set_usage(used)?)))?;
+        Ok(barrier)
     }
 
-    /// Validates and stores a key's override, or removes it.
-    pub(crate) fn set_override(
+    /// Validates and sets one layer of a key, or lifts it. Returns what the layer held.
+    pub(crate) fn change_override(
         &self,
         query: KeyQuery<'_>,
-        entry: Option<&OverrideEntry>,
+        change: LayerChange<'_>,
         on_evicted: OnEvicted,
-    ) -> Result<Option<CommitBarrier>, NotExecuted> {
-        if let Some(entry) = entry {
+    ) -> Result<(Option<KeyOverride>, Option<CommitBarrier>), NotExecuted> {
+        if let LayerChange::Set(value) = change {
             let limits = query
                 .policy
-                .validate_override(&entry.value)
+                .validate_override(value)
                 .map_err(|reason| WireError::InvalidArgument { reason })?;
-            if !entry.is_storable() {
+            if !query.name.to_name().is_storable() {
                 let reason = format!(
-                    "an override needs policy and tier names of at most {MAX_POLICY_NAME_BYTES} \
-                     bytes; shorten them"
+                    "an override needs a policy name of at most {MAX_POLICY_NAME_BYTES} bytes; \
+                     shorten it"
                 );
                 return Err(WireError::InvalidArgument { reason }.into());
             }
             // A quarantine must outlast the override's windows, so the longest is persisted first.
             // Rounding it up spares most overrides that extra sync.
-            let window_ms = limits.longest_window_ms();
+            let window_ms = limits.unwrap_or(query.limits).longest_window_ms();
             if window_ms > self.quarantine.longest_window_ms() {
                 self.quarantine
                     .record_window(window_ms.next_power_of_two())
                     .map_err(|_| WireError::StorageFailed)?;
             }
         }
-        self.change_synced(query, on_evicted, |key| key.set_override(entry))
+        self.change_synced(query, on_evicted, |key| key.change_override(change))
     }
 
     /// Makes an admin's change to a key. Unlike counts, such a change is not restored by later
     /// traffic, so it waits for a sync whatever the policy's durability.
-    fn change_synced(
+    fn change_synced<T>(
         &self,
         mut query: KeyQuery<'_>,
         on_evicted: OnEvicted,
-        change: impl Fn(&mut LockedKey<'_>) -> Result<Option<u64>, UpdateError>,
-    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        change: impl Fn(&mut LockedKey<'_>) -> Result<(T, Option<u64>), UpdateError>,
+    ) -> Result<(T, Option<CommitBarrier>), NotExecuted> {
         query.journaled = self.states.is_persistent();
-        let commit_seq = self.with_loaded_key(query, on_evicted, change)?;
-        Ok(commit_seq.map(|commit| CommitBarrier {
+        let (replaced, commit_seq) = self.with_loaded_key(query, on_evicted, change)?;
+        let barrier = commit_seq.map(|commit| CommitBarrier {
             commit,
             durability: Durability::Fsync,
             slot: query.id.slot(),
             fails_open: false,
-        }))
+        });
+        Ok((replaced, barrier))
     }
 
     /// Returns the [`ResponseBody::Overrides`] from `first` on, as far as this node serves their
@@ -295,13 +298,13 @@ impl CommandRunner {
                 return Err(WireError::CommandRefused { reason }.into());
             }
 
-            for (id, entry) in listed {
-                bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
-                if bytes > MAX_PAGE_BYTES || entries.len() == MAX_BATCH_SIZE {
+            for (id, layers) in listed {
+                bytes += postcard::to_stdvec(&layers).map_or(0, |encoded| encoded.len());
+                if bytes > MAX_PAGE_BYTES || entries.len() + layers.len() > MAX_BATCH_SIZE {
                     next = Some(id);
                     break 'slots;
                 }
-                entries.push(entry);
+                entries.extend(layers);
             }
             next = Slot::new(from.slot().number() + 1).map(StateId::first_in_slot);
         }

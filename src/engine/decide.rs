@@ -453,7 +453,7 @@ impl Decider {
             }
         } else {
             // The store has been consulted already, so the key has no counts.
-            let limit = query.limits.smallest();
+            let limit = self.known_limits(&query).smallest();
             Verdict {
                 granted: false,
                 limit: limit.permits(),
@@ -477,15 +477,16 @@ impl Decider {
         reason: DegradedReason,
         retry_after_ms: u64,
     ) -> PendingDecision {
-        let limits = match self
-            .states
-            .table()
-            .lock_key(self.states.now(), &check.query)
-        {
-            Ok(key) => key.limits(),
-            Err(_) => check.query.limits.clone(),
-        };
+        let limits = self.known_limits(&check.query);
         self.degraded(check.policy, &limits, reason, retry_after_ms)
+    }
+
+    /// The key's limits. They include its overrides only if its state is in memory.
+    fn known_limits(&self, query: &KeyQuery<'_>) -> Limits {
+        match self.states.table().lock_key(self.states.now(), query) {
+            Ok(key) => key.limits(),
+            Err(_) => query.limits.clone(),
+        }
     }
 
     /// Answers according to the policy's `on_failure`: with a degraded grant, or with an error.

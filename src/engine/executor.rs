@@ -1,6 +1,6 @@
 //! Executes commands: every request about a key that is not a plain check or peek.
 
-use ratelimit_core::policy::{KeyOverride, Limits, MAX_RESERVATION_TTL, OverrideEntry, Policy};
+use ratelimit_core::policy::{Limits, MAX_RESERVATION_TTL, OverrideEntry, Policy};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
 };
@@ -16,7 +16,7 @@ use crate::metrics::{CounterBatch, EngineCounters};
 use crate::policies::ActivePolicy;
 use crate::resolver::Resolver;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
-use crate::table::{KeyUpdate, ReservationRequest, Table};
+use crate::table::{KeyUpdate, LayerChange, ReservationRequest, Table};
 
 /// A response, and the commit that must be durable before it is sent.
 type PendingResponse = (ResponseBody, Option<CommitBarrier>);
@@ -143,13 +143,16 @@ impl Executor<'_> {
             RequestBody::SetUsage { target, used } => self
                 .set_usage(target, used, on_evicted)
                 .map(|barrier| (ResponseBody::Done, barrier)),
-            RequestBody::SetOverride { target, value } => self
-                .set_override(target, value.as_ref(), on_evicted)
-                .map(|barrier| (ResponseBody::Done, barrier)),
+            RequestBody::SetOverride { target, value } => {
+                self.change_override(target, LayerChange::Set(value), on_evicted)
+            }
+            RequestBody::DeleteOverride { target, layer } => {
+                self.change_override(target, LayerChange::Lift(*layer), on_evicted)
+            }
             RequestBody::GetOverride { target } => {
-                self.key_override(target, on_evicted).map(|entry| {
+                self.overrides(target, on_evicted).map(|entries| {
                     let page = ResponseBody::Overrides {
-                        entries: Vec::from_iter(entry),
+                        entries,
                         next: None,
                     };
                     (page, None)
@@ -306,18 +309,19 @@ impl Executor<'_> {
         Ok(barrier)
     }
 
-    /// See [`RequestBody::SetOverride`].
-    fn set_override(
+    /// See [`RequestBody::SetOverride`] and [`RequestBody::DeleteOverride`].
+    fn change_override(
         &self,
         target: &PolicyKey<'_>,
-        value: Option<&KeyOverride>,
+        change: LayerChange<'_>,
         on_evicted: OnEvicted,
-    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+    ) -> Result<PendingResponse, NotExecuted> {
+        let is_set = matches!(change, LayerChange::Set(_));
         self.check_available(target)?;
         let name = configured_name(&target.policy)?;
         let policy = match self.resolver.find_policy(&target.policy) {
             // Overrides outlive their policy. Any policy of the same name will do to delete one.
-            Err(_) if value.is_none() => {
+            Err(_) if !is_set => {
                 self.resolver
                     .policies()
                     .new_inline(name, Limits::UNLIMITED, &self.table.layouts)
@@ -326,30 +330,26 @@ impl Executor<'_> {
         };
 
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let entry = value.map(|value| OverrideEntry {
-            policy: policy.name.clone(),
-            key: self.resolver.ipv6_prefix().group(target.key).into_owned(),
-            value: value.clone(),
-        });
-        let barrier = self
-            .commands
-            .set_override(query, entry.as_ref(), on_evicted)?;
-        policy.counters.record_override_change(value.is_some());
-        Ok(barrier)
+        let (replaced, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        policy.counters.record_override_change(is_set);
+        Ok((ResponseBody::ReplacedOverride(replaced), barrier))
     }
 
     /// See [`RequestBody::GetOverride`].
-    fn key_override(
+    fn overrides(
         &self,
         target: &PolicyKey<'_>,
         on_evicted: OnEvicted,
-    ) -> Result<Option<OverrideEntry>, NotExecuted> {
+    ) -> Result<Vec<OverrideEntry>, NotExecuted> {
         self.check_available(target)?;
         configured_name(&target.policy)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        self.commands
-            .with_loaded_key(query, on_evicted, |key| key.key_override())
+        let values = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.overrides())?;
+        let name = query.name.to_name();
+        Ok(values.into_iter().map(|value| name.entry(value)).collect())
     }
 
     /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of

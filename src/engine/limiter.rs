@@ -10,7 +10,7 @@ use ratelimit_core::api::{
     AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error, KeyBackend,
     KeyCall, OverrideCursor, OverridePage, RateLimiter, ReserveCall, Usage, WaitCall,
 };
-use ratelimit_core::policy::{KeyOverride, PolicySet};
+use ratelimit_core::policy::{KeyOverride, OverrideLayer, PolicySet};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
@@ -246,7 +246,7 @@ impl Limiter {
         KeyCall::reset(self, NO_TIMEOUT, Check::new(policy, key))
     }
 
-    /// Gives `key` its own limits, and resolves once they are synced to disk. See
+    /// Sets one layer of `key`, and returns what it held once the change is synced to disk. See
     /// `Client::set_override`.
     ///
     /// # Errors
@@ -256,11 +256,11 @@ impl Limiter {
         policy: &str,
         key: &str,
         value: KeyOverride,
-    ) -> Result<(), Error> {
-        api::set_override(self, policy, key, Some(value), NO_TIMEOUT).await
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::set_override(self, policy, key, value, NO_TIMEOUT).await
     }
 
-    /// Returns the key's stored override, with the time that is left until it expires.
+    /// Returns the override in the key's top layer, with the time that is left until it expires.
     ///
     /// # Errors
     /// If the policy is unknown, the key is invalid or the storage has failed.
@@ -269,15 +269,56 @@ impl Limiter {
         policy: &str,
         key: &str,
     ) -> Result<Option<KeyOverride>, Error> {
-        api::get_override(self, policy, key, NO_TIMEOUT).await
+        api::get_override(self, policy, key, None, NO_TIMEOUT).await
     }
 
-    /// Deletes the key's stored override, if it has one, and lifts a `block_for` block.
+    /// Like [`Self::get_override`], for one layer, even if another lies on top of it.
+    ///
+    /// # Errors
+    /// If the policy is unknown, the key is invalid or the storage has failed.
+    pub async fn get_override_layer(
+        &self,
+        policy: &str,
+        key: &str,
+        layer: OverrideLayer,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::get_override(self, policy, key, Some(layer), NO_TIMEOUT).await
+    }
+
+    /// Lifts the key's top layer, if it has any, and returns what that held. A second call lifts
+    /// the next layer, so code that retries should use [`Self::delete_override_layer`].
     ///
     /// # Errors
     /// If the key is invalid or the storage has failed.
-    pub async fn delete_override(&self, policy: &str, key: &str) -> Result<(), Error> {
-        api::set_override(self, policy, key, None, NO_TIMEOUT).await
+    pub async fn delete_override(
+        &self,
+        policy: &str,
+        key: &str,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::delete_override(self, policy, key, None, NO_TIMEOUT).await
+    }
+
+    /// Like [`Self::delete_override`], for one layer, even if another lies on top of it.
+    ///
+    /// # Errors
+    /// If the key is invalid or the storage has failed.
+    pub async fn delete_override_layer(
+        &self,
+        policy: &str,
+        key: &str,
+        layer: OverrideLayer,
+    ) -> Result<Option<KeyOverride>, Error> {
+        api::delete_override(self, policy, key, Some(layer), NO_TIMEOUT).await
+    }
+
+    /// Lifts the key's block, whether an admin or `block_for` has imposed it, and returns it. The
+    /// key keeps its other layers and its usage.
+    ///
+    /// # Errors
+    /// If the key is invalid or the storage has failed.
+    pub async fn unblock(&self, policy: &str, key: &str) -> Result<Option<KeyOverride>, Error> {
+        self.delete_override_layer(policy, key, OverrideLayer::Block)
+            .await
     }
 
     /// Returns one page of the stored overrides, blocking its thread during the scan. See

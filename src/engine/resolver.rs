@@ -10,6 +10,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{Slot, validate_key};
 
+use crate::algorithm::KeyNameRef;
 use crate::algorithm::layout::LayoutRegistry;
 use crate::inline::InlinePolicies;
 use crate::policies::{ActivePolicy, PolicyRegistry};
@@ -141,14 +142,20 @@ impl Resolver {
     pub fn key_query<'a>(
         &self,
         policy: &'a ActivePolicy,
-        key: &str,
+        key: &'a str,
         cost: u64,
     ) -> Result<KeyQuery<'a>, WireError> {
         validate_key(key)?;
-        let key = &*self.ipv6_prefix().group(key);
+        let name = KeyNameRef {
+            policy: &policy.name,
+            key,
+            ipv6_prefix: self.ipv6_prefix(),
+        };
+        let key = &*name.ipv6_prefix.group(key);
         let resolved = policy.limits_for(key);
         Ok(KeyQuery {
             id: self.policies.hasher().key(key).state_id(policy.hash),
+            name,
             policy: &policy.policy,
             limits: &resolved.limits,
             layout: resolved.layout,

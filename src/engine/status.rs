@@ -15,7 +15,7 @@ use super::policies::{ActivePolicy, PolicySnapshot};
 use super::quarantine::QuarantineManager;
 use super::startup::NodeInfo;
 use super::state_store::StateStore;
-use crate::algorithm::{slot_to_real_ms, to_real_ms};
+use crate::algorithm::to_real_ms;
 use crate::table;
 use crate::table::KeyQuery;
 
@@ -55,8 +55,7 @@ pub(crate) fn key_inspection(
         quarantine_ms: state.quarantine_ms,
         key: key.to_owned(),
         blocked: state.usage.is_blocked,
-        blocked_ms: slot_to_real_ms(state.blocked_ms),
-        key_override: state.key_override.map(|entry| entry.value),
+        overrides: state.overrides,
     }
 }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use rand::{random_bool, random_range};
 use ratelimit_client::Routing;
-use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::policy::{KeyOverride, OverrideLayer};
 
 use super::invariants::{Guarantee, LimitSpec};
 use super::limit_workload::{self, LimitCaller, choose, override_with};
@@ -104,20 +104,26 @@ async fn check_for_a_while(caller: &LimitCaller, machine: &Machine) {
         if policy.name == OVERRIDDEN.name && random_bool(0.01) {
             let caller = caller.clone();
             tokio::task::spawn_local(async move {
-                let value = random_override();
-                caller.set_override(policy, policy.name, value).await;
+                change_override(&caller).await;
             });
         }
         sleep(interval).await;
     }
 }
 
-fn random_override() -> Option<KeyOverride> {
-    let limit = match random_range(0..10) {
-        0 => return None,
-        1 => return Some(KeyOverride::blocked()),
-        2 | 3 => random_range(100..1000),
-        _ => 1000,
+async fn change_override(caller: &LimitCaller) {
+    let key = OVERRIDDEN.name;
+    let with_limit = |limit: u64| override_with(&format!("{limit}/{}", choose(&WINDOWS)));
+    let value = match random_range(0..14) {
+        0 => return caller.lift(OVERRIDDEN, key, None).await,
+        1..5 => {
+            return caller
+                .lift(OVERRIDDEN, key, Some(OverrideLayer::Block))
+                .await;
+        }
+        5 => KeyOverride::blocked(),
+        6 | 7 => with_limit(random_range(100..1000)),
+        _ => with_limit(1000),
     };
-    Some(override_with(&format!("{limit}/{}", choose(&WINDOWS))))
+    caller.set_override(OVERRIDDEN, key, value).await;
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use futures_util::future::join_all;
-use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::policy::{KeyOverride, OverrideLayer};
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_engine::config::AfterPowerLoss;
 
@@ -133,7 +133,7 @@ fn buckets(world: &mut World) {
 
         use_up(caller, MORPHING).await;
         for limits in MORPHS {
-            let value = Some(override_with(limits));
+            let value = override_with(limits);
             caller.set_override(MORPHING, KEY, value).await;
             try_for_more(caller, MORPHING).await;
         }
@@ -291,7 +291,7 @@ fn changed_override(world: &mut World) {
         caching.client.peek(PLAN.name, KEY).await.ok();
         sleep(100).await;
         use_up(caching, PLAN).await;
-        let pro = Some(KeyOverride::tier("pro"));
+        let pro = KeyOverride::tier("pro");
         admin.set_override(PLAN, KEY, pro).await;
         sleep(SECOND + 10).await;
         use_up(caching, PLAN).await;
@@ -300,17 +300,28 @@ fn changed_override(world: &mut World) {
         expect_grant(admin, PLAN, "script").await;
 
         let block = KeyOverride::blocked().expires_in(Duration::from_millis(100));
-        admin.set_override(PLAN, KEY, Some(block)).await;
+        admin.set_override(PLAN, KEY, block).await;
         try_for_more(admin, PLAN).await;
         sleep(110).await;
         expect_grant(admin, PLAN, "an override expires").await;
+
+        // Set all layers, and lift them one by one. Each check reveals which of them applies.
+        let raise = override_with("9/4s").expires_in(Duration::from_secs(60));
+        admin.set_override(PLAN, KEY, KeyOverride::blocked()).await;
+        admin.set_override(PLAN, KEY, raise).await;
+        admin.reset(PLAN, KEY).await;
+        for layer in OverrideLayer::ALL {
+            admin.check(PLAN, KEY, 1).await;
+            admin.lift(PLAN, KEY, Some(layer)).await;
+        }
+        expect_grant(admin, PLAN, "script").await;
     });
 }
 
 fn stored_override(world: &mut World) {
     let expect_override = async |caller: &LimitCaller| expect_grant(caller, PLAN, "script").await;
     with_client(world, async |caller| {
-        let value = Some(override_with("9/4s"));
+        let value = override_with("9/4s");
         caller.set_override(PLAN, KEY, value).await;
     });
     restart_owner(world, Crash::PowerLoss);

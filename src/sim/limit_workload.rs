@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
 use ratelimit_client::{Client, ClientBuilder, Routing};
 use ratelimit_core::api::{Error, Reservation};
-use ratelimit_core::policy::{KeyOverride, OverrideLimits};
+use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits};
 use ratelimit_core::types::{Decision, Grant, Source};
 
 use super::invariants::{Guarantee, KeyHistory, LimitSpec};
@@ -217,13 +217,27 @@ impl LimitCaller {
             70..90 => {
                 self.check(choose(&[PLAN, PLAN, LOGIN]), key, 1).await;
             }
+            90..93 if random_bool(0.2) => self.lift(MORPHING, key, None).await,
             90..93 => {
-                let value = Some(override_with(choose(&MORPHS))).filter(|_| random_bool(0.8));
-                self.set_override(MORPHING, key, value).await;
+                self.set_override(MORPHING, key, override_with(choose(&MORPHS)))
+                    .await
             }
-            93..99 => self.set_override(PLAN, key, random_plan()).await,
+            93..99 => self.change_plan(key).await,
             // Only one key, because its usage can no longer be checked.
             _ => self.reset(PLAN, "key-0").await,
+        }
+    }
+
+    /// Blocks are lifted more often than set, so that the layers beneath them mostly decide.
+    async fn change_plan(&self, key: &str) {
+        match random_range(0..10) {
+            0 => self.lift(PLAN, key, None).await,
+            1 => self.lift(PLAN, key, Some(OverrideLayer::Block)).await,
+            2 | 3 => {
+                self.lift(PLAN, key, Some(choose(&OverrideLayer::ALL)))
+                    .await
+            }
+            _ => self.set_override(PLAN, key, random_plan()).await,
         }
     }
 
@@ -267,7 +281,7 @@ impl LimitCaller {
                 return;
             }
             if attempt == 0 && policy.name == PLAN.name {
-                self.set_override(PLAN, key, None).await;
+                self.lift(PLAN, key, Some(OverrideLayer::Block)).await;
             }
             if needs_reset {
                 let limits = policy.guarantees.iter();
@@ -376,18 +390,29 @@ impl LimitCaller {
         }
     }
 
-    /// Sets an override, or with `None` deletes it.
-    pub(crate) async fn set_override(
-        &self,
-        policy: LimitSpec,
-        key: &str,
-        value: Option<KeyOverride>,
-    ) {
-        let limit = value.as_ref().map(limit_of);
-        let expires_in = value.as_ref().and_then(|value| value.expires_in_ms);
-        let change = self.history(policy, key).record_override(limit, expires_in);
-        let result = match value {
-            Some(value) => self.client.set_override(policy.name, key, value).await,
+    pub(crate) async fn set_override(&self, policy: LimitSpec, key: &str, value: KeyOverride) {
+        let layer = Some(value.layer());
+        let limit = Some(limit_of(&value));
+        let change = self
+            .history(policy, key)
+            .record_override(layer, limit, value.expires_in_ms);
+        let result = self.client.set_override(policy.name, key, value).await;
+        count_result("override", &result);
+        if result.is_ok() {
+            self.history(policy, key)
+                .record_override_acknowledged(change);
+        }
+    }
+
+    /// Lifts `layer`, or with `None` the top layer.
+    pub(crate) async fn lift(&self, policy: LimitSpec, key: &str, layer: Option<OverrideLayer>) {
+        let change = self.history(policy, key).record_override(layer, None, None);
+        let result = match layer {
+            Some(layer) => {
+                self.client
+                    .delete_override_layer(policy.name, key, layer)
+                    .await
+            }
             None => self.client.delete_override(policy.name, key).await,
         };
         count_result("override", &result);
@@ -399,12 +424,16 @@ impl LimitCaller {
 
     async fn read_override(&self, policy: LimitSpec, key: &str) {
         let requested = now();
-        let result = self.client.get_override(policy.name, key).await;
+        let layer = choose(&OverrideLayer::ALL);
+        let result = self
+            .client
+            .get_override_layer(policy.name, key, layer)
+            .await;
         count_result("read override", &result);
         if let Ok(value) = result {
             let faults = self.environment.history.borrow();
             let history = self.history(policy, key);
-            history.check_read_override(requested, value.as_ref().map(limit_of), &faults);
+            history.check_read_override(requested, layer, value.as_ref().map(limit_of), &faults);
         }
     }
 
@@ -444,24 +473,23 @@ impl LimitCaller {
 
 /// The limit by which the history identifies an override: 0 for a block.
 fn limit_of(value: &KeyOverride) -> u64 {
-    match &value.limits {
+    match value.limits.as_ref().expect("every override has limits") {
         OverrideLimits::Limits(limits) => limits.as_slice().first().map_or(0, |it| it.permits()),
         OverrideLimits::Tier(_) => PRO_LIMIT,
     }
 }
 
-fn random_plan() -> Option<KeyOverride> {
+fn random_plan() -> KeyOverride {
     let value = match random_range(0..6) {
-        0 => return None,
-        1 => KeyOverride::blocked(),
-        2 => KeyOverride::tier("pro"),
+        0 => KeyOverride::blocked(),
+        1 => KeyOverride::tier("pro"),
         _ => override_with(&format!("{}/4s", random_range(PRO_LIMIT + 1..30))),
     };
-    Some(if random_bool(0.2) {
-        value.expires_in(Duration::from_secs(1))
+    if random_bool(0.4) {
+        value.expires_in(Duration::from_secs(choose(&[1, 3])))
     } else {
         value
-    })
+    }
 }
 
 async fn is_lost_within(reservation: &Reservation, span: Millis) -> bool {

@@ -200,12 +200,11 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
             match command {
                 0 => client.reset("api", "user").await,
                 1 => client.refund("api", "user", grant).await.map(drop),
-                2 => {
-                    client
-                        .set_override("api", "user", KeyOverride::tier("pro"))
-                        .await
-                }
-                3 => client.delete_override("api", "user").await,
+                2 => client
+                    .set_override("api", "user", KeyOverride::tier("pro"))
+                    .await
+                    .map(drop),
+                3 => client.delete_override("api", "user").await.map(drop),
                 _ => client.set_usage("api", "user", &[Some(0)]).await,
             }
         };
@@ -213,6 +212,7 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
             let frame = stream.frame().await;
             let response = match command {
                 0 | 1 => ResponseBody::Refunded { permits: 1 },
+                2 | 3 => ResponseBody::ReplacedOverride(None),
                 _ => ResponseBody::Done,
             };
             stream.respond(frame.request().id, response).await;

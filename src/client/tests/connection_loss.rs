@@ -138,12 +138,11 @@ async fn at_most_once_requests_are_never_resent() {
             match n {
                 0 => at_most_once.check("api", "user").await.map(drop),
                 1 => client.refund("api", "user", GRANT).await.map(drop),
-                2 => {
-                    client
-                        .set_override("api", "user", KeyOverride::blocked())
-                        .await
-                }
-                3 => client.delete_override("api", "user").await,
+                2 => client
+                    .set_override("api", "user", KeyOverride::blocked())
+                    .await
+                    .map(drop),
+                3 => client.delete_override("api", "user").await.map(drop),
                 4 => client.set_usage("api", "user", &[Some(1)]).await,
                 _ => client.reset("api", "user").await,
             }

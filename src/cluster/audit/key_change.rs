@@ -14,6 +14,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         RequestBody::Reset { .. } => "usage.reset",
         RequestBody::SetUsage { .. } => "usage.set",
         RequestBody::SetOverride { .. } => "override.set",
+        RequestBody::DeleteOverride { .. } => "override.delete",
         RequestBody::Check(_)
         | RequestBody::Peek(_)
         | RequestBody::Refund { .. }

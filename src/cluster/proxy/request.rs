@@ -184,6 +184,7 @@ impl Request for Command {
             RequestBody::Refund { .. }
             | RequestBody::Reset { .. }
             | RequestBody::SetOverride { .. }
+            | RequestBody::DeleteOverride { .. }
             | RequestBody::SetUsage { .. } => SideEffect::AtMostOnce,
         }
     }

@@ -45,8 +45,8 @@ pub use error::{ConnectError, Error};
 pub use hints::DenialHints;
 pub use key_call::KeyCall;
 pub use overrides::{
-    OverrideCursor, OverridePage, ParseCursorError, get_override, list_overrides, set_override,
-    set_usage,
+    OverrideCursor, OverridePage, ParseCursorError, delete_override, get_override, list_overrides,
+    set_override, set_usage,
 };
 pub use rate_limiter::{CheckCall, CheckOptions, RateLimiter, WaitCall};
 pub use reservation::{

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::backend::KeyBackend;
 use super::check::Check;
 use super::error::Error;
-use crate::policy::{KeyOverride, MAX_LIMITS, OverrideEntry};
+use crate::policy::{KeyOverride, MAX_LIMITS, OverrideEntry, OverrideLayer};
 use crate::protocol::client::{RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 
@@ -54,30 +54,59 @@ impl FromStr for OverrideCursor {
 #[non_exhaustive]
 pub struct ParseCursorError;
 
-/// Replaces a key's override, or with `None` deletes it.
+/// Sets one layer of a key, and returns what it held before.
 #[doc(hidden)]
 pub async fn set_override(
     backend: &dyn KeyBackend<Error>,
     policy: &str,
     key: &str,
-    value: Option<KeyOverride>,
+    value: KeyOverride,
     timeout: Duration,
-) -> Result<(), Error> {
+) -> Result<Option<KeyOverride>, Error> {
     let target = Check::new(policy, key).target()?;
     let request = RequestBody::SetOverride { target, value };
-    change(backend, &request, timeout).await
+    change_layer(backend, &request, timeout).await
 }
 
+/// Lifts `layer`, or with `None` the top layer, and returns what it held.
+#[doc(hidden)]
+pub async fn delete_override(
+    backend: &dyn KeyBackend<Error>,
+    policy: &str,
+    key: &str,
+    layer: Option<OverrideLayer>,
+    timeout: Duration,
+) -> Result<Option<KeyOverride>, Error> {
+    let target = Check::new(policy, key).target()?;
+    let request = RequestBody::DeleteOverride { target, layer };
+    change_layer(backend, &request, timeout).await
+}
+
+async fn change_layer(
+    backend: &dyn KeyBackend<Error>,
+    request: &RequestBody<'_>,
+    timeout: Duration,
+) -> Result<Option<KeyOverride>, Error> {
+    let timeout = timeout.max(MIN_DISK_TIMEOUT);
+    match backend.execute(request, timeout).await? {
+        ResponseBody::ReplacedOverride(old) => Ok(old),
+        _ => Err(Error::UnexpectedResponse),
+    }
+}
+
+/// Reads `layer`, or with `None` the top layer.
 #[doc(hidden)]
 pub async fn get_override(
     backend: &dyn KeyBackend<Error>,
     policy: &str,
     key: &str,
+    layer: Option<OverrideLayer>,
     timeout: Duration,
 ) -> Result<Option<KeyOverride>, Error> {
     let target = Check::new(policy, key).target()?;
-    let mut page = read(backend, &RequestBody::GetOverride { target }, timeout).await?;
-    Ok(page.entries.pop().map(|entry| entry.value))
+    let page = read(backend, &RequestBody::GetOverride { target }, timeout).await?;
+    let mut values = page.entries.into_iter().map(|entry| entry.value);
+    Ok(values.find(|value| layer.is_none_or(|layer| layer == value.layer())))
 }
 
 #[doc(hidden)]

@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::{LazyLock, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
 /// The period of a calendar quota. Periods start at the top of the minute or hour, or at midnight,
-/// in the policy's [`TimeZone`].
+/// in the key's or the policy's [`TimeZone`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum CalendarPeriod {
     /// `calendar-minute`.
@@ -83,6 +84,33 @@ impl TimeZone {
     pub fn names() -> Vec<String> {
         let names = jiff::tz::db().available();
         names.map(|name| name.to_string()).collect()
+    }
+
+    /// Like parsing `name`, but cheap enough for every check: each zone is loaded once, and then
+    /// found without a lock.
+    #[doc(hidden)]
+    pub fn cached(name: &str) -> Result<&'static Self, UnknownTimeZone> {
+        /// Sorted by their names, which are in lower case.
+        static ZONES: LazyLock<Vec<(String, OnceLock<Option<TimeZone>>)>> = LazyLock::new(|| {
+            let names = TimeZone::names().into_iter();
+            let mut zones: Vec<_> = names
+                .map(|name| (name.to_ascii_lowercase(), OnceLock::new()))
+                .collect();
+            zones.sort_by(|(a, _), (b, _)| a.cmp(b));
+            zones
+        });
+
+        let unknown = || UnknownTimeZone {
+            name: name.to_owned(),
+        };
+        let lowercase = || name.bytes().map(|byte| byte.to_ascii_lowercase());
+        let index = ZONES
+            .binary_search_by(|(known, _)| known.bytes().cmp(lowercase()))
+            .map_err(|_| unknown())?;
+        let (_, zone) = &ZONES[index];
+        zone.get_or_init(|| name.parse().ok())
+            .as_ref()
+            .ok_or_else(unknown)
     }
 }
 

@@ -1,12 +1,71 @@
 //! Overrides that are set at run time and stored with their key.
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::limit::Limits;
+use super::MAX_POLICY_NAME_BYTES;
+use super::calendar::{CalendarPeriod, TimeZone};
+use super::limit::{Limit, LimitKind, Limits};
 
-/// Limits for one key, which take precedence over everything in the policy file.
+/// One of the three places in which a key can have a [`KeyOverride`]. They are ordered from the
+/// top down, and the policy file lies beneath all of them.
+///
+/// A key's limits, its reset day and its time zone each come from the topmost layer that has one.
+/// Suppose that a key is permanently in a tier, with reset day 15, and gets a higher quota for a
+/// week. Its months still start on the 15th, and after that week it is back in its tier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OverrideLayer {
+    /// Denies every request, with or without an expiry.
+    Block,
+    /// Any other override that expires.
+    Temporary,
+    /// Any other override that stays until it is deleted.
+    Permanent,
+}
+
+impl OverrideLayer {
+    /// All layers, from the top down.
+    pub const ALL: [Self; 3] = [Self::Block, Self::Temporary, Self::Permanent];
+
+    /// The name used in JSON and on the command line.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Block => "block",
+            Self::Temporary => "temporary",
+            Self::Permanent => "permanent",
+        }
+    }
+}
+
+impl fmt::Display for OverrideLayer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for OverrideLayer {
+    type Err = ParseLayerError;
+
+    fn from_str(name: &str) -> Result<Self, ParseLayerError> {
+        let layer = Self::ALL.into_iter().find(|layer| layer.as_str() == name);
+        layer.ok_or(ParseLayerError)
+    }
+}
+
+/// The error of parsing an [`OverrideLayer`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("unknown layer; expected `block`, `temporary` or `permanent`")]
+#[non_exhaustive]
+pub struct ParseLayerError;
+
+/// Settings for one key, which take precedence over everything in the policy file.
+///
+/// It must have limits, a reset day or a time zone. What it leaves out comes from the
+/// [layers](OverrideLayer) beneath it.
 ///
 /// ```
 /// use std::time::Duration;
@@ -15,17 +74,23 @@ use super::limit::Limits;
 /// let plan = KeyOverride::tier("pro").reset_day(15);
 /// let trial = KeyOverride::limits("1000/min".parse()?).expires_in(Duration::from_secs(86_400));
 /// let block = KeyOverride::blocked();
+/// let local_midnight = KeyOverride::default().timezone("Asia/Tokyo");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyOverride {
     /// The limits that replace the policy's.
-    pub limits: OverrideLimits,
+    pub limits: Option<OverrideLimits>,
     /// The time until the override is removed, at least 1 ms. `None` keeps it until it is deleted.
     pub expires_in_ms: Option<u64>,
     /// The day, 1 to 31, on which the key's `calendar-month` quotas reset. A month that is too
-    /// short resets on its last day. `None` is the first.
+    /// short resets on its last day. If no layer has a reset day, it is the first.
     pub reset_day: Option<u8>,
+    /// The IANA name of the zone in which the periods of the key's calendar quotas start.
+    pub timezone: Option<String>,
+    /// Whether this is a block that the policy's `block_for` has imposed. Such a block can be read
+    /// and lifted, but not set.
+    pub automatic: bool,
 }
 
 /// Where the limits of a [`KeyOverride`] come from.
@@ -54,11 +119,10 @@ impl KeyOverride {
         Self::limits(Limits::BLOCKED)
     }
 
-    const fn new(limits: OverrideLimits) -> Self {
+    fn new(limits: OverrideLimits) -> Self {
         Self {
-            limits,
-            expires_in_ms: None,
-            reset_day: None,
+            limits: Some(limits),
+            ..Self::default()
         }
     }
 
@@ -77,9 +141,104 @@ impl KeyOverride {
         self
     }
 
+    /// Sets the [time zone of calendar quotas](field@Self::timezone), such as `Europe/Berlin`.
+    #[must_use]
+    pub fn timezone(mut self, name: impl Into<String>) -> Self {
+        self.timezone = Some(name.into());
+        self
+    }
+
     /// Returns whether the override denies every request.
     pub fn is_block(&self) -> bool {
-        matches!(&self.limits, OverrideLimits::Limits(limits) if **limits == Limits::BLOCKED)
+        matches!(&self.limits, Some(OverrideLimits::Limits(limits)) if **limits == Limits::BLOCKED)
+    }
+
+    /// Returns the layer that the override belongs to.
+    pub fn layer(&self) -> OverrideLayer {
+        if self.is_block() {
+            OverrideLayer::Block
+        } else if self.expires_in_ms.is_some() {
+            OverrideLayer::Temporary
+        } else {
+            OverrideLayer::Permanent
+        }
+    }
+
+    /// Returns why the override cannot be set. `limits` are its own, or those of its tier.
+    pub(super) fn validate(&self, limits: Option<&Limits>) -> Result<(), String> {
+        if limits.is_none() && self.reset_day.is_none() && self.timezone.is_none() {
+            return Err(
+                "the override is empty; give it limits, a tier, a reset_day or a timezone"
+                    .to_owned(),
+            );
+        }
+        if self.automatic {
+            return Err("only `block_for` imposes automatic blocks; remove `automatic`".to_owned());
+        }
+        if self.expires_in_ms == Some(0) {
+            return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());
+        }
+        if !self.is_storable() {
+            return Err(format!(
+                "the name of a tier or time zone must have at most {MAX_POLICY_NAME_BYTES} bytes"
+            ));
+        }
+        if let Some(day) = self.reset_day.filter(|day| !(1..=31).contains(day)) {
+            return Err(format!("reset_day must be from 1 to 31, not {day}"));
+        }
+        if let Some(name) = &self.timezone {
+            TimeZone::cached(name).map_err(|error| error.to_string())?;
+        }
+
+        // Without limits, the quotas may be those of a layer that is set later.
+        let Some(limits) = limits else {
+            return Ok(());
+        };
+        let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
+        if self.reset_day.is_some() && !limits.as_slice().iter().any(is_monthly) {
+            return Err(format!(
+                "reset_day applies only to calendar-month quotas, and `{limits}` has none; \
+                 add one or remove reset_day"
+            ));
+        }
+        if self.timezone.is_some() && !limits.contains(LimitKind::CalendarQuota) {
+            return Err(format!(
+                "timezone applies only to calendar quotas, and `{limits}` has none; \
+                 add one or remove timezone"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether its names are short enough for a row. A longer one would not be decoded.
+    #[doc(hidden)]
+    pub fn is_storable(&self) -> bool {
+        let tier = match &self.limits {
+            Some(OverrideLimits::Tier(name)) => Some(name),
+            Some(OverrideLimits::Limits(_)) | None => None,
+        };
+        let mut names = tier.into_iter().chain(&self.timezone);
+        names.all(|name| name.len() <= MAX_POLICY_NAME_BYTES)
+    }
+}
+
+/// Describes the override for a log: `tier pro; reset day 15; expires in 60000 ms`.
+impl fmt::Display for KeyOverride {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            self.limits.as_ref().map(|limits| match limits {
+                OverrideLimits::Limits(limits) => limits.to_string(),
+                OverrideLimits::Tier(name) => format!("tier {name}"),
+            }),
+            self.automatic.then(|| "automatic".to_owned()),
+            self.reset_day.map(|day| format!("reset day {day}")),
+            self.timezone
+                .as_ref()
+                .map(|name| format!("time zone {name}")),
+            self.expires_in_ms.map(|ms| format!("expires in {ms} ms")),
+        ];
+        let parts: Vec<_> = parts.into_iter().flatten().collect();
+        f.write_str(&parts.join("; "))
     }
 }
 
@@ -92,17 +251,4 @@ pub struct OverrideEntry {
     pub key: String,
     /// The override. Its `expires_in_ms` is the time that was left when it was read.
     pub value: KeyOverride,
-}
-
-impl OverrideEntry {
-    /// Whether its key and names are short enough for a row. A longer one would not be decoded.
-    #[doc(hidden)]
-    pub fn is_storable(&self) -> bool {
-        let tier = match &self.value.limits {
-            OverrideLimits::Tier(name) => name.as_str(),
-            OverrideLimits::Limits(_) => "",
-        };
-        self.key.len() <= crate::types::MAX_KEY_BYTES
-            && self.policy.len().max(tier.len()) <= super::MAX_POLICY_NAME_BYTES
-    }
 }

@@ -18,7 +18,9 @@ use std::time::Duration;
 use address::{AddressRange, Ipv6Prefix, longest_range};
 pub use calendar::{CalendarPeriod, TimeZone, UnknownTimeZone};
 use descriptors::DescriptorRules;
-pub use key_override::{KeyOverride, OverrideEntry, OverrideLimits};
+pub use key_override::{
+    KeyOverride, OverrideEntry, OverrideLayer, OverrideLimits, ParseLayerError,
+};
 pub use limit::{
     Algorithm, BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT,
     MAX_LEASE_MS, MAX_LIMITS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, RawLimit, RefillRate, UNITS,
@@ -118,7 +120,7 @@ pub struct Policy {
     pub prefixes: BTreeMap<String, Limits>,
     /// Named sets of limits, which a [`KeyOverride`] can refer to.
     pub tiers: BTreeMap<String, Limits>,
-    /// The zone in which the periods of calendar quotas start.
+    /// The zone in which the periods of calendar quotas start, unless a key has its own.
     pub timezone: TimeZone,
     /// If set, a denial blocks its key for this long. Further denials do not extend the block.
     pub block_for: Option<Duration>,
@@ -167,34 +169,21 @@ impl Policy {
         std::iter::once(&self.limits).chain(others)
     }
 
-    /// Returns the limits of a key that is about to get `value`, or why the override is invalid.
+    /// Returns the limits that `value` gives a key, if any, or why the override is invalid.
     #[doc(hidden)] // Public only for `ratelimitctl`.
-    pub fn validate_override<'a>(&'a self, value: &'a KeyOverride) -> Result<&'a Limits, String> {
+    pub fn validate_override<'a>(
+        &'a self,
+        value: &'a KeyOverride,
+    ) -> Result<Option<&'a Limits>, String> {
         let limits = match &value.limits {
-            OverrideLimits::Limits(limits) => limits,
-            OverrideLimits::Tier(name) => self
-                .tiers
-                .get(name)
-                .ok_or_else(|| self.unknown_tier_message(name))?,
+            Some(OverrideLimits::Limits(limits)) => Some(&**limits),
+            Some(OverrideLimits::Tier(name)) => {
+                let tier = self.tiers.get(name);
+                Some(tier.ok_or_else(|| self.unknown_tier_message(name))?)
+            }
+            None => None,
         };
-
-        let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
-        match value.reset_day {
-            Some(day) if !(1..=31).contains(&day) => {
-                return Err(format!("reset_day must be from 1 to 31, not {day}"));
-            }
-            Some(_) if !limits.as_slice().iter().any(is_monthly) => {
-                return Err(format!(
-                    "reset_day applies only to calendar-month quotas, and `{limits}` has none; \
-                     add one or remove reset_day"
-                ));
-            }
-            _ => {}
-        }
-
-        if value.expires_in_ms == Some(0) {
-            return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());
-        }
+        value.validate(limits)?;
         Ok(limits)
     }
 

@@ -17,7 +17,7 @@ use super::backup::{BackupHeader, BackupPage, BackupPageRequest, RestoreStep};
 use super::client::PolicyKey;
 use super::error::WireError;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
-use crate::policy::{KeyOverride, LimitKind};
+use crate::policy::{KeyOverride, LimitKind, OverrideLayer};
 use crate::types::MAX_KNOWN_NODES;
 
 /// Unless noted otherwise, a request returns the [`AdminResponse`] variant of the same name. Any of
@@ -501,12 +501,11 @@ pub struct KeyInspection {
     pub quarantine_ms: u64,
     /// The key under which requests are counted. For an IPv6 address, that is its network.
     pub key: String,
-    /// Whether the policy or the key's override blocks the key.
+    /// Whether the policy or an admin blocks the key.
     pub blocked: bool,
-    /// The time left of the block that the policy's `block_for` has imposed, or 0.
-    pub blocked_ms: u64,
-    /// The key's stored override.
-    pub key_override: Option<KeyOverride>,
+    /// The key's stored overrides, from the top layer down.
+    #[serde(deserialize_with = "super::bounded::at_most::<_, _, { OverrideLayer::ALL.len() }>")]
+    pub overrides: Vec<KeyOverride>,
 }
 
 /// A key's counts under one limit.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::bounded;
 use super::error::WireError;
 use super::routes::ReplicaRoutes;
-use crate::policy::{KeyOverride, LimitKind, OverrideEntry, RawLimit};
+use crate::policy::{KeyOverride, LimitKind, OverrideEntry, OverrideLayer, RawLimit};
 use crate::types::{Decision, Grant, SlotTime, Source};
 
 /// The maximum number of checks in one request.
@@ -108,15 +108,15 @@ pub enum RequestBody<'a> {
         #[serde(borrow)]
         target: PolicyKey<'a>,
     },
-    /// Replaces a key's override under a configured policy, or with `None` removes it. Either lifts
-    /// a block that `block_for` has imposed. Returns [`ResponseBody::Done`] once the change is
-    /// synced. It must not be resent, because a late copy could undo a newer change.
+    /// Replaces the [layer of `value`](KeyOverride::layer), for a key of a configured policy.
+    /// Returns [`ResponseBody::ReplacedOverride`] once the change is synced. It must not be resent,
+    /// because a late copy could undo a newer change.
     SetOverride {
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        value: Option<KeyOverride>,
+        value: KeyOverride,
     },
-    /// Reads a key's override. Returns [`ResponseBody::Overrides`] with one entry or none.
+    /// Reads a key's overrides. Returns [`ResponseBody::Overrides`], from the top layer down.
     GetOverride {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -144,6 +144,13 @@ pub enum RequestBody<'a> {
         /// The most permits to count, including the check's cost.
         want: u64,
     },
+    /// Lifts one layer of a key. Otherwise like `SetOverride`.
+    DeleteOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        /// `None` is the topmost layer that the key has.
+        layer: Option<OverrideLayer>,
+    },
 }
 
 impl<'a> RequestBody<'a> {
@@ -156,6 +163,7 @@ impl<'a> RequestBody<'a> {
         matches!(
             self,
             Self::SetOverride { .. }
+                | Self::DeleteOverride { .. }
                 | Self::GetOverride { .. }
                 | Self::ListOverrides { .. }
                 | Self::SetUsage { .. }
@@ -181,6 +189,7 @@ impl<'a> RequestBody<'a> {
             | Self::Reset { target }
             | Self::Usage { target }
             | Self::SetOverride { target, .. }
+            | Self::DeleteOverride { target, .. }
             | Self::GetOverride { target }
             | Self::SetUsage { target, .. } => Some(target),
             Self::Reserve { check, .. } | Self::Lease { check, .. } => Some(&check.target),
@@ -349,6 +358,8 @@ pub enum ResponseBody {
         /// How long `extra` may be spent, measured from before the request was sent.
         valid_for_ms: u64,
     },
+    /// A layer was set or lifted. This is what it held before.
+    ReplacedOverride(Option<KeyOverride>),
 }
 
 /// The result of one check of a request that has not finished.

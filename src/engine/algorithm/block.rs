@@ -1,4 +1,7 @@
-//! The block that a policy's `block_for` imposes on a key that has exceeded a limit.
+//! A key's block: an admin's, or the automatic one that a policy's `block_for` imposes on a key
+//! that has exceeded a limit.
+//!
+//! # Voiding an automatic block
 //!
 //! An atomic check counts its permits first, and rolls them back if another of its keys is
 //! denied. The owner cannot know which permits will stay, so a block remembers by how much the
@@ -16,14 +19,31 @@ use super::verdict::LimitUsage;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Block {
+    /// [`SlotTime::MAX`] if it does not expire.
     pub(super) until: SlotTime,
-    /// The permits that must still be rolled back for the denied request to have fitted.
-    pub(super) excess: u64,
-    /// Earlier grants had lapsed by the time of the denial, and had no part in it.
-    pub(super) counted_since: SlotTime,
+    cause: Cause,
+}
+
+/// The variants are stored by position: append, never reorder.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+enum Cause {
+    Admin,
+    Denial {
+        /// The permits that must still be rolled back for the denied request to have fitted.
+        excess: u64,
+        /// Earlier grants had lapsed by the time of the denial, and had no part in it.
+        counted_since: SlotTime,
+    },
 }
 
 impl Block {
+    pub(super) const fn by_admin(until: SlotTime) -> Self {
+        Self {
+            until,
+            cause: Cause::Admin,
+        }
+    }
+
     /// Returns the block for a request of this `cost` that was denied at `now`, or `None` if it has
     /// exceeded only a concurrency limit: overlapping calls are no abuse.
     pub(crate) fn after_denial(
@@ -32,11 +52,8 @@ impl Block {
         now: SlotTime,
         duration_ms: u64,
     ) -> Option<Self> {
-        let mut block = Self {
-            until: now.plus_ms(duration_ms),
-            excess: 0,
-            counted_since: now,
-        };
+        let mut max_excess = 0;
+        let mut earliest = now;
         for &LimitUsage { limit, used, .. } in usage {
             if cost <= limit.permits().saturating_sub(used) {
                 continue;
@@ -50,14 +67,39 @@ impl Block {
                 }
             };
             let excess = used.saturating_add(cost).saturating_sub(limit.permits());
-            block.excess = block.excess.max(excess).max(1);
-            block.counted_since = block.counted_since.min(counted_since);
+            max_excess = max_excess.max(excess).max(1);
+            earliest = earliest.min(counted_since);
         }
-        (block.excess > 0).then_some(block)
+        (max_excess > 0).then(|| Self {
+            until: now.plus_ms(duration_ms),
+            cause: Cause::Denial {
+                excess: max_excess,
+                counted_since: earliest,
+            },
+        })
     }
 
-    /// Whether the block is in force at `now`, and `grant` may have contributed to it.
-    pub(super) fn is_due_to(&self, grant: Grant, now: SlotTime) -> bool {
-        now < self.until && (self.counted_since..=now).contains(&grant.at)
+    pub(super) const fn is_automatic(&self) -> bool {
+        matches!(self.cause, Cause::Denial { .. })
+    }
+
+    /// Takes a `grant` that was rolled back out of the cause of an automatic block, and ends the
+    /// block if no cause is left. Returns whether the block has changed.
+    pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+        let Cause::Denial {
+            excess,
+            counted_since,
+        } = &mut self.cause
+        else {
+            return false;
+        };
+        if self.until <= now || !(*counted_since..=now).contains(&grant.at) {
+            return false;
+        }
+        *excess = excess.saturating_sub(grant.cost);
+        if *excess == 0 {
+            self.until = SlotTime::ZERO;
+        }
+        true
     }
 }

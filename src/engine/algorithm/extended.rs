@@ -14,17 +14,17 @@
 use std::cmp::Reverse;
 
 use ratelimit_core::policy::{
-    Algorithm, CalendarPeriod, KeyOverride, Limit, Limits, MAX_LIMITS, OverrideEntry,
-    OverrideLimits, RefillRate,
+    Algorithm, CalendarPeriod, Limit, Limits, MAX_LIMITS, OverrideEntry, RefillRate,
 };
 use ratelimit_core::types::{ByteReader, Grant, MalformedBytes, SlotTime};
 use serde::{Deserialize, Serialize};
 
-use super::block::Block;
 use super::calendar::CalendarQuota;
 use super::concurrency::Concurrency;
 use super::context::LimitContext;
 use super::counter::Counter;
+use super::key_name::KeyName;
+use super::layers::Layers;
 use super::layout::{WindowLayout, WindowSpec};
 use super::token_bucket::TokenBucket;
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
@@ -39,9 +39,9 @@ pub(crate) struct ExtendedState {
     /// One per limit. They stay as they are while the key is unlimited or blocked.
     counters: Vec<AnyCounter>,
     retired: Vec<RetiredCounter>,
-    key_override: Option<Box<StoredOverride>>,
-    /// The block that the policy's `block_for` has imposed. It may have ended.
-    block: Option<Box<Block>>,
+    /// They may all have expired.
+    layers: Option<Box<Layers>>,
+    name: Option<Box<KeyName>>,
     exemptions: Vec<Exemption>,
 }
 
@@ -50,14 +50,6 @@ struct RetiredCounter {
     counter: AnyCounter,
     /// When the usage that it had at its retirement lapses.
     until: SlotTime,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct StoredOverride {
-    /// Its `expires_in_ms` is not used.
-    entry: OverrideEntry,
-    /// [`SlotTime::MAX`] if it does not expire.
-    expires_at: SlotTime,
 }
 
 /// An admin has set the usage of one limit, which exempts it from the quarantines of that time.
@@ -325,13 +317,13 @@ impl ExtendedState {
             .unwrap_or(0)
     }
 
-    /// Clears the counts and the block, but keeps the override.
+    /// Clears the counts and an automatic block, but keeps what an admin has set.
     pub(super) fn reset(&mut self) {
-        *self = Self {
-            key_override: self.key_override.take(),
-            exemptions: std::mem::take(&mut self.exemptions),
-            ..Self::default()
-        };
+        self.counters = Vec::new();
+        self.retired = Vec::new();
+        if let Some(layers) = &mut self.layers {
+            layers.lift_automatic_block();
+        }
     }
 
     /// Replaces the usage of the limit with this index.
@@ -371,88 +363,63 @@ impl ExtendedState {
 
     // Overrides and blocks
 
-    /// The key's override, unless it has expired. Its `expires_in_ms` is not meaningful.
-    pub(crate) fn key_override(&self, now: SlotTime) -> Option<&KeyOverride> {
-        self.live_override(now).map(|stored| &stored.entry.value)
+    pub(crate) fn name(&self) -> Option<&KeyName> {
+        self.name.as_deref()
     }
 
-    /// The time until the override expires, if there is one that does.
-    pub(crate) fn override_left_ms(&self, now: SlotTime) -> Option<u64> {
-        let expires_at = self.live_override(now)?.expires_at;
-        (expires_at != SlotTime::MAX).then(|| expires_at.ms_since(now))
+    /// Ignores a name that is too long to be stored, which only an embedded limiter's policy has.
+    pub(crate) fn set_name(&mut self, name: Option<KeyName>) {
+        self.name = name.filter(KeyName::is_storable).map(Box::new);
     }
 
-    /// The override as it is listed and exported.
-    pub(crate) fn override_entry(&self, now: SlotTime) -> Option<OverrideEntry> {
-        let mut entry = self.live_override(now)?.entry.clone();
-        entry.value.expires_in_ms = self.override_left_ms(now);
-        Some(entry)
+    #[inline]
+    pub(crate) fn layers(&self) -> &Layers {
+        self.layers.as_deref().unwrap_or(Layers::none())
     }
 
-    fn live_override(&self, now: SlotTime) -> Option<&StoredOverride> {
-        let stored = self.key_override.as_deref();
-        stored.filter(|stored| now < stored.expires_at)
+    /// Applies `change`, and frees what has expired or been lifted.
+    pub(crate) fn change_layers(&mut self, now: SlotTime, change: impl FnOnce(&mut Layers)) {
+        let mut layers = self.layers.take().unwrap_or_default();
+        change(&mut layers);
+        layers.drop_expired(now);
+        self.layers = (now < layers.expires_at()).then_some(layers);
     }
 
-    /// Replaces or removes the override, and lifts any block that `block_for` has imposed.
-    pub(crate) fn set_override(&mut self, entry: Option<OverrideEntry>, now: SlotTime) {
-        self.block = None;
-        self.key_override = entry.map(|mut entry| {
-            let expires_in_ms = entry.value.expires_in_ms.take();
-            let expires_at = expires_in_ms.map_or(SlotTime::MAX, |ms| now.plus_ms(ms));
-            Box::new(StoredOverride { entry, expires_at })
-        });
-    }
-
-    pub(crate) const fn stores_override(&self) -> bool {
-        self.key_override.is_some()
-    }
-
-    /// How long a grant counts under the state's sliding windows or its override's own limits,
-    /// or 0.
-    pub(crate) fn longest_window_ms(&self) -> u64 {
-        let override_limits = self
-            .key_override
-            .as_ref()
-            .map(|stored| &stored.entry.value.limits);
-        let override_ms = match override_limits {
-            Some(OverrideLimits::Limits(limits)) => limits.longest_window_ms(),
-            Some(OverrideLimits::Tier(_)) | None => 0,
+    /// The overrides as they are listed, from the top layer down.
+    pub(crate) fn override_entries(&self, now: SlotTime) -> Vec<OverrideEntry> {
+        let Some(name) = self.name() else {
+            return Vec::new();
         };
+        self.layers()
+            .all(now)
+            .map(|value| name.entry(value))
+            .collect()
+    }
+
+    /// Whether the state has any layers. They may have expired.
+    pub(crate) const fn stores_override(&self) -> bool {
+        self.layers.is_some()
+    }
+
+    /// How long a grant counts under the state's sliding windows or its layers' own limits, or 0.
+    pub(crate) fn longest_window_ms(&self) -> u64 {
         let windows = self.counters.iter().filter_map(|counter| match counter {
             AnyCounter::Window(window) => Some(window.spec().window_ms),
             _ => None,
         });
-        windows.fold(override_ms, u64::max)
+        windows.fold(self.layers().longest_window_ms(), u64::max)
     }
 
-    pub(crate) fn blocked_until(&self) -> SlotTime {
-        self.block
-            .as_ref()
-            .map_or(SlotTime::ZERO, |block| block.until)
-    }
-
-    pub(crate) fn set_block(&mut self, block: Block) {
-        self.block = Some(Box::new(block));
-    }
-
-    /// Takes a `grant` that was rolled back out of the cause of the [`Block`], and lifts the block
-    /// if no cause is left. Returns whether the state has changed.
+    /// See [`Block::excuse`](super::Block::excuse).
     pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
-        let Some(block) = &mut self.block else {
-            return false;
-        };
-        if !block.is_due_to(grant, now) {
-            return false;
-        }
-        block.excess = block.excess.saturating_sub(grant.cost);
-        self.block.take_if(|block| block.excess == 0);
-        true
+        self.layers
+            .as_mut()
+            .is_some_and(|layers| layers.excuse(grant, now))
     }
 
     // Storage
 
-    /// When the last count expires, ignoring the override and the block.
+    /// When the last count expires, ignoring the layers.
     pub(super) fn counts_expire_at(&self) -> SlotTime {
         let expiries = self
             .counters
@@ -465,9 +432,8 @@ impl ExtendedState {
         self.retired
             .iter()
             .map(|retired| retired.until)
-            .chain(self.key_override.as_ref().map(|stored| stored.expires_at))
             .chain(self.exemptions.iter().map(|exemption| exemption.until))
-            .fold(self.blocked_until(), SlotTime::max)
+            .fold(self.layers().expires_at(), SlotTime::max)
     }
 
     pub(super) fn expires_at(&self) -> SlotTime {
@@ -481,21 +447,13 @@ impl ExtendedState {
             AnyCounter::TokenBucket(bucket) => bucket.marks().heap_bytes(),
             _ => 0,
         });
-        let key_override = self.key_override.as_ref().map_or(0, |stored| {
-            let OverrideEntry { policy, key, value } = &stored.entry;
-            let limits = match &value.limits {
-                OverrideLimits::Limits(_) => size_of::<Limits>(),
-                OverrideLimits::Tier(name) => name.len(),
-            };
-            size_of::<StoredOverride>() + policy.len() + key.len() + limits
-        });
         size_of::<Self>()
             + self.counters.capacity() * size_of::<AnyCounter>()
             + self.retired.capacity() * size_of::<RetiredCounter>()
             + self.exemptions.capacity() * size_of::<Exemption>()
             + counters.sum::<usize>()
-            + self.block.as_ref().map_or(0, |_| size_of::<Block>())
-            + key_override
+            + self.layers.as_deref().map_or(0, Layers::heap_bytes)
+            + self.name().map_or(0, KeyName::heap_bytes)
     }
 
     /// Appends the state in postcard's encoding.
@@ -523,10 +481,8 @@ impl ExtendedState {
         self.counters.len() <= MAX_LIMITS
             && self.all_counters().all(has_few_marks)
             && self.retired.len().max(self.exemptions.len()) <= MAX_REMEMBERED
-            && self
-                .key_override
-                .iter()
-                .all(|stored| stored.entry.is_storable())
+            && self.layers().is_storable()
+            && self.name().is_none_or(KeyName::is_storable)
     }
 }
 

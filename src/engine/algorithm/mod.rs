@@ -12,7 +12,7 @@
 //!
 //! The rest of the node sees only these:
 //!
-//! - [`KeyState`]: one key's counts, override and block, and the operations on them. It is either
+//! - [`KeyState`]: one key's counts and [`layers`], and the operations on them. It is either
 //!   [`window_counts`], which is compact, or [`extended`], which can hold anything.
 //! - [`reservation`]: permits that are counted up front and settled later.
 //! - [`layout`]: the windows and bucket widths under which compact counts were taken.
@@ -26,7 +26,9 @@ mod concurrency;
 mod context;
 mod counter;
 mod extended;
+mod key_name;
 mod key_state;
+mod layers;
 pub(crate) mod layout;
 mod lease;
 mod low_water;
@@ -44,7 +46,9 @@ pub(crate) use block::Block;
 pub use context::LimitContext;
 pub(crate) use context::{CalendarTime, WallClock, WallTime};
 pub(crate) use extended::ExtendedState;
+pub(crate) use key_name::KeyNameRef;
 pub use key_state::KeyState;
+pub(crate) use layers::Layers;
 pub(crate) use lease::LeaseTerms;
 pub use quarantine::Quarantine;
 pub(crate) use slot_clock::{ClockStamp, SlotClock, StartupClocks, resume_slot_clock};

@@ -4,21 +4,22 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use ratelimit_core::policy::{Limit, Limits, OverrideEntry, OverrideLimits};
+use ratelimit_core::policy::{KeyOverride, Limit, Limits};
 use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::Evictor;
 use super::prefetch::prefetch;
 use super::query::{
-    AppliedUpdate, CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, UpdateError,
+    AppliedUpdate, CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange,
+    UpdateError,
 };
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
 use crate::algorithm::{
-    Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, LeaseTerms, LimitContext,
+    Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, Layers, LeaseTerms, LimitContext,
     Verdict, WallClock,
 };
 
@@ -388,8 +389,8 @@ impl<'a> LockedKey<'a> {
             return self.decided_without_change(verdict);
         };
 
-        self.stripe
-            .modify_extended(index, |state| state.set_block(block));
+        let now = self.now;
+        self.change_layers(index, |layers| layers.impose(block, now));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
         let verdict = Verdict {
             starts_block: true,
@@ -404,7 +405,7 @@ impl<'a> LockedKey<'a> {
     fn blocked_ms(&self, index: Option<RecordIndex>) -> u64 {
         match self.extended(index) {
             Some(state) if self.query.policy.block_for.is_some() => {
-                state.blocked_until().ms_since(self.now)
+                state.layers().automatic_block_ms(self.now)
             }
             _ => 0,
         }
@@ -448,7 +449,8 @@ impl<'a> LockedKey<'a> {
     /// Applies a change other than a check.
     pub(crate) fn update(&mut self, update: KeyUpdate) -> Result<AppliedUpdate, UpdateError> {
         let found = self.find()?;
-        let effective = self.effective_limits(found);
+        // A block stops new grants. Earlier ones are still settled under the key's limits.
+        let effective = self.limits_beneath_block(self.layers(found));
         self.follow_policy_change(found, &effective);
         if update == KeyUpdate::Reset {
             if self.query.is_inline && self.stripe.quarantine().contains(self.query.id) {
@@ -610,12 +612,12 @@ impl<'a> LockedKey<'a> {
         Ok(self.record_rewrite(index))
     }
 
-    /// Replaces or removes the key's override. Returns the commit to wait for. There is one even if
-    /// nothing changes, because an earlier attempt may not be durable yet.
-    pub(crate) fn set_override(
+    /// Sets or lifts one layer. Returns what it held, and the commit to wait for. There is a commit
+    /// even if nothing changes, because an earlier attempt may not be durable yet.
+    pub(crate) fn change_override(
         &mut self,
-        entry: Option<&OverrideEntry>,
-    ) -> Result<Option<u64>, UpdateError> {
+        change: LayerChange<'_>,
+    ) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
 
@@ -636,12 +638,32 @@ impl<'a> LockedKey<'a> {
             None => self.try_insert(&effective)?,
         };
         let now = self.now;
-        let entry = entry.cloned();
-        self.stripe
-            .modify_extended(index, |state| state.set_override(entry, now));
-        // Convert now: by the next check, the counts may have expired under the old limits.
-        self.adopt(index, &self.effective_limits(Some(index)));
-        Ok(self.record_rewrite(index))
+        let before = self.overrides()?;
+        let layer = match change {
+            LayerChange::Set(value) => Some(value.layer()),
+            LayerChange::Lift(layer) => layer.or_else(|| before.first().map(KeyOverride::layer)),
+        };
+        self.change_layers(index, |layers| match (change, layer) {
+            (LayerChange::Set(value), _) => layers.set(value.clone(), now),
+            (LayerChange::Lift(_), Some(layer)) => layers.lift(layer),
+            (LayerChange::Lift(_), None) => {}
+        });
+
+        // Convert now, even beneath a block: by the next check, the counts may have expired under
+        // the old limits.
+        self.adopt(index, &self.limits_beneath_block(self.layers(Some(index))));
+        let replaced = before.into_iter().find(|old| Some(old.layer()) == layer);
+        Ok((replaced, self.record_rewrite(index)))
+    }
+
+    /// Applies `change`. A key that has layers stores its name, so that they can be listed.
+    fn change_layers(&mut self, index: RecordIndex, change: impl FnOnce(&mut Layers)) {
+        let now = self.now;
+        let name = self.query.name;
+        self.stripe.modify_extended(index, |state| {
+            state.change_layers(now, change);
+            state.set_name(state.stores_override().then(|| name.to_name()));
+        });
     }
 
     // Reads
@@ -652,9 +674,13 @@ impl<'a> LockedKey<'a> {
         self.effective_limits(found).limits().clone()
     }
 
-    pub(crate) fn key_override(&self) -> Result<Option<OverrideEntry>, UpdateError> {
-        let state = self.extended(self.find()?);
-        Ok(state.and_then(|state| state.override_entry(self.now)))
+    /// The overrides that are in force, from the top layer down.
+    pub(crate) fn overrides(&self) -> Result<Vec<KeyOverride>, UpdateError> {
+        let has_block_for = self.query.policy.block_for.is_some();
+        let stored = self.layers(self.find()?).all(self.now);
+        Ok(stored
+            .filter(|value| has_block_for || !value.automatic)
+            .collect())
     }
 
     pub(crate) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
@@ -678,8 +704,7 @@ impl<'a> LockedKey<'a> {
             usage: key_usage(&state, &effective),
             buckets: state.live_buckets(limits, &effective.context),
             reservations: reservations.open_at(self.now).copied().collect(),
-            key_override: self.key_override()?,
-            blocked_ms: self.blocked_ms(found),
+            overrides: self.overrides()?,
             quarantine_ms: quarantine.longest_ms(),
             slot_quarantine_ms: quarantine.slot_ms,
         })
@@ -706,6 +731,12 @@ impl<'a> LockedKey<'a> {
         self.stripe.records()[index?].state.extended()
     }
 
+    #[inline]
+    fn layers(&self, index: Option<RecordIndex>) -> &Layers {
+        self.extended(index)
+            .map_or(Layers::none(), ExtendedState::layers)
+    }
+
     fn layout_of(&self, index: RecordIndex) -> WindowLayout {
         let id = self.stripe.records()[index].layout;
         self.stripe.layouts().get(id)
@@ -713,35 +744,32 @@ impl<'a> LockedKey<'a> {
 
     #[inline]
     fn effective_limits(&self, index: Option<RecordIndex>) -> EffectiveLimits<'a> {
-        let mut effective = EffectiveLimits {
-            policy_limits: self.query.limits,
+        let without_context = |policy_limits| EffectiveLimits {
+            policy_limits,
             override_limits: None,
             context: self.now.into(),
         };
-        let state = self.extended(index);
-        if state.is_some() || !self.query.limits.is_windows_only() {
-            self.apply_override_and_context(&mut effective, state);
+        if self.extended(index).is_none() && self.query.limits.is_windows_only() {
+            return without_context(self.query.limits);
         }
-        effective
+
+        let layers = self.layers(index);
+        if layers.is_blocked_by_admin(self.now) {
+            return without_context(&Limits::BLOCKED);
+        }
+        self.limits_beneath_block(layers)
     }
 
-    /// Applies the key's override, and adds the context that its limits need.
-    fn apply_override_and_context(
-        &self,
-        effective: &mut EffectiveLimits<'a>,
-        state: Option<&ExtendedState>,
-    ) {
-        let policy = self.query.policy;
-        let stored = state.and_then(|state| state.key_override(self.now));
-        match stored.map(|stored| &stored.limits) {
-            Some(OverrideLimits::Limits(limits)) => {
-                effective.override_limits = Some(limits.clone());
-            }
-            Some(OverrideLimits::Tier(name)) => {
-                effective.policy_limits = policy.tiers.get(name).unwrap_or(self.query.limits);
-            }
-            None => {}
-        }
+    /// The limits that `layers` give the key while it is not blocked.
+    fn limits_beneath_block(&self, layers: &Layers) -> EffectiveLimits<'a> {
+        let settings = layers.settings(self.query.policy, self.now);
+        let mut effective = EffectiveLimits {
+            policy_limits: settings
+                .tier
+                .map_or(self.query.limits, |(_, limits)| limits),
+            override_limits: settings.limits.cloned().map(Box::new),
+            context: self.now.into(),
+        };
 
         if effective.limits().needs_wall_time() {
             // Read under the lock. A reading from before it could be so old that its period has
@@ -749,13 +777,14 @@ impl<'a> LockedKey<'a> {
             let wall = self.wall_clock.get().and_then(|clock| clock.read());
             effective.context.calendar = wall.map(|wall| CalendarTime {
                 wall,
-                zone: &policy.timezone,
-                reset_day: stored.and_then(|stored| stored.reset_day).unwrap_or(1),
+                zone: settings.zone,
+                reset_day: settings.reset_day,
             });
         }
         if effective.limits().needs_reservation() {
             effective.context.open = self.stripe.reservations(self.query.id).summary(self.now);
         }
+        effective
     }
 
     /// Returns the key's record, converted to its limits, or the outcome to return instead.
@@ -806,6 +835,12 @@ impl<'a> LockedKey<'a> {
             self.stripe.mark_recent(index);
         }
         if *effective.limits() == Limits::UNLIMITED {
+            // An automatic block lies on top of `unlimited` too.
+            let blocked_ms = self.blocked_ms(found);
+            if blocked_ms > 0 {
+                let expires_in_ms = Some(blocked_ms);
+                return Err(CheckOutcome::Blocked { expires_in_ms });
+            }
             // The override may have been revoked in a commit that was lost.
             let slot_id = StateId::first_in_slot(self.query.id.slot());
             let quarantine = self.stripe.quarantine().get(slot_id);
@@ -821,8 +856,7 @@ impl<'a> LockedKey<'a> {
             return Err(CheckOutcome::Unlimited { commit_seq });
         }
 
-        let state = self.extended(found);
-        let expires_in_ms = state.and_then(|state| state.override_left_ms(self.now));
+        let expires_in_ms = self.layers(found).limits_expire_in_ms(self.now);
         Err(CheckOutcome::Blocked { expires_in_ms })
     }
 

@@ -77,7 +77,7 @@ pub use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
 pub use query::CheckOutcome;
-pub(crate) use query::{KeyDetails, KeyQuery, KeyUpdate, UpdateError};
+pub(crate) use query::{KeyDetails, KeyQuery, KeyUpdate, LayerChange, UpdateError};
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_states::NotInstalled;
 

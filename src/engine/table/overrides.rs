@@ -10,6 +10,8 @@ use super::codec::decode_row;
 use super::record_map::StateRecord;
 use super::row_store::RowStore;
 
+type KeyOverrides = (StateId, Vec<OverrideEntry>);
+
 /// Lists the overrides from `first` to the end of its slot, in id order. Returns `None` if the slot
 /// is not served. Blocks on the store if the slot has evicted states.
 pub(crate) fn list<S: RowStore>(
@@ -17,7 +19,7 @@ pub(crate) fn list<S: RowStore>(
     node_now: SlotTime,
     first: StateId,
     store: &S,
-) -> Result<Option<Vec<(StateId, OverrideEntry)>>, S::Error> {
+) -> Result<Option<Vec<KeyOverrides>>, S::Error> {
     let slot = first.slot();
     let mut stripe = table.stripes().lock(slot);
     let Some(now) = stripe.served_time(slot, node_now) else {
@@ -50,7 +52,7 @@ fn add_evicted<S: RowStore>(
     now: SlotTime,
     first: StateId,
     store: &S,
-    entries: &mut BTreeMap<StateId, OverrideEntry>,
+    entries: &mut BTreeMap<StateId, Vec<OverrideEntry>>,
 ) -> Result<(), S::Error> {
     let slot = first.slot();
     // A page starts after an id, or with `None` at the beginning of the slot.
@@ -80,7 +82,7 @@ fn current_override<S: RowStore>(
     now: SlotTime,
     id: StateId,
     store: &S,
-) -> Result<Option<OverrideEntry>, S::Error> {
+) -> Result<Option<Vec<OverrideEntry>>, S::Error> {
     let stripe = table.stripes().lock(id.slot());
     if let Some(record) = stripe.records().get(id) {
         return Ok(override_in_record(record, now));
@@ -91,12 +93,12 @@ fn current_override<S: RowStore>(
     Ok(row.and_then(|row| override_in_row(id, &row, now)))
 }
 
-fn override_in_record(record: &StateRecord, now: SlotTime) -> Option<OverrideEntry> {
-    record.state.extended()?.override_entry(now)
+fn override_in_record(record: &StateRecord, now: SlotTime) -> Option<Vec<OverrideEntry>> {
+    Some(record.state.extended()?.override_entries(now)).filter(|entries| !entries.is_empty())
 }
 
 /// Ignores a corrupt row, which is reported when its key is used.
-fn override_in_row(id: StateId, row: &[u8], now: SlotTime) -> Option<OverrideEntry> {
+fn override_in_row(id: StateId, row: &[u8], now: SlotTime) -> Option<Vec<OverrideEntry>> {
     let state = decode_row(id, row).ok()?;
-    state.extended?.override_entry(now)
+    Some(state.extended?.override_entries(now)).filter(|entries| !entries.is_empty())
 }

@@ -1,6 +1,6 @@
 //! The arguments and results of operations on one key.
 
-use ratelimit_core::policy::{Limits, OverrideEntry, Policy};
+use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::protocol::error::KeyRefusal;
 use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
 
@@ -8,12 +8,13 @@ use super::key_budget::KeyBudget;
 use crate::algorithm::layout::LayoutId;
 use crate::algorithm::reservation::{ReservationEntry, UnknownReservation};
 use crate::algorithm::window::Bucket;
-use crate::algorithm::{CostAboveLimit, LimitUsage, Verdict};
+use crate::algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 
 /// Identifies a key's state and the limits that apply to it.
 #[derive(Debug, Clone, Copy)]
 pub struct KeyQuery<'a> {
     pub id: StateId,
+    pub(crate) name: KeyNameRef<'a>,
     pub(crate) policy: &'a Policy,
     /// The limits that `policy` has for the key: those of a file override, or else its default.
     /// They apply unless an override is stored with the key.
@@ -91,8 +92,16 @@ pub(crate) enum KeyUpdate {
     Rollback(ReservationId),
     /// Restarts a reservation's time to live.
     Renew(ReservationId),
-    /// Clears the key's counts, reservations and quarantine. Keeps its override.
+    /// Clears the key's counts, reservations, quarantine and automatic block.
     Reset,
+}
+
+/// An admin's change to one layer of a key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum LayerChange<'a> {
+    Set(&'a KeyOverride),
+    /// `None` lifts the top layer.
+    Lift(Option<OverrideLayer>),
 }
 
 /// The result of a [`KeyUpdate`].
@@ -155,9 +164,8 @@ pub(crate) struct KeyDetails {
     /// The live buckets of each limit.
     pub(crate) buckets: Vec<Vec<Bucket>>,
     pub(crate) reservations: Vec<ReservationEntry>,
-    pub(crate) key_override: Option<OverrideEntry>,
-    /// The time left of the block that `block_for` has imposed, or 0.
-    pub(crate) blocked_ms: u64,
+    /// From the top layer down.
+    pub(crate) overrides: Vec<KeyOverride>,
     /// The time left in quarantine, or 0.
     pub(crate) quarantine_ms: u64,
     /// The same, for the quarantine of the key's slot alone.

@@ -29,7 +29,7 @@ async fn with_evicted_overrides(dir: &Path) -> Arc<Engine> {
     for (key, limits) in [("blocked", Limits::BLOCKED), ("free", Limits::UNLIMITED)] {
         let body = RequestBody::SetOverride {
             target: PolicyKey::named("api", key),
-            value: Some(KeyOverride::limits(limits)),
+            value: KeyOverride::limits(limits),
         };
         engine.executor().execute(&body, OnEvicted::Load).unwrap();
     }

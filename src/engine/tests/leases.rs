@@ -66,7 +66,7 @@ fn a_key_gets_no_lease_while_its_previous_window_may_return() {
     assert_eq!(lease(&engine, 1), (true, 0, 100));
     let body = RequestBody::SetOverride {
         target: PolicyKey::named("api", "key"),
-        value: Some(KeyOverride::limits("1000/30day".parse().unwrap())),
+        value: KeyOverride::limits("1000/30day".parse().unwrap()),
     };
     engine.executor().execute(&body, OnEvicted::Load).unwrap();
     assert_eq!(lease(&engine, 10), (true, 0, 998));

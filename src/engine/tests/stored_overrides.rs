@@ -43,8 +43,14 @@ fn execute(engine: &Engine, body: &RequestBody<'_>) -> Result<Option<CommitBarri
 
 fn set(engine: &Engine, key: &str, value: Option<KeyOverride>) -> CommitBarrier {
     let target = PolicyKey::named("api", key);
-    let result = execute(engine, &RequestBody::SetOverride { target, value });
-    result.unwrap().unwrap()
+    let request = match value {
+        Some(value) => RequestBody::SetOverride { target, value },
+        None => RequestBody::DeleteOverride {
+            target,
+            layer: None,
+        },
+    };
+    execute(engine, &request).unwrap().unwrap()
 }
 
 fn read(engine: &Engine, body: &RequestBody<'_>) -> (Vec<OverrideEntry>, Option<u128>) {
@@ -116,13 +122,16 @@ async fn an_invalid_override_is_rejected_and_changes_nothing() {
     for (value, expected) in [
         (KeyOverride::tier("gold"), "`gold`; its tiers are pro"),
         (KeyOverride::tier(&long_name), "at most 64 bytes"),
+        (KeyOverride::default(), "the override is empty"),
+        (monthly().timezone("Mars/Olympus"), "is not a time zone"),
+        (own("1/s").timezone("UTC"), "only to calendar quotas"),
+        (KeyOverride::blocked().reset_day(5), "`blocked` has none"),
         (monthly().reset_day(0), "from 1 to 31, not 0"),
         (monthly().reset_day(32), "from 1 to 31, not 32"),
         (own("1/s").reset_day(5), "only to calendar-month"),
         (own("1/s").expires_in(Duration::ZERO), "at least 1"),
     ] {
         let target = TARGET;
-        let value = Some(value);
         let result = execute(&engine, &RequestBody::SetOverride { target, value });
         assert_invalid(result, expected);
     }
@@ -135,7 +144,7 @@ async fn an_invalid_override_is_rejected_and_changes_nothing() {
         limits: vec![RawLimit::window(1, 1000)],
     };
     let target = PolicyKey { policy, key: "key" };
-    let value = Some(own("1/s"));
+    let value = own("1/s");
     let result = execute(&engine, &RequestBody::SetOverride { target, value });
     assert_invalid(result, "an inline policy cannot have overrides");
 }
@@ -157,7 +166,7 @@ async fn the_overrides_of_a_removed_policy_can_be_listed_and_deleted() {
     set(&engine, "key", Some(own("7/s")));
     engine.activate_policies(&PolicySet::default()).unwrap();
     let target = TARGET;
-    let value = Some(own("1/s"));
+    let value = own("1/s");
     let result = execute(&engine, &RequestBody::SetOverride { target, value });
     assert!(matches!(result, Err(WireError::UnknownPolicy { .. })));
     assert_eq!(list(&engine), ["key"]);

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS};
-use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideEntry, OverrideLimits};
+use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideEntry, OverrideLayer, OverrideLimits};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, WireDecision, WireUsage};
 use ratelimit_core::protocol::object::objects;
 use ratelimit_core::types::{MAX_KEY_BYTES, Source};
@@ -178,7 +178,8 @@ pub(crate) struct SetUsageBody {
     pub(crate) used: Vec<Option<u64>>,
 }
 
-/// The body of `PUT /v1/overrides/{policy}/{key}`. It must have either `limits` or `tier`.
+/// The body of `PUT /v1/overrides/{policy}/{key}`. It needs `limits` or `tier`, `reset_day` or
+/// `timezone`. What it leaves out comes from the layers beneath it.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SetOverride")]
@@ -194,6 +195,8 @@ pub(crate) struct SetOverrideBody {
     /// The day on which calendar-month quotas reset, or the last day of a shorter month.
     #[schemars(range(min = 1, max = 31))]
     pub(crate) reset_day: Option<u8>,
+    /// The IANA name of the zone in which the periods of calendar quotas start.
+    pub(crate) timezone: Option<String>,
 }
 
 /// The decision of one check.
@@ -335,14 +338,15 @@ impl From<WireUsage> for LimitUsage {
     }
 }
 
-/// A stored override.
-/// It has either `limits` or `tier`.
+/// The override in one layer of a key.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "KeyOverride")]
 pub(crate) struct OverrideBody {
     policy: String,
     /// For an IPv6 address, its network.
     key: String,
+    #[schemars(with = "String", extend("enum" = OverrideLayer::ALL))]
+    layer: OverrideLayer,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<String>")]
     limits: Option<Vec<String>>,
@@ -356,21 +360,32 @@ pub(crate) struct OverrideBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u8", range(min = 1, max = 31))]
     reset_day: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    timezone: Option<String>,
+    /// Present, and true, for a block that the policy's `block_for` has imposed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    automatic: bool,
 }
 
 impl From<OverrideEntry> for OverrideBody {
     fn from(OverrideEntry { policy, key, value }: OverrideEntry) -> Self {
+        let layer = value.layer();
         let (limits, tier) = match value.limits {
-            OverrideLimits::Limits(limits) => (Some(limits.to_strings()), None),
-            OverrideLimits::Tier(name) => (None, Some(name)),
+            Some(OverrideLimits::Limits(limits)) => (Some(limits.to_strings()), None),
+            Some(OverrideLimits::Tier(name)) => (None, Some(name)),
+            None => (None, None),
         };
         Self {
             policy,
             key,
+            layer,
             limits,
             tier,
             expires_in_ms: value.expires_in_ms,
             reset_day: value.reset_day,
+            timezone: value.timezone,
+            automatic: value.automatic,
         }
     }
 }

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
-use ratelimit_core::policy::MAX_LIMITS;
+use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer};
 use ratelimit_core::types::MAX_KEY_BYTES;
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
@@ -290,6 +290,7 @@ fn query_parameter(param: Param, description: &str) -> Value {
             "minimum": 1,
             "maximum": MAX_TIMEOUT.as_millis(),
         }),
+        Param::Layer => json!({"type": "string", "enum": OverrideLayer::ALL}),
         Param::InSync => json!({"type": "integer", "format": "int32", "enum": [1]}),
         Param::Cursor | Param::Policy => json!({"type": "string"}),
     };
@@ -315,6 +316,7 @@ const fn param_description(param: Param) -> &'static str {
              for counts that no configured policy shares."
         }
         Param::TimeoutMs => "How long to wait for the decision, in milliseconds.",
+        Param::Layer => "Only this layer, even if another lies on top of it.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
         Param::Cursor => "The next_cursor of the previous page. It is valid at any node.",
         Param::Policy => {

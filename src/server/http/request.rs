@@ -8,7 +8,7 @@ use axum::body::{Body, HttpBody as _};
 use futures_util::StreamExt as _;
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
-use ratelimit_core::policy::{LimitError, Limits, RawLimit};
+use ratelimit_core::policy::{LimitError, Limits, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::object::Object;
 use tokio::time::timeout;
 
@@ -81,6 +81,7 @@ pub(super) enum Param {
     Limit,
     TimeoutMs,
     InSync,
+    Layer,
     Cursor,
     Policy,
 }
@@ -93,6 +94,7 @@ impl Param {
             Self::Limit => "limit",
             Self::TimeoutMs => "timeout_ms",
             Self::InSync => "in_sync",
+            Self::Layer => "layer",
             Self::Cursor => "cursor",
             Self::Policy => "policy",
         }
@@ -107,6 +109,7 @@ pub(super) struct QueryParams<'a> {
     pub(super) limit: Option<Vec<Cow<'a, str>>>,
     pub(super) timeout: Option<Duration>,
     pub(super) in_sync: bool,
+    pub(super) layer: Option<OverrideLayer>,
     pub(super) cursor: Option<Cow<'a, str>>,
     pub(super) policy: Option<Cow<'a, str>>,
 }
@@ -134,6 +137,12 @@ impl<'a> QueryParams<'a> {
                 Param::TimeoutMs => params.timeout.replace(parse_timeout(&value)?).is_some(),
                 Param::InSync if value == "1" => std::mem::replace(&mut params.in_sync, true),
                 Param::InSync => return Err(bad_request("`in_sync` must be 1")),
+                Param::Layer => {
+                    let layer = value
+                        .parse()
+                        .map_err(|error| bad_request(format!("`layer`: {error}")))?;
+                    params.layer.replace(layer).is_some()
+                }
                 Param::Cursor => params.cursor.replace(value).is_some(),
                 Param::Policy => params.policy.replace(value).is_some(),
             };

@@ -261,7 +261,11 @@ async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admi
     let commands = [
         RequestBody::SetOverride {
             target: target(),
-            value: None,
+            value: ratelimit_core::policy::KeyOverride::blocked(),
+        },
+        RequestBody::DeleteOverride {
+            target: target(),
+            layer: None,
         },
         RequestBody::Reset { target: target() },
         RequestBody::GetOverride { target: target() },

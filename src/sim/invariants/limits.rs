@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use ratelimit_core::policy::{Durability, MAX_LEASE_MS};
+use ratelimit_core::policy::{Durability, MAX_LEASE_MS, OverrideLayer};
 use ratelimit_core::runtime::simulation::{LeaseChange, LeaseEvent};
 use ratelimit_core::types::{Decision, Source};
 
@@ -20,6 +20,8 @@ const DENIAL_CACHE_TTL: Millis = SECOND;
 
 /// A `retry_after` is converted from the slot clock, and rounded up by less than this.
 const RETRY_ROUNDING: Millis = 5;
+
+const OVERRIDE_APPLIES: &str = "L4: an acknowledged override applies";
 
 /// A policy with durability `process`, and what it guarantees for each key.
 #[derive(Debug, Clone, Copy)]
@@ -117,6 +119,15 @@ struct OverrideChange {
     /// `None` for a deletion, and 0 for a block.
     limit: Option<u64>,
     expires_in: Option<Millis>,
+    /// `None` for a deletion of the top layer, which can be any.
+    layer: Option<OverrideLayer>,
+}
+
+impl OverrideChange {
+    fn is_done_by(&self, time: Millis) -> bool {
+        self.acknowledged
+            .is_some_and(|acknowledged| acknowledged <= time)
+    }
 }
 
 impl KeyHistory {
@@ -243,6 +254,7 @@ impl KeyHistory {
     /// Call this before the change is sent. Returns its index.
     pub(crate) fn record_override(
         &mut self,
+        layer: Option<OverrideLayer>,
         limit: Option<u64>,
         expires_in: Option<Millis>,
     ) -> usize {
@@ -251,6 +263,7 @@ impl KeyHistory {
             acknowledged: None,
             limit,
             expires_in,
+            layer,
         });
         self.overrides.len() - 1
     }
@@ -259,17 +272,21 @@ impl KeyHistory {
         self.overrides[change].acknowledged = Some(now());
     }
 
-    /// H2. Checks the `limit` of an override that was read, or with `None` that there is none.
+    /// H2. Checks the `limit` that was read from a layer, or with `None` that it is empty.
     pub(crate) fn check_read_override(
         &self,
         requested: Millis,
+        layer: OverrideLayer,
         limit: Option<u64>,
         faults: &History,
     ) {
-        for &guarantee in self.guarantees {
-            if let Guarantee::Overrides { default, .. } = guarantee {
-                self.check_override(requested, limit.unwrap_or(default), default, faults);
-            }
+        let possible = self.possible_limits(layer, requested, faults);
+        if !possible.contains(&limit) {
+            let details = format!(
+                "{}: the {layer} layer has {limit:?}, not one of {possible:?}",
+                self.name
+            );
+            violation(OVERRIDE_APPLIES, details);
         }
     }
 
@@ -373,40 +390,64 @@ impl KeyHistory {
         }
     }
 
-    /// Checks that some override, or else the `default`, can have given the key this `limit`
+    /// Checks that the key's top layer, or else the `default`, can have given it this `limit`
     /// between `since` and now.
     fn check_override(&self, since: Millis, limit: u64, default: u64, faults: &History) {
-        let is_done_by = |change: &OverrideChange, time| {
-            change
-                .acknowledged
-                .is_some_and(|acknowledged| acknowledged <= time)
-        };
+        // From the bottom up: a limit shows through only if every layer above it can be empty.
+        let mut visible = vec![default];
+        for layer in OverrideLayer::ALL.into_iter().rev() {
+            let possible = self.possible_limits(layer, since, faults);
+            if !possible.contains(&None) {
+                visible.clear();
+            }
+            visible.extend(possible.into_iter().flatten());
+        }
+        if !visible.contains(&limit) {
+            let details = format!(
+                "{} has a limit of {limit}, not one of {visible:?}",
+                self.name
+            );
+            violation(OVERRIDE_APPLIES, details);
+        }
+    }
 
-        // A change is certainly replaced if another one began after it, and ended before `since`.
-        let done = self.overrides.iter().filter(|it| is_done_by(it, since));
-        let latest = done.map(|change| change.requested).max();
-        let is_replaced = |change: &OverrideChange| latest.is_some_and(|at| is_done_by(change, at));
-        let gives_limit = |change: &OverrideChange| {
-            let may_be_gone = change.limit.is_none()
-                || change
-                    .expires_in
-                    .is_some_and(|span| change.requested + span <= now());
-            // The surviving copy of a lost slot may have any earlier override, or none.
-            let was_earlier =
-                limit == default || self.overrides.iter().any(|it| it.limit == Some(limit));
-            change.limit == Some(limit)
-                || (may_be_gone && limit == default)
-                || (was_earlier && faults.may_have_lost_override(change.requested))
-        };
-        let candidates: Vec<_> = self
+    /// The limits that `layer` can have held between `since` and now. `None` is an empty layer.
+    fn possible_limits(
+        &self,
+        layer: OverrideLayer,
+        since: Millis,
+        faults: &History,
+    ) -> Vec<Option<u64>> {
+        let changes = self
             .overrides
             .iter()
-            .filter(|it| !is_replaced(it))
-            .collect();
-        let is_original = latest.is_none() && limit == default;
-        if !is_original && !candidates.iter().copied().any(gives_limit) {
-            let details = format!("{} has a limit of {limit} after {candidates:?}", self.name);
-            violation("L4: an acknowledged override applies", details);
+            .filter(|change| change.layer.is_none_or(|changed| changed == layer));
+
+        // A change is certainly replaced if another one began after it, and ended before `since`.
+        let latest = changes
+            .clone()
+            .filter(|change| change.layer.is_some() && change.is_done_by(since))
+            .map(|change| change.requested)
+            .max();
+        let is_replaced = |change: &OverrideChange| latest.is_some_and(|at| change.is_done_by(at));
+
+        let mut possible = Vec::new();
+        if latest.is_none() {
+            possible.push(None);
         }
+        for change in changes.clone().filter(|change| !is_replaced(change)) {
+            if faults.may_have_lost_override(change.requested) {
+                // The surviving copy of a lost slot may have any earlier override, or none.
+                return changes.map(|change| change.limit).chain([None]).collect();
+            }
+            possible.push(change.limit);
+            if change
+                .expires_in
+                .is_some_and(|span| change.requested + span <= now())
+            {
+                possible.push(None);
+            }
+        }
+        possible
     }
 }

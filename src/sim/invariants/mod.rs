@@ -19,9 +19,9 @@
 //! - **L2** A calendar quota grants at most its limit in each period of real time.
 //! - **L3** No more clients than a concurrency limit allows rely on a permit at once. A client does
 //!   so from the response until it releases the permit or learns of its loss.
-//! - **L4** A decision applies the last acknowledged override, or one that is concurrent with it or
-//!   in doubt. A cached denial may be one second behind. No override is lost while a quorum of good
-//!   copies exists.
+//! - **L4** Each layer of a key holds its last acknowledged change, or one that is concurrent or in
+//!   doubt, and a decision applies the top layer. A cached denial may be one second behind. No
+//!   override is lost while a quorum of good copies exists.
 //! - **L5** A grant counts those that were made under earlier overrides.
 //! - **L6** Nothing is granted during a block that a denial has announced.
 //! - **L7** A lease takes at most half of what its check leaves.

@@ -35,14 +35,14 @@ fn an_override_is_set_shown_exported_imported_and_deleted() {
     assert_eq!(exit(&old, "override get api acme"), 1);
     assert_eq!(exit(&old, "override set api acme --tier gold"), 4);
     assert_eq!(exit(&old, "override set api acme"), 2);
-    let acme = json!({"policy": "api", "key": "acme", "tier": "pro", "reset_day": 15});
+    let acme = json!({"policy": "api", "key": "acme", "layer": "permanent", "tier": "pro", "reset_day": 15});
     assert_eq!(
         run(&old, "override set api acme --tier pro --reset-day 15"),
         acme
     );
     assert_eq!(run(&old, "override get api acme"), acme);
-    assert_eq!(run(&old, "inspect api acme")["override"], acme);
-    assert_eq!(run(&old, "usage api acme")["override"], acme);
+    assert_eq!(run(&old, "inspect api acme")["overrides"], json!([acme]));
+    assert_eq!(run(&old, "usage api acme")["overrides"], json!([acme]));
     assert_eq!(run(&old, "check api acme")["limit"], 600);
     run(&old, "override set login ci --limit unlimited --for 1day");
     assert_eq!(
@@ -75,7 +75,9 @@ fn an_override_is_set_shown_exported_imported_and_deleted() {
 #[test]
 fn an_import_with_an_invalid_line_sets_nothing_unless_told_to_skip_it() {
     let server = InProcessNode::from_toml(POLICIES);
-    let line = |n| format!(r#"{{"policy":"api","key":"k{n:04}","limits":["{n}/min"]}}"#);
+    let line = |n| {
+        format!(r#"{{"policy":"api","key":"k{n:04}","layer":"permanent","limits":["{n}/min"]}}"#)
+    };
     // More than are in flight at once.
     let lines: Vec<String> = (1..=2000).map(line).collect();
     let dir = TempDir::new().unwrap();
@@ -100,41 +102,52 @@ fn an_import_with_an_invalid_line_sets_nothing_unless_told_to_skip_it() {
 }
 
 #[test]
-fn block_prints_the_command_that_restores_the_override_it_replaced() {
-    let server = InProcessNode::from_toml(POLICIES);
-    let plan = run(&server, "override set api acme --tier pro --reset-day 15");
-    let blocked = run(&server, "block api acme --for 1day");
-    assert_eq!(blocked["replaced"], plan);
-    assert_eq!(exit(&server, "check api acme"), 1);
-    assert_eq!(run(&server, "block api acme")["replaced"], Value::Null);
-
-    assert_eq!(run(&server, "unblock api acme")["lifted"], true);
-    assert_eq!(run(&server, "check api acme")["limit"], 2);
-    let restore = blocked["restore_command"].as_str().unwrap();
-    assert_eq!(
-        run(&server, restore.strip_prefix("ratelimitctl ").unwrap()),
-        plan
+fn each_layer_is_exported_imported_and_lifted_by_itself() {
+    let old = InProcessNode::from_toml(POLICIES);
+    let plan = run(&old, "override set api acme --tier pro --reset-day 15");
+    run(
+        &old,
+        "override set api acme --timezone Asia/Tokyo --for 1day",
     );
-    assert_eq!(run(&server, "unblock api acme")["lifted"], false);
-    assert_eq!(run(&server, "override get api acme"), plan);
-    assert_eq!(exit(&server, "unblock api banned"), 1);
+    run(&old, "block api acme --for 1day");
+    // An automatic block is listed, but not exported.
+    assert_eq!([(); 2].map(|()| exit(&old, "check login guess")), [0, 1]);
+    let listed = run(&old, "override list --policy login");
+    assert_eq!(listed["overrides"][0]["key"], "guess");
+
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("overrides.jsonl");
+    let path = path.to_str().unwrap();
+    old.json(&["override", "export", path]);
+    let new = InProcessNode::from_toml(POLICIES);
+    assert_eq!(new.json(&["override", "import", path])["imported"], 3);
+    assert_eq!(exit(&new, "check api acme"), 1);
+    assert_eq!(run(&new, "inspect api acme")["overrides"][2], plan);
+    assert_eq!(run(&new, "override get api acme --layer permanent"), plan);
+
+    let deleted = run(&new, "override delete api acme --layer temporary");
+    assert_eq!(deleted["lifted"]["timezone"], "Asia/Tokyo");
+    assert_eq!(run(&new, "unblock api acme")["lifted"], true);
+    assert_eq!(run(&new, "unblock api acme")["lifted"], false);
+    assert_eq!(run(&new, "check api acme")["limit"], 600);
+    assert_eq!(exit(&new, "unblock api banned"), 1);
 }
 
 #[test]
 fn unblock_lifts_a_block_after_a_denial_and_keeps_the_override() {
     let server = InProcessNode::from_toml(POLICIES);
     let own = run(&server, "override set login special --limit 1/day");
-    for (key, expected) in [("plain", Value::Null), ("special", own)] {
+    for (key, expected) in [("plain", json!([])), ("special", json!([own]))] {
         let check = format!("check login {key}");
         assert_eq!([exit(&server, &check), exit(&server, &check)], [0, 1]);
-        assert!(run(&server, &format!("usage login {key}"))["blocked_ms"].as_u64() > Some(0));
+        let usage = run(&server, &format!("usage login {key}"));
+        assert_eq!(usage["overrides"][0]["automatic"], true);
         assert_eq!(
             run(&server, &format!("unblock login {key}"))["lifted"],
             true
         );
         let state = run(&server, &format!("inspect login {key}"));
-        assert_eq!(state["blocked_ms"], 0);
-        assert_eq!(state["override"], expected);
+        assert_eq!(state["overrides"], expected);
         assert_eq!(state["limits"][0]["used"], 1);
     }
 }

@@ -277,12 +277,15 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
             reservation,
         },
         8 => RequestBody::Usage { target },
+        9 if numbers.0.is_multiple_of(3) => RequestBody::DeleteOverride {
+            target,
+            layer: None,
+        },
         9 => RequestBody::SetOverride {
             target,
             value: match numbers.0 % 3 {
-                0 => None,
-                1 => Some(KeyOverride::tier(&targets[0].0).reset_day(31)),
-                _ => Some(KeyOverride::blocked().expires_in(Duration::from_millis(numbers.1))),
+                1 => KeyOverride::tier(&targets[0].0).reset_day(31),
+                _ => KeyOverride::blocked().expires_in(Duration::from_millis(numbers.1)),
             },
         },
         10 => RequestBody::GetOverride { target },

@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::{assert_golden, hex};
-use crate::policy::{CalendarPeriod, KeyOverride, LimitKind, OverrideEntry, RawLimit};
+use crate::policy::{
+    CalendarPeriod, KeyOverride, LimitKind, OverrideEntry, OverrideLayer, RawLimit,
+};
 use crate::protocol::admin::{
     ActivitySample, AdminRequest, AdminResponse, CheckCounts, HotKey, HotKeys, InitOutcome,
     InitStep, KeyInspection, LimitInspection, NodeActivity, NodeCommand, NodeStatus,
@@ -198,10 +200,20 @@ fn override_encodings_are_stable() {
     };
     for (body, golden) in [
         (
-            set(Some(limits.expires_in(Duration::from_secs(1)))),
-            "24000000c801320b0003617069026b31010011392f732c203420636f6e63757272656e7401e80700",
+            set(limits.expires_in(Duration::from_secs(1))),
+            "26000000c801320b0003617069026b31010011392f732c203420636f6e63757272656e7401e807000000",
         ),
-        (set(None), "0d000000c801320b0003617069026b3100"),
+        (
+            set(KeyOverride::default().timezone("UTC")),
+            "15000000c801320b0003617069026b31000000010355544300",
+        ),
+        (
+            RequestBody::DeleteOverride {
+                target: NAMED,
+                layer: Some(OverrideLayer::Temporary),
+            },
+            "0e000000c80132100003617069026b310101",
+        ),
         (
             RequestBody::GetOverride { target: NAMED },
             "0c000000c801320c0003617069026b31",
@@ -224,8 +236,10 @@ fn override_encodings_are_stable() {
     };
     assert_golden(
         &Response { id: 200, body },
-        "16000000c801080103617069026b31010370726f00010f01ac02",
+        "19000000c801080103617069026b3101010370726f00010f000001ac02",
     );
+    let body = ResponseBody::ReplacedOverride(None);
+    assert_golden(&Response { id: 200, body }, "04000000c8010a00");
 }
 
 #[test]
@@ -479,8 +493,7 @@ fn admin_response_encodings_are_stable() {
         quarantine_ms: 4,
         key: "k".to_owned(),
         blocked: false,
-        blocked_ms: 6,
-        key_override: Some(KeyOverride::tier("pro")),
+        overrides: vec![KeyOverride::tier("pro")],
     };
     let summary = PolicySummary {
         name: "api".to_owned(),
@@ -497,7 +510,7 @@ fn admin_response_encodings_are_stable() {
     let cases = [
         (
             AdminResponse::KeyInspection(inspected),
-            "2e00000000ff1fe80701073130302f6d696e0064e0d4030305e807020001e807020101020304016b000601010370726f0000",
+            "3000000000ff1fe80701073130302f6d696e0064e0d4030305e807020001e807020101020304016b000101010370726f00000000",
         ),
         (
             AdminResponse::Policies(vec![summary]),

@@ -202,28 +202,25 @@ async fn with_owner<T>(
 /// What sets a key apart from the others of its policy.
 #[derive(Debug, Serialize)]
 pub(super) struct KeyExceptions {
-    #[serde(rename = "override")]
-    key_override: Option<OverrideObject>,
-    /// The time left of a block by the policy's `block_for`, or 0.
-    blocked_ms: u64,
+    /// From the top layer down.
+    overrides: Vec<OverrideObject>,
 }
 
 impl KeyExceptions {
     pub(super) fn new(policy: &str, state: &KeyInspection) -> Self {
-        let value = state.key_override.as_ref();
+        let object = |value| OverrideObject::new(policy, &state.key, value);
         Self {
-            key_override: value.map(|value| OverrideObject::new(policy, &state.key, value)),
-            blocked_ms: state.blocked_ms,
+            overrides: state.overrides.iter().map(object).collect(),
         }
     }
 
     pub(super) fn render(&self, page: &mut Page) {
-        if let Some(object) = &self.key_override {
-            page.line(&format!("override: {}", object.describe()));
-        }
-        if self.blocked_ms > 0 {
-            let left = duration(self.blocked_ms);
-            page.styled_line(RED, &format!("blocked after a denial, for another {left}"));
+        for object in &self.overrides {
+            page.line(&format!(
+                "{} layer: {}",
+                object.layer_name(),
+                object.describe()
+            ));
         }
     }
 }

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use ratelimit_client::Client;
 use ratelimit_core::policy::KeyOverride;
 use serde::Serialize;
 
-use super::{OverrideObject, Target, parse_expiry};
+use super::{Target, parse_expiry};
 use crate::commands::inspect::inspect_key;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{duration, escape_truncated, millis};
+use crate::format::{duration, millis};
 use crate::output::{Output, Page, RED, Render};
 
 const BLOCK_HELP: &str = "\
@@ -18,8 +17,8 @@ Examples:
   ratelimitctl block api user-666
   ratelimitctl block login 203.0.113.9 --for 1hour
 
-A block is an override with the limit `blocked`, so it replaces any other override of the key. The
-old override does not return when the block ends; this command prints how to restore it.
+A block lies on top of the key's other overrides, and replaces only an earlier block. When it
+ends, the key has its plan and its usage again.
 
 Requires an admin certificate.";
 
@@ -46,48 +45,20 @@ pub(crate) struct BlockArgs {
 impl BlockArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let expires_in_ms = self.expires_in.map(millis);
-        let block = async |client: &Client| self.block(client).await;
-        let replaced = connector.with_admin_client(block).await?;
+        let Target { policy, key } = &self.target;
+        let block = KeyOverride {
+            expires_in_ms,
+            ..KeyOverride::blocked()
+        };
+        connector
+            .with_admin_client(async |client| client.set_override(policy, key, block).await)
+            .await?;
         output.print(&BlockOutput {
             target: self.target,
             expires_in_ms,
-            restore_command: replaced.as_ref().map(OverrideObject::set_command),
-            replaced,
         })?;
         Ok(Exit::Success)
     }
-
-    /// Blocks the key, and returns its previous override, unless that was a block too.
-    async fn block(&self, client: &Client) -> Result<Option<OverrideObject>, CliError> {
-        let Target { policy, key } = &self.target;
-        let replaced = client
-            .get_override(policy, key)
-            .await?
-            .filter(|old| !old.is_block())
-            .map(|old| OverrideObject::new(policy, key, &old));
-
-        let mut block = KeyOverride::blocked();
-        block.expires_in_ms = self.expires_in.map(millis);
-        let Err(error) = client.set_override(policy, key, block).await else {
-            return Ok(replaced);
-        };
-
-        // A second attempt would find the block, and no longer know what it replaced.
-        if error.may_have_counted()
-            && let Some(old) = replaced
-        {
-            let hint = format!(
-                "the block may have replaced an override; to restore that, run: {}",
-                printable(&old.set_command())
-            );
-            return Err(CliError::from(error).hint(hint));
-        }
-        Err(error.into())
-    }
-}
-
-fn printable(command: &str) -> String {
-    escape_truncated(command, usize::MAX)
 }
 
 #[derive(Debug, Serialize)]
@@ -95,9 +66,6 @@ struct BlockOutput {
     #[serde(flatten)]
     target: Target,
     expires_in_ms: Option<u64>,
-    /// The key's previous override, unless that was a block too.
-    replaced: Option<OverrideObject>,
-    restore_command: Option<String>,
 }
 
 impl Render for BlockOutput {
@@ -107,11 +75,6 @@ impl Render for BlockOutput {
             Some(ms) => format!("blocked {target} for {}", duration(ms)),
             None => format!("blocked {target} until it is unblocked"),
         });
-        if let Some(old) = &self.replaced {
-            page.line(&format!("this replaced its override: {}", old.describe()));
-            page.line("that does not return when the block ends; to restore it, run:");
-            page.line(&format!("  {}", printable(&old.set_command())));
-        }
     }
 }
 
@@ -125,29 +88,13 @@ pub(crate) struct UnblockArgs {
 impl UnblockArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Target { policy, key } = &self.target;
-        let mut state = inspect_key(connector, policy, key).await?;
-        let has_block = state
-            .key_override
-            .as_ref()
-            .is_some_and(KeyOverride::is_block);
-        let lifted = has_block || state.blocked_ms > 0;
-
-        if lifted {
-            // Any write of the override lifts a block by `block_for`, even one that changes
-            // nothing.
-            let kept = state.key_override.take().filter(|_| !has_block);
-            connector
-                .with_admin_client(async |client| match kept {
-                    Some(value) => client.set_override(policy, key, value).await,
-                    None => client.delete_override(policy, key).await,
-                })
-                .await?;
-            state = inspect_key(connector, policy, key).await?;
-        }
-
+        let block = connector
+            .with_admin_client(async |client| client.unblock(policy, key).await)
+            .await?;
+        let state = inspect_key(connector, policy, key).await?;
         output.print(&UnblockOutput {
             target: self.target,
-            lifted,
+            lifted: block.is_some(),
             blocked_by_file: state.blocked,
         })?;
         Ok(Exit::success_if(!state.blocked))

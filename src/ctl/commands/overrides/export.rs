@@ -14,8 +14,10 @@ use crate::format::{duration, escape, plural};
 use crate::output::{Column, Output, Page, Render, StdoutError};
 
 const EXPORT_HELP: &str = r#"Each line is an override object of the HTTP API, with the time that is left until it expires:
-  {"policy":"api","key":"user-7","tier":"pro","expires_in_ms":86400000}
-  {"policy":"api","key":"user-666","limits":["blocked"]}
+  {"policy":"api","key":"user-7","layer":"temporary","tier":"pro","expires_in_ms":86400000}
+  {"policy":"api","key":"user-666","layer":"block","limits":["blocked"]}
+
+A key has one line per layer. The automatic blocks of `block_for` are left out.
 
 An existing file is replaced only once the export is complete. An override that is set or deleted
 during the export may or may not be in it."#;
@@ -99,18 +101,22 @@ impl Render for ListOutput {
         let columns = [
             Column::left("POLICY"),
             Column::left("KEY"),
+            Column::left("LAYER"),
             Column::left("LIMITS"),
             Column::right("RESET DAY").optional(1),
+            Column::left("TIME ZONE").optional(1),
             Column::right("EXPIRES IN"),
         ];
         let rows = self.overrides.iter().map(|object| {
             vec![
                 object.policy.clone(),
                 escape(&object.key),
+                object.layer_name().to_owned(),
                 object.describe_limits(),
                 object
                     .reset_day
                     .map_or_else(String::new, |day| day.to_string()),
+                object.timezone.clone().unwrap_or_default(),
                 object.expires_in_ms.map_or_else(String::new, duration),
             ]
         });
@@ -157,6 +163,10 @@ impl ExportArgs {
         let mut writer = BufWriter::new(writer);
         let mut count = 0;
         let visit = |object: OverrideObject| {
+            // An import could only make it an admin's block, which a reset would not lift.
+            if object.automatic {
+                return Ok(ControlFlow::Continue(()));
+            }
             let line = serde_json::to_string(&object).map_err(CliError::internal)?;
             writeln!(writer, "{line}").map_err(&write_error)?;
             count += 1;

@@ -22,9 +22,9 @@ use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
 The whole file is checked against the active policies first, and nothing is set if a line is
-invalid or repeats a key. This needs about 160 MB of memory per million lines.
+invalid or repeats a key's layer. This needs about 160 MB of memory per million lines.
 
-Overrides of keys that are not in the file stay as they are. An expiry starts again at the import.
+Layers that are not in the file stay as they are. An expiry starts again at the import.
 
 Requests are retried during an outage. If the import fails all the same, it is safe to repeat it.
 Do not change the same keys meanwhile: the import may undo that.";
@@ -98,7 +98,8 @@ impl ValidLine {
         let object = parse(&self.json).expect("the line was validated");
         let value = object.value().expect("the line was validated");
         let OverrideObject { policy, key, .. } = &object;
-        retry(async || client.set_override(policy, key, value.clone()).await).await
+        retry(async || client.set_override(policy, key, value.clone()).await).await?;
+        Ok(())
     }
 }
 
@@ -113,7 +114,7 @@ struct ImportFile {
 impl ImportFile {
     fn read(mut reader: LineReader<impl BufRead>, policies: &PolicySet) -> io::Result<Self> {
         let mut file = Self::default();
-        // Lines are set concurrently, so it would be undefined which of two for one key wins.
+        // Lines are set concurrently, so it would be undefined which of two for one layer wins.
         let mut line_of_key = HashMap::new();
         let mut number = 0;
         while let Some(line) = reader.next()? {
@@ -140,7 +141,10 @@ impl ImportFile {
                 }
                 Ok(Entry::Occupied(first)) => {
                     let first = first.get();
-                    file.reject(number, &format!("line {first} is for the same key"));
+                    file.reject(
+                        number,
+                        &format!("line {first} is for the same key and layer"),
+                    );
                 }
                 Err(reason) => file.reject(number, &reason),
             }
@@ -162,7 +166,7 @@ fn parse(json: &[u8]) -> Result<OverrideObject, String> {
         .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))
 }
 
-/// Checks a line as the key's owner would. Returns a string that identifies its policy and key.
+/// Checks a line as the key's owner would. Returns a string that identifies its key and layer.
 fn validate(json: &[u8], policies: &PolicySet) -> Result<String, String> {
     let object = parse(json)?;
     let OverrideObject { policy, key, .. } = &object;
@@ -172,8 +176,10 @@ fn validate(json: &[u8], policies: &PolicySet) -> Result<String, String> {
     let Some(configured) = policies.policies.get(policy) else {
         return Err(format!("no policy is named `{policy}`"));
     };
-    configured.validate_override(&object.value()?)?;
-    Ok(format!("{policy} {}", policies.ipv6_prefix.group(key)))
+    let value = object.value()?;
+    configured.validate_override(&value)?;
+    let key = policies.ipv6_prefix.group(key);
+    Ok(format!("{} {policy} {key}", value.layer()))
 }
 
 async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
@@ -244,8 +250,10 @@ mod tests {
         for (line, expected) in [
             (r#"{"policy":"api""#, "EOF while parsing an object at column"),
             (r#"{"policy":"api","key":"k","teir":"pro"}"#, "unknown field `teir`"),
-            (r#"{"policy":"api","key":"k"}"#, "an override must have either"),
-            (r#"{"policy":"api","key":"k","tier":"pro","limits":"1/s"}"#, "an override must have either"),
+            (r#"{"policy":"api","key":"k"}"#, "the override is empty"),
+            (r#"{"policy":"api","key":"k","tier":"pro","layer":"temporary"}"#, "`layer` is `temporary`, but"),
+            (r#"{"policy":"api","key":"k","limits":"blocked","automatic":true}"#, "only `block_for`"),
+            (r#"{"policy":"api","key":"k","tier":"pro","limits":"1/s"}"#, "an override cannot have both"),
             (r#"{"policy":"api","key":"k","limits":5}"#, "`limits` must be a string or an array"),
             (r#"{"policy":"api","key":"k","limits":["1/month"]}"#, "`month` has no fixed length"),
             (r#"{"policy":"api","key":"","tier":"pro"}"#, "`key` must have 1 to 256 bytes"),

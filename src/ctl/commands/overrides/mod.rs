@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Subcommand;
 pub(super) use object::OverrideObject;
 use ratelimit_core::api::Error;
-use ratelimit_core::policy::{KeyOverride, Limits};
+use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
@@ -20,18 +20,24 @@ use super::check::limits_from_flags;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, millis};
-use crate::output::{Output, Page, Render};
+use crate::output::{Output, Page, Render, eprint_line};
 
 const HELP: &str = "\
 Examples:
   ratelimitctl override set api user-7 --tier pro --reset-day 15
   ratelimitctl override set api user-8 --limit 5000/min --limit '20 concurrent' --for 7day
+  ratelimitctl override set api user-9 --timezone Asia/Tokyo
+  ratelimitctl override delete api user-8 --layer temporary
   ratelimitctl override list --policy api
   ratelimitctl override export overrides.jsonl
   ratelimitctl override import overrides.jsonl
 
-An override is stored with its key, and takes precedence over everything in limits.toml. The key
-keeps its usage. Setting or deleting an override also lifts a block by the policy's `block_for`.
+A key has three layers: a block lies on top of a temporary override (one set with --for), which
+lies on top of the permanent one. Beneath them is limits.toml. Limits, reset day and time zone each
+come from the topmost layer that has them.
+
+`set` replaces one whole layer, and `delete` lifts one. The key keeps its other layers and its
+usage. `inspect` shows all layers of a key.
 
 Requires an admin certificate.";
 
@@ -52,12 +58,12 @@ pub(crate) struct OverrideArgs {
 
 #[derive(Debug, Subcommand)]
 enum OverrideCommand {
-    /// Give a key its own limits, or put it in a tier
+    /// Give a key its own limits, tier, reset day or time zone
     Set(SetArgs),
-    /// Show a key's override; exits with 1 if it has none
-    Get(Target),
-    /// Delete a key's override, if it has one
-    Delete(Target),
+    /// Show one layer of a key; exits with 1 if it has none
+    Get(LayerArgs),
+    /// Lift one layer of a key
+    Delete(LayerArgs),
     /// List stored overrides
     List(export::ListArgs),
     /// Write all overrides as JSON Lines
@@ -82,11 +88,56 @@ impl Target {
 }
 
 #[derive(Debug, clap::Args)]
+struct LayerArgs {
+    #[command(flatten)]
+    target: Target,
+    /// `block`, `temporary` or `permanent` [default: the key's top layer]
+    #[arg(long)]
+    layer: Option<OverrideLayer>,
+}
+
+impl LayerArgs {
+    async fn get(&self, connector: &Connector) -> Result<OverrideObject, CliError> {
+        let Target { policy, key } = &self.target;
+        let value = connector
+            .with_admin_client(async |client| match self.layer {
+                Some(layer) => client.get_override_layer(policy, key, layer).await,
+                None => client.get_override(policy, key).await,
+            })
+            .await?;
+        let Some(value) = value else {
+            let target = self.target.describe();
+            let message = match self.layer {
+                Some(layer) => format!("{target} has no {layer} layer"),
+                None => format!("{target} has no stored override"),
+            };
+            return Err(CliError::message(Exit::Negative, message));
+        };
+        Ok(OverrideObject::new(policy, key, &value))
+    }
+
+    async fn delete(self, connector: &Connector) -> Result<DeleteOutput, CliError> {
+        let Target { policy, key } = &self.target;
+        let lifted = connector
+            .with_admin_client(async |client| match self.layer {
+                Some(layer) => client.delete_override_layer(policy, key, layer).await,
+                None => client.delete_override(policy, key).await,
+            })
+            .await?;
+        Ok(DeleteOutput {
+            lifted: lifted.map(|value| OverrideObject::new(policy, key, &value)),
+            target: self.target,
+        })
+    }
+}
+
+#[derive(Debug, clap::Args)]
 struct SetArgs {
     #[command(flatten)]
     target: Target,
     /// A limit such as 600/min, or `unlimited`; may be repeated
-    #[arg(short, long, value_name = "LIMIT", required_unless_present = "tier")]
+    #[arg(short, long, value_name = "LIMIT")]
+    #[arg(required_unless_present_any = ["tier", "reset_day", "timezone"])]
     limit: Vec<Limits>,
     /// Use the limits of this tier of the policy
     #[arg(long, value_name = "NAME", conflicts_with = "limit")]
@@ -94,21 +145,26 @@ struct SetArgs {
     /// Remove the override after this time, such as 30day [default: never]
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_expiry)]
     expires_in: Option<Duration>,
-    /// Day on which calendar-month quotas reset [default: 1]
+    /// Day on which calendar-month quotas reset
     #[arg(long, value_name = "DAY", value_parser = clap::value_parser!(u8).range(1..=31))]
     reset_day: Option<u8>,
+    /// Time zone of calendar quotas, such as Europe/Berlin
+    #[arg(long, value_name = "ZONE")]
+    timezone: Option<String>,
 }
 
 impl SetArgs {
     fn value(&self) -> Result<KeyOverride, CliError> {
         let mut value = match (&self.tier, self.limit.as_slice()) {
             (Some(tier), _) => KeyOverride::tier(tier),
+            (None, []) => KeyOverride::default(),
             // Only a lone `--limit` may be `unlimited` or `blocked`.
             (None, [limits]) => KeyOverride::limits(limits.clone()),
             (None, flags) => KeyOverride::limits(limits_from_flags(flags)?),
         };
         value.expires_in_ms = self.expires_in.map(millis);
         value.reset_day = self.reset_day;
+        value.timezone.clone_from(&self.timezone);
         Ok(value)
     }
 }
@@ -126,31 +182,19 @@ impl OverrideArgs {
             OverrideCommand::Set(args) => {
                 let Target { policy, key } = &args.target;
                 let value = args.value()?;
-                connector
+                let replaced = connector
                     .with_admin_client(async |client| {
                         client.set_override(policy, key, value.clone()).await
                     })
                     .await?;
+                if let Some(old) = replaced.filter(|old| *old != value) {
+                    let old = OverrideObject::new(policy, key, &old);
+                    eprint_line(&format!("note: this replaced: {}", old.describe()));
+                }
                 output.print(&OverrideObject::new(policy, key, &value))?;
             }
-            OverrideCommand::Get(target) => {
-                let Target { policy, key } = &target;
-                let value = connector
-                    .with_admin_client(async |client| client.get_override(policy, key).await)
-                    .await?;
-                let Some(value) = value else {
-                    let message = format!("{} has no stored override", target.describe());
-                    return Err(CliError::message(Exit::Negative, message));
-                };
-                output.print(&OverrideObject::new(policy, key, &value))?;
-            }
-            OverrideCommand::Delete(target) => {
-                let Target { policy, key } = &target;
-                connector
-                    .with_admin_client(async |client| client.delete_override(policy, key).await)
-                    .await?;
-                output.print(&DeleteOutput(target))?;
-            }
+            OverrideCommand::Get(args) => output.print(&args.get(connector).await?)?,
+            OverrideCommand::Delete(args) => output.print(&args.delete(connector).await?)?,
             OverrideCommand::List(args) => args.run(connector, output).await?,
             OverrideCommand::Export(args) => args.run(connector, output).await?,
             OverrideCommand::Import(args) => args.run(connector, output).await?,
@@ -160,11 +204,23 @@ impl OverrideArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct DeleteOutput(Target);
+struct DeleteOutput {
+    #[serde(flatten)]
+    target: Target,
+    lifted: Option<OverrideObject>,
+}
 
 impl Render for DeleteOutput {
     fn render(&self, page: &mut Page) {
-        page.line(&format!("{} now has no stored override", self.0.describe()));
+        let target = self.target.describe();
+        page.line(&match &self.lifted {
+            Some(old) => format!(
+                "lifted the {} layer of {target}: {}",
+                old.layer_name(),
+                old.describe()
+            ),
+            None => format!("{target} had nothing to lift"),
+        });
     }
 }
 

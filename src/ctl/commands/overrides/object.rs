@@ -1,9 +1,6 @@
-//! An override as JSON, as text, and as the command that sets it.
+//! An override as JSON and as text.
 
-use std::time::Duration;
-
-use ratelimit_core::policy::{KeyOverride, OverrideLimits};
-use ratelimit_engine::config::format_duration;
+use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits};
 use serde::{Deserialize, Serialize};
 
 use crate::format::{duration, escape};
@@ -15,6 +12,8 @@ use crate::output::{Page, Render};
 pub(crate) struct OverrideObject {
     pub(super) policy: String,
     pub(super) key: String,
+    /// It follows from the other fields, so an import can do without it.
+    layer: Option<OverrideLayer>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<LimitList>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -23,6 +22,10 @@ pub(crate) struct OverrideObject {
     pub(super) expires_in_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reset_day: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) timezone: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) automatic: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,16 +50,22 @@ impl LimitList {
 impl OverrideObject {
     pub(crate) fn new(policy: &str, key: &str, value: &KeyOverride) -> Self {
         let (limits, tier) = match &value.limits {
-            OverrideLimits::Limits(limits) => (Some(LimitList::Array(limits.to_strings())), None),
-            OverrideLimits::Tier(name) => (None, Some(name.clone())),
+            Some(OverrideLimits::Limits(limits)) => {
+                (Some(LimitList::Array(limits.to_strings())), None)
+            }
+            Some(OverrideLimits::Tier(name)) => (None, Some(name.clone())),
+            None => (None, None),
         };
         Self {
             policy: policy.to_owned(),
             key: key.to_owned(),
+            layer: Some(value.layer()),
             limits,
             tier,
             expires_in_ms: value.expires_in_ms,
             reset_day: value.reset_day,
+            timezone: value.timezone.clone(),
+            automatic: value.automatic,
         }
     }
 
@@ -68,55 +77,53 @@ impl OverrideObject {
                 KeyOverride::limits(limits.map_err(|error| format!("{error}"))?)
             }
             (None, Some(tier)) => KeyOverride::tier(tier),
-            _ => return Err("an override must have either `limits` or `tier`".to_owned()),
+            (None, None) => KeyOverride::default(),
+            (Some(_), Some(_)) => {
+                return Err("an override cannot have both `limits` and `tier`".to_owned());
+            }
         };
         value.expires_in_ms = self.expires_in_ms;
         value.reset_day = self.reset_day;
-        Ok(value)
+        value.timezone.clone_from(&self.timezone);
+        value.automatic = self.automatic;
+
+        let actual = value.layer();
+        match self.layer {
+            Some(stated) if stated != actual => Err(format!(
+                "`layer` is `{stated}`, but the other fields set the {actual} layer; correct or \
+                 remove it"
+            )),
+            _ => Ok(value),
+        }
     }
 
-    /// Returns the limits, or `tier NAME`.
+    pub(crate) fn layer_name(&self) -> &'static str {
+        self.layer.map_or("", OverrideLayer::as_str)
+    }
+
+    /// Returns the limits, `tier NAME`, or nothing if the override has neither.
     pub(super) fn describe_limits(&self) -> String {
         match &self.tier {
             Some(tier) => format!("tier {}", escape(tier)),
+            None if self.automatic => "blocked after a denial".to_owned(),
             None => self.limits.iter().map(LimitList::to_text).collect(),
         }
     }
 
-    /// Describes everything but the policy and the key: `tier pro; expires in 2 h`.
+    /// Describes everything but the key and the layer: `tier pro; expires in 2 h`.
     pub(crate) fn describe(&self) -> String {
         let mut parts = vec![self.describe_limits()];
         if let Some(day) = self.reset_day {
             parts.push(format!("months start on day {day}"));
         }
+        if let Some(zone) = &self.timezone {
+            parts.push(format!("time zone {}", escape(zone)));
+        }
         if let Some(ms) = self.expires_in_ms {
             parts.push(format!("expires in {}", duration(ms)));
         }
+        parts.retain(|part| !part.is_empty());
         parts.join("; ")
-    }
-
-    /// Returns the shell command that sets this override.
-    pub(super) fn set_command(&self) -> String {
-        let mut words = vec!["ratelimitctl override set".to_owned()];
-        let limits = self.limits.as_ref().map(LimitList::to_text);
-        let expiry = self.expires_in_ms.map(Duration::from_millis);
-        let flags = [
-            ("limit", limits),
-            ("tier", self.tier.clone()),
-            ("reset-day", self.reset_day.map(|day| day.to_string())),
-            ("for", expiry.map(format_duration)),
-        ];
-        for (flag, value) in flags {
-            words.extend(value.map(|value| format!("--{flag}={}", shell_quote(&value))));
-        }
-
-        // Without `--`, a key such as `-x` would be taken for an option.
-        let target = [self.policy.as_str(), self.key.as_str()];
-        if target.iter().any(|word| word.starts_with('-')) {
-            words.push("--".to_owned());
-        }
-        words.extend(target.map(shell_quote));
-        words.join(" ")
     }
 }
 
@@ -125,23 +132,16 @@ impl Render for OverrideObject {
         page.fields(&[
             ("policy", self.policy.clone()),
             ("key", escape(&self.key)),
+            ("layer", self.layer_name().to_owned()),
             ("override", self.describe()),
         ]);
     }
 }
 
-/// Quotes a non-empty `word` for a POSIX shell, unless it is safe as it is.
-fn shell_quote(word: &str) -> String {
-    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.:/@".contains(c);
-    if word.chars().all(is_safe) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -149,11 +149,21 @@ mod tests {
         let limits = KeyOverride::limits("9/s burst 20, 4 concurrent".parse().unwrap());
         let tier = KeyOverride::tier("pro").reset_day(15);
         for (value, expected) in [
-            (limits, r#""limits":["9/s burst 20","4 concurrent"]"#),
-            (KeyOverride::blocked(), r#""limits":["blocked"]"#),
+            (
+                KeyOverride::default().timezone("Asia/Tokyo"),
+                r#""layer":"permanent","timezone":"Asia/Tokyo""#,
+            ),
+            (
+                limits,
+                r#""layer":"permanent","limits":["9/s burst 20","4 concurrent"]"#,
+            ),
+            (
+                KeyOverride::blocked(),
+                r#""layer":"block","limits":["blocked"]"#,
+            ),
             (
                 tier.expires_in(Duration::from_secs(2)),
-                r#""tier":"pro","expires_in_ms":2000,"reset_day":15"#,
+                r#""layer":"temporary","tier":"pro","expires_in_ms":2000,"reset_day":15"#,
             ),
         ] {
             let json = serde_json::to_string(&OverrideObject::new("api", "k", &value)).unwrap();
@@ -161,20 +171,5 @@ mod tests {
             let object: OverrideObject = serde_json::from_str(&json).unwrap();
             assert_eq!(object.value(), Ok(value));
         }
-    }
-
-    #[test]
-    fn the_command_is_safe_to_paste_into_a_shell() {
-        let command = |key, value| OverrideObject::new("api", key, &value).set_command();
-        let tier = KeyOverride::tier("pro").reset_day(15);
-        assert_eq!(
-            command("user-7", tier.expires_in(Duration::from_secs(90))),
-            "ratelimitctl override set --tier=pro --reset-day=15 --for=90s api user-7"
-        );
-        let limits = KeyOverride::limits("1/s, 9/day".parse().unwrap());
-        assert_eq!(
-            command("-it's $(x)", limits),
-            r"ratelimitctl override set --limit='1/s, 9/day' -- api '-it'\''s $(x)'"
-        );
     }
 }

@@ -2,11 +2,13 @@
 
 use proptest::prelude::*;
 use proptest::sample::Index;
-use ratelimit_core::policy::{KeyOverride, OverrideEntry};
+use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::types::{Grant, SlotTime};
 
 use super::{DAY, GrantLog, HOUR, Key, MINUTE, Step, any_step};
+use crate::algorithm::key_name::KeyName;
 use crate::algorithm::layout::WindowLayout;
+use crate::algorithm::{Block, LimitUsage};
 
 const ALL_KINDS: &str = "20/min, 1/s burst 30, 40/calendar-day, 5 concurrent";
 
@@ -148,16 +150,26 @@ fn sample() -> Key {
     key.check(2);
     let now = key.clocks.now;
     let state = key.state.extend(&WindowLayout::default());
-    let entry = OverrideEntry {
+    state.set_name(Some(KeyName {
         policy: "p".to_owned(),
         key: "k".to_owned(),
-        value: KeyOverride::limits("1/s".parse().unwrap()).reset_day(15),
+    }));
+    let exhausted = LimitUsage {
+        limit: "1/s burst 2".parse().unwrap(),
+        used: 2,
+        reset_after_ms: 0,
     };
-    state.set_override(Some(entry), now);
-    state.set_block(crate::algorithm::Block {
-        until: SlotTime::from_ms(5),
-        excess: 2,
-        counted_since: SlotTime::from_ms(3),
+    let temporary = KeyOverride {
+        expires_in_ms: Some(9),
+        ..KeyOverride::tier("t").timezone("UTC")
+    };
+    state.change_layers(now, |layers| {
+        layers.impose(Block::after_denial(&[exhausted], 2, now, 5).unwrap(), now);
+        layers.set(temporary, now);
+        layers.set(
+            KeyOverride::limits("1/s".parse().unwrap()).reset_day(15),
+            now,
+        );
     });
     state.exempt(
         "1/calendar-day".parse().unwrap(),
@@ -180,9 +192,12 @@ fn the_encoding_is_stable() {
         "02020080b8992903e80701e807e80780b89929",     // calendar quota
         "03",                                         // concurrency
         "01020000e0d40303e80701e807e807e0d403eef903", // retired counters
-        "010170016b0003312f7300010f",                 // override
+        "01",                                         // layers
+        "01ed07010200",                               // block
+        "0101010174010900010355544300f107",           // temporary override
+        "01010003312f7300010f0000",                   // permanent override
         "ffffffffffffffffff01",                       // its expiry
-        "01050203",                                   // block
+        "010170016b",                                 // name
         "0102020607",                                 // exemption from quarantine
     ];
     assert_eq!(hex, expected.concat());

@@ -113,6 +113,7 @@ impl Harness {
     fn decide(&self, change: u64) -> (Count, u64) {
         let id = state_of(change);
         let query = KeyQuery {
+            name: crate::algorithm::KeyNameRef::default(),
             id,
             policy: &ratelimit_core::policy::Policy::new(self.limits.clone()),
             limits: &self.limits,

@@ -44,7 +44,7 @@ const CHECKSUM_BYTES: usize = 4;
 const MAX_BUCKETS: u64 = 255;
 
 /// An upper bound on the size of a row or a commit entry: 255 buckets for each of 12 current and
-/// retired limits, an override and the most reservations, with the widest integers.
+/// retired limits, all layers and the most reservations, with the widest integers.
 pub const MAX_ROW_BYTES: usize = (64 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 * 10);
 
 /// The flags of a reservation.

@@ -7,15 +7,15 @@
 
 use std::time::Duration;
 
-use ratelimit_core::policy::{KeyOverride, MAX_LEASE_MS, OverrideEntry};
+use ratelimit_core::policy::{KeyOverride, MAX_LEASE_MS};
 use ratelimit_core::types::{Grant, NodeId, ReservationId, StateId};
 
 use super::harness::{
     OWNER, SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, state_id,
 };
 use crate::table::{
-    CheckOutcome, GroupOutcome, KeyUpdate, ReplicaApplier, ReservationRequest, UpdateError,
-    commit_record, overrides,
+    CheckOutcome, GroupOutcome, KeyUpdate, LayerChange, ReplicaApplier, ReservationRequest,
+    UpdateError, commit_record, overrides,
 };
 
 const KEY: u8 = 2;
@@ -32,13 +32,11 @@ fn own(text: &str) -> KeyOverride {
 }
 
 fn try_set(node: &mut TestNode, key: u8, value: Option<KeyOverride>) -> Result<(), UpdateError> {
-    let entry = value.map(|value| OverrideEntry {
-        policy: "api".to_owned(),
-        key: key.to_string(),
-        value,
-    });
-    let set = node.command(key, |key| key.set_override(entry.as_ref()));
-    set.map(|commit| assert!(commit.is_some()))
+    let set = match value {
+        Some(value) => node.command(key, |key| key.change_override(LayerChange::Set(&value))),
+        None => node.command(key, |key| key.change_override(LayerChange::Lift(None))),
+    };
+    set.map(|(_, commit)| assert!(commit.is_some()))
 }
 
 fn set(node: &mut TestNode, value: impl Into<Option<KeyOverride>>) {
@@ -46,8 +44,8 @@ fn set(node: &mut TestNode, value: impl Into<Option<KeyOverride>>) {
 }
 
 fn get(node: &mut TestNode) -> Option<KeyOverride> {
-    let entry = node.command(KEY, |key| key.key_override()).unwrap();
-    entry.map(|entry| entry.value)
+    let top_down = node.command(KEY, |key| key.overrides()).unwrap();
+    top_down.into_iter().next()
 }
 
 fn set_usage(node: &mut TestNode, used: &[Option<u64>]) -> Result<(), UpdateError> {
@@ -203,9 +201,8 @@ fn a_denial_blocks_the_key_and_further_denials_do_not_extend_that() {
 
 #[test]
 fn an_admin_can_lift_a_block() {
-    let lifts: [fn(&mut TestNode); 4] = [
+    let lifts: [fn(&mut TestNode); 3] = [
         |node| set(node, None),
-        |node| set(node, own("2/s")),
         |node| assert!(node.update(KEY, KeyUpdate::Reset).is_ok()),
         |node| node.policy.block_for = None,
     ];
@@ -224,7 +221,7 @@ fn node_with_block_for(text: &str) -> TestNode {
 }
 
 fn is_blocked(node: &mut TestNode) -> bool {
-    node.command(KEY, |key| key.inspect()).unwrap().blocked_ms > 0
+    get(node).is_some_and(|top| top.automatic)
 }
 
 fn refund(node: &mut TestNode, at_ms: u64, cost: u64) {
@@ -643,7 +640,9 @@ fn a_listing_prefers_memory_to_the_store() {
     for (first, skipped) in [(StateId::first_in_slot(SLOTS[0]), 0), (state_id(8), 2)] {
         let listed = overrides::list(&node.table, node.now, first, &node.disk);
         let listed = listed.unwrap().unwrap().into_iter();
-        let listed: Vec<_> = listed.map(|(id, entry)| (id, entry.value)).collect();
+        let listed: Vec<_> = listed
+            .map(|(id, layers)| (id, layers[0].value.clone()))
+            .collect();
         assert_eq!(listed, expected[skipped..]);
     }
     node.drop_slot(SLOTS[0]);

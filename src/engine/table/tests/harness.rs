@@ -71,6 +71,7 @@ pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQu
     static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy::new(Limits::UNLIMITED));
     KeyQuery {
         id,
+        name: crate::algorithm::KeyNameRef::default(),
         policy: &POLICY,
         budget: &BUDGET,
         limits,

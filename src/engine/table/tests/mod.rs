@@ -5,6 +5,7 @@ mod extended;
 mod fuzzy_snapshot;
 mod hand_off;
 mod harness;
+mod layers;
 mod layouts;
 mod model;
 mod recovery;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::StatusCode;
-use ratelimit_core::policy::{MAX_LIMITS, RawLimit};
+use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 
 use super::{ApiRequest, ApiResult, policy_ref};
@@ -28,6 +28,7 @@ pub(super) struct KeyRequest<'a> {
     policy: Cow<'a, str>,
     key: Cow<'a, str>,
     inline: Option<Vec<RawLimit>>,
+    pub(super) layer: Option<OverrideLayer>,
     pub(super) timeout: Duration,
 }
 
@@ -58,6 +59,7 @@ impl<'a> KeyRequest<'a> {
             policy,
             key,
             inline: query.inline_limits()?,
+            layer: query.layer,
             timeout: request.api.timeout(&query),
         })
     }

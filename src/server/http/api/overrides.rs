@@ -19,7 +19,9 @@ use crate::http::response::json;
 use crate::openapi::Document;
 
 const PATH: &str = "/v1/overrides/";
-const PARAMS: &[Param] = &[Param::TimeoutMs];
+const PARAMS: &[Param] = &[Param::Layer, Param::TimeoutMs];
+/// The body decides which layer is set.
+const PUT_PARAMS: &[Param] = &[Param::TimeoutMs];
 const LIST_PARAMS: &[Param] = &[Param::Cursor, Param::Policy, Param::TimeoutMs];
 
 /// A listing stops reading the owners' pages once it has this many overrides.
@@ -27,35 +29,44 @@ const TARGET_PAGE_SIZE: usize = 1000;
 
 /// `PUT /v1/overrides/{policy}/{key}`.
 pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
-    let key = parse_key(&request)?;
+    let key = parse_key(&request, PUT_PARAMS)?;
     let value = to_override(request.parse_body(body).await?)?;
     let command = RequestBody::SetOverride {
         target: key.target(),
-        value: Some(value),
+        value,
     };
     request.change(&command, key.timeout).await
 }
 
 /// `DELETE /v1/overrides/{policy}/{key}`.
 pub(in crate::http) async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let key = parse_key(&request)?;
-    let command = RequestBody::SetOverride {
+    let key = parse_key(&request, PARAMS)?;
+    let command = RequestBody::DeleteOverride {
         target: key.target(),
-        value: None,
+        layer: key.layer,
     };
     request.change(&command, key.timeout).await
 }
 
 /// `GET /v1/overrides/{policy}/{key}`.
 pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
-    let key = parse_key(&request)?;
+    let key = parse_key(&request, PARAMS)?;
     let command = RequestBody::GetOverride {
         target: key.target(),
     };
-    let mut page = read(&request, &command, key.timeout).await?;
-    let entry = page.entries.pop().ok_or_else(|| {
-        Problem::NoOverride.with_detail("the key has no override, so limits.toml sets its limits")
-    })?;
+    let page = read(&request, &command, key.timeout).await?;
+    let mut top_down = page.entries.into_iter();
+    let entry = match key.layer {
+        Some(layer) => top_down
+            .find(|entry| entry.value.layer() == layer)
+            .ok_or_else(|| {
+                Problem::NoOverride.with_detail(format!("the key's `{layer}` layer is empty"))
+            })?,
+        None => top_down.next().ok_or_else(|| {
+            Problem::NoOverride
+                .with_detail("the key has no override, so limits.toml sets its limits")
+        })?,
+    };
     Ok(json(StatusCode::OK, &OverrideBody::from(entry)).map(Body::from))
 }
 
@@ -113,8 +124,8 @@ fn parse_cursor(text: &str) -> Result<OverrideCursor, ApiError> {
     })
 }
 
-fn parse_key(request: &ApiRequest) -> Result<KeyRequest<'_>, ApiError> {
-    KeyRequest::parse(request, PATH, PARAMS, Caller::may_administer)
+fn parse_key<'a>(request: &'a ApiRequest, params: &[Param]) -> Result<KeyRequest<'a>, ApiError> {
+    KeyRequest::parse(request, PATH, params, Caller::may_administer)
 }
 
 /// Validates the form of an override. The key's owner validates what depends on the policy, such as
@@ -129,13 +140,27 @@ fn to_override(body: SetOverrideBody) -> Result<KeyOverride, ApiError> {
         }
         (None, Some(tier)) => KeyOverride::tier(tier),
         (Some(_), Some(_)) => return invalid("send either `limits` or `tier`, not both"),
+        (None, None) if body.reset_day.is_some() || body.timezone.is_some() => {
+            KeyOverride::default()
+        }
         (None, None) => {
-            return invalid("send `limits`, such as [\"600/min\"] or [\"blocked\"], or a `tier`");
+            return invalid(
+                "send `limits`, such as [\"600/min\"] or [\"blocked\"], a `tier`, a `reset_day` \
+                 or a `timezone`",
+            );
         }
     };
+    if body
+        .timezone
+        .as_ref()
+        .is_some_and(|name| name.len() > MAX_POLICY_NAME_BYTES)
+    {
+        return invalid("`timezone` is too long to be the name of a time zone");
+    }
     Ok(KeyOverride {
         expires_in_ms: body.expires_in_ms,
         reset_day: body.reset_day,
+        timezone: body.timezone,
         ..value
     })
 }
@@ -185,7 +210,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
                 "get",
                 PATH,
                 "getOverride",
-                "Read a key's override",
+                "Read a key's top layer, or the one named",
             )
             .admin_token()
             .query(PARAMS)
@@ -200,10 +225,15 @@ pub(in crate::http) fn describe(document: &mut Document) {
                 "put",
                 PATH,
                 "setOverride",
-                "Replace a key's override, and lift its block_for block",
+                "Replace one layer of a key",
+            )
+            .description(
+                "The limit `blocked` sets the block. Any other override sets the temporary layer \
+                 if it has expires_in_ms, and otherwise the permanent one. The key keeps its other \
+                 layers and its usage.",
             )
             .admin_token()
-            .query(PARAMS)
+            .query(PUT_PARAMS)
             .json_body::<SetOverrideBody>()
             .response(204, "The override was stored durably")
             .problems(&invalid)
@@ -215,11 +245,12 @@ pub(in crate::http) fn describe(document: &mut Document) {
                 "delete",
                 PATH,
                 "deleteOverride",
-                "Delete a key's override, and lift its block_for block",
+                "Lift a key's top layer, or the one named",
             )
+            .description("Without `layer`, a repeated request lifts the next layer too.")
             .admin_token()
             .query(PARAMS)
-            .response(204, "The key has no override any more")
+            .response(204, "The layer is empty")
             .problems(&invalid)
             .problems(OUTAGE);
     }

@@ -11,6 +11,7 @@ use super::*;
 const POLICIES: &str = r#"
 policy.api.limits = ["5/hour", "8/day"]
 policy.api.tier.pro = ["50/hour", "900/calendar-month", "3 concurrent"]
+policy.plan = { limit = "5/calendar-month", tier.pro = "900/calendar-month" }
 policy.login = { limit = "1/hour", block_for = "2day" }
 "#;
 
@@ -58,14 +59,18 @@ async fn override_is_set_read_and_deleted() {
     assert!((1..=86_400_000).contains(&left_ms), "{left_ms}");
     assert_eq!(
         stored,
-        json!({"policy": "api", "key": "a/b", "limits": ["20/hour"], "expires_in_ms": null})
+        json!({
+            "policy": "api", "key": "a/b", "layer": "temporary", "limits": ["20/hour"],
+            "expires_in_ms": null,
+        })
     );
 
     let body = json!({"tier": "pro", "reset_day": 15});
     assert_eq!(node.put("overrides/api?key=a/b", &body).await.status, 204);
+    let covered = "GET /v1/overrides/api/a/b?layer=permanent";
     assert_eq!(
-        get().await.json(),
-        json!({"policy": "api", "key": "a/b", "tier": "pro", "reset_day": 15})
+        node.send(covered, &[ADMIN]).await.json(),
+        json!({"policy": "api", "key": "a/b", "layer": "permanent", "tier": "pro", "reset_day": 15})
     );
 
     let body = json!({"limits": ["blocked"]});
@@ -73,12 +78,56 @@ async fn override_is_set_read_and_deleted() {
     assert_eq!(get().await.json()["limits"], body["limits"]);
     assert_eq!(check().await["source"], "blocked");
 
-    for _ in 0..2 {
+    let misspelt = node.send("DELETE /v1/overrides/api/a/b?layer=blocked", &[ADMIN]);
+    assert_eq!(misspelt.await.code(), "bad-request");
+    for top in [Some("block"), Some("temporary"), Some("permanent"), None] {
+        assert_eq!(get().await.json()["layer"].as_str(), top);
         let deleted = node.send("DELETE /v1/overrides/api/a/b", &[ADMIN]).await;
         assert_eq!(deleted.status, 204);
     }
     assert_eq!(get().await.code(), "no-override");
     assert_eq!(check().await["limit"], 5);
+}
+
+#[tokio::test]
+async fn a_plan_returns_when_a_block_or_a_raise_expires() {
+    let node = TestNode::start(POLICIES);
+    let top = async || node.send("GET /v1/overrides/plan/k", &[ADMIN]).await.json();
+    node.put("overrides/plan/k", &json!({"tier": "pro", "reset_day": 15}))
+        .await;
+    node.send("GET /v1/check/plan?key=k&cost=7", &[]).await;
+    let plan = top().await;
+
+    for limits in ["blocked", "5000/calendar-month", "5000/s"] {
+        let brief = json!({"limits": limits, "expires_in_ms": 20});
+        assert_eq!(node.put("overrides/plan/k", &brief).await.status, 204);
+        let expiry = async {
+            while top().await != plan {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), expiry)
+            .await
+            .unwrap();
+        let usage = node.send("GET /v1/keys/plan/k", &[ADMIN]).await.json();
+        assert_eq!(usage["limits"][0]["remaining"], 893, "{limits}");
+    }
+}
+
+#[tokio::test]
+async fn a_reset_day_or_a_time_zone_needs_no_limits() {
+    let node = TestNode::start(POLICIES);
+    for (field, value) in [("reset_day", json!(15)), ("timezone", json!("Asia/Tokyo"))] {
+        let reply = node.put("overrides/plan/k", &json!({field: value})).await;
+        assert_eq!(reply.status, 204);
+        let stored = node.send("GET /v1/overrides/plan/k", &[ADMIN]).await.json();
+        assert_eq!(
+            stored,
+            json!({"policy": "plan", "key": "k", "layer": "permanent", field: value})
+        );
+        let decision = node.send("GET /v1/check/plan?key=k", &[]).await.json();
+        assert_eq!(decision["limit"], 5);
+    }
 }
 
 #[tokio::test]
@@ -93,6 +142,8 @@ async fn invalid_override_is_explained_and_changes_nothing() {
         (json!({"limits": []}), "invalid-limit", "1 to 4 limits"),
         (json!({}), "invalid-argument", "send `limits`"),
         (json!({"limits": "1/s", "tier": "pro"}), "invalid-argument", "not both"),
+        (json!({"timezone": "Berlin"}), "invalid-argument", "an IANA name"),
+        (json!({"timezone": "z".repeat(60_000)}), "invalid-argument", "too long"),
         (json!({"tier": "gold"}), "invalid-argument", "its tiers are pro"),
         (json!({"tier": "t".repeat(60_000)}), "invalid-argument", "too long"),
         (json!({"tier": "pro", "reset_day": 32}), "invalid-argument", "from 1 to 31"),
@@ -109,6 +160,7 @@ async fn invalid_override_is_explained_and_changes_nothing() {
     }
     for (path, code) in [
         ("overrides/nobody/k", "unknown-policy"),
+        ("overrides/api/k?layer=temporary", "bad-request"),
         ("overrides/api", "key-empty"),
         ("overrides/api/k?limit=1/s", "bad-request"),
     ] {

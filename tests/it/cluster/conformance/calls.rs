@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distributed_rate_limiter::policy::{Limits, OverrideLimits};
+use distributed_rate_limiter::policy::{Limits, OverrideLayer, OverrideLimits};
 use distributed_rate_limiter::{
     AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, Reservation, WireError,
 };
@@ -23,16 +23,21 @@ fn inline_limits(step: &Value) -> Option<Limits> {
     step.get("limit").map(to_limits)
 }
 
-/// A `block` step has neither limits nor a tier.
 fn to_override(step: &Value) -> KeyOverride {
     let mut value = match (step.get("limits"), step.get("tier")) {
         (Some(limits), _) => KeyOverride::limits(to_limits(limits)),
         (None, Some(tier)) => KeyOverride::tier(text(tier)),
-        (None, None) => KeyOverride::blocked(),
+        (None, None) if step["op"] == "block" => KeyOverride::blocked(),
+        (None, None) => KeyOverride::default(),
     };
     value.expires_in_ms = step["expires_in_ms"].as_u64();
     value.reset_day = serde_json::from_value(step["reset_day"].clone()).unwrap();
+    value.timezone = step["timezone"].as_str().map(str::to_owned);
     value
+}
+
+fn to_layer(step: &Value) -> Option<OverrideLayer> {
+    step["layer"].as_str().map(|name| name.parse().unwrap())
 }
 
 fn to_check(step: &Value) -> Check<'_> {
@@ -64,8 +69,9 @@ fn atomic_json(atomic: &AtomicDecision) -> Value {
 
 fn override_json(policy: &str, key: &str, value: &KeyOverride) -> Value {
     let (limits, tier) = match &value.limits {
-        OverrideLimits::Limits(limits) => (Some(limits.to_strings()), None),
-        OverrideLimits::Tier(tier) => (None, Some(tier)),
+        Some(OverrideLimits::Limits(limits)) => (Some(limits.to_strings()), None),
+        Some(OverrideLimits::Tier(tier)) => (None, Some(tier)),
+        None => (None, None),
     };
     json!({
         "policy": policy,
@@ -74,6 +80,9 @@ fn override_json(policy: &str, key: &str, value: &KeyOverride) -> Value {
         "tier": tier,
         "expires": value.expires_in_ms.is_some(),
         "reset_day": value.reset_day,
+        "timezone": value.timezone,
+        "layer": value.layer(),
+        "automatic": value.automatic,
     })
 }
 
@@ -187,13 +196,26 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
             let used: Vec<_> = items(&step["used"]).map(Value::as_u64).collect();
             client.set_usage(policy, key, &used).await?;
         }
-        "set_override" | "block" => client.set_override(policy, key, to_override(step)).await?,
+        "set_override" | "block" => {
+            client.set_override(policy, key, to_override(step)).await?;
+        }
+        "unblock" => {
+            client.unblock(policy, key).await?;
+        }
         "get_override" => {
-            let value = client.get_override(policy, key).await?;
+            let value = match to_layer(step) {
+                Some(layer) => client.get_override_layer(policy, key, layer).await?,
+                None => client.get_override(policy, key).await?,
+            };
             let value = value.map(|value| override_json(policy, key, &value));
             return Ok(json!({"override": value}));
         }
-        "delete_override" => client.delete_override(policy, key).await?,
+        "delete_override" => {
+            match to_layer(step) {
+                Some(layer) => client.delete_override_layer(policy, key, layer).await?,
+                None => client.delete_override(policy, key).await?,
+            };
+        }
         op => unreachable!("unknown operation {op}"),
     }
     Ok(Value::Null)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ratelimit_cluster::audit::Actor;
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 
 use super::{assert_steps, call};
 use crate::grpc::tests::TestNode;
@@ -26,13 +26,13 @@ const LIMITS: &str = r#"
 async fn set_override(node: &TestNode, key: &str, value: KeyOverride) {
     let command = RequestBody::SetOverride {
         target: PolicyKey::named("api", key),
-        value: Some(value),
+        value,
     };
     let actor = Actor::THIS_NODE;
     let response = node
         .dispatcher()
         .change(&actor, &command, Duration::from_secs(60));
-    assert_eq!(response.await, ResponseBody::Done);
+    response.await.into_result().unwrap();
 }
 
 fn limits(text: &str) -> KeyOverride {

@@ -1,0 +1,50 @@
+//! The name of a key. A state is found by a hash, so it can be listed only if it stores its name.
+
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES, OverrideEntry};
+use ratelimit_core::types::MAX_KEY_BYTES;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeyName {
+    pub(crate) policy: String,
+    /// For an IPv6 address, its network.
+    pub(crate) key: String,
+}
+
+impl KeyName {
+    pub(crate) fn entry(&self, value: KeyOverride) -> OverrideEntry {
+        OverrideEntry {
+            policy: self.policy.clone(),
+            key: self.key.clone(),
+            value,
+        }
+    }
+
+    /// Whether it is short enough for a row. A longer one would not be decoded.
+    pub(crate) fn is_storable(&self) -> bool {
+        self.policy.len() <= MAX_POLICY_NAME_BYTES && self.key.len() <= MAX_KEY_BYTES
+    }
+
+    /// The approximate memory of the name, including this struct.
+    pub(super) fn heap_bytes(&self) -> usize {
+        size_of::<Self>() + self.policy.len() + self.key.len()
+    }
+}
+
+/// A key's name as a request gives it. Few requests need the [`KeyName`], which allocates.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct KeyNameRef<'a> {
+    pub(crate) policy: &'a str,
+    pub(crate) key: &'a str,
+    pub(crate) ipv6_prefix: Ipv6Prefix,
+}
+
+impl KeyNameRef<'_> {
+    pub(crate) fn to_name(self) -> KeyName {
+        KeyName {
+            policy: self.policy.to_owned(),
+            key: self.ipv6_prefix.group(self.key).into_owned(),
+        }
+    }
+}

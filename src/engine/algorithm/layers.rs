@@ -1,0 +1,242 @@
+//! A key's stored overrides, one for each [`OverrideLayer`].
+//!
+//! Layers hold settings and no counts, so changing one cannot touch the key's usage. Nothing
+//! happens when a layer expires: every read skips it from then on.
+
+use ratelimit_core::policy::{
+    KeyOverride, Limits, OverrideLayer, OverrideLimits, Policy, TimeZone,
+};
+use ratelimit_core::types::{Grant, SlotTime};
+use serde::{Deserialize, Serialize};
+
+use super::block::Block;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Layers {
+    block: Option<Block>,
+    temporary: Option<Box<StoredOverride>>,
+    permanent: Option<Box<StoredOverride>>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct StoredOverride {
+    /// As it was set, so its `expires_in_ms` is not the time that is left.
+    value: KeyOverride,
+    /// [`SlotTime::MAX`] if it does not expire.
+    expires_at: SlotTime,
+}
+
+/// What applies to a key while it is not blocked. It has `limits` or a `tier` or, if it has
+/// neither, the limits of the policy file.
+#[derive(Debug)]
+pub(crate) struct KeySettings<'layers, 'policy> {
+    pub(crate) limits: Option<&'layers Limits>,
+    /// The tier's name and its limits.
+    pub(crate) tier: Option<(&'policy String, &'policy Limits)>,
+    pub(crate) zone: &'policy TimeZone,
+    pub(crate) reset_day: u8,
+}
+
+impl Layers {
+    /// The layers of a key that has no overrides.
+    pub(crate) fn none() -> &'static Self {
+        static NONE: Layers = Layers {
+            block: None,
+            temporary: None,
+            permanent: None,
+        };
+        &NONE
+    }
+
+    /// Takes each setting from the topmost layer that has it. A tier or a zone that no longer
+    /// exists is skipped.
+    #[inline]
+    pub(crate) fn settings<'policy>(
+        &self,
+        policy: &'policy Policy,
+        now: SlotTime,
+    ) -> KeySettings<'_, 'policy> {
+        let mut settings = KeySettings {
+            limits: None,
+            tier: None,
+            zone: &policy.timezone,
+            reset_day: 1,
+        };
+        for stored in self.bottom_up().filter(|stored| now < stored.expires_at) {
+            settings.apply(&stored.value, policy);
+        }
+        settings
+    }
+
+    /// The layers beneath the block, including one that has expired.
+    fn bottom_up(&self) -> impl Iterator<Item = &StoredOverride> {
+        self.permanent
+            .as_deref()
+            .into_iter()
+            .chain(self.temporary.as_deref())
+    }
+
+    fn live_block(&self, now: SlotTime) -> Option<Block> {
+        self.block.filter(|block| now < block.until)
+    }
+
+    pub(crate) fn is_blocked_by_admin(&self, now: SlotTime) -> bool {
+        self.live_block(now)
+            .is_some_and(|block| !block.is_automatic())
+    }
+
+    /// The time left of an automatic block, or 0.
+    pub(crate) fn automatic_block_ms(&self, now: SlotTime) -> u64 {
+        let block = self.block.filter(Block::is_automatic);
+        block.map_or(0, |block| block.until.ms_since(now))
+    }
+
+    /// The time until the layer that gives the key its limits expires, if it does.
+    pub(crate) fn limits_expire_in_ms(&self, now: SlotTime) -> Option<u64> {
+        if self.is_blocked_by_admin(now) {
+            return left_ms(self.block?.until, now);
+        }
+        let temporary = self.temporary.as_ref()?;
+        left_ms(temporary.expires_at, now).filter(|&ms| ms > 0 && temporary.value.limits.is_some())
+    }
+
+    /// The override in `layer`, with the time that it has left.
+    pub(crate) fn get(&self, layer: OverrideLayer, now: SlotTime) -> Option<KeyOverride> {
+        match layer {
+            OverrideLayer::Block => self.live_block(now).map(|block| KeyOverride {
+                expires_in_ms: left_ms(block.until, now),
+                automatic: block.is_automatic(),
+                ..KeyOverride::blocked()
+            }),
+            OverrideLayer::Temporary => self.temporary.as_ref()?.read(now),
+            OverrideLayer::Permanent => self.permanent.as_ref()?.read(now),
+        }
+    }
+
+    /// All overrides that have not expired, from the top down.
+    pub(crate) fn all(&self, now: SlotTime) -> impl Iterator<Item = KeyOverride> {
+        OverrideLayer::ALL
+            .into_iter()
+            .filter_map(move |layer| self.get(layer, now))
+    }
+
+    /// Replaces the layer of `value`, on behalf of an admin.
+    pub(crate) fn set(&mut self, value: KeyOverride, now: SlotTime) {
+        let layer = value.layer();
+        let expires_at = value
+            .expires_in_ms
+            .map_or(SlotTime::MAX, |ms| now.plus_ms(ms));
+        let stored = StoredOverride { value, expires_at };
+        match layer {
+            OverrideLayer::Block => self.block = Some(Block::by_admin(expires_at)),
+            OverrideLayer::Temporary => self.temporary = Some(Box::new(stored)),
+            OverrideLayer::Permanent => self.permanent = Some(Box::new(stored)),
+        }
+    }
+
+    pub(crate) fn lift(&mut self, layer: OverrideLayer) {
+        match layer {
+            OverrideLayer::Block => self.block = None,
+            OverrideLayer::Temporary => self.temporary = None,
+            OverrideLayer::Permanent => self.permanent = None,
+        }
+    }
+
+    /// Starts an automatic block, unless the key is blocked already.
+    pub(crate) fn impose(&mut self, block: Block, now: SlotTime) {
+        self.block = self.live_block(now).or(Some(block));
+    }
+
+    pub(super) fn lift_automatic_block(&mut self) {
+        self.block.take_if(|block| block.is_automatic());
+    }
+
+    /// See [`Block::excuse`].
+    pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+        self.block
+            .as_mut()
+            .is_some_and(|block| block.excuse(grant, now))
+    }
+
+    // Storage
+
+    pub(super) fn drop_expired(&mut self, now: SlotTime) {
+        self.block = self.live_block(now);
+        self.temporary.take_if(|stored| stored.expires_at <= now);
+    }
+
+    /// When the last layer expires.
+    pub(super) fn expires_at(&self) -> SlotTime {
+        let blocked_until = self.block.map_or(SlotTime::ZERO, |block| block.until);
+        let expiries = self.bottom_up().map(|stored| stored.expires_at);
+        expiries.fold(blocked_until, SlotTime::max)
+    }
+
+    /// How long a grant counts under the layers' own limits, or 0.
+    pub(super) fn longest_window_ms(&self) -> u64 {
+        let windows = self.bottom_up().map(|stored| match &stored.value.limits {
+            Some(OverrideLimits::Limits(limits)) => limits.longest_window_ms(),
+            Some(OverrideLimits::Tier(_)) | None => 0,
+        });
+        windows.max().unwrap_or(0)
+    }
+
+    /// The approximate memory of the layers, including this struct.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let stored = self.bottom_up().map(StoredOverride::heap_bytes);
+        size_of::<Self>() + stored.sum::<usize>()
+    }
+
+    pub(super) fn is_storable(&self) -> bool {
+        self.bottom_up().all(|stored| stored.value.is_storable())
+    }
+}
+
+impl<'layers, 'policy> KeySettings<'layers, 'policy> {
+    /// Lays `value` on top of the settings.
+    fn apply(&mut self, value: &'layers KeyOverride, policy: &'policy Policy) {
+        match &value.limits {
+            Some(OverrideLimits::Limits(limits)) => {
+                self.limits = Some(limits);
+                self.tier = None;
+            }
+            Some(OverrideLimits::Tier(name)) => {
+                if let Some(tier) = policy.tiers.get_key_value(name) {
+                    self.limits = None;
+                    self.tier = Some(tier);
+                }
+            }
+            None => {}
+        }
+        if let Some(day) = value.reset_day {
+            self.reset_day = day;
+        }
+        if let Some(Ok(zone)) = value.timezone.as_deref().map(TimeZone::cached) {
+            self.zone = zone;
+        }
+    }
+}
+
+impl StoredOverride {
+    fn read(&self, now: SlotTime) -> Option<KeyOverride> {
+        let left_ms = self.expires_at.ms_since(now);
+        (left_ms > 0).then(|| KeyOverride {
+            expires_in_ms: self.value.expires_in_ms.and(Some(left_ms)),
+            ..self.value.clone()
+        })
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let limits = match &self.value.limits {
+            Some(OverrideLimits::Limits(_)) => size_of::<Limits>(),
+            Some(OverrideLimits::Tier(name)) => name.len(),
+            None => 0,
+        };
+        size_of::<Self>() + limits + self.value.timezone.as_ref().map_or(0, String::len)
+    }
+}
+
+/// Returns `None` for something that does not expire.
+fn left_ms(expires_at: SlotTime, now: SlotTime) -> Option<u64> {
+    (expires_at != SlotTime::MAX).then(|| expires_at.ms_since(now))
+}

@@ -1,0 +1,353 @@
+//! A key's layers: compared with a simple model, and their effect on calendar quotas.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use proptest::{option, sample};
+use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, OverrideLimits};
+use ratelimit_core::types::Grant;
+
+use super::harness::{TestNode, capacity, is_granted, limits, ms};
+use crate::table::{CheckOutcome, KeyUpdate, LayerChange};
+
+const KEY: u8 = 2;
+const HOUR: u64 = 3_600_000;
+const DAY: u64 = 24 * HOUR;
+
+const FILE_PERMITS: u64 = 4;
+const TIER_PERMITS: u64 = 9;
+const BLOCK_FOR_MS: u64 = 5;
+
+fn monthly(permits: u64) -> Limits {
+    limits(&format!("{permits}/calendar-month"))
+}
+
+/// A node on 1 January 1970, whose policy has the tier `pro`.
+fn new_node(limits_of: fn(u64) -> Limits) -> TestNode {
+    let mut node = TestNode::standalone(limits_of(FILE_PERMITS), capacity(100));
+    node.policy
+        .tiers
+        .insert("pro".to_owned(), limits_of(TIER_PERMITS));
+    node
+}
+
+fn set_time(node: &mut TestNode, now_ms: u64) {
+    node.now = ms(now_ms);
+    node.set_wall_time(Some(now_ms));
+}
+
+fn change(node: &mut TestNode, change: LayerChange<'_>) -> Option<KeyOverride> {
+    let (replaced, _) = node
+        .command(KEY, |key| key.change_override(change))
+        .unwrap();
+    replaced
+}
+
+fn set(node: &mut TestNode, value: &KeyOverride) {
+    change(node, LayerChange::Set(value));
+}
+
+/// The key's limit, what is left of it, and the Unix time at which it resets.
+fn quota(node: &mut TestNode) -> (u64, u64, u64) {
+    let CheckOutcome::Decided { verdict, at, .. } = node.peek(KEY) else {
+        panic!("the key has no quota");
+    };
+    (
+        verdict.limit,
+        verdict.remaining,
+        at.as_ms() + verdict.reset_after_ms,
+    )
+}
+
+#[test]
+fn a_plan_keeps_its_usage_and_reset_day_beneath_other_layers() {
+    for cover in ["blocked", "unlimited", "99/calendar-month", "99/s"] {
+        let mut node = new_node(monthly);
+        set(&mut node, &KeyOverride::tier("pro").reset_day(15));
+        node.check(KEY, 2);
+        let brief = KeyOverride::limits(limits(cover)).expires_in(Duration::from_secs(1));
+        set(&mut node, &brief);
+        let counted = u64::from(is_granted(node.check(KEY, 1)));
+
+        set_time(&mut node, 1000);
+        assert_eq!(quota(&mut node), (9, 7 - counted, 14 * DAY), "{cover}");
+    }
+}
+
+#[test]
+fn a_quota_resets_by_the_topmost_reset_day_and_time_zone() {
+    let day = |day| KeyOverride::default().reset_day(day);
+    let zone = |name| KeyOverride::default().timezone(name);
+    let temporary = |value: KeyOverride| value.expires_in(Duration::from_millis(99 * DAY));
+    for (values, resets_at) in [
+        (vec![day(15)], 14 * DAY),
+        (vec![zone("Asia/Tokyo")], 31 * DAY - 9 * HOUR),
+        (
+            vec![zone("asia/tokyo"), temporary(day(15))],
+            14 * DAY - 9 * HOUR,
+        ),
+        (vec![temporary(day(20)), day(15)], 19 * DAY),
+        (vec![zone("Asia/Tokyo"), temporary(zone("UTC"))], 31 * DAY),
+    ] {
+        let mut node = new_node(monthly);
+        for value in &values {
+            set(&mut node, value);
+        }
+        assert!(is_granted(node.check(KEY, FILE_PERMITS)));
+        set_time(&mut node, resets_at - 1);
+        assert!(!is_granted(node.check(KEY, 1)), "{values:?}");
+        set_time(&mut node, resets_at);
+        assert!(is_granted(node.check(KEY, FILE_PERMITS)), "{values:?}");
+    }
+}
+
+#[test]
+fn a_month_that_a_new_reset_day_has_extended_outlasts_a_layer_without_a_quota() {
+    let mut node = new_node(monthly);
+    set_time(&mut node, 19 * DAY);
+    node.check(KEY, FILE_PERMITS);
+    set(&mut node, &KeyOverride::default().reset_day(15));
+    let trial = KeyOverride::limits(limits("99/s")).expires_in(Duration::from_millis(14 * DAY));
+    set(&mut node, &trial);
+
+    // On 2 February the old month has ended, but not the one from 15 January.
+    set_time(&mut node, 32 * DAY);
+    assert!(is_granted(node.check(KEY, 1)));
+    set_time(&mut node, 33 * DAY);
+    assert_eq!(quota(&mut node), (FILE_PERMITS, 0, 45 * DAY));
+}
+
+#[test]
+fn a_tier_that_was_removed_uncovers_the_layer_beneath_it() {
+    let mut node = new_node(monthly);
+    set(&mut node, &KeyOverride::limits(monthly(7)));
+    set(
+        &mut node,
+        &KeyOverride::tier("pro").expires_in(Duration::from_secs(1)),
+    );
+    node.policy.tiers.clear();
+    assert_eq!(quota(&mut node), (7, 7, 31 * DAY));
+}
+
+/// One key, in a time so short that no grant lapses.
+#[derive(Default)]
+struct Model {
+    /// With the time that they have left.
+    layers: BTreeMap<OverrideLayer, KeyOverride>,
+    /// The times of the grants, each of one permit.
+    grants: Vec<u64>,
+    /// The number of refunds that void the automatic block.
+    excess: u64,
+}
+
+impl Model {
+    fn used(&self) -> u64 {
+        self.grants.len() as u64
+    }
+
+    /// Returns `None` if the key is unlimited, and 0 if an admin has blocked it.
+    fn permits(&self) -> Option<u64> {
+        let mut by_admin = self.layers.values().filter(|value| !value.automatic);
+        match by_admin.find_map(|value| value.limits.as_ref()) {
+            Some(OverrideLimits::Limits(own)) if **own == Limits::UNLIMITED => None,
+            Some(OverrideLimits::Limits(own)) => Some(own.min_permits()),
+            Some(OverrideLimits::Tier(_)) => Some(TIER_PERMITS),
+            None => Some(FILE_PERMITS),
+        }
+    }
+
+    fn check(&mut self, now_ms: u64) -> bool {
+        if self.layers.contains_key(&OverrideLayer::Block) {
+            return false;
+        }
+        let Some(permits) = self.permits() else {
+            return true;
+        };
+        if self.used() < permits {
+            self.grants.push(now_ms);
+            return true;
+        }
+        self.excess = self.used() + 1 - permits;
+        let block = KeyOverride {
+            automatic: true,
+            expires_in_ms: Some(BLOCK_FOR_MS),
+            ..KeyOverride::blocked()
+        };
+        self.layers.insert(OverrideLayer::Block, block);
+        false
+    }
+
+    fn lift(&mut self, layer: Option<OverrideLayer>) -> Option<KeyOverride> {
+        match layer {
+            Some(layer) => self.layers.remove(&layer),
+            None => self.layers.pop_first().map(|(_, value)| value),
+        }
+    }
+
+    fn refund(&mut self) -> Option<Grant> {
+        let at = ms(self.grants.pop()?);
+        self.excess = self.excess.saturating_sub(1);
+        self.layers
+            .retain(|_, value| !value.automatic || self.excess > 0);
+        Some(Grant { at, cost: 1 })
+    }
+
+    fn reset(&mut self) {
+        self.grants.clear();
+        self.layers.retain(|_, value| !value.automatic);
+    }
+
+    fn tick(&mut self) {
+        self.layers.retain(|_, value| {
+            value.expires_in_ms = value.expires_in_ms.map(|left_ms| left_ms - 1);
+            value.expires_in_ms != Some(0)
+        });
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    Set(KeyOverride),
+    Lift(Option<OverrideLayer>),
+    Check,
+    Refund,
+    Reset,
+    Evict,
+    Restart,
+}
+
+fn any_step(limits_of: fn(u64) -> Limits) -> impl Strategy<Value = Step> {
+    let value = prop_oneof![
+        Just(KeyOverride::blocked()),
+        Just(KeyOverride::limits(Limits::UNLIMITED)),
+        Just(KeyOverride::tier("pro")),
+        (1..12u64).prop_map(move |permits| KeyOverride::limits(limits_of(permits))),
+        any_calendar(),
+    ];
+    let set = (value, option::of(1..20u64)).prop_map(|(value, expires_in_ms)| {
+        Step::Set(KeyOverride {
+            expires_in_ms,
+            ..value
+        })
+    });
+    prop_oneof![
+        6 => set,
+        3 => option::of(sample::select(&OverrideLayer::ALL[..])).prop_map(Step::Lift),
+        16 => Just(Step::Check),
+        2 => Just(Step::Refund),
+        1 => Just(Step::Reset),
+        1 => Just(Step::Evict),
+        1 => Just(Step::Restart),
+    ]
+}
+
+fn any_calendar() -> impl Strategy<Value = KeyOverride> {
+    let zones = sample::select(&["UTC", "Asia/Tokyo", "Pacific/Honolulu"][..]);
+    (1..=31u8, zones).prop_map(|(day, zone)| KeyOverride::default().reset_day(day).timezone(zone))
+}
+
+/// Runs one step in each millisecond.
+fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
+    let mut node = new_node(limits_of);
+    node.policy.block_for = Some(Duration::from_millis(BLOCK_FOR_MS));
+    let mut model = Model::default();
+    for (now_ms, step) in (1..).zip(steps) {
+        set_time(&mut node, now_ms);
+        model.tick();
+        match step {
+            Step::Set(value) => {
+                let replaced = change(&mut node, LayerChange::Set(&value));
+                assert_eq!(replaced, model.layers.insert(value.layer(), value));
+            }
+            Step::Lift(layer) => {
+                assert_eq!(
+                    change(&mut node, LayerChange::Lift(layer)),
+                    model.lift(layer)
+                );
+            }
+            Step::Check => {
+                let outcome = node.check(KEY, 1);
+                let is_unlimited = matches!(outcome, CheckOutcome::Unlimited { .. });
+                assert_eq!(is_unlimited || is_granted(outcome), model.check(now_ms));
+            }
+            Step::Refund => {
+                if let Some(grant) = model.refund() {
+                    assert_eq!(node.update(KEY, KeyUpdate::Refund(grant)), Ok(1));
+                }
+            }
+            Step::Reset => {
+                node.update(KEY, KeyUpdate::Reset).unwrap();
+                model.reset();
+            }
+            Step::Evict => {
+                node.commit();
+                node.checkpoint();
+                node.table.evictor().evict_all(node.now);
+            }
+            Step::Restart => {
+                node.commit();
+                node.restart();
+            }
+        }
+
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method's path is not generic over the key's lifetime"
+        )]
+        let key = node.command(KEY, |key| key.inspect()).unwrap();
+        let expected: Vec<_> = model.layers.values().cloned().collect();
+        assert_eq!(key.overrides, expected);
+        let usage = key
+            .usage
+            .limits
+            .first()
+            .map(|usage| (usage.limit.permits(), usage.used));
+        let permits = model.permits().filter(|&permits| permits > 0);
+        assert_eq!(usage, permits.map(|permits| (permits, model.used())));
+    }
+}
+
+/// Windows of different lengths, so that a change of the limit converts the counts.
+fn sliding(permits: u64) -> Limits {
+    limits(&format!("{permits}/{permits}hour"))
+}
+
+proptest! {
+    #[test]
+    fn layers_of_quotas_match_the_model(steps in prop::collection::vec(any_step(monthly), 0..60)) {
+        compare_with_model(monthly, steps);
+    }
+
+    #[test]
+    fn layers_of_windows_match_the_model(steps in prop::collection::vec(any_step(sliding), 0..60)) {
+        compare_with_model(sliding, steps);
+    }
+
+    #[test]
+    fn no_change_of_the_calendar_renews_a_quota_early(
+        first in any_calendar(),
+        start_ms in 0..60 * DAY,
+        changes in prop::collection::vec(
+            (option::of(any_calendar()), option::of(1..9 * DAY), 0..9 * DAY),
+            1..12,
+        ),
+    ) {
+        let mut node = new_node(monthly);
+        set_time(&mut node, start_ms);
+        set(&mut node, &first);
+        node.check(KEY, 1);
+        let (_, _, resets_at) = quota(&mut node);
+
+        let mut granted = 1;
+        for (calendar, expires_in_ms, wait_ms) in changes {
+            let value = calendar.map(|value| KeyOverride { expires_in_ms, ..value });
+            change(&mut node, value.as_ref().map_or(LayerChange::Lift(None), LayerChange::Set));
+            let now_ms = (node.now.as_ms() + wait_ms).min(resets_at - 1);
+            set_time(&mut node, now_ms);
+            granted += u64::from(is_granted(node.check(KEY, 1)));
+            let (_, remaining, _) = quota(&mut node);
+            prop_assert_eq!(granted + remaining, FILE_PERMITS);
+        }
+    }
+}
