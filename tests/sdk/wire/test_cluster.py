@@ -98,7 +98,10 @@ async def test_each_example_request_gets_the_documented_response(client):
         reply = await connection.exchange(body.replace(varint(500), varint(60_000)))
         return decode_all("Response", reply.read())
 
-    for name in ["Check", "SetOverride", "GetOverride", "ListOverrides", "SetUsage"]:
+    for name in [
+        *("Check", "SetUsage"),
+        *("SetOverride", "GetOverride", "DeleteOverride", "ListOverrides"),
+    ]:
         assert await send(name) == '(200,Failed(RoleRefused("admin")))', name
     assert await send("Settle") == "(200,Failed(UnknownReservation))"
     for name in [
