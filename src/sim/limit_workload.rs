@@ -220,7 +220,7 @@ impl LimitCaller {
             90..93 if random_bool(0.2) => self.lift(MORPHING, key, None).await,
             90..93 => {
                 self.set_override(MORPHING, key, override_with(choose(&MORPHS)))
-                    .await
+                    .await;
             }
             93..99 => self.change_plan(key).await,
             // Only one key, because its usage can no longer be checked.
@@ -235,7 +235,7 @@ impl LimitCaller {
             1 => self.lift(PLAN, key, Some(OverrideLayer::Block)).await,
             2 | 3 => {
                 self.lift(PLAN, key, Some(choose(&OverrideLayer::ALL)))
-                    .await
+                    .await;
             }
             _ => self.set_override(PLAN, key, random_plan()).await,
         }

@@ -374,7 +374,7 @@ impl ExtendedState {
 
     #[inline]
     pub(crate) fn layers(&self) -> &Layers {
-        self.layers.as_deref().unwrap_or(Layers::none())
+        self.layers.as_deref().unwrap_or(Layers::NONE)
     }
 
     /// Applies `change`, and frees what has expired or been lifted.

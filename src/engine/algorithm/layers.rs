@@ -39,14 +39,11 @@ pub(crate) struct KeySettings<'layers, 'policy> {
 
 impl Layers {
     /// The layers of a key that has no overrides.
-    pub(crate) fn none() -> &'static Self {
-        static NONE: Layers = Layers {
-            block: None,
-            temporary: None,
-            permanent: None,
-        };
-        &NONE
-    }
+    pub(crate) const NONE: &'static Self = &Self {
+        block: None,
+        temporary: None,
+        permanent: None,
+    };
 
     /// Takes each setting from the topmost layer that has it. A tier or a zone that no longer
     /// exists is skipped.

@@ -734,7 +734,7 @@ impl<'a> LockedKey<'a> {
     #[inline]
     fn layers(&self, index: Option<RecordIndex>) -> &Layers {
         self.extended(index)
-            .map_or(Layers::none(), ExtendedState::layers)
+            .map_or(Layers::NONE, ExtendedState::layers)
     }
 
     fn layout_of(&self, index: RecordIndex) -> WindowLayout {

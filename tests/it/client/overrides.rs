@@ -58,7 +58,8 @@ async fn an_invalid_override_or_usage_is_rejected_and_changes_nothing() {
     for result in [
         admin
             .set_override("api", "user", KeyOverride::tier("gold"))
-            .await,
+            .await
+            .map(drop),
         admin.set_usage("api", "user", &[Some(1); 2]).await,
         admin.set_usage("api", "user", &vec![Some(1); 2000]).await,
     ] {
