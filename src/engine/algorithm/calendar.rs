@@ -175,7 +175,11 @@ impl Counter for CalendarQuota {
     }
 
     fn count(&mut self, cost: u64, context: &LimitContext<'_>) {
-        *self = self.advanced(context);
+        // Only the calendar can tell that the stored period is over: a new reset day or zone may
+        // have extended it.
+        if context.calendar.is_some() {
+            *self = self.advanced(context);
+        }
         for period in self.periods_mut() {
             period.used = period.used.saturating_add(cost);
         }
