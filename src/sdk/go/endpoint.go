@@ -37,11 +37,11 @@ type endpoint struct {
 
 func newEndpoint(lifetime context.Context, url string, pool http.RoundTripper, cfg config) *endpoint {
 	e := &endpoint{url: url, token: cfg.token, http: pool, lifetime: lifetime}
-	probe := func() {
-		deadline := time.Now().Add(max(cfg.timeout, probePause))
-		_, _ = e.send(request{method: http.MethodGet, path: "/healthz"}, deadline)
+	probe := func(deadline time.Time) *Error {
+		_, failure := e.send(request{method: http.MethodGet, path: "/healthz"}, deadline)
+		return failure
 	}
-	e.breaker = breaker{lifetime: lifetime, probe: probe}
+	e.breaker = breaker{lifetime: lifetime, probeTimeout: max(cfg.timeout, probePause), probe: probe}
 	e.batcher = batcher{send: e.send, slack: cfg.timeout / 20}
 	return e
 }
@@ -70,7 +70,7 @@ func (e *endpoint) send(r request, deadline time.Time) (*response, *Error) {
 	}
 	if failure != nil && failure.isTransportFailure {
 		failure.recordInBreaker = sync.OnceFunc(func() { e.breaker.recordFailure(started) })
-	} else {
+	} else if failure == nil || failure.Code != "too-many-open-files" {
 		// A rejected certificate closes the breaker too. An open breaker would report it as an outage,
 		// which may fail open.
 		e.breaker.recordResponse()
@@ -124,7 +124,8 @@ func (e *endpoint) networkError(attempt context.Context, err error, wasSent bool
 	isTLSAlert := errors.As(err, &op) && op.Op == "remote error"
 	isUntrusted := errors.As(err, new(*tls.CertificateVerificationError))
 	isNotTLS := errors.As(err, new(tls.RecordHeaderError))
-	isNotHTTP := strings.Contains(err.Error(), "malformed") // net/http has no type for this
+	isNotHTTP := strings.Contains(err.Error(), "malformed")              // net/http has no type for this
+	isOutOfFiles := strings.Contains(err.Error(), "too many open files") // a DNSError hides the errno
 
 	detail := e.url + ": " + err.Error()
 	switch {
@@ -135,6 +136,10 @@ func (e *endpoint) networkError(attempt context.Context, err error, wasSent bool
 	case isNotTLS, isNotHTTP:
 		detail += "; check the endpoint's scheme and port"
 		return &Error{Code: "protocol-error", Detail: detail, MayHaveCounted: wasSent, kind: ErrProtocol, cause: err}
+	case isOutOfFiles:
+		// End users can cause this by holding connections open, so it must not fail open.
+		detail += "; raise the limit on open files"
+		return &Error{Code: "too-many-open-files", Detail: detail, kind: ErrUnavailable, cause: err, wasNotSent: true}
 	case attempt.Err() != nil:
 		// This does not wrap context.DeadlineExceeded, which stands for the caller's own deadline.
 		return transportError("deadline-exceeded", e.url+" did not answer in time", wasSent)

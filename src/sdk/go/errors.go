@@ -33,7 +33,7 @@ var (
 type Error struct {
 	// Code is the HTTP API's problem code, such as "unknown-policy", or one of the client's own:
 	// "unreachable", "tls-failed", "protocol-error", "key-not-utf8", "reservation-expired", "closed",
-	// and "cancelled" for a context that was cancelled or has passed its deadline.
+	// "too-many-open-files", and "cancelled" for a context that was cancelled or has expired.
 	Code string
 	// Detail says what happened.
 	Detail string

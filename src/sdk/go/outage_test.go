@@ -8,10 +8,12 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
 	"net/http"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -131,6 +133,47 @@ func TestSilentEndpointIsLeftWithinOneCall(t *testing.T) {
 		client.Check(t.Context(), "p", "k")
 		if got := strings.Join(hosts, " "); got != "silent node node" {
 			t.Errorf("the requests went to: %s", got)
+		}
+	})
+}
+
+func TestBreakerStaysOpenOnlyWhileProbesRun(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var isFrozen atomic.Bool
+		b := breaker{lifetime: t.Context(), probeTimeout: time.Second}
+		b.probe = func(time.Time) *Error {
+			if isFrozen.Load() {
+				sleep(t.Context(), time.Minute)
+			}
+			return transportError("unreachable", "refused", false)
+		}
+		for range failuresToOpen {
+			b.recordFailure(time.Now())
+		}
+		time.Sleep(time.Minute)
+		if !b.isOpen() {
+			t.Error("closed although the probes fail")
+		}
+
+		isFrozen.Store(true)
+		time.Sleep(time.Minute + 2*probePause)
+		if b.isOpen() {
+			t.Error("open after a freeze")
+		}
+	})
+}
+
+func TestLackOfFileDescriptorsDoesNotFailOpen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		// The stub serves only http, so this client dials.
+		client := stubClientOf(t, []string{"https://node"}, nil, WithTimeout(time.Second), OnUnavailable(Allow))
+		client.transport.pool.DialContext = func(context.Context, string, string) (net.Conn, error) {
+			return nil, &net.OpError{Op: "dial", Err: syscall.EMFILE}
+		}
+		for range 5 {
+			if d, err := client.Check(t.Context(), "p", "k"); !errors.Is(err, syscall.EMFILE) {
+				t.Fatalf("got %+v, %v", d, err)
+			}
 		}
 	})
 }
