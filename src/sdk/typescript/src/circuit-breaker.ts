@@ -5,11 +5,14 @@ const FAILURES_TO_OPEN = 3;
 /** The time between a failure and the next probe. */
 const PROBE_PAUSE_MS = 1000;
 const PROBE_TIMEOUT_MS = 3000;
-/** If a probe is overdue by more than this, as in a frozen process, calls try the endpoint again. */
-const MAX_OVERDUE_MS = 5000;
+/** A breaker stays open for this long after a failure. Probes renew it, unless they are frozen. */
+const MAX_FAILURE_AGE_MS = PROBE_PAUSE_MS + PROBE_TIMEOUT_MS + 5000;
 
-/** Resolves to whether the endpoint responded in time. Never rejects. */
-type Probe = (timeoutMs: number) => Promise<boolean>;
+/** What a request has shown about its endpoint. */
+export type Health = "up" | "down" | "unknown";
+
+/** Never rejects. */
+type Probe = (timeoutMs: number) => Promise<Health>;
 
 /**
  * Opens when several calls in a row have failed to reach an endpoint, and then probes the endpoint
@@ -22,7 +25,9 @@ export class CircuitBreaker {
   readonly #probe: Probe;
   #failures = 0;
   #closedAt = 0;
-  #probeDueAt = 0;
+  #openUntil = 0;
+  /** Is set while the endpoint is being probed. */
+  #probeDueAt: number | undefined;
   #timer: Timer | undefined;
 
   constructor(probe: Probe) {
@@ -31,31 +36,35 @@ export class CircuitBreaker {
 
   /** Returns whether a call should use the endpoint, and starts a probe if one is due. */
   admits(): boolean {
-    if (this.#failures < FAILURES_TO_OPEN) return true;
-    const overdueMs = performance.now() - this.#probeDueAt;
-    if (overdueMs > MAX_OVERDUE_MS) return true;
-    if (overdueMs >= 0) waitUntil(this.#runProbe());
-    return false;
+    if (this.#probeDueAt === undefined) return true;
+    const now = performance.now();
+    if (now >= this.#probeDueAt) waitUntil(this.#runProbe());
+    return now >= this.#openUntil;
   }
 
   /** Counts a failed attempt, unless the endpoint has responded to another one since. */
-  recordFailure(sentAt: number): void {
+  recordFailure(sentAt: number, failedAt = performance.now()): void {
     if (sentAt < this.#closedAt) return;
-    const now = performance.now();
     this.#failures++;
-    const hasJustOpened = this.#failures === FAILURES_TO_OPEN;
-    const wasStale = now - this.#probeDueAt > MAX_OVERDUE_MS;
-    if (hasJustOpened || wasStale) this.#scheduleProbe();
+    if (this.#failures < FAILURES_TO_OPEN) return;
+    this.#openUntil = failedAt + MAX_FAILURE_AGE_MS;
+    this.suspect();
+  }
+
+  /** Starts probing after a pause, unless the endpoint responds until then. */
+  suspect(): void {
+    if (this.#probeDueAt === undefined) this.#scheduleProbe();
   }
 
   close(): void {
     this.#failures = 0;
+    this.#openUntil = 0;
+    this.#probeDueAt = undefined;
     this.#closedAt = performance.now();
     clearTimeout(this.#timer);
   }
 
   #scheduleProbe(): void {
-    if (this.#failures < FAILURES_TO_OPEN) return;
     this.#probeDueAt = performance.now() + PROBE_PAUSE_MS;
     if (IS_REQUEST_SCOPED) return;
     clearTimeout(this.#timer);
@@ -64,9 +73,16 @@ export class CircuitBreaker {
 
   async #runProbe(): Promise<void> {
     clearTimeout(this.#timer);
+    const sentAt = performance.now();
+    const deadline = sentAt + PROBE_TIMEOUT_MS;
     // If the runtime drops this probe, another one becomes due.
-    this.#probeDueAt = performance.now() + PROBE_TIMEOUT_MS + PROBE_PAUSE_MS;
-    if (await this.#probe(PROBE_TIMEOUT_MS)) this.close();
-    else this.#scheduleProbe();
+    this.#probeDueAt = deadline + PROBE_PAUSE_MS;
+
+    const health = await this.#probe(PROBE_TIMEOUT_MS);
+    if (health === "up") this.close();
+    if (this.#probeDueAt === undefined) return;
+    // A probe that was frozen in flight fails long after its deadline, which is no news.
+    if (health === "down") this.recordFailure(sentAt, Math.min(performance.now(), deadline));
+    this.#scheduleProbe();
   }
 }

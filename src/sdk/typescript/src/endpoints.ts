@@ -1,5 +1,5 @@
 import { type Attempts, isRetryable } from "./attempts.js";
-import { CircuitBreaker } from "./circuit-breaker.js";
+import { CircuitBreaker, type Health } from "./circuit-breaker.js";
 import { closedError, outageError, ProtocolError, TransportError } from "./errors.js";
 import type { Settings } from "./options.js";
 import { rejectProxyFailure } from "./protocol.js";
@@ -90,6 +90,8 @@ export class Endpoints {
         endpoint.breaker.close();
         return operation.decode(response, url);
       } catch (error) {
+        // If callers always give up before the timeout, only probes can tell that a node hangs.
+        if (signal?.aborted && !this.#isClosed) endpoint.breaker.suspect();
         signal?.throwIfAborted();
         this.#noteFailure(endpoint, sentAt, error, attempts);
         if (!isRetryable(error)) throw error;
@@ -139,7 +141,7 @@ export class Endpoints {
     if (!(error instanceof TransportError)) {
       // Something responded. An open breaker would turn a rejected certificate into an outage.
       endpoint.breaker.close();
-    } else if (!attempts.hasTried(endpoint.url)) {
+    } else if (!error.failsClosed && !attempts.hasTried(endpoint.url)) {
       this.#lastFailure = error;
       endpoint.breaker.recordFailure(sentAt);
     }
@@ -150,12 +152,15 @@ export class Endpoints {
     }
   }
 
-  async #probe(url: URL, timeoutMs: number): Promise<boolean> {
+  async #probe(url: URL, timeoutMs: number): Promise<Health> {
     try {
       await this.#send(url, { method: "GET", path: "/healthz", isProbe: true }, timeoutMs);
-      return true;
+      return "up";
     } catch (error) {
-      return !(error instanceof TransportError);
+      if (!(error instanceof TransportError)) return "up";
+      if (error.failsClosed) return "unknown";
+      this.#lastFailure = error;
+      return "down";
     }
   }
 

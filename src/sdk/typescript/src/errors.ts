@@ -29,7 +29,8 @@ export class RateLimiterError extends Error {
   override name = "RateLimiterError";
   /**
    * A code from the HTTP reference, such as `unknown-policy`, or one of the client's own:
-   * `unreachable`, `tls-failed`, `protocol-error`, `reservation-expired` and `closed`.
+   * `unreachable`, `tls-failed`, `protocol-error`, `too-many-open-files`, `reservation-expired`
+   * and `closed`.
    */
   readonly code: string;
   /** Whether the request may have changed any counts. If not, a retry cannot count twice. */
@@ -50,8 +51,8 @@ export class UnavailableError extends RateLimiterError {
   /** The time until a retry can succeed, or 0 if that is unknown. */
   readonly retryAfterMs: number;
   /**
-   * Whether a node responded that it could not count the key, as for a policy that fails closed.
-   * `onUnavailable: "allow"` does not apply then.
+   * Whether a node responded that it could not count the key, as for a policy that fails closed,
+   * or this process is out of file descriptors. `onUnavailable: "allow"` does not apply then.
    */
   readonly failsClosed: boolean;
 
@@ -62,7 +63,7 @@ export class UnavailableError extends RateLimiterError {
   }
 }
 
-/** One attempt got no response from a node. Only this opens a circuit breaker. */
+/** One attempt got no response from a node. Only this opens a breaker, unless it `failsClosed`. */
 export class TransportError extends UnavailableError {
   readonly wasSent: boolean;
 

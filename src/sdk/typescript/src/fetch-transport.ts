@@ -1,4 +1,5 @@
 import { ProtocolError } from "./errors.js";
+import { timeoutWithGrace } from "./timers.js";
 import { connectionError, type TlsOptions, type Transport, timeoutError } from "./transport.js";
 
 // `fetch` has no standard way to say that a request was never sent. These are the error codes of
@@ -14,7 +15,7 @@ export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Tra
     async send(url, { method, path, headers, body }, timeoutMs, signal) {
       const controller = new AbortController();
       const abort = () => controller.abort();
-      const timer = setTimeout(abort, timeoutMs);
+      const cancelTimeout = timeoutWithGrace(timeoutMs, abort);
       signal?.addEventListener("abort", abort);
       try {
         const init = { method, headers, body, signal: controller.signal };
@@ -30,7 +31,7 @@ export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Tra
         }
         throw connectionError(url, cause, !NOT_SENT.test(cause.code ?? ""));
       } finally {
-        clearTimeout(timer);
+        cancelTimeout();
         signal?.removeEventListener("abort", abort);
       }
     },

@@ -3,6 +3,7 @@
 import http from "node:http";
 import https from "node:https";
 import { ProtocolError } from "./errors.js";
+import { timeoutWithGrace } from "./timers.js";
 import { connectionError, type TlsOptions, type Transport, timeoutError } from "./transport.js";
 
 // Nodes close connections that have been idle for two minutes. Closing them first avoids a race.
@@ -39,16 +40,14 @@ export function createTransport(tls: TlsOptions = {}): Transport {
             });
           });
         }
-        const timer = setTimeout(() => {
+        const expire = () => {
           reject(timeoutError(timeoutMs, wasSent));
           request.destroy();
-        }, timeoutMs);
-        if (isProbe) {
-          timer.unref();
-          request.once("socket", (socket) => socket.unref());
-        }
+        };
+        const cancelTimeout = timeoutWithGrace(timeoutMs, expire, { keepsAlive: !isProbe });
+        if (isProbe) request.once("socket", (socket) => socket.unref());
         const fail = (cause: NodeJS.ErrnoException) => {
-          clearTimeout(timer);
+          cancelTimeout();
           reject(
             cause.code?.startsWith("HPE_")
               ? new ProtocolError(`${url.origin} does not speak HTTP`, { cause })
@@ -62,7 +61,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
             text += chunk;
           });
           response.on("end", () => {
-            clearTimeout(timer);
+            cancelTimeout();
             const { etag, "retry-after": retryAfter } = response.headers;
             resolve({ status: response.statusCode ?? 0, etag, retryAfter, body: text });
           });

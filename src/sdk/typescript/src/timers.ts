@@ -1,5 +1,6 @@
 /** Longer delays overflow `setTimeout`, which then fires at once. */
 export const MAX_DELAY_MS = 2 ** 31 - 1;
+const MAX_GRACE_MS = 250;
 
 /** Resolves after `ms`, or rejects with the signal's reason. */
 export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
@@ -36,4 +37,24 @@ export function backgroundTimer(at: number, callback: () => void): Timer {
   const timer = setTimeout(callback, Math.max(0, at - performance.now()));
   timer.unref?.(); // Only some runtimes have this.
   return timer;
+}
+
+/**
+ * Calls `expire` after `timeoutMs`, and returns a function that prevents this.
+ *
+ * An event loop that was blocked runs its timers before it reads its sockets. So a timer that is
+ * late leaves some more time to read a response that is already waiting.
+ */
+export function timeoutWithGrace(
+  timeoutMs: number,
+  expire: () => void,
+  { keepsAlive = true } = {},
+): () => void {
+  const deadline = performance.now() + timeoutMs;
+  let timer = setTimeout(() => {
+    const latenessMs = Math.max(0, performance.now() - deadline);
+    timer = setTimeout(expire, Math.min(latenessMs, MAX_GRACE_MS));
+  }, timeoutMs);
+  if (!keepsAlive) timer.unref?.();
+  return () => clearTimeout(timer);
 }

@@ -66,6 +66,11 @@ export function connectionError(
   }
   if (NOT_TLS.test(message))
     return new ProtocolError(`${url.origin} does not speak TLS`, { cause });
+  if (cause.code === "EMFILE" || cause.code === "ENFILE") {
+    // End users can cause this by holding connections open, so it must not fail open.
+    const details = { code: "too-many-open-files", wasSent: false, failsClosed: true, cause };
+    return new TransportError(`${message}; raise the limit on open files`, details);
+  }
   const code = wasSent ? "response-lost" : "unreachable";
   return new TransportError(message, { code, wasSent, cause });
 }

@@ -15,7 +15,7 @@ import {
 /** Returns a client whose requests go to `respond`, and a clock that moves only when told to. */
 function stub(
   t: TestContext,
-  respond: (url: URL, body: string) => Response | Promise<Response>,
+  respond: (url: URL, body: string, signal: AbortSignal) => Response | Promise<Response>,
   options: ClientOptions = {},
 ) {
   let now = 0;
@@ -24,7 +24,7 @@ function stub(
   const sentAt: number[] = [];
   const fetch = async (url: unknown, init?: RequestInit) => {
     sentAt.push(now);
-    return respond(new URL(`${url}`), `${init?.body}`);
+    return respond(new URL(`${url}`), `${init?.body}`, init?.signal as AbortSignal);
   };
   const advanceTo = async (time: number) => {
     for (await setImmediate(); now < time; await setImmediate()) {
@@ -268,4 +268,58 @@ test("an oversized URL is not sent, so it cannot open the breaker", async (t) =>
   await assert.rejects(client.usage("p", key), { code: "bad-request" });
   await assert.rejects(client.block("p", key), { code: "bad-request" });
   assert.deepEqual(sentAt, []);
+});
+
+function hang(signal: AbortSignal): Promise<Response> {
+  return new Promise((_, reject) => signal.addEventListener("abort", reject));
+}
+
+test("a hung node is noticed although callers give up first", async (t) => {
+  const { client, advanceTo } = stub(t, (_url, _body, signal) => hang(signal), {
+    onUnavailable: "allow",
+  });
+  const checkImpatiently = async (until: number) => {
+    const controller = new AbortController();
+    const decision = client.check("p", "k", controller).catch(() => undefined);
+    await advanceTo(until);
+    controller.abort();
+    return decision;
+  };
+  for (let second = 1; second < 20; second++) await checkImpatiently(second * 1000);
+  assert.equal((await checkImpatiently(20_000))?.source, "degraded");
+});
+
+test("a breaker is not trusted after a freeze, even if its timer runs first", async (t) => {
+  const responses = [json(502, ""), json(502, ""), json(502, ""), json(200, result(true))];
+  const { client, freezeUntil } = stub(
+    t,
+    (url, _body, signal) =>
+      url.pathname === "/healthz" ? hang(signal) : (responses.shift() as Response),
+    { onUnavailable: "allow", timeoutMs: 10 },
+  );
+  for (let i = 0; i < 3; i++) await client.check("p", "k");
+  freezeUntil(60_000);
+  t.mock.timers.tick(1000);
+  assert.equal((await client.check("p", "k")).source, "owner");
+});
+
+test("a lack of file descriptors does not fail open", async (t) => {
+  const respond = () =>
+    Promise.reject(new TypeError("fetch failed", { cause: { code: "EMFILE" } }));
+  const { client } = stub(t, respond, { onUnavailable: "allow", timeoutMs: 10 });
+  for (let i = 0; i < 5; i++) {
+    await assert.rejects(client.check("p", "k"), { code: "too-many-open-files" });
+  }
+});
+
+test("a response that arrived while the event loop was blocked is read", async (t) => {
+  const { client, freezeUntil } = stub(
+    t,
+    (_url, _body, signal) => Promise.race([hang(signal), setImmediate(json(200, result(true)))]),
+    { onUnavailable: "allow", timeoutMs: 1000 },
+  );
+  const decision = client.check("p", "k");
+  freezeUntil(5000);
+  t.mock.timers.tick(1000);
+  assert.equal((await decision).source, "owner");
 });
