@@ -172,6 +172,7 @@ def test_cancelled_calls_leak_no_task_or_connection() -> None:
         await asyncio.to_thread(eventually, lambda: all(c.fileno() < 0 for c in connections))
         assert all(call.cancelled() for call in calls)
         assert asyncio.all_tasks() == {asyncio.current_task()}
+        await client.aclose()
 
     with listen(handle) as url:
         asyncio.run(main(url))
@@ -371,7 +372,7 @@ def test_oversized_requests_are_not_sent(connect: Connect, client: Client) -> No
     for check, code in [
         (Check("api", huge), "key-too-long"),
         (Check("api", "€" * 86), "key-too-long"),
-        (Check("api", "\ud800"), "bad-request"),
+        (Check("api", "\ud800"), "key-not-utf8"),
         (Check(huge, "k"), "body-too-large"),
         (Check("api", "k", limit=huge), "body-too-large"),
     ]:

@@ -9,7 +9,7 @@ from fastapi import Depends, FastAPI, WebSocket
 from fastapi.testclient import TestClient
 from werkzeug.test import Client as WsgiTestClient
 
-from distributed_rate_limiter import AtomicDecision, Check, Decision, Rule, asgi, wsgi
+from distributed_rate_limiter import AtomicDecision, Check, Client, Decision, Rule, asgi, wsgi
 from distributed_rate_limiter.fastapi import RateLimit
 
 RULE = Rule("api", key=lambda _: "alice", limit=lambda _: "2/min")
@@ -65,3 +65,10 @@ def test_a_handshake_is_closed_if_the_server_cannot_send_a_response(name: str) -
         assert outgoing.get_nowait()["type"] == "websocket.close"
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("rule", [Rule("api", cost=-1), Rule("api", key=lambda _: "\ud800")])
+def test_an_invalid_cost_or_key_is_a_bad_request(rule: Rule) -> None:
+    with Client("http://node", on_unavailable="allow") as client:
+        app = wsgi.RateLimitMiddleware(flask.Response(), client, [rule])
+        assert WsgiTestClient(app).get("/").status_code == 400

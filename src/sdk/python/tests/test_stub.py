@@ -1,18 +1,25 @@
 """Behaviour that needs a controlled clock, or responses that a node does not give on demand."""
 
+import asyncio
+import errno
 import json
 import socket
 import threading
+import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import pytest
 from support import TIMEOUT, Connect, eventually, listen, read_message
 
 import distributed_rate_limiter as drl
+from distributed_rate_limiter._async_transport import AsyncTransport
+from distributed_rate_limiter._batch import Attempt
 from distributed_rate_limiter._core import Core
-from distributed_rate_limiter._http import AttemptFailed, Response
+from distributed_rate_limiter._http import AttemptFailed, Endpoint, Request, Response
 from distributed_rate_limiter._operation import Operation
 from distributed_rate_limiter._reservation import ReservationState
 
@@ -188,3 +195,62 @@ def test_an_oversized_url_is_not_sent(connect: Connect) -> None:
     ):
         connect([url]).usage("p", "é" * 6000)
     assert not requests
+
+
+def test_a_breaker_is_not_trusted_after_a_freeze(clock: Clock) -> None:
+    core = Core("http://node")
+    with patch("distributed_rate_limiter._balancer.PROBE_PAUSE", 3600), closing(core.channel):
+        for _ in range(3):
+            call = core.check(drl.Check("p", "k"))
+            next(call)
+            call.send(AttemptFailed(ConnectionRefusedError(), sent=False))
+        assert core.channel.is_down()
+        clock.now += 60
+        assert not core.channel.is_down()
+
+
+def test_a_hung_node_is_noticed_although_callers_give_up_first() -> None:
+    async def main(url: str) -> drl.Decision:
+        async with drl.AsyncClient(url, timeout=3600, on_unavailable="allow") as client:
+            for _ in range(600):
+                with suppress(TimeoutError):
+                    return await asyncio.wait_for(client.check("p", "k"), 0.1)
+        pytest.fail("the breaker never opened")
+
+    with (
+        patch.multiple("distributed_rate_limiter._balancer", PROBE_PAUSE=0.05, PROBE_TIMEOUT=0.05),
+        socket.create_server(("127.0.0.1", 0)) as silent,
+    ):
+        decision = asyncio.run(main(f"http://127.0.0.1:{silent.getsockname()[1]}"))
+    assert decision.source == "degraded"
+
+
+def test_a_lack_of_file_descriptors_does_not_fail_open(connect: Connect) -> None:
+    client = connect(["http://node"], timeout=0.01, on_unavailable="allow")
+    exhausted = OSError(errno.EMFILE, "Too many open files")
+    with (
+        patch("distributed_rate_limiter._sync_transport._connect", side_effect=exhausted),
+        patch("asyncio.open_connection", side_effect=exhausted),
+    ):
+        for _ in range(5):
+            with pytest.raises(drl.UnavailableError, match="limit on open files"):
+                client.check("p", "k")
+
+
+def test_a_response_that_arrived_while_the_loop_was_blocked_is_read() -> None:
+    async def main(ours: socket.socket, node: socket.socket) -> object:
+        def respond_and_block() -> None:
+            node.sendall(b"HTTP/1.0 204 No Content\r\n\r\n")
+            time.sleep(0.2)
+
+        transport = AsyncTransport(asyncio.get_running_loop())
+        endpoint = Endpoint("http://node", None, None)
+        connection = await asyncio.open_connection(sock=ours)
+        with patch("asyncio.open_connection", return_value=connection):
+            transport.loop.call_soon(respond_and_block)
+            deadline = time.monotonic() + 0.1
+            return await transport.send(Attempt(endpoint, Request("GET", "/"), deadline))
+
+    ours, node = socket.socketpair()
+    with ours, node:
+        assert isinstance(asyncio.run(main(ours, node)), Response)

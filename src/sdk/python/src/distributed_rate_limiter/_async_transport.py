@@ -2,9 +2,10 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
 from time import monotonic
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from ._batch import Attempt, Batcher, merge, split
 from ._errors import ProtocolError
@@ -20,6 +21,9 @@ from ._http import (
 from ._operation import Operation, Reply, T, abandon
 
 _Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+MIN_GRACE = 0.002
+MAX_GRACE = 0.25
 
 
 class AsyncTransport:
@@ -61,9 +65,7 @@ class AsyncTransport:
             if not task.cancelled():
                 if_abandoned(task.exception())
 
-        task = self.loop.create_task(self.run(operation))
-        self._detached.add(task)
-        task.add_done_callback(self._detached.discard)
+        task = self.detach(self.run(operation))
         try:
             await asyncio.wait([task])  # Unlike `await task`, this does not pass a cancellation on.
         except asyncio.CancelledError:
@@ -73,6 +75,13 @@ class AsyncTransport:
                 task.add_done_callback(finish)
             raise
         task.result()
+
+    def detach(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs `work` in a task that `close` waits for."""
+        task = self.loop.create_task(work)
+        self._detached.add(task)
+        task.add_done_callback(self._detached.discard)
+        return task
 
     async def send(self, attempt: Attempt) -> Reply:
         if not attempt.request.batch_size:
@@ -146,7 +155,7 @@ class AsyncTransport:
         connection = self._take_idle(endpoint) if attempt.request.repeatable else None
         response = None
         try:
-            async with asyncio.timeout(attempt.deadline - monotonic()):
+            async with self._timeout_with_grace(attempt.deadline):
                 reader, writer = connection = connection or await asyncio.open_connection(
                     endpoint.host, endpoint.port, ssl=endpoint.tls
                 )
@@ -163,6 +172,21 @@ class AsyncTransport:
                 idle.append((connection, monotonic() + MAX_IDLE_TIME))
             elif connection:
                 connection[1].transport.abort()
+
+    @asynccontextmanager
+    async def _timeout_with_grace(self, deadline: float) -> AsyncIterator[None]:
+        """If the loop was blocked beyond `deadline`, leaves time to read a waiting response."""
+
+        def start_grace() -> None:
+            lateness = monotonic() - deadline
+            timeout.reschedule(self.loop.time() + min(max(lateness, MIN_GRACE), MAX_GRACE))
+
+        async with asyncio.timeout(None) as timeout:
+            timer = self.loop.call_later(deadline - monotonic(), start_grace)
+            try:
+                yield
+            finally:
+                timer.cancel()
 
     def _take_idle(self, endpoint: Endpoint) -> _Connection | None:
         idle = self._idle[endpoint]

@@ -15,6 +15,8 @@ from ._sync_transport import SyncTransport
 FAILURES_TO_OPEN = 3
 PROBE_PAUSE = 1.0
 PROBE_TIMEOUT = 3.0
+MAX_FAILURE_AGE = PROBE_PAUSE + PROBE_TIMEOUT + 5.0
+"""A breaker stays open for this long after a failure. Probes renew it, unless they are frozen."""
 
 
 def is_transport_failure(reply: Reply) -> bool:
@@ -28,8 +30,8 @@ def is_transport_failure(reply: Reply) -> bool:
 class Balancer:
     """Sends all calls to one preferred endpoint, so that they can share batches. Thread-safe.
 
-    An endpoint's breaker is open exactly while a thread probes it. The asyncio client uses threads
-    too, since an event loop may stop running between two calls.
+    A thread probes each endpoint that is suspect, or whose breaker is open. The asyncio client uses
+    threads too, since an event loop may stop running between two calls.
     """
 
     def __init__(self, endpoints: Sequence[Endpoint], rebalance_interval: float) -> None:
@@ -40,15 +42,16 @@ class Balancer:
         self._rebalance_at = monotonic()
         self._failures: dict[Endpoint, int] = {}
         self._responded_at = dict.fromkeys(endpoints, -inf)
-        self._open: dict[Endpoint, threading.Event] = {}  # The event stops the probes.
+        self._open_until: dict[Endpoint, float] = {}
+        self._probes: dict[Endpoint, threading.Event] = {}  # The event stops the probes.
 
     def all_open(self) -> bool:
-        return len(self._open) == len(self._endpoints)
+        return all(map(self._is_open, self._endpoints))
 
     def first(self) -> Endpoint:
         """Returns the endpoint for the first attempt of a call."""
         now = monotonic()
-        if now >= self._rebalance_at or self._preferred in self._open:
+        if now >= self._rebalance_at or self._is_open(self._preferred):
             candidates = self._usable(self._endpoints)
             self._preferred = candidates[random.randrange(len(candidates))]
             self._rebalance_at = now + self._rebalance_interval * random.uniform(0.75, 1.25)
@@ -67,33 +70,51 @@ class Balancer:
 
     def record_response(self, endpoint: Endpoint) -> None:
         self._responded_at[endpoint] = monotonic()
-        if endpoint not in self._failures:
+        if endpoint not in self._failures and endpoint not in self._probes:
             return
         with self._lock:
             self._failures.pop(endpoint, None)
-            if stop_probing := self._open.pop(endpoint, None):
+            self._open_until.pop(endpoint, None)
+            if stop_probing := self._probes.pop(endpoint, None):
                 stop_probing.set()
 
-    def record_failure(self, endpoint: Endpoint, failure: AttemptFailed, sent_at: float) -> None:
+    def record_failure(
+        self, endpoint: Endpoint, failure: AttemptFailed, sent_at: float, deadline: float = inf
+    ) -> None:
         """Counts a failed attempt, unless the endpoint has responded to another one since."""
         with self._lock:
             if failure.recorded or sent_at < self._responded_at[endpoint]:
                 return
             failure.recorded = True
             self._failures[endpoint] = self._failures.get(endpoint, 0) + 1
-            if self._failures[endpoint] >= FAILURES_TO_OPEN and endpoint not in self._open:
+            if self._failures[endpoint] >= FAILURES_TO_OPEN:
+                # A probe that was frozen in flight fails long after its deadline, which is no news.
+                self._open_until[endpoint] = min(monotonic(), deadline) + MAX_FAILURE_AGE
                 self._start_probing(endpoint)
+
+    def suspect(self, endpoint: Endpoint) -> None:
+        """Probes an endpoint that a caller has given up on, unless it responds soon.
+
+        If callers always give up before the timeout, only probes can tell that a node hangs.
+        """
+        with self._lock:
+            self._start_probing(endpoint)
 
     def reset(self) -> None:
         """Closes all breakers, which stops their probes."""
         for endpoint in self._endpoints:
             self.record_response(endpoint)
 
+    def _is_open(self, endpoint: Endpoint) -> bool:
+        return endpoint in self._probes and monotonic() < self._open_until.get(endpoint, -inf)
+
     def _usable(self, endpoints: Sequence[Endpoint]) -> Sequence[Endpoint]:
         """If all breakers are open, the calls that go ahead regardless may use any endpoint."""
-        return [endpoint for endpoint in endpoints if endpoint not in self._open] or endpoints
+        return [endpoint for endpoint in endpoints if not self._is_open(endpoint)] or endpoints
 
     def _start_probing(self, endpoint: Endpoint) -> None:
+        if endpoint in self._probes:
+            return
         stop = threading.Event()
         arguments = (weakref.ref(self), endpoint, stop)
         thread = threading.Thread(
@@ -103,15 +124,20 @@ class Balancer:
             thread.start()
         except RuntimeError:
             return  # Without a thread, nothing would ever close the breaker.
-        self._open[endpoint] = stop
+        self._probes[endpoint] = stop
 
 
 def _probe(owner: weakref.ref[Balancer], endpoint: Endpoint, stop: threading.Event) -> None:
     """Probes until the endpoint responds, or until the client is closed or garbage-collected."""
     transport = SyncTransport()
     while not stop.wait(PROBE_PAUSE) and owner():
-        deadline = monotonic() + PROBE_TIMEOUT
+        sent_at = monotonic()
+        deadline = sent_at + PROBE_TIMEOUT
         reply = transport.send(Attempt(endpoint, Request("GET", "/healthz"), deadline))
-        if not is_transport_failure(reply) and (balancer := owner()):
-            balancer.record_response(endpoint)
+        if balancer := owner():
+            if isinstance(reply, AttemptFailed) and is_transport_failure(reply):
+                balancer.record_failure(endpoint, reply, sent_at, deadline)
+            else:
+                balancer.record_response(endpoint)
+        del balancer  # Holding it during the pause would keep it from being collected.
     transport.close()

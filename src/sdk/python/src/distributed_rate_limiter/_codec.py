@@ -63,9 +63,12 @@ def encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:
 
 
 def validate_cost(policy: str, cost: object) -> None:
-    if isinstance(cost, bool) or not isinstance(cost, int) or cost < 0:
-        message = f"the cost for {policy!r} must be a non-negative int, not {cost!r}"
+    if isinstance(cost, bool) or not isinstance(cost, int):
+        message = f"the cost for {policy!r} must be an int, not {cost!r}"
         raise InvalidRequestError(message, "bad-request")
+    if cost < 0:
+        message = f"the cost for {policy!r} must be at least 0"
+        raise InvalidRequestError(message, "cost-negative")
     if cost > MAX_COST:
         message = f"the cost for {policy!r} is above any limit"
         raise InvalidRequestError(message, "cost-above-limit")
@@ -79,7 +82,7 @@ def _validate_key(policy: str, key: object) -> None:
         size = len(key.encode())
     except UnicodeEncodeError:
         message = f"the key for {policy!r} has a lone surrogate, so it is not valid Unicode"
-        raise InvalidRequestError(message, "bad-request") from None
+        raise InvalidRequestError(message, "key-not-utf8") from None
     if size == 0:
         raise InvalidRequestError(f"the key for {policy!r} is empty", "key-empty")
     if size > MAX_KEY_SIZE:
@@ -107,6 +110,10 @@ def interpret(endpoint: Endpoint, reply: Reply, parse: Callable[[Response], T]) 
             raise UnauthorizedError(message, "tls-failed")
         if reply.not_tls:
             raise endpoint.protocol_error("expected TLS")
+        # End users can cause this by holding connections open, so it must not fail open.
+        if reply.out_of_files:
+            message = f"cannot connect to {endpoint.url}: {reply}; raise the limit on open files"
+            raise UnavailableError(message, "too-many-open-files")
         code = "deadline-exceeded" if reply.timed_out else "unavailable"
         message = f"no node answered; the last one tried was {endpoint.url}: {reply}"
         raise UnavailableError(message, code, reply.sent, reply.retry_after)

@@ -1,6 +1,6 @@
 from ._types import AtomicDecision
 
-SENDER_ERRORS = ("key-empty", "key-too-long", "cost-above-limit")
+SENDER_ERRORS = ("key-empty", "key-too-long", "key-not-utf8", "cost-negative", "cost-above-limit")
 """Keys and costs come from the application's incoming requests, so any end user can cause these."""
 
 _FAIL_OPEN_CODES = ("unavailable", "deadline-exceeded", "body-timeout", "overloaded")

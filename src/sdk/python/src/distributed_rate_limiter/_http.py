@@ -4,6 +4,7 @@ A general HTTP library costs several times as much CPU as the rest of a check, a
 library has none for asyncio.
 """
 
+import errno
 import json
 import ssl
 from contextlib import suppress
@@ -33,12 +34,14 @@ class AttemptFailed(Exception):
         self.not_tls = reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE") and not sent
         # In TLS 1.3, the rejection of a client certificate arrives in place of the response.
         self.sent = sent and not self.tls_rejected
+        self.out_of_files = getattr(cause, "errno", None) in (errno.EMFILE, errno.ENFILE)
         self.timed_out = isinstance(cause, TimeoutError)
         self.retry_after = retry_after
-        self.recorded = isinstance(cause, InterruptedError)
+        self.recorded = isinstance(cause, InterruptedError) or self.out_of_files
         """Whether the circuit breaker is done with it.
 
-        The calls of a batch share one failure, and an interrupted caller is no fault of the node.
+        The calls of a batch share one failure. An interrupted caller, or a lack of file
+        descriptors, is no fault of the node.
         """
 
 

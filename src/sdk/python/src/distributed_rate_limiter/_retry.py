@@ -17,7 +17,13 @@ from time import monotonic
 from ._balancer import Balancer, is_transport_failure
 from ._batch import Attempt
 from ._codec import interpret, validate_target
-from ._errors import ProtocolError, RateLimiterError, UnavailableError, may_fail_open
+from ._errors import (
+    AbandonedError,
+    ProtocolError,
+    RateLimiterError,
+    UnavailableError,
+    may_fail_open,
+)
 from ._fork import PerProcess
 from ._http import AttemptFailed, Endpoint, Request, Response
 from ._operation import Operation, Reply, T
@@ -69,7 +75,11 @@ class Channel:
 
         while True:
             sent_at = monotonic()
-            reply = yield Attempt(endpoint, request, min(deadline, sent_at + max_wait))
+            try:
+                reply = yield Attempt(endpoint, request, min(deadline, sent_at + max_wait))
+            except AbandonedError:
+                balancer.suspect(endpoint)
+                raise
             assert reply is not None
             if not is_transport_failure(reply):
                 balancer.record_response(endpoint)
