@@ -4,8 +4,6 @@ import asyncio
 import signal
 import threading
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
-from unittest.mock import patch
 
 import anyio
 import pytest
@@ -13,8 +11,7 @@ from starlette.responses import StreamingResponse
 from starlette.types import Message
 from support import TIMEOUT, Cluster, eventually, listen, relay
 
-from distributed_rate_limiter import AsyncClient, Client, RateLimiterError
-from distributed_rate_limiter._reservation import ReservationState
+from distributed_rate_limiter import AsyncClient, Client
 
 
 def cost_and_permits(cluster: Cluster, key: str) -> list[int]:
@@ -93,17 +90,15 @@ def test_an_interrupted_blocking_reservation_is_returned(cluster: Cluster, key: 
     assert cost_and_permits(cluster, key) == [0, 0]
 
 
-def test_a_block_in_an_abandoned_generator_is_not_renewed(cluster: Cluster, key: str) -> None:
+@pytest.mark.parametrize("nested", [False, True])
+def test_an_abandoned_generator_settles(cluster: Cluster, key: str, nested: bool) -> None:
     """The caller stops reading and hangs up, so the generator is suspended at its `yield`."""
 
     async def main(client: AsyncClient) -> None:
-        errors = asyncio.Queue[RateLimiterError]()
         stalled = asyncio.Event()
 
         async def chunks() -> AsyncGenerator[str]:
-            async with client.reserve(
-                "streams", key, cost=100, ttl=3600, on_renewal_error=errors.put_nowait
-            ) as reservation:
+            async with client.reserve("streams", key, cost=100, ttl=3600) as reservation:
                 try:
                     yield "chunk"
                 finally:
@@ -118,12 +113,27 @@ def test_a_block_in_an_abandoned_generator_is_not_renewed(cluster: Cluster, key:
             await stalled.wait()
             return {"type": "http.disconnect"}
 
-        async with client, aclosing(chunks()) as body:
+        # These references keep the garbage collector from closing the generators.
+        inner = chunks()
+        body = (chunk async for chunk in inner) if nested else inner
+        async with client:
             await StreamingResponse(body)({"type": "http"}, receive, send)
-            loss = await asyncio.wait_for(errors.get(), TIMEOUT)
-            assert loss.code == "reservation-expired"
+            await asyncio.to_thread(eventually, lambda: cost_and_permits(cluster, key) == [7, 0])
 
-    with patch.object(ReservationState, "time_to_tick", return_value=0.1):
-        asyncio.run(main(AsyncClient(cluster.endpoints, timeout=TIMEOUT)))
-    # A generator that is closed within the time to live still records the real cost.
+    asyncio.run(main(AsyncClient(cluster.endpoints, timeout=TIMEOUT)))
+
+
+def test_a_cancelled_task_still_enters_the_block(cluster: Cluster, key: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
+            reservation = await client.reserve("streams", key, cost=100, ttl=3600)
+            with anyio.CancelScope() as scope:
+                scope.cancel()
+                async with reservation:
+                    try:
+                        await anyio.sleep_forever()
+                    finally:
+                        await reservation.settle(7)
+
+    asyncio.run(main())
     assert cost_and_permits(cluster, key) == [7, 0]
