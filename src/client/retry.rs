@@ -233,6 +233,8 @@ impl RetryState {
         match error {
             _ if error.may_have_counted() == may_have_counted => error,
             _ if error.is_counting_failure() => WireError::ResponseLost.into(),
+            // These never fail open, but `ConnectionLost` would.
+            Error::Overloaded | Error::UnexpectedResponse => WireError::ResponseLost.into(),
             Error::Timeout { after, .. } => Error::Timeout {
                 after,
                 may_have_counted: true,
@@ -354,6 +356,15 @@ mod tests {
             let refused = refuse(&mut call(class), WireError::ResponseLost);
             assert!(refused.unwrap_err().may_have_counted());
         }
+    }
+
+    #[test]
+    fn a_full_queue_does_not_fail_open_after_a_lost_connection() {
+        let mut state = call(RequestClass::Repeatable);
+        lose(&mut state, START).unwrap();
+        let full = CallFailure::NoConnection(Error::Overloaded);
+        let error = state.on_failure(full, START, 0.0).unwrap_err();
+        assert!(crate::OnUnavailable::Allow.apply(error).is_err());
     }
 
     #[test]
