@@ -3,20 +3,24 @@
 //! The level comes from the configuration, but `RUST_LOG` overrides it so that a deployment can be
 //! debugged without editing files. Colour is used only on a terminal, and never if `NO_COLOR` is
 //! set.
+//!
+//! The audit log is on at every level, and has a queue of its own, which other lines cannot fill.
 
 use std::env;
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal};
 
+use ratelimit_cluster::audit;
 use ratelimit_engine::config::{LogError, LogFormat, parse_level};
 use tracing::{Dispatch, Subscriber};
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
-use super::writer::{self, MAX_QUEUED_LINES};
+use super::writer::{self, LogQueue};
 
 /// Keeps the trace exporter running, if there is one. Dropping it exports the remaining spans.
 #[derive(Debug, Default)]
@@ -61,8 +65,14 @@ pub(crate) fn init_with_traces(
 
     // Dropped lines are reported directly to stderr, regardless of the filter.
     let reporter = subscriber(format, EnvFilter::new("warn"), colour, io::stderr);
-    let (output, worker) =
-        writer::non_blocking(io::stderr(), MAX_QUEUED_LINES, Dispatch::new(reporter));
+    let reporter = Dispatch::new(reporter);
+    let (general, general_worker) =
+        writer::non_blocking(io::stderr(), LogQueue::GENERAL, reporter.clone());
+    let (audit, audit_worker) = writer::non_blocking(io::stderr(), LogQueue::AUDIT, reporter);
+    let output = audit
+        .with_filter(|line| line.target() == audit::TARGET)
+        .or_else(general);
+
     let collector = otlp
         .map(str::to_owned)
         .or_else(|| env::var("OTEL_EXPORTER_OTLP_ENDPOINT").ok())
@@ -71,7 +81,7 @@ pub(crate) fn init_with_traces(
         subscriber(format, filter, colour, output),
         collector.as_deref(),
     )?;
-    writer::keep_until_flush(worker);
+    writer::keep_until_flush(vec![audit_worker, general_worker]);
     Ok(guard)
 }
 
@@ -118,12 +128,15 @@ fn install(
 
 fn build_filter(level: &str, rust_log: Option<&str>) -> Result<EnvFilter, LogError> {
     // An invalid level is reported even if `RUST_LOG` overrides it.
-    let configured = parse_level(level)?;
-    let Some(directives) = rust_log.filter(|directives| !directives.trim().is_empty()) else {
-        return Ok(configured);
-    };
+    parse_level(level)?;
+    let directives = rust_log
+        .filter(|directives| !directives.trim().is_empty())
+        .unwrap_or(level);
+
+    // The most specific directive wins, and of two equal ones the later. So `off` leaves the audit
+    // log on, and only `ratelimit_audit=off` does not.
     EnvFilter::builder()
-        .parse(directives)
+        .parse(format!("{}=info,{directives}", audit::TARGET))
         .map_err(|error| LogError::Environment {
             given: directives.to_owned(),
             reason: error.to_string(),
@@ -228,6 +241,26 @@ mod tests {
             let filter = build_filter(level, rust_log).unwrap();
             let text = logged(LogFormat::Human, filter, false);
             assert_eq!(text.lines().count(), lines, "{level} {rust_log:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_directive_that_names_the_audit_log_switches_it_off() {
+        for (level, rust_log, expected) in [
+            ("off", None, [true, true]),
+            ("info", Some("error,ratelimit=off"), [true, true]),
+            ("info,ratelimit_audit::client=off", None, [true, false]),
+            ("info,ratelimit_audit=off", None, [false, false]),
+        ] {
+            let filter = build_filter(level, rust_log).unwrap();
+            let lines = subscriber(LogFormat::Json, filter, false, io::sink);
+            let enabled = tracing::subscriber::with_default(lines, || {
+                [
+                    tracing::enabled!(target: audit::TARGET, tracing::Level::INFO),
+                    tracing::enabled!(target: audit::CLIENT_TARGET, tracing::Level::INFO),
+                ]
+            });
+            assert_eq!(enabled, expected, "{level} {rust_log:?}");
         }
     }
 

@@ -11,26 +11,44 @@ use parking_lot::Mutex;
 use tracing::{Dispatch, dispatcher};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// Enough for a burst at level `debug`. A line has about 200 bytes.
-pub(super) const MAX_QUEUED_LINES: usize = 8192;
+/// A queue of lines, which has a thread of its own. A line has about 200 bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LogQueue {
+    name: &'static str,
+    max_lines: usize,
+}
+
+impl LogQueue {
+    /// Enough for a burst at level `debug`.
+    pub(super) const GENERAL: Self = Self {
+        name: "log",
+        max_lines: 8192,
+    };
+
+    /// An import of overrides writes a line for each.
+    pub(super) const AUDIT: Self = Self {
+        name: "audit",
+        max_lines: 32_768,
+    };
+}
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The guard of the process's log thread, until [`flush`] takes it.
-static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
+/// The guards of the process's log threads, until [`flush`] takes them.
+static WORKERS: Mutex<Option<Vec<WorkerGuard>>> = Mutex::new(None);
 
-/// Writes the queued log lines and stops the log thread. Call this just before the process exits.
+/// Writes the queued log lines and stops the log threads. Call this just before the process exits.
 ///
 /// It waits at most two seconds, since nothing may be reading stderr.
 pub(crate) fn flush() {
-    let Some(worker) = WORKER.lock().take() else {
+    let Some(workers) = WORKERS.lock().take() else {
         return;
     };
     // If the queue is full, dropping the guard prints to stdout, which may be blocked as well. So
     // it happens on a thread that can be left behind.
     let (done, finished) = mpsc::sync_channel::<()>(0);
     let thread = std::thread::Builder::new().spawn(move || {
-        drop(worker);
+        drop(workers);
         drop(done);
     });
     if thread.is_ok() {
@@ -38,27 +56,28 @@ pub(crate) fn flush() {
     }
 }
 
-/// Keeps the log thread running until [`flush`] is called.
-pub(super) fn keep_until_flush(worker: WorkerGuard) {
-    *WORKER.lock() = Some(worker);
+/// Keeps the log threads running until [`flush`] is called.
+pub(super) fn keep_until_flush(workers: Vec<WorkerGuard>) {
+    *WORKERS.lock() = Some(workers);
 }
 
 /// Starts a thread that writes queued lines to `output`, and reports dropped lines to `reporter`.
 pub(super) fn non_blocking(
     output: impl Write + Send + 'static,
-    max_queued_lines: usize,
+    queue: LogQueue,
     reporter: Dispatch,
 ) -> (NonBlocking, WorkerGuard) {
     let counter = Arc::new(OnceLock::new());
     let output = ReportDropped {
         output,
+        name: queue.name,
         counter: Arc::clone(&counter),
         reported: 0,
         reporter,
     };
     let (writer, worker) = NonBlockingBuilder::default()
-        .buffered_lines_limit(max_queued_lines)
-        .thread_name("log")
+        .buffered_lines_limit(queue.max_lines)
+        .thread_name(queue.name)
         .finish(output);
     counter.get_or_init(|| writer.error_counter());
     (writer, worker)
@@ -68,6 +87,7 @@ pub(super) fn non_blocking(
 /// queue.
 struct ReportDropped<W> {
     output: W,
+    name: &'static str,
     /// Set once the queue exists.
     counter: Arc<OnceLock<ErrorCounter>>,
     reported: usize,
@@ -76,7 +96,9 @@ struct ReportDropped<W> {
 
 impl<W: Write> Write for ReportDropped<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.output.write(bytes)
+        // In one call, during which stderr is locked against the other queue's thread.
+        self.output.write_all(bytes)?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -85,7 +107,11 @@ impl<W: Write> Write for ReportDropped<W> {
         self.reported = dropped;
         if lines > 0 {
             dispatcher::with_default(&self.reporter, || {
-                tracing::warn!(lines, "dropped log lines: stderr was not read fast enough");
+                let name = self.name;
+                tracing::warn!(
+                    lines,
+                    "dropped {name} lines: stderr was not read fast enough"
+                );
             });
         }
         self.output.flush()
@@ -122,7 +148,11 @@ mod tests {
         let reporter = tracing_subscriber::fmt()
             .with_ansi(false)
             .with_writer(move || report_output.clone());
-        let (mut writer, _worker) = non_blocking(output, 2, Dispatch::new(reporter.finish()));
+        let queue = LogQueue {
+            max_lines: 2,
+            ..LogQueue::GENERAL
+        };
+        let (mut writer, _worker) = non_blocking(output, queue, Dispatch::new(reporter.finish()));
         for n in 0..10 {
             writer.write_all(n.to_string().as_bytes()).unwrap();
         }

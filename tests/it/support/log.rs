@@ -1,5 +1,6 @@
 //! Captures a process's stderr.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::symlink;
@@ -108,6 +109,15 @@ impl Log {
         show(&self.0.lines.lock())
     }
 
+    /// Returns the lines of the audit log so far. The format must be JSON.
+    pub(crate) fn audit_lines(&self) -> Vec<Value> {
+        let lines = self.0.lines.lock();
+        let parsed = lines.all.iter().flat_map(|line| serde_json::from_str(line));
+        parsed
+            .filter(|line: &Value| line["message"] == "audit")
+            .collect()
+    }
+
     /// Asserts that each JSON field has the same type in all logs of the test run. Log stores such
     /// as Elasticsearch reject lines in which a field changes its type.
     pub(crate) fn check_types(&self) {
@@ -119,11 +129,15 @@ impl Log {
             .join(run);
         fs::create_dir_all(&seen).unwrap();
 
+        let mut checked = BTreeSet::new();
         for line in &self.0.lines.lock().all {
             let Ok(Value::Object(fields)) = serde_json::from_str(line) else {
                 continue;
             };
             for (name, value) in fields {
+                if !checked.insert((name.clone(), type_name(&value))) {
+                    continue;
+                }
                 // A link is created atomically and is never replaced, so the first type stays.
                 let link = seen.join(&name);
                 symlink(type_name(&value), &link).ok();
