@@ -24,7 +24,7 @@ const MAX_QUOTED_CHARS: usize = 128;
 /// A bearer token and what it permits.
 #[derive(Debug, Clone)]
 pub(crate) struct AccessToken {
-    /// Identifies the token in the log.
+    /// Identifies the token in the log and the audit log.
     pub(crate) name: String,
     pub(crate) secret: BearerToken,
     pub(crate) role: TokenRole,

@@ -61,6 +61,8 @@ tls:
 
 # The token for the console and the admin endpoints of the HTTP API.
 adminToken:
+  # Its name in the audit log.
+  name: admin
   # A Secret with the key `token`. Default: the chart generates one, which, like the generated CA,
   # is not for tools that only render the chart.
   existingSecret: ""

@@ -289,6 +289,7 @@ impl<'a> DevCluster<'a> {
              log.format = \"{format}\"\n\
              log.level = {level}\n\
              http.listen = \"{http}\"\n\
+             http.token_name = \"dev\"\n\
              http.token_file = \"token\"\n\
              {resp}",
             policies = self.policies.display().to_string().to_toml_value(),

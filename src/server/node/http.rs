@@ -102,33 +102,38 @@ enum TokenFileError {
     },
     #[error("there is no token in {path}; generate one with: openssl rand -hex 32")]
     Parse { path: String, source: InvalidToken },
-    #[error("{path} has the same token as {other}; give each entry a token of its own")]
+    #[error("{path} has the same token as `{other}`; give each entry a token of its own")]
     Duplicate { path: String, other: String },
+    #[error("the token in {path} is also its name; names are logged, so choose another")]
+    NameIsSecret { path: String },
 }
 
 fn load_tokens(config: &HttpConfig) -> Result<Vec<AccessToken>, StartError> {
     let mut tokens = Vec::new();
     if let Some(secret) = &config.token {
-        tokens.push(AccessToken::admin("http.token", secret.clone()));
+        tokens.push(AccessToken::admin(&config.token_name, secret.clone()));
     }
 
     // `token_file` is short for an entry of `tokens` with the admin role.
-    let shorthand = config
-        .token_file
-        .as_ref()
-        .map(|file| TokenConfig::new(file, TokenRole::Admin));
+    let shorthand = config.token_file.as_ref().map(|file| TokenConfig {
+        name: Some(config.token_name.clone()),
+        ..TokenConfig::new(file, TokenRole::Admin)
+    });
     for entry in shorthand.iter().chain(&config.tokens) {
-        let name = entry.file.display().to_string();
         let secret = read_token_file(&entry.file).map_err(StartError::http)?;
         if let Some(other) = tokens.iter().find(|token| token.secret == secret) {
             let other = other.name.clone();
             return Err(StartError::http(TokenFileError::Duplicate {
-                path: name,
+                path: entry.file.display().to_string(),
                 other,
             }));
         }
+        if entry.name.as_ref().map(String::as_bytes) == Some(secret.as_bytes()) {
+            let path = entry.file.display().to_string();
+            return Err(StartError::http(TokenFileError::NameIsSecret { path }));
+        }
         tokens.push(AccessToken {
-            name,
+            name: entry.name_or_default(),
             secret,
             role: entry.role,
             policies: entry.policies.clone(),

@@ -81,6 +81,7 @@ spec:
             - {name: RATELIMITD_HTTP_LISTEN, value: "0.0.0.0:7480"}
             - {name: RATELIMITD_HTTP_PROBE_LISTEN, value: "0.0.0.0:7481"}
             - {name: RATELIMITD_HTTP_TOKEN_FILE, value: /etc/ratelimit/secrets/admin-token}
+            - {name: RATELIMITD_HTTP_TOKEN_NAME, value: {{ .Values.adminToken.name | quote }}}
             {{- if .Values.redis.enabled }}
             - {name: RATELIMITD_RESP_LISTEN, value: "0.0.0.0:7479"}
             - {name: RATELIMITD_RESP_PASSWORD_FILE, value: /etc/ratelimit/secrets/redis-password}

@@ -254,7 +254,31 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
             problems.push(problem.hint("remove it to permit all policies"));
         }
     }
+    problems.extend(check_token_names(http));
     problems.extend(check_key_from(http, needs_token));
+    problems
+}
+
+/// Warns of tokens that share a name by accident, as `alice/token` and `bob/token` do.
+fn check_token_names(http: &HttpConfig) -> Vec<SettingProblem> {
+    let mut names: Vec<_> = http
+        .tokens
+        .iter()
+        .map(super::TokenConfig::name_or_default)
+        .collect();
+    if http.token_file.is_some() {
+        names.push(http.token_name.clone());
+    }
+
+    let mut problems = Vec::new();
+    for (index, (token, name)) in http.tokens.iter().zip(&names).enumerate() {
+        let is_shared = names.iter().filter(|&other| other == name).count() > 1;
+        if is_shared && token.name.is_none() {
+            let message = format!("another token is also named `{name}`");
+            let problem = SettingProblem::warning(&format!("http.tokens.{index}"), message);
+            problems.push(problem.hint("set `name`, so that the audit log can tell them apart"));
+        }
+    }
     problems
 }
 

@@ -53,8 +53,8 @@ const TABLES: &[TableKeys<'_>] = &[
     ("log", &["format", "level", "otlp"]),
     ("http", &[
         "listen", "probe_listen", "headers", "deny_status", "key_from", "trusted_proxies",
-        "token_file", "timeout", "max_connection_age", "tls_cert", "tls_key", "tls_client_ca",
-        "tokens",
+        "token_file", "token_name", "timeout", "max_connection_age", "tls_cert", "tls_key",
+        "tls_client_ca", "tokens",
     ]),
     ("resp", &["listen", "password", "password_file"]),
 ];

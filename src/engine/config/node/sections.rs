@@ -243,6 +243,9 @@ pub struct HttpConfig {
     /// A file that contains an admin token: shorthand for one entry of `tokens`.
     #[serde(deserialize_with = "values::path")]
     pub token_file: Option<PathBuf>,
+    /// The [name](TokenConfig::name) of the token in `token_file` or `token`. Default: `"admin"`.
+    #[serde(deserialize_with = "values::token_name")]
+    pub token_name: String,
     /// `[[http.tokens]]`. Once any is a client token, every check over HTTP and gRPC needs a token.
     /// Without an admin token, the admin endpoints are disabled. Default: none.
     pub tokens: Vec<TokenConfig>,
@@ -276,6 +279,7 @@ impl Default for HttpConfig {
             trusted_proxies: 0,
             token: None,
             token_file: None,
+            token_name: "admin".to_owned(),
             tokens: Vec::new(),
             timeout: Duration::from_secs(1),
             max_connection_age: Some(Duration::from_secs(300)),
@@ -290,6 +294,10 @@ impl Default for HttpConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table with `file` and `role`")]
 pub struct TokenConfig {
+    /// Identifies the token's holder in the audit log and the policy history: 1 to 64 bytes. Two
+    /// tokens of one holder may share a name. Default: the name of `file` without its extension.
+    #[serde(default, deserialize_with = "values::token_name")]
+    pub name: Option<String>,
     /// A file that contains the token.
     #[serde(deserialize_with = "values::path")]
     pub file: PathBuf,
@@ -306,10 +314,18 @@ impl TokenConfig {
     /// Returns a token for all policies.
     pub fn new(file: impl Into<PathBuf>, role: TokenRole) -> Self {
         Self {
+            name: None,
             file: file.into(),
             role,
             policies: None,
         }
+    }
+
+    /// Returns [`name`](Self::name) or its default, such as `search` for `/run/search.token`.
+    pub fn name_or_default(&self) -> String {
+        let stem = self.file.file_stem().unwrap_or_default();
+        let default = || stem.to_string_lossy().into_owned();
+        self.name.clone().unwrap_or_else(default)
     }
 }
 

@@ -106,6 +106,7 @@ const EVERY_KEY: &str = r#"
     key_from = "client-address"
     trusted_proxies = 2
     token_file = "token"
+    token_name = "alice"
     tokens = [{ file = "search", role = "client", policies = ["search-*"] }]
     probe_listen = "127.0.0.1:9"
     timeout = "250ms"
@@ -174,6 +175,7 @@ fn a_file_can_set_every_key() {
                 policies: Some(vec!["search-*".into()]),
                 ..TokenConfig::new(dir.path().join("search"), TokenRole::Client)
             }],
+            token_name: "alice".into(),
             token_file: Some(dir.path().join("token")),
             timeout: Duration::from_millis(250),
             max_connection_age: None,
@@ -498,6 +500,8 @@ fn mistakes_in_access_settings_are_reported_with_their_line() {
         (format!("{client}\npolicy = ['a']"), "5:1: error: ", "unknown field `policy`"),
         (format!("{client}\npolicies = []"), "2:1: error: ", "`policies` is empty"),
         (client.replace("client", "clients"), "4:8: error: ", "did you mean"),
+        (format!("{client}\nname = ''"), "5:8: error: ", "a name of 1 to 64 bytes"),
+        (format!("{client}\n{client}\nname = 't'"), "2:1: warning: ", "also named `t`"),
         ("[[http.tokens]]\nfile = 't'".into(), "2:1: error: ", "missing field `role`"),
         (format!("key_from = ['header:Authorization']\n{client}"), "2:12: error: ", "carries the client token"),
         ("key_from = 'forwarded'".into(), "2:12: error: ", "requires `trusted_proxies`"),

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ratelimit_core::types::{HeaderStyle, KeyFrom, TokenRole};
+use ratelimit_core::types::{HeaderStyle, KeyFrom, MAX_NAME_BYTES, TokenRole};
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 use crate::config::units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
@@ -148,6 +148,17 @@ pub(super) fn token_role<'de, D: Deserializer<'de>>(de: D) -> Result<TokenRole, 
         &[TokenRole::Client, TokenRole::Admin],
         TokenRole::as_str,
     )
+}
+
+/// Deserializes the name of a token, which has the same bounds as the name in a certificate.
+pub(super) fn token_name<'de, D: Deserializer<'de>, T: From<String>>(de: D) -> Result<T, D::Error> {
+    let name = string(de, "a name such as \"search\"")?;
+    if !(1..=MAX_NAME_BYTES).contains(&name.len()) || name.contains(char::is_control) {
+        return Err(D::Error::custom(format!(
+            "expected a name of 1 to {MAX_NAME_BYTES} bytes, without control characters"
+        )));
+    }
+    Ok(name.into())
 }
 
 /// Deserializes `"request"`, one source, or a list of sources.
