@@ -48,6 +48,7 @@ pages! {
     storage: "internals/storage.md",
     testing: "internals/testing.md",
     access_control: "operations/access-control.md",
+    audit: "operations/audit.md",
     building: "operations/building.md",
     capacity: "operations/capacity.md",
     certificates: "operations/certificates.md",

@@ -21,7 +21,7 @@ pub enum ClientAuth {
     /// Only holders of a certificate from the cluster's CA can connect.
     #[default]
     Required,
-    /// `--insecure`: anonymous clients may do what a `client` may, except reset a key.
+    /// `--insecure`: anonymous clients may do what a `client` may.
     /// Admins and peers still need certificates.
     Optional,
 }
