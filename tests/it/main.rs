@@ -5,6 +5,7 @@
     reason = "seeds and logs are shown when a test fails"
 )]
 
+mod audit;
 mod certificates;
 mod cli;
 mod client;

@@ -3,6 +3,7 @@
 
 mod activity;
 mod admin;
+mod audit;
 mod bad_input;
 mod deferred;
 mod dispatcher;

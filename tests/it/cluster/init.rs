@@ -7,7 +7,7 @@ use distributed_rate_limiter::client::{Admin, InitOutcome};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Cluster, HANG_TIMEOUT};
+use crate::support::{Cluster, HANG_TIMEOUT, eventually};
 
 const POLICIES: &str = "[policy.once]\nlimit = \"1/hour\"\n";
 
@@ -58,6 +58,13 @@ async fn concurrent_inits_at_different_nodes_create_one_cluster() {
     let created = outcomes.iter();
     let created = created.filter(|outcome| matches!(outcome, Ok(InitOutcome::Created(_))));
     assert_eq!(created.count(), 1, "{outcomes:?}");
+    eventually("the audit logs show one creation, by the admin", || {
+        let lines = (0..3).flat_map(|node| cluster.node(node).log().audit_lines());
+        lines
+            .filter(|line| line["action"] == "cluster.init" && line["outcome"] == "ok")
+            .map(|line| line["actor"].clone())
+            .eq(["admin"])
+    });
 
     (0..3).for_each(|node| cluster.node_mut(node).wait_serving());
     cluster.wait_balanced().await;
