@@ -186,16 +186,19 @@ impl CommandRunner {
         Err(WireError::CommandRefused { reason }.into())
     }
 
-    /// Replaces the usage of the limits that have a value in `used`.
+    /// Replaces the usage of the limits that have a value in `used`. Returns the earlier usage of
+    /// all limits.
     pub(crate) fn set_usage(
         &self,
         query: KeyQuery<'_>,
         used: &[Option<u64>],
         on_evicted: OnEvicted,
-    ) -> Result<Option<CommitBarrier>, NotExecuted> {
-        let ((), barrier) =
-            self.change_synced(query, on_evicted, |key| Ok(((), key.set_usage(used)?)))?;
-        Ok(barrier)
+    ) -> Result<(Vec<u64>, Option<CommitBarrier>), NotExecuted> {
+        self.change_synced(query, on_evicted, |key| {
+            let before = key.inspect()?.usage.limits;
+            let replaced = before.iter().map(|limit| limit.used).collect();
+            Ok((replaced, key.set_usage(used)?))
+        })
     }
 
     /// Validates and sets one layer of a key, or lifts it. Returns what the layer held.

@@ -140,9 +140,7 @@ impl Executor<'_> {
             RequestBody::Usage { target } => self
                 .usage(target, on_evicted)
                 .map(|usage| (ResponseBody::Usage(usage), None)),
-            RequestBody::SetUsage { target, used } => self
-                .set_usage(target, used, on_evicted)
-                .map(|barrier| (ResponseBody::Done, barrier)),
+            RequestBody::SetUsage { target, used } => self.set_usage(target, used, on_evicted),
             RequestBody::SetOverride { target, value } => {
                 self.change_override(target, LayerChange::Set(value), on_evicted)
             }
@@ -300,13 +298,13 @@ impl Executor<'_> {
         target: &PolicyKey<'_>,
         used: &[Option<u64>],
         on_evicted: OnEvicted,
-    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+    ) -> Result<PendingResponse, NotExecuted> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let barrier = self.commands.set_usage(query, used, on_evicted)?;
+        let (replaced, barrier) = self.commands.set_usage(query, used, on_evicted)?;
         policy.counters.record_usage_set();
-        Ok(barrier)
+        Ok((ResponseBody::ReplacedUsage(replaced), barrier))
     }
 
     /// See [`RequestBody::SetOverride`] and [`RequestBody::DeleteOverride`].

@@ -213,7 +213,7 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
             let response = match command {
                 0 | 1 => ResponseBody::Refunded { permits: 1 },
                 2 | 3 => ResponseBody::ReplacedOverride(None),
-                _ => ResponseBody::Done,
+                _ => ResponseBody::ReplacedUsage(vec![0]),
             };
             stream.respond(frame.request().id, response).await;
         };

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use ratelimit_core::policy::OverrideLayer;
 use ratelimit_core::protocol::client::{PolicyKey, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 
@@ -39,7 +40,7 @@ pub struct AuditEntry {
     action: &'static str,
     policy: Option<String>,
     key: Option<String>,
-    layer: Option<&'static str>,
+    layer: Option<OverrideLayer>,
     old: Option<String>,
     new: Option<String>,
     outcome: Outcome,
@@ -69,6 +70,11 @@ impl AuditEntry {
             } => truncated(format_args!("{}/{name}", namespace.as_str())),
         });
         self.key = Some(truncated(target.key));
+        self
+    }
+
+    pub(super) const fn with_layer(mut self, layer: Option<OverrideLayer>) -> Self {
+        self.layer = layer;
         self
     }
 
@@ -122,7 +128,7 @@ impl Drop for AuditEntry {
                     action = self.action,
                     policy = self.policy,
                     key = self.key,
-                    layer = self.layer,
+                    layer = self.layer.map(OverrideLayer::as_str),
                     old = self.old,
                     new = self.new,
                     outcome = self.outcome.as_str(),

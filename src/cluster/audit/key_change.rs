@@ -4,6 +4,9 @@ use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 
 use super::{Actor, AuditEntry};
 
+/// The value of an empty layer.
+const NO_OVERRIDE: &str = "none";
+
 /// Whether `request` belongs in the audit log.
 pub const fn is_audited(request: &RequestBody<'_>) -> bool {
     action(request).is_some()
@@ -40,6 +43,10 @@ pub fn begin(actor: &Actor, request: &RequestBody<'_>) -> Option<AuditEntry> {
     Some(match request {
         RequestBody::Reset { .. } => entry.with_new(0),
         RequestBody::SetUsage { used, .. } => entry.with_new(usage_list(used.iter().copied())),
+        RequestBody::SetOverride { value, .. } => {
+            entry.with_layer(Some(value.layer())).with_new(value)
+        }
+        RequestBody::DeleteOverride { layer, .. } => entry.with_layer(*layer).with_new(NO_OVERRIDE),
         _ => entry,
     })
 }
@@ -49,6 +56,15 @@ pub fn finish(entry: AuditEntry, response: &ResponseBody) {
     match response {
         ResponseBody::Failed(error) => entry.fail(error),
         ResponseBody::Refunded { permits } => entry.with_old(permits).succeed(),
+        ResponseBody::ReplacedUsage(used) => {
+            let old = usage_list(used.iter().copied().map(Some));
+            entry.with_old(old).succeed();
+        }
+        // Only the owner knows which layer was on top.
+        ResponseBody::ReplacedOverride(Some(old)) => {
+            entry.with_layer(Some(old.layer())).with_old(old).succeed();
+        }
+        ResponseBody::ReplacedOverride(None) => entry.with_old(NO_OVERRIDE).succeed(),
         _ => entry.succeed(),
     }
 }

@@ -137,17 +137,10 @@ pub async fn set_usage(
         return Err(WireError::InvalidArgument { reason }.into());
     }
     let used = used.to_vec();
-    change(backend, &RequestBody::SetUsage { target, used }, timeout).await
-}
-
-async fn change(
-    backend: &dyn KeyBackend<Error>,
-    request: &RequestBody<'_>,
-    timeout: Duration,
-) -> Result<(), Error> {
+    let request = RequestBody::SetUsage { target, used };
     let timeout = timeout.max(MIN_DISK_TIMEOUT);
-    match backend.execute(request, timeout).await? {
-        ResponseBody::Done => Ok(()),
+    match backend.execute(&request, timeout).await? {
+        ResponseBody::ReplacedUsage(_) => Ok(()),
         _ => Err(Error::UnexpectedResponse),
     }
 }

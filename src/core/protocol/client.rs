@@ -126,8 +126,9 @@ pub enum RequestBody<'a> {
         /// 0, or the `next` of the previous page. Its top 12 bits are the slot whose owner answers.
         cursor: u128,
     },
-    /// Replaces the usage of limits, and ends their quarantine. Returns [`ResponseBody::Done`] once
-    /// the change is synced. It must not be resent, because a late copy would erase newer grants.
+    /// Replaces the usage of limits, and ends their quarantine. Returns
+    /// [`ResponseBody::ReplacedUsage`] once the change is synced. It must not be resent, because a
+    /// late copy would erase newer grants.
     SetUsage {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -360,6 +361,8 @@ pub enum ResponseBody {
     },
     /// A layer was set or lifted. This is what it held before.
     ReplacedOverride(Option<KeyOverride>),
+    /// The usage of each limit before a `SetUsage`, in the policy's order.
+    ReplacedUsage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<u64>),
 }
 
 /// The result of one check of a request that has not finished.
