@@ -47,6 +47,7 @@ pub enum RequestBody<'a> {
         #[serde(borrow)]
         target: PolicyKey<'a>,
         /// The slot time of the grant. If it is unknown, [`u64::MAX`] refunds the oldest permits.
+        /// Under a configured policy, only a node may send that.
         at_ms: u64,
         cost: u64,
     },

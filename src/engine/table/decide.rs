@@ -491,7 +491,10 @@ impl<'a> LockedKey<'a> {
         self.stripe
             .modify_with_reservations(index, |state, open| match update {
                 KeyUpdate::Refund(grant) => {
-                    if !open.was_reset_after(grant.at, now) {
+                    // To a quota or a token bucket, an invented time in the future would be as good
+                    // as an unknown one, which needs a permission.
+                    let is_in_future = grant.at > now && grant.at != SlotTime::MAX;
+                    if !is_in_future && !open.was_reset_after(grant.at, now) {
                         refunded = state.refund(limits, grant, context);
                         changed_block = state.excuse(grant, now);
                     }
