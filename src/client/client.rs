@@ -362,7 +362,9 @@ impl Client {
     ///
     /// For an inline policy, pass its full name: `native/NAME` for this client's own, for which a
     /// client certificate is enough. Those of other frontends, such as `redis/throttle`, require an
-    /// admin certificate. An inline key that is quarantined stays so.
+    /// admin certificate. An inline key that is quarantined stays so, and its reset fails. After a
+    /// loss, so does that of an inline key without counts, unless its
+    /// [`limits`](KeyCall::limits) are given and show that its quarantine is over.
     ///
     /// # Errors
     /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused),

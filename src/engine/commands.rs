@@ -186,6 +186,22 @@ impl CommandRunner {
         Err(WireError::CommandRefused { reason }.into())
     }
 
+    /// Like [`check_reset_allowed`](Self::check_reset_allowed), for the reset of an inline key that
+    /// does not name the key's limits.
+    pub(crate) fn check_reset_without_limits(
+        &self,
+        query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        if !self.with_loaded_key(query, on_evicted, |key| key.may_be_quarantined())? {
+            return Ok(());
+        }
+        let reason = "nothing was reset: the key may have lost counts, and a reset cannot end the \
+                      quarantine of an inline key; it ends one window after the loss"
+            .to_owned();
+        Err(WireError::CommandRefused { reason }.into())
+    }
+
     /// Replaces the usage of the limits that have a value in `used`. Returns the earlier usage of
     /// all limits.
     pub(crate) fn set_usage(

@@ -276,7 +276,12 @@ impl Executor<'_> {
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         if update == KeyUpdate::Reset && !policy.policy.fails_open() {
-            self.commands.check_reset_allowed(query, on_evicted)?;
+            if target.policy.has_unknown_limits() {
+                self.commands
+                    .check_reset_without_limits(query, on_evicted)?;
+            } else {
+                self.commands.check_reset_allowed(query, on_evicted)?;
+            }
         }
 
         let applied = self

@@ -262,6 +262,16 @@ impl<'a> PolicyRef<'a> {
         }
     }
 
+    /// Whether this has the placeholder limits of [`for_reset`](Self::for_reset).
+    pub fn has_unknown_limits(&self) -> bool {
+        match *self {
+            Self::Inline {
+                namespace, name, ..
+            } => *self == Self::for_reset(namespace, name),
+            Self::Named(_) => false,
+        }
+    }
+
     pub const fn name(&self) -> &'a str {
         match self {
             Self::Named(name) | Self::Inline { name, .. } => name,

@@ -277,7 +277,7 @@ async fn a_reset_does_not_end_a_quarantine_whichever_limit_it_names() {
     );
 
     // Under a short window, the quarantine soon appears to be over.
-    let brief = native("login", &[(1, 1)]);
+    let brief = native("login", &[(1, 2)]);
     while executor
         .update(&brief, KeyUpdate::Reset, OnEvicted::Load)
         .is_err()
@@ -285,4 +285,35 @@ async fn a_reset_does_not_end_a_quarantine_whichever_limit_it_names() {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     assert!(executor.usage(&hourly, OnEvicted::Load).is_err());
+    assert!(!resets_without_limits(&engine, "login"));
+}
+
+/// Whether a reset succeeds as `ratelimitctl reset` sends it.
+fn resets_without_limits(engine: &Engine, name: &str) -> bool {
+    let policy = PolicyRef::for_reset(Namespace::Native, name);
+    let target = PolicyKey { policy, key: "key" };
+    let result = engine
+        .executor()
+        .update(&target, KeyUpdate::Reset, OnEvicted::Load);
+    result.is_ok()
+}
+
+#[tokio::test]
+async fn a_reset_without_limits_fails_while_the_keys_slot_is_quarantined() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    assert!(resets_without_limits(&engine, "lost"));
+    check(&engine, native("survived", &[(3, HOUR)]));
+    let slot = engine.resolver().slot_of("key");
+    engine
+        .table()
+        .quarantines()
+        .add_slot(slot, DAY, engine.now());
+
+    let brief = native("brief", &[(1, 2)]);
+    while engine.executor().usage(&brief, OnEvicted::Load).is_err() {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    assert!(!resets_without_limits(&engine, "lost"));
+    assert!(!resets_without_limits(&engine, "survived"));
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use ratelimit_core::policy::{KeyOverride, Limit, Limits};
+use ratelimit_core::policy::{KeyOverride, Limit, Limits, MAX_WINDOW_MS};
 use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
@@ -711,6 +711,28 @@ impl<'a> LockedKey<'a> {
             quarantine_ms: quarantine.longest_ms(),
             slot_quarantine_ms: quarantine.slot_ms,
         })
+    }
+
+    /// Whether a quarantine may apply to an inline key whose limits the query does not know. A key
+    /// with counts is judged by their sliding windows, and any other by the longest possible one.
+    pub(crate) fn may_be_quarantined(&self) -> Result<bool, UpdateError> {
+        let counted = self.find()?.filter(|&index| {
+            let state = &self.stripe.records()[index].state;
+            state.counts_expire_at(&self.layout_of(index)) > self.now
+        });
+        let window_ms = match (counted, self.extended(counted)) {
+            (None, _) => MAX_WINDOW_MS,
+            (Some(index), None) => self.layout_of(index).longest_window_ms(),
+            // An admin has set its usage.
+            (_, Some(state)) if state.exempted_at().is_some() => return Ok(false),
+            (_, Some(state)) => state.longest_window_ms(),
+        };
+
+        let id = self.query.id;
+        Ok([id, StateId::first_in_slot(id.slot())]
+            .into_iter()
+            .filter_map(|id| self.stripe.quarantine().get(id))
+            .any(|quarantine| quarantine.left_ms(window_ms, self.now) > 0))
     }
 
     // Finding the key and its limits

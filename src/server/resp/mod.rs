@@ -292,6 +292,9 @@ async fn delete(
         let reset = RequestBody::Reset { target };
         match dispatcher.change(&actor, &reset, CHECK_TIMEOUT).await {
             ResponseBody::Refunded { permits } => deleted += u64::from(permits > 0),
+            // The key may be quarantined, so it was not deleted. `DEL` cannot name the key's
+            // limits, so an error could go on for much longer than the key's own quarantine.
+            ResponseBody::Failed(WireError::CommandRefused { .. }) => {}
             other => return Err(other.into_error().unwrap_or(WireError::Unavailable)),
         }
     }
