@@ -99,13 +99,13 @@ async def test_each_example_request_gets_the_documented_response(client):
         return decode_all("Response", reply.read())
 
     for name in [
-        *("Check", "SetUsage"),
+        *("Check", "Reset", "SetUsage"),
         *("SetOverride", "GetOverride", "DeleteOverride", "ListOverrides"),
     ]:
         assert await send(name) == '(200,Failed(RoleRefused("admin")))', name
     assert await send("Settle") == "(200,Failed(UnknownReservation))"
     for name in [
-        *("Peek", "Usage", "ReplicaRoutes", "Refund", "Reset"),
+        *("Peek", "Usage", "ReplicaRoutes", "Refund"),
         *("Reserve", "Renew", "Settle", "Reserve", "Cancel", "Reserve", "Rollback"),
     ]:
         assert re.match(rf"\(200,{responses[name]}\b", await send(name)), name

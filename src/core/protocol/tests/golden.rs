@@ -240,6 +240,8 @@ fn override_encodings_are_stable() {
     );
     let body = ResponseBody::ReplacedOverride(None);
     assert_golden(&Response { id: 200, body }, "04000000c8010a00");
+    let body = ResponseBody::ReplacedUsage(vec![7, 300]);
+    assert_golden(&Response { id: 200, body }, "07000000c8010b0207ac02");
 }
 
 #[test]
