@@ -213,7 +213,7 @@ impl RecoverySink for RecordVerifier {
     fn load_row(&mut self, id: StateId, row: &[u8]) -> Result<(), BadRecord> {
         match codec::decode_row(id, row) {
             Ok(_) => {
-                self.rows += 1;
+                self.rows += u64::from(!id.is_system());
                 Ok(())
             }
             Err(error) => {
@@ -231,10 +231,12 @@ impl RecoverySink for RecordVerifier {
     fn replay(&mut self, _seq: u64, record: &[u8]) -> Result<(), BadRecord> {
         let mut changes = 0_u64;
         // A corrupt record is reported through `RecoveryReport::lost_commits`.
-        let header =
-            commit_record::for_each_entry(record, |_| changes += 1).map_err(|error| BadRecord {
-                reason: error.to_string(),
-            })?;
+        let header = commit_record::for_each_entry(record, |entry| {
+            changes += u64::from(!entry.id.is_system());
+        })
+        .map_err(|error| BadRecord {
+            reason: error.to_string(),
+        })?;
         self.records += 1;
         self.changes += changes;
         self.newest_stamp = self.newest_stamp.max(Some(header.stamp));

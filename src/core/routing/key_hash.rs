@@ -34,7 +34,8 @@ impl KeyHasher {
     pub fn policy(&self, name: &str) -> u64 {
         let mut hasher = self.policies;
         hasher.write(name.as_bytes());
-        hasher.finish128().h1
+        // The upper half is the policy's tag, and the tag 0 is reserved for system rows.
+        hasher.finish128().h1.max(1 << 32)
     }
 }
 

@@ -54,6 +54,17 @@ impl StateId {
         Self((slot.number() as u128) << 116)
     }
 
+    /// The id of one of the cluster's own rows, in [`Slot::SYSTEM`]. No key has such an id, because
+    /// no policy has the tag 0.
+    pub const fn system(number: u32) -> Self {
+        Self(1 << 32 | number as u128)
+    }
+
+    /// Whether this is an id from [`StateId::system`].
+    pub const fn is_system(self) -> bool {
+        self.0 >> 32 == 1
+    }
+
     /// The state's key in the store. Big-endian, so that each slot's rows are contiguous.
     pub const fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()

@@ -26,6 +26,9 @@ pub const MAX_ADVERTISED_REPLICAS: usize = 3;
 pub struct Slot(u16);
 
 impl Slot {
+    /// The slot that has the cluster's own rows beside its keys.
+    pub const SYSTEM: Self = Self(0);
+
     /// Returns `None` if `number` is out of range.
     pub const fn new(number: u16) -> Option<Self> {
         if number < SLOT_COUNT {

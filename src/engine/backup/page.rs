@@ -160,7 +160,8 @@ impl RowRange {
         let mut chunk = Vec::new();
         while snapshot.next_chunk(engine.table(), engine.states(), &mut chunk)? {
             for (id, row) in std::mem::take(&mut chunk) {
-                if id >= cursor && range.next.is_none_or(|next| id.0 < next) {
+                // A backup has the policies as text, and a new cluster has its own settings.
+                if !id.is_system() && id >= cursor && range.next.is_none_or(|next| id.0 < next) {
                     range.insert(id.0, row);
                 }
             }

@@ -81,7 +81,8 @@ impl Census {
 
             let stripe = stripes.lock(slot);
             for (id, row) in &page {
-                if is_live_at(row, stripe.slot_time(slot)) && !stripe.records().contains(*id) {
+                let is_evicted_key = !id.is_system() && !stripe.records().contains(*id);
+                if is_evicted_key && is_live_at(row, stripe.slot_time(slot)) {
                     *self.keys.entry(id.policy_tag()).or_default() += 1;
                 }
             }

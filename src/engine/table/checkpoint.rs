@@ -33,12 +33,13 @@ impl CheckpointCursor {
             }
             let mut stripe = table.stripes().lock_index(self.next_stripe);
             self.pending = unsaved_ids(stripe.records().iter());
-            let quarantines = stripe.quarantine_mut().take_unsaved();
+            let mut other_rows = stripe.quarantine_mut().take_unsaved();
+            other_rows.extend(stripe.system_rows_mut().take_unsaved());
             drop(stripe);
             self.pending.sort_unstable_by(|a, b| b.cmp(a));
             self.next_stripe += 1;
-            if !quarantines.is_empty() {
-                rows.extend(quarantines);
+            if !other_rows.is_empty() {
+                rows.extend(other_rows);
                 return true;
             }
         }

@@ -9,9 +9,10 @@
 //! entry  = state id (16, big-endian) kind (1) body
 //!          [reservations, if kind is FULL] [patch, if kind is PATCH]
 //!        | the slot's first state id (16, big-endian) QUARANTINE (1) quarantine
+//!        | system row id (16, big-endian) SYSTEM (1) value
 //! ```
 //!
-//! Sizes are in bytes. See [`super::codec`] for `body`, `reservations`, `patch` and `quarantine`.
+//! Sizes are in bytes. See [`super::codec`] for the parts of an entry.
 //! An epoch consists of a counter and a node. A group stores only the counter, because the node is
 //! the record's `owner`.
 //!
@@ -25,8 +26,8 @@ use ratelimit_core::types::{
 
 use super::codec::{
     CodecError, DecodedBuckets, DecodedState, put_body, put_patch, put_quarantine,
-    put_reservations, read_body, read_bucket, read_patch, read_quarantine, read_reservations,
-    read_spec,
+    put_reservations, put_value, read_body, read_bucket, read_patch, read_quarantine,
+    read_reservations, read_spec, read_value,
 };
 use crate::algorithm::layout::{WindowLayout, WindowSpec};
 use crate::algorithm::reservation::{ReservationPatch, Reservations};
@@ -43,6 +44,8 @@ const FULL: u8 = 1;
 const PATCH: u8 = 2;
 /// Entry kind: replaces the quarantine of the whole slot.
 const QUARANTINE: u8 = 3;
+/// Entry kind: replaces a system row.
+const SYSTEM: u8 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitHeader {
@@ -133,6 +136,12 @@ impl<'a> GroupWriter<'a> {
         put_quarantine(self.out, quarantine);
     }
 
+    pub(crate) fn write_system_row(&mut self, id: StateId, value: &[u8]) {
+        self.out.extend_from_slice(&id.to_bytes());
+        self.out.push(SYSTEM);
+        put_value(self.out, value);
+    }
+
     /// Completes the last group.
     pub(crate) fn finish(mut self) {
         self.close_group();
@@ -194,17 +203,22 @@ pub(crate) enum EntryKind {
     Patch(Box<ReservationPatch>),
     /// The entry has no state, and replaces the quarantine of the whole slot.
     Quarantine(Quarantine),
+    /// The entry has no state, and replaces the value of a system row.
+    System(Vec<u8>),
 }
 
 impl CommitEntry {
     /// Whether it can be applied without the key's previous state.
     pub(crate) const fn is_full(&self) -> bool {
-        matches!(self.kind, EntryKind::Full | EntryKind::Quarantine(_))
+        matches!(
+            self.kind,
+            EntryKind::Full | EntryKind::Quarantine(_) | EntryKind::System(_)
+        )
     }
 
-    /// Whether it changes a key, as opposed to the slot's quarantine.
+    /// Whether it changes a key, as opposed to the slot's quarantine or a system row.
     pub(crate) const fn is_for_key(&self) -> bool {
-        !matches!(self.kind, EntryKind::Quarantine(_))
+        !matches!(self.kind, EntryKind::Quarantine(_) | EntryKind::System(_))
     }
 }
 
@@ -396,6 +410,14 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
         return Ok(CommitEntry {
             id,
             kind: EntryKind::Quarantine(read_quarantine(reader)?),
+            state: DecodedState::default(),
+        });
+    }
+
+    if kind == SYSTEM && id.is_system() {
+        return Ok(CommitEntry {
+            id,
+            kind: EntryKind::System(read_value(reader)?),
             state: DecodedState::default(),
         });
     }

@@ -38,6 +38,7 @@ pub struct FuzzySnapshot {
 /// The stages, in order.
 #[derive(Debug, Clone, Copy)]
 enum SnapshotStage {
+    System { after: StateId },
     InMemory { next_stripe: usize },
     Evicted { slot: Slot, after: Option<StateId> },
     Quarantined { next_stripe: usize },
@@ -48,7 +49,7 @@ impl FuzzySnapshot {
     pub const fn new(slots: SlotSet) -> Self {
         Self {
             slots,
-            stage: SnapshotStage::InMemory { next_stripe: 0 },
+            stage: SnapshotStage::System { after: StateId(0) },
             pending: Vec::new(),
             with_evicted: SlotSet::EMPTY,
             in_memory: BTreeSet::new(),
@@ -72,6 +73,7 @@ impl FuzzySnapshot {
         let initial_len = rows.len();
         while rows.len() == initial_len {
             self.stage = match self.stage {
+                SnapshotStage::System { after } => self.send_system_row(stripes, after, rows),
                 SnapshotStage::InMemory { next_stripe } if !self.pending.is_empty() => {
                     self.send_pending(stripes, store, next_stripe - 1, rows)?;
                     self.stage
@@ -92,6 +94,21 @@ impl FuzzySnapshot {
             };
         }
         Ok(true)
+    }
+
+    fn send_system_row(
+        &mut self,
+        stripes: &Stripes,
+        after: StateId,
+        rows: &mut Vec<Row>,
+    ) -> SnapshotStage {
+        if self.slots.contains(Slot::SYSTEM)
+            && let Some((id, row)) = stripes.lock(Slot::SYSTEM).system_rows().row_after(after)
+        {
+            self.send(id, row, rows);
+            return SnapshotStage::System { after: id };
+        }
+        SnapshotStage::InMemory { next_stripe: 0 }
     }
 
     fn scan_stripe(&mut self, stripe: &Stripe) -> SnapshotStage {

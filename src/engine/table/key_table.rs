@@ -13,6 +13,7 @@ use super::query::{CheckOutcome, KeyQuery, UpdateError};
 use super::slot_clocks::SlotClocks;
 use super::slots::Slots;
 use super::stripes::{STRIPE_COUNT, Stripes};
+use super::system_rows::SystemRows;
 use crate::algorithm::layout::LayoutRegistry;
 use crate::algorithm::reservation::ReservationRequest;
 use crate::algorithm::{LeaseTerms, WallClock};
@@ -129,6 +130,10 @@ impl Table {
 
     pub const fn quarantines(&self) -> Quarantines<'_> {
         Quarantines::new(self)
+    }
+
+    pub const fn system_rows(&self) -> SystemRows<'_> {
+        SystemRows::new(self)
     }
 
     pub const fn commits(&self) -> &CommitSequencer {

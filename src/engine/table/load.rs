@@ -47,6 +47,7 @@ pub(crate) enum ReloadOutcome {
 pub(super) enum LoadedRow {
     Expired,
     Quarantined(Quarantine),
+    System(Vec<u8>),
     Live(LoadedState),
 }
 
@@ -67,6 +68,9 @@ impl LoadedRow {
         pins: &mut LayoutPins,
     ) -> Result<Self, TableLoadError> {
         let decoded = decode_row(id, row)?;
+        if let Some(value) = decoded.system {
+            return Ok(Self::System(value));
+        }
         match decoded.quarantine {
             Some(quarantine) if quarantine.expires_at() <= now => return Ok(Self::Expired),
             Some(quarantine) => return Ok(Self::Quarantined(quarantine)),
@@ -134,6 +138,7 @@ pub(crate) fn load_at_startup(
         LoadedRow::Quarantined(quarantine) => {
             stripe.quarantine_mut().insert(id, quarantine);
         }
+        LoadedRow::System(value) => stripe.system_rows_mut().load(id, value),
         LoadedRow::Live(state) if evictor.is_full(stripe) => state.leave_in_store(stripe, evictor),
         LoadedRow::Live(state) => state.insert_into(stripe),
     }
@@ -192,6 +197,7 @@ pub(crate) struct PreparedSlot {
     slot: Slot,
     states: Vec<LoadedState>,
     quarantined: Vec<(StateId, Quarantine)>,
+    system: Vec<(StateId, Vec<u8>)>,
     pins: LayoutPins,
 }
 
@@ -206,12 +212,14 @@ impl PreparedSlot {
             slot,
             states: Vec::with_capacity(rows.len()),
             quarantined: Vec::new(),
+            system: Vec::new(),
             pins: LayoutPins::default(),
         };
         for (id, row) in rows.iter().filter(|(id, _)| id.slot() == slot) {
             match LoadedRow::decode(*id, row, SlotTime::ZERO, layouts, &mut prepared.pins)? {
                 LoadedRow::Expired => {}
                 LoadedRow::Quarantined(quarantine) => prepared.quarantined.push((*id, quarantine)),
+                LoadedRow::System(value) => prepared.system.push((*id, value)),
                 LoadedRow::Live(state) => prepared.states.push(state),
             }
         }
@@ -227,6 +235,9 @@ impl PreparedSlot {
     pub(super) fn install(self, stripes: &Stripes, evictor: &Evictor, installed: &InstalledSlot) {
         let mut stripe = stripes.lock(self.slot);
         stripe.slots_mut().install(self.slot, installed);
+        for (id, value) in self.system {
+            stripe.system_rows_mut().load(id, value);
+        }
         for (id, quarantine) in self.quarantined {
             stripe.quarantine_mut().insert(id, quarantine);
         }

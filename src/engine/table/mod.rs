@@ -11,6 +11,7 @@
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
 //! | [`slots`], [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
 //! | [`quarantines`], [`quarantine_map`] | keys and slots that get no grants because their counts were lost |
+//! | [`system_rows`] | the cluster's own rows, which hold its policies |
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
 //! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
 //! | [`checkpoint`], [`load`] | rows written to and read from the store |
@@ -61,6 +62,7 @@ pub mod staging;
 mod stripe;
 mod stripes;
 mod sync;
+pub mod system_rows;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top_keys;

@@ -33,6 +33,7 @@ impl<'a> Quarantines<'a> {
         let since = stripe.slots().time(id.slot(), now);
         // Whatever is in memory is incomplete, and must not overwrite the quarantine row.
         stripe.remove(id);
+        stripe.system_rows_mut().retain(|other| other != id);
         stripe.quarantine_mut().insert(id, Quarantine::new(since))
     }
 

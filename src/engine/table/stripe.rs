@@ -12,6 +12,7 @@ use super::quarantine_map::QuarantineMap;
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
 use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
+use super::system_rows::SystemRowMap;
 use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{ExtendedState, KeyState, Quarantine};
@@ -41,6 +42,7 @@ pub(super) struct Stripe {
     /// The number of records flagged [`StateFlags::UNSAVED`].
     unsaved: u64,
     quarantine: QuarantineMap,
+    system_rows: SystemRowMap,
     slots: SlotStates,
     /// The latest node time seen. It never decreases.
     node_time: SlotTime,
@@ -77,6 +79,7 @@ impl Stripe {
             heartbeats: Vec::new(),
             unsaved: 0,
             quarantine: QuarantineMap::default(),
+            system_rows: SystemRowMap::default(),
             slots: SlotStates::new(clocks),
             node_time: SlotTime::ZERO,
             eviction_generation: 0,
@@ -119,6 +122,14 @@ impl Stripe {
 
     pub(super) const fn quarantine_mut(&mut self) -> &mut QuarantineMap {
         &mut self.quarantine
+    }
+
+    pub(super) const fn system_rows(&self) -> &SystemRowMap {
+        &self.system_rows
+    }
+
+    pub(super) const fn system_rows_mut(&mut self) -> &mut SystemRowMap {
+        &mut self.system_rows
     }
 
     pub(super) fn layouts(&self) -> &LayoutRegistry {
@@ -312,6 +323,17 @@ impl Stripe {
         }
     }
 
+    /// Replaces a system row of a served slot, and adds it to the next commit.
+    pub(super) fn commit_system_row(&mut self, id: StateId, value: Vec<u8>) {
+        // A repair puts a quarantine in the place of any corrupt row.
+        self.quarantine.remove(id);
+        self.system_rows.set(id, value);
+        self.dirty.push(DirtyKey {
+            id,
+            since: SlotTime::ZERO,
+        });
+    }
+
     #[inline]
     pub(super) fn mark_recent(&mut self, index: RecordIndex) {
         self.records[index].flags.insert(StateFlags::RECENT);
@@ -365,12 +387,15 @@ impl Stripe {
                     writer.begin_slot(slot, self.slots.append_local(slot, seq, time), time);
                 }
             };
-            // Without a record, the id stands for its slot's quarantine, or for a key that was
-            // quarantined after it changed and is gone.
+            // Without a record, the id stands for its slot's quarantine, for a system row, or for a
+            // key that was quarantined after it changed and is gone.
             let Some(record) = self.records.get_mut(id) else {
                 if let Some(quarantine) = self.quarantine.take_uncommitted(id) {
                     open_group(writer);
                     writer.write_quarantine(slot, quarantine);
+                } else if let Some(value) = self.system_rows.get(id) {
+                    open_group(writer);
+                    writer.write_system_row(id, value);
                 }
                 continue;
             };
@@ -408,6 +433,11 @@ impl Stripe {
         }
 
         self.quarantine.remove(entry.id);
+        if let EntryKind::System(value) = &mut entry.kind {
+            self.system_rows.set(entry.id, std::mem::take(value));
+            return;
+        }
+
         let now = self.slot_time(entry.id.slot());
         let index = self.records.find(entry.id).unwrap_or_else(|| {
             self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
@@ -497,9 +527,9 @@ impl Stripe {
     }
 
     /// Returns `true` if a stored row belongs in a snapshot. Quarantines its key if it is corrupt.
-    /// Quarantined keys are excluded here, because snapshots send them last.
+    /// Quarantined keys and system rows are excluded, because snapshots take them from memory.
     pub(super) fn validate_for_export(&mut self, id: StateId, row: &[u8]) -> bool {
-        if self.quarantine.contains(id) {
+        if self.quarantine.contains(id) || id.is_system() {
             return false;
         }
         let now = self.slot_time(id.slot());
@@ -563,6 +593,7 @@ impl Stripe {
         self.dirty.retain(|dirty| dirty.id.slot() != slot);
         self.heartbeats.retain(|&other| other != slot);
         self.quarantine.remove_slot(slot);
+        self.system_rows.retain(|id| id.slot() != slot);
         self.invalidate_pending_loads();
         let ids = self.records.iter().map(|record| record.id);
         ids.filter(|id| id.slot() == slot).collect()

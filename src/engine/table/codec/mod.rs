@@ -5,6 +5,8 @@
 //! ```text
 //! row            = crc32 (4) version 1 (1) expires_at_ms (8) body reservations
 //! quarantine row = crc32 (4) version 2 (1) expires_at_ms (8) quarantine
+//! system row     = crc32 (4) version 128 (1) expires_at_ms (8; never) value
+//! value          = length (varint), then that many bytes
 //! quarantine     = since_ms (8) until_ms (8) overrides lost (1)
 //! body           = limit count (1), then for each limit:
 //!                    window_ms (varint) bucket_ms (varint) bucket count (varint),
@@ -37,6 +39,7 @@ use crate::algorithm::{ExtendedState, KeyState, Quarantine};
 
 const ROW_VERSION: u8 = 1;
 const QUARANTINE_VERSION: u8 = 2;
+const SYSTEM_VERSION: u8 = 128;
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -83,6 +86,8 @@ pub struct DecodedState {
     pub(crate) reservations: Reservations,
     /// Set for a quarantine row, in which case the other fields are empty.
     pub(crate) quarantine: Option<Quarantine>,
+    /// Set for a system row, in which case the other fields are empty.
+    pub(crate) system: Option<Vec<u8>>,
 }
 
 /// The buckets of all limits. A typical commit entry has one or two, which need no allocation.
@@ -141,6 +146,23 @@ pub fn quarantine_row(id: StateId, quarantine: Quarantine) -> Vec<u8> {
     })
 }
 
+/// Encodes one of the [system rows](super::system_rows).
+pub(super) fn system_row(id: StateId, value: &[u8]) -> Vec<u8> {
+    build_row(id, SYSTEM_VERSION, SlotTime::MAX, |row| {
+        put_value(row, value);
+    })
+}
+
+pub(super) fn put_value(out: &mut Vec<u8>, value: &[u8]) {
+    put_varint(out, value.len() as u64);
+    out.extend_from_slice(value);
+}
+
+pub(super) fn read_value(reader: &mut ByteReader<'_>) -> Result<Vec<u8>, MalformedBytes> {
+    let length = usize::try_from(reader.varint()?).map_err(|_| MalformedBytes)?;
+    Ok(reader.bytes(length)?.to_vec())
+}
+
 /// A valid row that expires at `expires_ms`.
 #[cfg(test)]
 pub(crate) fn row_expiring_at(id: StateId, expires_ms: u64) -> Vec<u8> {
@@ -169,7 +191,8 @@ pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
         return Err(CodecError::Checksum);
     }
     let version = reader.u8()?;
-    if version != ROW_VERSION && version != QUARANTINE_VERSION {
+    let is_system = version == SYSTEM_VERSION && id.is_system();
+    if version != ROW_VERSION && version != QUARANTINE_VERSION && !is_system {
         return Err(CodecError::Version(version));
     }
 
@@ -177,6 +200,8 @@ pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
     let mut decoded = DecodedState::default();
     if version == QUARANTINE_VERSION {
         decoded.quarantine = Some(read_quarantine(&mut reader)?);
+    } else if is_system {
+        decoded.system = Some(read_value(&mut reader)?);
     } else {
         decoded = read_body(&mut reader)?;
         decoded.reservations = read_reservations(&mut reader)?;
