@@ -7,7 +7,7 @@ use ratelimit_core::api::{Check, Error};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
-    KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, RingStatus,
+    KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, PolicyVersion, RingStatus,
 };
 use ratelimit_core::protocol::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use ratelimit_core::protocol::client::PolicyKey;
@@ -221,15 +221,20 @@ impl Admin {
     }
 
     /// Activates the policies of a `limits.toml` of at most 1 MiB on the whole cluster. It returns
-    /// once this node has them; the others follow. Applying the same text twice is harmless.
+    /// once a quorum has synced them and this node uses them; the others follow. A text that is
+    /// equivalent to the active one creates no version.
     ///
     /// # Errors
-    /// Fails with [`WireError::Malformed`], listing every problem, if the text is invalid, and with
-    /// [`WireError::CommandRefused`] if the cluster's state does not allow the change. In both
-    /// cases nothing changes.
+    /// Nothing has changed after these errors:
+    /// - [`WireError::Malformed`], listing every problem, if the text is invalid.
+    /// - [`WireError::CommandRefused`] if it has no policies.
+    /// - [`WireError::CatalogUnavailable`] during an outage.
+    ///
+    /// After an error for which [`Error::may_have_counted`] holds, the outcome is unknown: either
+    /// all nodes activate the policies, or none does.
     pub async fn apply_policies(&self, text: &str) -> Result<ActivePolicies, Error> {
         match self.call(&AdminRequest::PolicyApply(text)).await? {
-            AdminResponse::Applied(policies) => Ok(policies),
+            AdminResponse::Applied { active, .. } => Ok(active),
             _ => Err(Error::UnexpectedResponse),
         }
     }
@@ -238,15 +243,32 @@ impl Admin {
     /// concurrent change is not overwritten.
     ///
     /// # Errors
-    /// Also fails with [`WireError::CommandRefused`] if a different set is active.
+    /// Also fails with [`WireError::PoliciesChanged`] if a different set is active.
     pub async fn replace_policies(
         &self,
         expected: &ActivePolicies,
         text: &str,
     ) -> Result<ActivePolicies, Error> {
-        let request = AdminRequest::PolicyReplace((expected.version, expected.hash), text);
+        let request = AdminRequest::PolicyReplace(vec![(expected.version, expected.hash)], text);
         match self.call(&request).await? {
-            AdminResponse::Applied(policies) => Ok(policies),
+            AdminResponse::Applied { active, .. } => Ok(active),
+            _ => Err(Error::UnexpectedResponse),
+        }
+    }
+
+    /// Lists the last 20 versions of the policies that the node knows of, newest first.
+    pub async fn policy_history(&self) -> Result<Vec<PolicyVersion>, Error> {
+        match self.call(&AdminRequest::PolicyHistory).await? {
+            AdminResponse::PolicyHistory(versions) => Ok(versions),
+            _ => Err(Error::UnexpectedResponse),
+        }
+    }
+
+    /// Returns a version of the policies as `limits.toml` text, or `None` if the cluster does not
+    /// keep it. To roll back, pass the text to [`Admin::replace_policies`].
+    pub async fn policy_text(&self, version: u64) -> Result<Option<String>, Error> {
+        match self.call(&AdminRequest::PolicyText(version)).await? {
+            AdminResponse::PolicyText(text) => Ok(text),
             _ => Err(Error::UnexpectedResponse),
         }
     }

@@ -16,8 +16,8 @@ use ratelimit_engine::{Engine, backup, clock};
 
 use super::activity::ActivityHistory;
 use super::audit::{Actor, admin_change};
+use super::catalog::PolicyFileState;
 use super::controller::{self, ClusterHandle};
-use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
 use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
 
 /// The status truncates a policy file error to this many characters.
@@ -90,7 +90,7 @@ impl AdminApi {
     async fn execute(
         self: &Arc<Self>,
         request: &AdminRequest<'_>,
-        _actor: &Actor,
+        actor: &Actor,
     ) -> Result<AdminResponse, WireError> {
         let engine = &self.engine;
         let cluster = &self.cluster;
@@ -134,13 +134,17 @@ impl AdminApi {
                 AdminResponse::Done
             }
             AdminRequest::ActivePolicies => {
-                AdminResponse::ActivePolicies(cluster.active_policies().to_admin())
+                AdminResponse::ActivePolicies(cluster.catalog.current().active_policies())
             }
-            AdminRequest::PolicyApply(text) => {
-                AdminResponse::Applied(self.apply_policies(None, text).await?)
-            }
+            AdminRequest::PolicyApply(text) => self.apply_policies(text, None, actor).await?,
             AdminRequest::PolicyReplace(expected, text) => {
-                AdminResponse::Applied(self.apply_policies(Some(*expected), text).await?)
+                self.apply_policies(text, Some(expected), actor).await?
+            }
+            AdminRequest::PolicyHistory => {
+                AdminResponse::PolicyHistory(cluster.catalog.current().history())
+            }
+            AdminRequest::PolicyText(version) => {
+                AdminResponse::PolicyText(cluster.catalog.text(*version).await?)
             }
         })
     }
@@ -148,7 +152,7 @@ impl AdminApi {
     async fn backup_page(&self, request: &BackupPageRequest) -> Result<BackupPage, WireError> {
         let parts = backup::read_page(&self.engine, request.clone()).await?;
         // After the rows, so that the policies have the tiers that their overrides name.
-        let ActivePolicies { version, text, .. } = self.cluster.active_policies().to_admin();
+        let ActivePolicies { version, text, .. } = self.cluster.catalog.current().active_policies();
         let is_newer = version > request.policy_version;
         let policies = is_newer.then_some(BackupPolicies { version, text });
         Ok(BackupPage { parts, policies })
@@ -166,34 +170,20 @@ impl AdminApi {
         result.map_err(|_| WireError::Unavailable)
     }
 
-    /// Activates the policy file `text` in the whole cluster. With `expected`, only if the active
-    /// policies have that version and hash.
     async fn apply_policies(
-        self: &Arc<Self>,
-        expected: Option<(u64, u64)>,
+        &self,
         text: &str,
-    ) -> Result<ActivePolicies, WireError> {
-        let text = text.to_owned();
-        let apply = move |api: &Self| api.cluster.apply_policies(&api.engine, expected, &text);
-        let applied = self.run_blocking(apply).await;
-        match applied.map_err(|_| WireError::ResponseLost)? {
-            // The policies may be neither stored nor active on this node.
-            Ok(_) if self.engine.fail_stop().is_tripped() => Err(WireError::StorageFailed),
-            Ok(active) => Ok(active),
-            Err(error @ (PolicyApplyError::Invalid(_) | PolicyApplyError::TooLong { .. })) => {
-                Err(WireError::Malformed {
-                    reason: error.to_string(),
-                })
-            }
-            Err(error) => Err(WireError::CommandRefused {
-                reason: error.to_string(),
-            }),
-        }
+        expected: Option<&[(u64, u64)]>,
+        actor: &Actor,
+    ) -> Result<AdminResponse, WireError> {
+        let catalog = &self.cluster.catalog;
+        let (active, replaced) = catalog.set_policies(text, expected, actor.name()).await?;
+        Ok(AdminResponse::Applied { active, replaced })
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
         let proxy = self.cluster.forwarder.counts();
-        let policy_file = self.cluster.policy_file_state();
+        let policy_file = self.cluster.catalog.file_state();
         let view = self.cluster.view();
 
         NodeStatus {

@@ -12,11 +12,12 @@
 //! | [`overview`] | polls all nodes and merges their views, for the CLI and the console | yes |
 //! | [`activity`] | the last 15 minutes of this node's traffic | no |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
+//! | [`catalog`] | the cluster's policies and settings, changed by compare-and-set | yes |
 //! | [`transfer`] | slot snapshots, for nodes that catch up | yes |
 //! | [`replication`] | ships commits to replicas and tracks quorums | streams only |
 //! | [`peer`] | authenticated connections between nodes | yes |
 //! | [`consensus`] | per-slot Paxos: chooses each slot's owner and replicas | no |
-//! | [`gossip`] | SWIM membership, the roster, policy distribution | no |
+//! | [`gossip`] | SWIM membership and the roster | no |
 //!
 //! # How a slot moves
 //!
@@ -46,6 +47,7 @@
 pub mod activity;
 pub mod admin;
 pub mod audit;
+pub mod catalog;
 pub mod consensus;
 pub mod controller;
 pub mod gossip;

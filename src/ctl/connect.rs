@@ -12,6 +12,9 @@ use crate::error::{CliError, Exit};
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Longer than a node waits for the owner of the catalog, so that its explanation arrives.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The global connection flags.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Connection")]
@@ -80,6 +83,15 @@ impl Connector {
         f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
     ) -> Result<T, CliError> {
         let admin = self.connect_admin(&self.endpoint, REQUEST_TIMEOUT).await?;
+        use_and_close(admin, f).await
+    }
+
+    /// Like [`Self::with_admin`], for requests that the node passes to the owner of the catalog.
+    pub(crate) async fn with_catalog<T, E: Into<CliError>>(
+        &self,
+        f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let admin = self.connect_admin(&self.endpoint, CATALOG_TIMEOUT).await?;
         use_and_close(admin, f).await
     }
 

@@ -4,6 +4,7 @@ use std::fmt;
 
 use ratelimit_client::{ConnectError, Error};
 use ratelimit_cluster::overview::PollError;
+use ratelimit_core::protocol::error::WireError;
 
 use crate::output::{self, StdoutError};
 
@@ -116,6 +117,7 @@ impl From<Error> for CliError {
         let exit = match &error {
             Error::InvalidKey(_) => Exit::Usage,
             _ if error.is_counting_failure() => Exit::Unreachable,
+            Error::Refused(WireError::CatalogUnavailable { .. }) => Exit::Unreachable,
             Error::Refused(_) => Exit::Rejected,
             Error::Timeout { .. } | Error::ConnectionLost | Error::Unreachable(_) => {
                 Exit::Unreachable

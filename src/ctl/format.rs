@@ -7,6 +7,14 @@ pub(crate) use ratelimit_cluster::overview::format::{
     NodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
 };
 use ratelimit_core::policy::descriptors::{EntryMatch, ValueMatch};
+use time::OffsetDateTime;
+
+/// Formats a Unix time as `2015-05-17 10:05:03 UTC`.
+pub(crate) fn format_utc(unix_ms: u64) -> String {
+    let time = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(unix_ms);
+    let (hour, minute, second) = time.to_hms();
+    format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
+}
 
 /// Formats `part / total` with one decimal, or returns an empty string if `total` is zero.
 pub(crate) fn percent(part: u64, total: u64) -> String {

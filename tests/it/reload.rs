@@ -107,7 +107,7 @@ fn the_log_names_removed_policies() {
     let after = log_after(&node, "policies activated", || {
         write(&sandbox, &policy("5/hour"));
     });
-    assert_eq!(field(&after, "from"), "file", "{after}");
+    assert_eq!(field(&after, "applied_by"), "policy file", "{after}");
     assert_eq!(field(&after, "removed"), "login", "{after}");
     assert_eq!(field(&after, "replaced"), field(&before, "policy_version"));
 }

@@ -29,11 +29,15 @@ fn cluster_response(request: &AdminRequest<'_>) -> AdminResponse {
             ..ActivePolicies::default()
         }),
         AdminRequest::PolicyApply(text) | AdminRequest::PolicyReplace(_, text) => {
-            AdminResponse::Applied(ActivePolicies {
+            let active = ActivePolicies {
                 version: 2,
                 text: (*text).to_owned(),
                 ..ActivePolicies::default()
-            })
+            };
+            AdminResponse::Applied {
+                active,
+                replaced: 1,
+            }
         }
         other => panic!("{other:?}"),
     }

@@ -35,6 +35,12 @@ pub async fn record(
     result
 }
 
+/// Records that this node's policy file has replaced version `old` with version `new`.
+pub(crate) fn record_policy_file(old: u64, new: u64) {
+    let entry = AuditEntry::new(&Actor::policy_file(), "policies.apply");
+    entry.with_old(old).with_new(new).succeed();
+}
+
 fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
     let entry = |action| AuditEntry::new(actor, action);
     Some(match request {
@@ -65,6 +71,8 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
         | AdminRequest::RingStatus
         | AdminRequest::KeyOwner(_)
         | AdminRequest::ActivePolicies
+        | AdminRequest::PolicyHistory
+        | AdminRequest::PolicyText(_)
         | AdminRequest::Slot(_)
         | AdminRequest::Hot
         | AdminRequest::Init(InitStep::FindFounder)
@@ -96,7 +104,9 @@ fn begin_node_command(actor: &Actor, command: NodeCommand) -> AuditEntry {
 fn finish(entry: AuditEntry, response: &AdminResponse) {
     match response {
         AdminResponse::Failed(error) => entry.fail(error),
-        AdminResponse::Applied(policies) => entry.with_new(policies.version).succeed(),
+        AdminResponse::Applied { active, replaced } => {
+            entry.with_old(replaced).with_new(active.version).succeed();
+        }
         AdminResponse::Init(InitOutcome::Created(nodes)) => {
             entry.with_new(nodes.join(",")).succeed();
         }

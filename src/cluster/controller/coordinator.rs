@@ -16,10 +16,9 @@ use super::driver::ConsensusDriver;
 use super::handle::{ClusterHandle, ClusterView};
 use super::members::Members;
 use super::placement::{Placement, holds_slots};
-use super::startup::{CLUSTER_SETTINGS_KEY, REMOVED_KEY, ROSTER_KEY};
+use super::startup::{REMOVED_KEY, ROSTER_KEY};
 use super::{disk_health, quorums, startup, status};
 use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
-use crate::gossip::cluster_settings::ClusterSettings;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MemberStatus, RosterEntry, RosterError};
 use crate::gossip::swim::SwimEvent;
@@ -76,6 +75,7 @@ impl Coordinator {
         self.network.require_checks_by(fellow_replicas);
         self.refresh_welcome();
         self.network.set_seeds(seeds);
+        self.handle.catalog.connect(self.network.snapshot_client());
 
         self.publish_local_entry().await;
         self.step_consensus(ConsensusEvent::Start).await;
@@ -217,14 +217,6 @@ impl Coordinator {
         self.members.broadcast(frame, &mut self.network);
     }
 
-    pub(super) fn settings_frame(&self) -> PeerFrame {
-        let settings = self.placement.settings();
-        PeerFrame::Settings {
-            version: settings.version(),
-            replicas: settings.replicas(),
-        }
-    }
-
     /// Records a new connection and sends the roster on it. Consensus is not told yet.
     pub(super) fn on_connected(&mut self, member: MemberId) {
         let peer = member.node;
@@ -239,6 +231,7 @@ impl Coordinator {
 
     pub(super) async fn on_disconnected(&mut self, peer: NodeId) {
         self.streams.disconnect(peer);
+        self.handle.catalog.set_peer_revision(peer, None);
         self.engine.wall_clock().on_disconnected(peer);
         self.engine.disk_space().set_peer_headroom(peer, None);
 
@@ -314,7 +307,7 @@ impl Coordinator {
 
     /// Refreshes this node's roster entry, and broadcasts it if it has changed.
     pub(super) async fn publish_local_entry(&mut self) {
-        let policy_hash = self.handle.active_policies().hash;
+        let policy_hash = self.handle.catalog.current().policy_hash();
         match self.members.publish_local(policy_hash) {
             Ok(true) => self.on_entry_changed(self.members.local_node()).await,
             Ok(false) => {}
@@ -350,33 +343,19 @@ impl Coordinator {
         self.network.set_roster(roster.clone());
 
         let size = startup::cluster_size(roster, self.engine.info());
-        self.handle
-            .update_policies(&self.engine, |policies| policies.set_cluster_size(size));
+        self.handle.catalog.set_members(size, self.members.others());
         self.update_placement().await;
-    }
-
-    /// Persists, broadcasts and applies `settings` if they are newer than the current ones.
-    pub(super) async fn adopt_settings(&mut self, settings: ClusterSettings) {
-        if !self.placement.merge_settings(settings) {
-            return;
-        }
-        let stored = self
-            .engine
-            .put_meta(CLUSTER_SETTINGS_KEY, &settings.to_bytes());
-        if stored.is_ok() {
-            self.broadcast(&self.settings_frame());
-            self.update_placement().await;
-        }
     }
 
     /// Recomputes the slots' targets, and passes any change to consensus.
     pub(super) async fn update_placement(&mut self) {
+        let catalog = self.handle.catalog.current();
+        self.placement.set_desired_replicas(catalog.replicas());
+
         let consensus = self.driver.consensus();
         // A new node must not take slots before it has the cluster's policies: it would grant by
         // its own policy file.
-        if self.handle.active_policies().version == 0
-            && !holds_slots(consensus, self.members.local_node())
-        {
+        if catalog.version() == 0 && !holds_slots(consensus, self.members.local_node()) {
             return;
         }
 

@@ -1,27 +1,19 @@
-//! The controller's interface for other threads: read its last published view, send it commands,
-//! and change the cluster's policies.
+//! The controller's interface for other threads: read its last published view and send it commands.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
-use ratelimit_core::protocol::admin::{ActivePolicies, HandOff, NodeCommand, RingNode};
+use parking_lot::RwLock;
+use ratelimit_core::protocol::admin::{HandOff, NodeCommand, RingNode};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::replicas::{RingReplicas, SlotView};
 use ratelimit_core::types::{MAX_WEIGHT, NodeId, Replicas, Slot};
 use ratelimit_engine::storage::fail_stop::StorageFailed;
-use ratelimit_engine::{Engine, clock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::downtime::FreezeStats;
-use crate::gossip::cluster_settings::InvalidReplicaCount;
-use crate::gossip::policies::change::PolicyChange;
-use crate::gossip::policies::history::HISTORY_META_NAME;
-use crate::gossip::policies::selector::{
-    PolicyApplyError, PolicyEffect, PolicyFileState, PolicySelector,
-};
-use crate::gossip::policies::versioned::{MAX_POLICY_TEXT_BYTES, META_NAME, VersionedPolicies};
+use crate::catalog::CatalogService;
 use crate::proxy::Forwarder;
 
 /// Capacity of the command queue. The controller normally drains it within milliseconds.
@@ -35,8 +27,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum ControllerCommand {
     /// An operator's command. The reply is sent once it has been executed.
     Node(NodeCommand, oneshot::Sender<Result<(), CommandError>>),
-    /// The active policy set has changed: announce it to all peers.
-    PoliciesChanged,
     /// Reports the consensus and replication state of one slot.
     Slot(Slot, oneshot::Sender<SlotView>),
     /// Reports the replication state of all slots on this node.
@@ -83,8 +73,6 @@ pub(super) enum CommandError {
     #[error("weight must be between 1 and {MAX_WEIGHT}, got {0}")]
     InvalidWeight(u32),
     #[error(transparent)]
-    InvalidReplicas(#[from] InvalidReplicaCount),
-    #[error(transparent)]
     Storage(#[from] StorageFailed),
 }
 
@@ -113,10 +101,7 @@ pub struct ClusterView {
 #[derive(Debug)]
 pub struct ClusterHandle {
     pub forwarder: Arc<Forwarder>,
-    /// For writers only. Held while a change is written to disk.
-    policies: Mutex<PolicySelector>,
-    /// A copy as of the last completed change, so that readers never wait for the disk.
-    published_policies: RwLock<PolicySelector>,
+    pub catalog: Arc<CatalogService>,
     view: RwLock<Arc<ClusterView>>,
     commands: mpsc::Sender<ControllerCommand>,
     stepped_down: watch::Sender<bool>,
@@ -124,29 +109,20 @@ pub struct ClusterHandle {
 }
 
 impl ClusterHandle {
-    /// Creates the handle and the controller's end of the command queue, and executes the policy
-    /// selector's `initial_effects`.
+    /// Creates the handle and the controller's end of the command queue.
     pub(super) fn new(
-        engine: &Engine,
         forwarder: Arc<Forwarder>,
-        policies: PolicySelector,
-        initial_effects: Vec<PolicyEffect>,
+        catalog: Arc<CatalogService>,
     ) -> (Self, mpsc::Receiver<ControllerCommand>) {
         let (commands, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
-        let policy_hash = policies.active().hash;
         let handle = Self {
             forwarder,
-            published_policies: RwLock::new(policies.clone()),
-            policies: Mutex::new(policies),
+            catalog,
             view: RwLock::default(),
             commands,
             stepped_down: watch::Sender::new(false),
             must_rejoin: watch::Sender::new(false),
         };
-        handle.update_policies(engine, |_| initial_effects);
-        handle
-            .forwarder
-            .set_policies(policy_hash, engine.resolver().ipv6_prefix());
         (handle, receiver)
     }
 
@@ -198,6 +174,10 @@ impl ClusterHandle {
     /// - [`WireError::Unavailable`] if the controller is overloaded or has exited.
     /// - [`WireError::ResponseLost`] if it exits before it replies.
     pub(crate) async fn node_command(&self, command: NodeCommand) -> Result<(), WireError> {
+        if let NodeCommand::Replicas(replicas) = command {
+            return self.catalog.set_replicas(replicas).await;
+        }
+
         let (reply, result) = oneshot::channel();
         self.send_command(ControllerCommand::Node(command, reply))?;
         let result = result.await.map_err(|_| WireError::ResponseLost)?;
@@ -230,154 +210,11 @@ impl ClusterHandle {
             Ok(Err(_)) | Err(_) => Err(WireError::Unavailable),
         }
     }
-
-    // Policies.
-
-    pub fn active_policies(&self) -> VersionedPolicies {
-        self.published_policies.read().active().clone()
-    }
-
-    /// How this node's policy file compares to the active set.
-    pub fn policy_file_state(&self) -> PolicyFileState {
-        self.published_policies.read().file_state()
-    }
-
-    /// Whether a set that a peer has announced would replace the active one.
-    pub(super) fn should_fetch_policies(&self, version: u64, hash: u64) -> bool {
-        self.published_policies.read().should_fetch(version, hash)
-    }
-
-    /// Runs `update` on the policy selector and executes its effects. Blocks for a synced write if
-    /// the active set changes.
-    pub fn update_policies(
-        &self,
-        engine: &Engine,
-        update: impl FnOnce(&mut PolicySelector) -> Vec<PolicyEffect>,
-    ) {
-        // The lock covers the effects, so that sets are stored and activated in the order of
-        // selection.
-        let mut policies = self.policies.lock();
-        let effects = update(&mut policies);
-        self.execute_policy_effects(engine, &policies, effects);
-    }
-
-    /// Activates an admin's policy text. If `expected` is given, the active set must have that
-    /// version and hash. Blocks for a synced write.
-    ///
-    /// # Errors
-    /// [`PolicyApplyError`]; nothing has changed.
-    pub(crate) fn apply_policies(
-        &self,
-        engine: &Engine,
-        expected: Option<(u64, u64)>,
-        text: &str,
-    ) -> Result<ActivePolicies, PolicyApplyError> {
-        let mut policies = self.policies.lock();
-        let now_s = clock::wall_now_ms() / 1000;
-        let effects = match expected {
-            Some(expected) => policies.replace(expected, text, now_s)?,
-            None => policies.apply(text, now_s)?,
-        };
-        self.execute_policy_effects(engine, &policies, effects);
-        Ok(policies.active().to_admin())
-    }
-
-    /// Executes the effects and then publishes `policies`. A set that cannot be stored or
-    /// activated is not published, so peers only ever learn of sets that are in use.
-    fn execute_policy_effects(
-        &self,
-        engine: &Engine,
-        policies: &PolicySelector,
-        effects: Vec<PolicyEffect>,
-    ) {
-        let mut should_broadcast = false;
-        for effect in effects {
-            match effect {
-                PolicyEffect::Store(set) => {
-                    if engine.put_meta(META_NAME, &set.encode()).is_err() {
-                        return;
-                    }
-                }
-                PolicyEffect::StoreHistory(history) => {
-                    // A failure stops the node, and the set itself is already stored.
-                    engine.put_meta(HISTORY_META_NAME, &history.encode()).ok();
-                }
-                PolicyEffect::Activate(change) => {
-                    // The set has been validated, so only the storage can fail. That stops the
-                    // node.
-                    if let Err(error) = engine.activate_policies(&change.set.set) {
-                        tracing::error!(%error, "failed to activate policies");
-                        return;
-                    }
-                    log_activation(&change);
-                }
-                PolicyEffect::Broadcast(set) => {
-                    if set.text.len() > MAX_POLICY_TEXT_BYTES {
-                        tracing::warn!(
-                            bytes = set.text.len(),
-                            max = MAX_POLICY_TEXT_BYTES,
-                            "policies are too large to send to other nodes; shorten them before adding a node"
-                        );
-                    }
-                    self.forwarder.set_policies(set.hash, set.set.ipv6_prefix);
-                    should_broadcast = true;
-                }
-                PolicyEffect::LogFileState(state) => {
-                    log_file_state(&state, policies.is_following());
-                }
-                PolicyEffect::LogReplaced { old, new } => tracing::warn!(
-                    replaced = old,
-                    policy_version = new,
-                    "the policy file replaced the active policies; on a single node, add changes made \
-                     with `policy apply` to the file as well"
-                ),
-            }
-        }
-
-        *self.published_policies.write() = policies.clone();
-        if should_broadcast {
-            // If the queue is full, the next periodic digest announces the set.
-            self.send_command(ControllerCommand::PoliciesChanged).ok();
-        }
-    }
 }
 
 /// Stays pending if the flag's sender is dropped first.
 async fn wait_until_set(mut flag: watch::Receiver<bool>) {
     if flag.wait_for(|&is_set| is_set).await.is_err() {
         std::future::pending::<()>().await;
-    }
-}
-
-fn log_activation(change: &PolicyChange) {
-    tracing::info!(
-        policy_version = change.set.version,
-        hash = format!("{:016x}", change.set.hash),
-        from = %change.origin,
-        policies = change.set.set.policies.len(),
-        replaced = change.replaced.as_ref().map(|set| set.version),
-        removed = change.removed_policies(),
-        "policies activated"
-    );
-}
-
-fn log_file_state(state: &PolicyFileState, is_following: bool) {
-    match state {
-        PolicyFileState::Same => {
-            tracing::info!("the policy file matches the cluster's active policies");
-        }
-        // This is routine while a change reaches the nodes' files one by one.
-        PolicyFileState::Differs if is_following => tracing::info!(
-            "the policy file differs from the cluster's active policies; if it does not catch up, \
-             compare them with `ratelimitctl policy diff`"
-        ),
-        PolicyFileState::Differs => tracing::warn!(
-            "the policy file differs from the cluster's active policies; compare them with \
-             `ratelimitctl policy diff`, and activate the file with `ratelimitctl policy apply`"
-        ),
-        PolicyFileState::Invalid(error) => tracing::error!(
-            %error,
-            "the policy file is invalid; the stored policies stay active until it is fixed"
-        ),
     }
 }

@@ -15,7 +15,7 @@
 //! | [`driver`] | executes the effects of consensus, with [`adoption`], [`unsynced`], [`downtime`] |
 //! | [`operator`] | an operator's commands |
 //! | [`drain`] | leaving the cluster, and shutting down |
-//! | [`policy_exchange`], [`clock_exchange`] | the policies and clocks of peers |
+//! | [`catalog_exchange`], [`fetch_backoff`], [`clock_exchange`] | the catalogs and clocks of peers |
 //! | [`generation`] | lets peers recognize a stale copy of this node |
 //! | [`replacement`] | retires the member that had this node's address |
 //! | [`disk_health`], [`loss_alert`] | reactions to a bad disk and to lost data |
@@ -23,6 +23,7 @@
 //! | [`status`], [`quorums`] | admin views, and questions about all slots |
 
 mod adoption;
+mod catalog_exchange;
 mod clock_exchange;
 mod coordinator;
 mod disk_health;
@@ -30,13 +31,13 @@ mod downtime;
 mod drain;
 mod driver;
 mod event_loop;
+mod fetch_backoff;
 mod generation;
 mod handle;
 mod loss_alert;
 mod members;
 mod operator;
 mod placement;
-mod policy_exchange;
 mod quorums;
 mod replacement;
 mod startup;
@@ -50,7 +51,7 @@ mod unsynced;
 pub use handle::ClusterHandle;
 pub use startup::{
     ClusterOptions, ClusterStartError, GENERATIONS_KEY, LoadedPolicyFile, is_cluster_replicated,
-    join_cluster, to_versioned_set,
+    join_cluster,
 };
 pub(crate) use status::{key_owner, ring_status};
 pub use thread::ControllerThread;

@@ -67,15 +67,7 @@ impl<'a> OperatorCommands<'a> {
                 tracing::info!(weight, "node weight changed until the next restart");
                 self.coordinator.set_weight(weight).await;
             }
-            NodeCommand::Replicas(replicas) => {
-                let settings = self
-                    .coordinator
-                    .placement()
-                    .settings()
-                    .with_replicas(replicas)?;
-                tracing::info!(replicas, "operator set the replica count");
-                self.coordinator.adopt_settings(settings).await;
-            }
+            NodeCommand::Replicas(_) => unreachable!("the handle passes this to the catalog"),
             NodeCommand::Remove { node } => self.remove_node(NodeId(node)).await?,
             NodeCommand::EndQuarantines(window_ms) => {
                 tracing::warn!(

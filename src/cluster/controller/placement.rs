@@ -1,4 +1,4 @@
-//! Computes each slot's *target* replicas from the roster, the cluster settings, and the nodes that
+//! Computes each slot's *target* replicas from the roster, the replica count, and the nodes that
 //! are down. Targets are advisory: consensus moves slots towards them.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,6 @@ use ratelimit_engine::clock;
 
 use super::members::Members;
 use crate::consensus::{Consensus, ConsensusEvent};
-use crate::gossip::cluster_settings::ClusterSettings;
 use crate::gossip::roster::MemberStatus;
 
 /// Everything that the targets, and the events for consensus, depend on.
@@ -38,7 +37,8 @@ impl PlacementInputs {
 /// The current targets, and the inputs from which they were computed.
 #[derive(Debug)]
 pub(super) struct Placement {
-    settings: ClusterSettings,
+    /// The replica count in the catalog.
+    desired_replicas: u8,
     /// How long a node may be down before its replicas are rebuilt elsewhere.
     repair_after: Duration,
     inputs: PlacementInputs,
@@ -47,22 +47,22 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    pub(super) fn new(settings: ClusterSettings, repair_after: Duration) -> Self {
+    pub(super) fn new(desired_replicas: u8, repair_after: Duration) -> Self {
         Self {
-            settings,
+            desired_replicas,
             repair_after,
             inputs: PlacementInputs::default(),
             targets: Arc::default(),
         }
     }
 
-    pub(super) const fn settings(&self) -> &ClusterSettings {
-        &self.settings
+    pub(super) const fn desired_replicas(&self) -> u8 {
+        self.desired_replicas
     }
 
-    /// Adopts `settings` if they are newer than the current ones. Returns whether they were.
-    pub(super) fn merge_settings(&mut self, settings: ClusterSettings) -> bool {
-        self.settings.merge(settings)
+    /// Takes effect at the next [`Self::update`].
+    pub(super) const fn set_desired_replicas(&mut self, replicas: u8) {
+        self.desired_replicas = replicas;
     }
 
     pub(super) const fn targets(&self) -> &Arc<Vec<Replicas>> {
@@ -133,7 +133,7 @@ impl Placement {
         consensus: &Consensus,
         can_take_slots: bool,
     ) -> PlacementInputs {
-        let desired_replicas = usize::from(self.settings.replicas());
+        let desired_replicas = usize::from(self.desired_replicas);
         let now = clock::mono_now();
 
         // A node that is down receives no new slots. With one replica it keeps those that it has,

@@ -12,17 +12,14 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
 use ratelimit_core::types::{BootCounter, NodeId, Slot};
-use ratelimit_engine::config::{ClusterConfig, render_policies};
+use ratelimit_engine::config::{ClusterConfig, ConfigError};
 use ratelimit_engine::storage::store::StoreError;
 use ratelimit_engine::{Engine, NodeInfo, NodeRole, clock};
 
+use crate::catalog::ClusterSize;
 use crate::consensus::{AcceptorState, Consensus};
-use crate::gossip::cluster_settings::ClusterSettings;
 use crate::gossip::generations::Generations;
 use crate::gossip::identity::Address;
-use crate::gossip::policies::history::{FileHistory, HISTORY_META_NAME};
-use crate::gossip::policies::selector::{ClusterSize, PolicyEffect, PolicySelector};
-use crate::gossip::policies::versioned::{META_NAME, VersionedPolicies};
 use crate::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster, RosterEntry};
 use crate::peer::{JoinError, Joined, JoiningNode, join};
 
@@ -41,15 +38,9 @@ pub const GENERATIONS_KEY: &str = "generations";
 /// Metadata key of the roster.
 pub(super) const ROSTER_KEY: &str = "roster";
 
-/// Metadata key of the cluster settings.
-pub(super) const CLUSTER_SETTINGS_KEY: &str = "cluster_settings";
-
 /// Metadata key of the reason for which peers rejected this data directory as a stale copy.
 /// The spelling is part of the stored format.
 pub(super) const REMOVED_KEY: &str = "evicted";
-
-/// Stands in for the file name in diagnostics about a rendered policy set.
-const POLICY_SOURCE_NAME: &str = "the policies";
 
 /// The node's policy file, or the reason why it is invalid.
 pub type LoadedPolicyFile<'a> = Result<&'a PolicySet, &'a str>;
@@ -76,6 +67,12 @@ pub enum ClusterStartError {
 impl From<StoreError> for ClusterStartError {
     fn from(error: StoreError) -> Self {
         Self::Storage(Box::new(error))
+    }
+}
+
+impl From<ConfigError> for ClusterStartError {
+    fn from(error: ConfigError) -> Self {
+        Self::Policies(Box::new(error))
     }
 }
 
@@ -229,30 +226,6 @@ fn record_data_loss(
         .map_err(|error| ClusterStartError::Storage(Box::new(error)))
 }
 
-/// Loads the cluster settings. `initial_replicas` applies only when this node creates the cluster.
-pub(super) fn load_cluster_settings(
-    engine: &Engine,
-    initial_replicas: u8,
-) -> Result<ClusterSettings, ClusterStartError> {
-    if let Some(bytes) = engine.store().meta(CLUSTER_SETTINGS_KEY)? {
-        return ClusterSettings::from_bytes(&bytes).ok_or_else(|| ClusterStartError::Damaged {
-            what: "the cluster settings".to_owned(),
-        });
-    }
-    if !engine.info().is_bootstrap_node {
-        return Ok(ClusterSettings::default());
-    }
-
-    let settings =
-        ClusterSettings::new(1, initial_replicas).map_err(|_| ClusterStartError::BadReplicas {
-            replicas: initial_replicas,
-        })?;
-    engine
-        .store()
-        .put_meta(CLUSTER_SETTINGS_KEY, &settings.to_bytes())?;
-    Ok(settings)
-}
-
 pub(super) fn load_roster(engine: &Engine) -> Result<Roster, ClusterStartError> {
     let Some(bytes) = engine.store().meta(ROSTER_KEY)? else {
         return Ok(Roster::default());
@@ -292,44 +265,6 @@ pub(super) fn ensure_not_removed(
     Ok(())
 }
 
-/// Selects between the stored policies and the policy file. The caller must execute the effects.
-pub(super) fn load_policies(
-    engine: &Engine,
-    roster: &Roster,
-    file: LoadedPolicyFile<'_>,
-    follow: bool,
-) -> Result<(PolicySelector, Vec<PolicyEffect>), ClusterStartError> {
-    let stored = engine
-        .store()
-        .meta(META_NAME)?
-        .map(|bytes| VersionedPolicies::decode(&bytes))
-        .transpose()
-        .map_err(|error| ClusterStartError::Policies(Box::new(error)))?;
-    let history = if follow {
-        let bytes = engine.store().meta(HISTORY_META_NAME)?;
-        Some(FileHistory::decode(&bytes.unwrap_or_default()))
-    } else {
-        None
-    };
-
-    let size = cluster_size(roster, engine.info());
-    match (file, stored) {
-        (Ok(file), stored) => Ok(PolicySelector::start(
-            size,
-            stored,
-            to_versioned_set(file)?,
-            history,
-        )),
-        (Err(error), Some(stored)) => Ok(PolicySelector::start_without_file(
-            size,
-            stored,
-            error.into(),
-            history,
-        )),
-        (Err(_), None) => Err(ClusterStartError::NoStoredPolicies),
-    }
-}
-
 /// Whether the cluster has other members. A node that has joined but has not received a roster yet
 /// assumes so. Otherwise it would activate its own policy file, and might spread that to the whole
 /// cluster.
@@ -341,19 +276,6 @@ pub(super) fn cluster_size(roster: &Roster, local: &NodeInfo) -> ClusterSize {
     } else {
         ClusterSize::MultiNode
     }
-}
-
-/// Renders a freshly loaded policy file as a set that is versioned by the current time.
-///
-/// # Errors
-/// [`ClusterStartError::Policies`] if the rendered text is not a valid policy set.
-pub fn to_versioned_set(file: &PolicySet) -> Result<VersionedPolicies, ClusterStartError> {
-    VersionedPolicies::parse(
-        clock::wall_now_ms() / 1000,
-        POLICY_SOURCE_NAME,
-        &render_policies(file),
-    )
-    .map_err(|error| ClusterStartError::Policies(Box::new(error)))
 }
 
 #[cfg(test)]

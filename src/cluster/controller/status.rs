@@ -174,7 +174,7 @@ pub(super) fn ring_replicas(
     placement: &Placement,
 ) -> RingReplicas {
     let mut ring = RingReplicas {
-        wanted: placement.settings().replicas(),
+        wanted: placement.desired_replicas(),
         possible: u8::try_from(placement.replica_count()).unwrap_or(u8::MAX),
         members: u32::try_from(placement.node_count()).unwrap_or(u32::MAX),
         ..RingReplicas::default()

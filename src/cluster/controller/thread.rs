@@ -81,6 +81,10 @@ impl ControllerThread {
 
         started_rx.await.map_err(|_| ClusterStartError::NotReady)?;
         this.wait_until_served(engine, &unreplicated).await?;
+        if this.cluster.catalog.is_single_node() {
+            // Its policy file must be active before the first check.
+            this.cluster.catalog.reconcile().await;
+        }
         Ok(this)
     }
 

@@ -7,8 +7,7 @@ use ratelimit_core::types::MonoTime;
 /// The interval of housekeeping, and the longest time between two ticks of the state machines.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often peers are sent digests of the roster, the policies and the cluster settings, and the
-/// time.
+/// How often peers are sent digests of the roster and the catalog, and the time.
 const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The deadlines of housekeeping and of the digests.

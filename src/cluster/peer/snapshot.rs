@@ -125,7 +125,7 @@ pub(crate) struct ChunkReader {
 
 impl ChunkReader {
     /// Reads the next chunk, or `None` at the end of the stream. The response is complete only
-    /// after [`SnapshotChunk::End`], [`SnapshotChunk::Rejected`] or [`SnapshotChunk::Policies`].
+    /// after [`SnapshotChunk::End`], [`SnapshotChunk::Rejected`] or [`SnapshotChunk::Catalog`].
     ///
     /// Cancel safe.
     ///

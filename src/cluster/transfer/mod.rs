@@ -23,4 +23,3 @@ mod tests;
 
 pub(crate) use incoming::{FinishedTransfer, IncomingTransfers, TransferRequest};
 pub(crate) use outgoing::OutgoingTransfers;
-pub(crate) use receiver::fetch_policies;

@@ -91,10 +91,6 @@ impl OutgoingTransfers {
         self.spawn(sender.send_slots(SnapshotPlan::frozen(&self.engine, slots)));
     }
 
-    pub(crate) fn send_policies(&mut self, encoded: Vec<u8>, writer: ChunkWriter) {
-        self.spawn(self.sender(writer).send_policies(encoded));
-    }
-
     fn sender(&self, writer: ChunkWriter) -> SnapshotSender {
         SnapshotSender::new(Arc::clone(&self.engine), writer, self.bytes_per_second)
     }

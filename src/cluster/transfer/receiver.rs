@@ -4,16 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ratelimit_core::protocol::snapshot::{
-    SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest,
-};
-use ratelimit_core::types::{NodeId, SlotTime, StateId};
+use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRejection};
+use ratelimit_core::types::{SlotTime, StateId};
 use ratelimit_engine::slots::SlotSource;
 use ratelimit_engine::table::staging::{SlotDigest, StagedSnapshot, StagingError};
 
 use crate::consensus::FetchedSlot;
-use crate::gossip::policies::versioned::{PolicyDecodeError, VersionedPolicies};
-use crate::peer::{ChunkReader, SnapshotClient, SnapshotStreamError};
+use crate::peer::{ChunkReader, SnapshotStreamError};
 
 /// Why a transfer failed. Consensus retries it.
 #[derive(Debug, thiserror::Error)]
@@ -28,8 +25,6 @@ pub(crate) enum TransferError {
     ProtocolViolation(&'static str),
     #[error("the rows do not form a valid snapshot")]
     Staging(#[from] StagingError),
-    #[error("the policy set cannot be decoded")]
-    Policies(#[from] PolicyDecodeError),
 }
 
 impl TransferError {
@@ -102,23 +97,8 @@ pub(super) async fn receive_slots(
             }
             SnapshotChunk::End => return Ok(()),
             SnapshotChunk::Rejected(rejection) => return Err(rejection.into()),
-            SnapshotChunk::Policies(_) => return Err(UNEXPECTED_CHUNK),
+            SnapshotChunk::Catalog(_) => return Err(UNEXPECTED_CHUNK),
         }
         progress.store(reader.received_bytes(), Ordering::Relaxed);
-    }
-}
-
-/// Fetches a peer's active policy set, which uses the same kind of connection as snapshots.
-pub(crate) async fn fetch_policies(
-    client: &SnapshotClient,
-    peer: NodeId,
-) -> Result<VersionedPolicies, TransferError> {
-    let mut reader = client.fetch(peer, &SnapshotRequest::Policies).await?;
-    match reader.next().await?.ok_or(TransferError::Truncated)? {
-        SnapshotChunk::Policies(bytes) => Ok(VersionedPolicies::decode(bytes)?),
-        SnapshotChunk::Rejected(rejection) => Err(rejection.into()),
-        SnapshotChunk::Rows { .. } | SnapshotChunk::SlotEnd { .. } | SnapshotChunk::End => {
-            Err(UNEXPECTED_CHUNK)
-        }
     }
 }

@@ -126,10 +126,6 @@ impl SnapshotSender {
         }
     }
 
-    pub(super) async fn send_policies(self, encoded: Vec<u8>) {
-        self.finish(&SnapshotChunk::Policies(&encoded)).await;
-    }
-
     pub(super) async fn reject(self, rejection: SnapshotRejection) {
         tracing::debug!(%rejection, "rejected snapshot request");
         self.finish(&SnapshotChunk::Rejected(rejection)).await;

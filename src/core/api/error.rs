@@ -126,6 +126,8 @@ impl Error {
                 | WireError::InvalidInlineLimit { .. }
                 | WireError::TooManyReservations { .. }
                 | WireError::NewKeyRefused { .. }
+                | WireError::PoliciesChanged { .. }
+                | WireError::CatalogUnavailable { .. }
                 | WireError::UnknownReservation
                 | WireError::BatchTooLarge { .. }
                 | WireError::RoleRefused { .. }

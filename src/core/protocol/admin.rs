@@ -42,8 +42,8 @@ pub enum AdminRequest<'a> {
     Slot(u16),
     /// Lists the most requested keys.
     Hot,
-    /// Like `PolicyApply`, but fails unless the active set has this `(version, hash)`.
-    PolicyReplace((u64, u64), &'a str),
+    /// Like `PolicyApply`, but fails unless the active set has one of these `(version, hash)`.
+    PolicyReplace(Vec<(u64, u64)>, &'a str),
     /// Reads the node's recent traffic, with at most this many samples.
     Activity {
         max_samples: u16,
@@ -54,6 +54,10 @@ pub enum AdminRequest<'a> {
     BackupHeader,
     /// Reads rows for a backup.
     BackupPage(BackupPageRequest),
+    /// Lists the versions of the policies that the cluster keeps.
+    PolicyHistory,
+    /// Reads the text of this version of the policies.
+    PolicyText(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,14 +72,22 @@ pub enum AdminResponse {
     KeyOwner(KeyOwner),
     Done,
     ActivePolicies(ActivePolicies),
-    /// The set is active on this node, and is being distributed to the others.
-    Applied(ActivePolicies),
+    /// The set is synced on a quorum and active on this node. The other nodes are fetching it.
+    Applied {
+        active: ActivePolicies,
+        /// The previous version. It is the active one if the text has changed nothing.
+        replaced: u64,
+    },
     Slot(Box<SlotView>),
     Hot(Box<HotKeys>),
     Activity(Box<NodeActivity>),
     Init(InitOutcome),
     BackupHeader(BackupHeader),
     BackupPage(BackupPage),
+    /// Newest first.
+    PolicyHistory(Vec<PolicyVersion>),
+    /// `None` if the cluster does not keep that version.
+    PolicyText(Option<String>),
 }
 
 /// The steps by which nodes with empty data directories create a cluster. The *founder* is the
@@ -461,11 +473,35 @@ impl AddAssign for CheckCounts {
     }
 }
 
+/// An entry in the history of the cluster's policies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyVersion {
+    /// See [`ActivePolicies::version`].
+    pub version: u64,
+    /// The hash of the set.
+    pub hash: u64,
+    /// When it was applied, in milliseconds since the Unix epoch.
+    pub applied_at_ms: u64,
+    /// The name of the admin's certificate or token, or `policy file`, or `restore`.
+    pub applied_by: String,
+}
+
+impl PolicyVersion {
+    /// What [`ActivePolicies::tag`] returns while this version is active.
+    pub fn tag(&self) -> String {
+        format_tag(self.version, self.hash)
+    }
+}
+
+fn format_tag(version: u64, hash: u64) -> String {
+    format!("{version}-{hash:016x}")
+}
+
 /// The cluster's active policy set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivePolicies {
-    /// The Unix time at which the set was applied, raised if necessary to exceed all earlier
-    /// versions.
+    /// Starts at 1, and grows by one with each change. It is 0 on a node that has just joined and
+    /// has only its own file.
     pub version: u64,
     /// The hash of the set.
     pub hash: u64,
@@ -476,7 +512,7 @@ pub struct ActivePolicies {
 impl ActivePolicies {
     /// Identifies the set in HTTP's `ETag` and in the output of `ratelimitctl policy show`.
     pub fn tag(&self) -> String {
-        format!("{}-{:016x}", self.version, self.hash)
+        format_tag(self.version, self.hash)
     }
 
     /// Returns the version and hash in a [tag](Self::tag), or `None` if it is malformed.

@@ -144,6 +144,22 @@ pub enum WireError {
         /// Which resource is exhausted.
         cause: KeyRefusal,
     },
+    /// The policies were not replaced, because the active version is not the expected one.
+    #[error(
+        "the policies have changed in the meantime, and version {version} is active; get them \
+         again and repeat your change"
+    )]
+    PoliciesChanged {
+        /// The active version.
+        version: u64,
+    },
+    /// The slot that stores the policies, their history and the replica count is out of service.
+    /// Nothing has changed, and all nodes keep enforcing their policies.
+    #[error("nothing has changed: {reason}")]
+    CatalogUnavailable {
+        /// What is wrong, and what to do about it.
+        reason: String,
+    },
 }
 
 /// The cause of [`WireError::NewKeyRefused`].

@@ -1,4 +1,4 @@
-//! The messages for fetching slot snapshots and policy sets from another node.
+//! The messages for fetching slot snapshots from another node, and for reaching its catalog.
 //!
 //! Each transfer has its own stream: one [`SnapshotRequest`], then [`SnapshotChunk`]s up to an
 //! `End` or `Rejected`. The rows of a slot are usable only once its `SlotEnd` has arrived.
@@ -11,8 +11,8 @@ use crate::types::{Epoch, Position, SLOT_COUNT, Slot};
 /// The bound for lists with at most one item per slot.
 const MAX_SLOTS: usize = SLOT_COUNT as usize;
 
-/// The maximum size of a frame's body.
-pub const MAX_SNAPSHOT_FRAME_BYTES: usize = 1024 * 1024;
+/// The maximum size of a frame's body: room for the longest policy file and its history.
+pub const MAX_SNAPSHOT_FRAME_BYTES: usize = (1024 + 16) * 1024;
 
 /// A row has at least 60 bytes, so a chunk reaches the frame limit before this one.
 pub const MAX_CHUNK_ROWS: usize = 16 * 1024;
@@ -32,8 +32,8 @@ pub enum SnapshotRequest {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<SlotRequest>,
     },
-    /// The active policy set.
-    Policies,
+    /// An encoded request about the catalog, which is the cluster's policies and settings.
+    Catalog(Vec<u8>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,8 +77,8 @@ pub enum SnapshotChunk<'a> {
     /// The response is complete.
     End,
     Rejected(SnapshotRejection),
-    /// The encoded policy set.
-    Policies(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
+    /// The whole, encoded response to [`SnapshotRequest::Catalog`].
+    Catalog(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
 }
 
 /// Why a [`SnapshotRequest`] failed. The sending node's state is unchanged.

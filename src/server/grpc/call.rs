@@ -203,12 +203,14 @@ pub(super) fn to_status(error: &WireError) -> Status {
         WireError::InlineLimitsDisabled
         | WireError::VersionMismatch { .. }
         | WireError::ReservationRequired
+        | WireError::PoliciesChanged { .. }
         | WireError::CommandRefused { .. } => Code::FailedPrecondition,
         WireError::Overloaded { .. }
         | WireError::TooManyReservations { .. }
         | WireError::NewKeyRefused { .. } => Code::ResourceExhausted,
         WireError::Unavailable
         | WireError::NotOwner { .. }
+        | WireError::CatalogUnavailable { .. }
         | WireError::CountsUnavailable { .. } => Code::Unavailable,
         WireError::DeadlineExceeded => Code::DeadlineExceeded,
         WireError::ResponseLost => Code::Unknown,

@@ -436,6 +436,26 @@ pub(crate) struct DenialBody<T> {
     pub(crate) decided: T,
 }
 
+/// The versions of the policy file that the cluster keeps.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PolicyHistory")]
+pub(crate) struct PolicyHistoryBody {
+    /// Up to 20 versions, newest first.
+    pub(crate) versions: Vec<PolicyVersionBody>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PolicyVersion")]
+pub(crate) struct PolicyVersionBody {
+    pub(crate) version: u64,
+    /// The `ETag` header while this version is active, including its quotes.
+    pub(crate) etag: String,
+    /// In milliseconds since the Unix epoch.
+    pub(crate) applied_at_ms: u64,
+    /// The name of the admin's token or certificate, or `policy file`, or `restore`.
+    pub(crate) applied_by: String,
+}
+
 /// Extends the problem of an invalid policy file.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "PolicyErrors")]

@@ -315,6 +315,8 @@ impl HttpFrontend {
             Route::new("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),
             Route::new("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
             Route::new("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
+            Route::new("/v1/policies/history", "GET", with_api(get(policies::history))),
+            Route::new("/v1/policies/history/{version}", "GET", with_api(get(policies::version))),
             Route::new(CLUSTER_PATH, "GET", get(cluster::get).with_state(Arc::clone(&monitor))),
             Route::new("/v1/cluster/policies/{policy}", "GET", get(cluster::policy).with_state(Arc::clone(&monitor))),
             Route::new("/v1/hot-keys", "GET", get(cluster::hot_keys).with_state(monitor)),

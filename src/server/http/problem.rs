@@ -163,7 +163,9 @@ impl From<&WireError> for Problem {
             WireError::ResponseLost => Self::ResponseLost,
             WireError::CommandRefused { .. } => Self::CommandRefused,
             WireError::CountsUnavailable { .. } => Self::CountsUnavailable,
+            WireError::PoliciesChanged { .. } => Self::PoliciesChanged,
             WireError::Unavailable
+            | WireError::CatalogUnavailable { .. }
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
             WireError::Malformed { .. } | WireError::RoleRefused { .. } => Self::BadRequest,

@@ -178,7 +178,7 @@ impl NodeMetricsSource {
     /// 0 until a joining node has fetched the cluster's policies.
     fn policies_version(&self) -> u64 {
         let cluster = self.cluster.get();
-        cluster.map_or(0, |cluster| cluster.active_policies().version)
+        cluster.map_or(0, |cluster| cluster.catalog.current().version())
     }
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
 use ratelimit_client::transport::tls::ClientAuth;
 use ratelimit_cluster::admin::AdminApi;
-use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile, to_versioned_set};
-use ratelimit_cluster::gossip::policies::selector::PolicyFileState;
+use ratelimit_cluster::catalog::PolicyFileState;
+use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile};
 use ratelimit_cluster::open_engine;
 use ratelimit_cluster::proxy::RequestRouter;
 use ratelimit_cluster::upload::BackupUpload;
@@ -253,10 +253,7 @@ impl Node {
     /// Reports in the log and the status that the policy file is unusable. The active policies
     /// stay.
     pub fn report_policy_file_error(&self, error: &str) {
-        let cluster = &self.controller.cluster;
-        cluster.update_policies(&self.engine, |selector| {
-            selector.on_file_invalid(error.into())
-        });
+        self.controller.cluster.catalog.on_file_invalid(error);
     }
 
     /// Passes the node the new content of its policy file.
@@ -266,15 +263,14 @@ impl Node {
     /// `ratelimitctl policy apply`. Counts belong to policy names, so they carry over.
     ///
     /// Returns whether the file now matches the active policies. If not, the log and the status say
-    /// why.
+    /// why. A change that an outage holds up is applied when the outage ends.
     ///
     /// # Errors
     /// [`StartError::Policies`] if the policies are invalid. Nothing has changed.
     pub fn set_policies(&self, policies: &PolicySet) -> Result<bool, StartError> {
-        let file = to_versioned_set(policies)?;
-        let cluster = &self.controller.cluster;
-        cluster.update_policies(&self.engine, |selector| selector.on_file_loaded(file));
-        Ok(cluster.policy_file_state() == PolicyFileState::Same)
+        let catalog = &self.controller.cluster.catalog;
+        block_on(async || catalog.on_file_loaded(policies).await).map_err(StartError::Thread)??;
+        Ok(catalog.file_state() == PolicyFileState::Same)
     }
 
     /// Logs a warning for each certificate that expires within 30 days, and if the node's

@@ -90,6 +90,7 @@ fn without_text(error: &WireError) -> WireError {
     match &mut error {
         WireError::UnknownPolicy { name: text }
         | WireError::Malformed { reason: text }
+        | WireError::CatalogUnavailable { reason: text }
         | WireError::CommandRefused { reason: text }
         | WireError::InvalidArgument { reason: text }
         | WireError::RoleRefused { needed: text } => text.clear(),
@@ -107,6 +108,7 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::VersionMismatch { .. }
         | WireError::InlineLimitsDisabled
         | WireError::TooManyReservations { .. }
+        | WireError::PoliciesChanged { .. }
         | WireError::NewKeyRefused { .. }
         | WireError::UnknownReservation
         | WireError::ReservationRequired

@@ -271,6 +271,8 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::ResponseLost => "RESPONSELOST",
         WireError::VersionMismatch { .. }
         | WireError::Malformed { .. }
+        | WireError::PoliciesChanged { .. }
+        | WireError::CatalogUnavailable { .. }
         | WireError::TooManyReservations { .. }
         | WireError::UnknownReservation
         | WireError::InvalidArgument { .. }

@@ -1,4 +1,4 @@
-//! `policy show`, `policy diff` and `policy apply`.
+//! The subcommands of `policy`.
 
 use tempfile::TempDir;
 
@@ -84,6 +84,35 @@ fn applying_to_a_single_node_warns_if_its_file_differs() {
             "{stderr}"
         );
     }
+}
+
+#[test]
+fn earlier_versions_are_listed_compared_and_rolled_back_to() {
+    let server = InProcessNode::start(&[("api", &["10/min"])]);
+    let dir = TempDir::new().unwrap();
+    let first = server.json(&["policy", "show"]);
+    let longer = text(&server.ctl(&["policy", "show"]).stdout).replace("10/min", "10/hour");
+    let applied = server.ctl(&["policy", "apply", "--yes", &file(&dir, "next", &longer)]);
+    assert!(text(&applied.stdout).contains("forgets keys that stay idle"));
+    assert_eq!(server.json(&["policy", "show", "1"]), first);
+
+    let diff = server.ctl(&["policy", "diff", "1", "2"]);
+    assert_eq!(diff.status.code(), Some(1));
+    assert!(text(&diff.stdout).contains("limit 10/min → 10/h"));
+
+    assert_eq!(server.json(&["policy", "rollback", "--yes"])["version"], 3);
+    server.json(&["policy", "diff", "1"]);
+    assert_eq!(
+        server.json(&["policy", "rollback", "1", "--yes"])["applied"],
+        false
+    );
+    let unknown = server.ctl(&["policy", "rollback", "9", "--yes"]);
+    assert_eq!(unknown.status.code(), Some(4));
+
+    let versions = &server.json(&["policy", "history"])["versions"];
+    assert_eq!(versions[0]["policies"], first["policies"]);
+    assert_ne!(versions[0]["applied_by"], "policy file");
+    assert_eq!(versions[2]["applied_by"], "policy file");
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod node_removal;
 mod outages;
 mod overrides;
 mod partitions;
+mod policy_changes;
 mod quorum_loss;
 mod replacement;
 mod reservations;

@@ -14,6 +14,7 @@ use ratelimit_engine::{Engine, NodeInfo, clock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
+use super::catalog_exchange::CatalogExchange;
 use super::clock_exchange::ClockExchange;
 use super::coordinator::Coordinator;
 use super::drain::Drain;
@@ -24,13 +25,12 @@ use super::loss_alert::LossAlert;
 use super::members::Members;
 use super::operator::OperatorCommands;
 use super::placement::{Placement, holds_slots};
-use super::policy_exchange::PolicyExchange;
 use super::replacement::Replacement;
 use super::startup::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
 use super::timers::{TICK_INTERVAL, Timers};
 use super::{disk_health, generation, quorums, startup, status};
+use crate::catalog::CatalogService;
 use crate::consensus::{Consensus, ConsensusConfig, ConsensusEvent};
-use crate::gossip::cluster_settings::ClusterSettings;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MemberStatus, RosterEntry};
 use crate::gossip::swim::{Swim, SwimConfig, SwimEvent};
@@ -49,6 +49,8 @@ const YIELDS_BEFORE_SYNC: usize = 6;
 enum Input {
     Peer(PeerEvent),
     Command(ControllerCommand),
+    /// This node's copy of the catalog has been replaced.
+    CatalogChanged,
     TransferFinished(FinishedTransfer),
     Replication(ConsensusEvent),
     Timer,
@@ -69,7 +71,7 @@ pub(super) struct Controller {
     can_rejoin: bool,
 
     coordinator: Coordinator,
-    policies: PolicyExchange,
+    catalog: CatalogExchange,
     clocks: ClockExchange,
     generation: GenerationWriter,
     drain: Drain,
@@ -103,13 +105,20 @@ impl Controller {
         let acceptor_states = startup::load_acceptor_states(engine)?;
         let roster = startup::load_roster(engine)?;
         startup::ensure_not_removed(engine, &roster)?;
-        let settings = startup::load_cluster_settings(engine, config.replicas)?;
 
         let forwarder = Arc::new(new_forwarder(&local, options)?);
-        let (policies, effects) =
-            startup::load_policies(engine, &roster, policy_file, options.follow_policies)?;
-        let (handle, commands) =
-            ClusterHandle::new(engine, Arc::clone(&forwarder), policies, effects);
+        let size = startup::cluster_size(&roster, info);
+        let is_first_start = roster.entries().next().is_none();
+        let catalog = CatalogService::load(
+            engine,
+            &forwarder,
+            options,
+            policy_file,
+            size,
+            is_first_start,
+        )?;
+        let catalog = Arc::new(catalog);
+        let (handle, commands) = ClusterHandle::new(Arc::clone(&forwarder), Arc::clone(&catalog));
         let handle = Arc::new(handle);
 
         let network = PeerNetwork::new(local.clone(), roster.clone(), credentials)?;
@@ -151,16 +160,16 @@ impl Controller {
             Arc::clone(&streams),
             driver,
             Members::new(local_entry, roster, swim),
-            Placement::new(settings, config.repair_after),
+            Placement::new(catalog.current().replicas(), config.repair_after),
         );
         Ok(Self {
             engine: Arc::clone(engine),
             replicator: Arc::clone(replicator),
-            handle: Arc::clone(&handle),
+            handle,
             streams,
             can_rejoin: options.has_other_seeds(),
             coordinator,
-            policies: PolicyExchange::new(Arc::clone(engine), handle),
+            catalog: CatalogExchange::new(catalog),
             clocks: ClockExchange::new(Arc::clone(engine)),
             generation: GenerationWriter::new(local.generation, generations),
             drain: Drain::new(Arc::clone(engine)),
@@ -192,6 +201,7 @@ impl Controller {
         loop {
             match self.next_input().await {
                 Input::Peer(event) => Box::pin(self.on_peer_event(event)).await,
+                Input::CatalogChanged => self.on_catalog_changed().await,
                 Input::Command(command) => self.on_command(command).await,
                 Input::TransferFinished(finished) => {
                     self.coordinator.on_transfer_finished(finished).await;
@@ -209,7 +219,7 @@ impl Controller {
                 Input::Stop => return self.coordinator.leave_network(),
             }
 
-            self.policies.reap_fetches();
+            self.catalog.reap_tasks();
             if self.coordinator.is_welcome_outdated() {
                 self.coordinator.refresh_welcome();
             }
@@ -239,6 +249,7 @@ impl Controller {
             biased;
             _ = &mut self.stop => Input::Stop,
             () = std::future::ready(()), if is_sync_overdue => Input::Sync,
+            () = self.handle.catalog.changed() => Input::CatalogChanged,
             Some(command) = self.commands.recv() => Input::Command(command),
             finished = driver.next_finished_transfer() => Input::TransferFinished(finished),
             () = std::future::ready(()), if is_timer_overdue => Input::Timer,
@@ -264,18 +275,26 @@ impl Controller {
 
         if self.timers.take_digests(now) {
             self.send_digests();
+            self.catalog.reconcile();
             self.loss_alert.update(&self.engine);
             self.coordinator.refresh_welcome();
             self.replacement.advance(&mut self.coordinator, now).await;
         }
     }
 
+    async fn on_catalog_changed(&mut self) {
+        self.coordinator.publish_local_entry().await;
+        self.coordinator.broadcast(&self.catalog.announcement());
+        // The replica count may have changed, and a new node may take slots from now on.
+        self.coordinator.update_placement().await;
+        self.catalog.reconcile();
+    }
+
     fn send_digests(&mut self) {
         let coordinator = &mut self.coordinator;
         let roster_digest = coordinator.members().roster().digest();
         coordinator.broadcast(&PeerFrame::RosterDigest(roster_digest));
-        coordinator.broadcast(&self.policies.announcement());
-        coordinator.broadcast(&coordinator.settings_frame());
+        coordinator.broadcast(&self.catalog.announcement());
         self.clocks.send_to_all(coordinator);
         if let Some(space) = self.engine.disk_space().latest() {
             coordinator.broadcast(&PeerFrame::DiskHeadroom(space.headroom_bytes()));
@@ -321,8 +340,7 @@ impl Controller {
         self.clocks.send(peer, coordinator);
         coordinator.on_connected(member);
         generation::send_all(peer, coordinator);
-        coordinator.send(peer, &self.policies.announcement());
-        coordinator.send(peer, &coordinator.settings_frame());
+        coordinator.send(peer, &self.catalog.announcement());
 
         coordinator
             .step_consensus(ConsensusEvent::Connected { peer })
@@ -336,18 +354,7 @@ impl Controller {
             PeerFrame::Consensus(message) => coordinator.on_consensus_message(from, message).await,
             PeerFrame::Roster(entries) => coordinator.on_roster_entries(from, entries).await,
             PeerFrame::RosterDigest(digest) => coordinator.on_roster_digest(from, digest),
-            PeerFrame::Settings { version, replicas } => {
-                match ClusterSettings::new(version, replicas) {
-                    Ok(settings) => coordinator.adopt_settings(settings).await,
-                    Err(error) => {
-                        tracing::warn!(peer = %from, %error, "ignored invalid cluster settings");
-                    }
-                }
-            }
-            PeerFrame::Policies { version, hash } => {
-                self.policies
-                    .on_announcement(from, version, hash, coordinator.network());
-            }
+            PeerFrame::Catalog(revision) => self.catalog.on_announcement(from, revision),
             PeerFrame::DiskHeadroom(bytes) => {
                 let gets_our_keys = coordinator.placement().replica_count() > 1
                     && holds_slots(coordinator.consensus(), from);
@@ -380,10 +387,7 @@ impl Controller {
                 self.outgoing
                     .send_frozen(peer, ballot, &slots, writer, consensus, network);
             }
-            SnapshotRequest::Policies => {
-                self.outgoing
-                    .send_policies(self.handle.active_policies().encode(), writer);
-            }
+            SnapshotRequest::Catalog(request) => self.catalog.on_request(request, writer),
         }
     }
 
@@ -399,12 +403,6 @@ impl Controller {
                     tracing::warn!(%error, "operator command failed");
                 }
                 reply.send(result).ok();
-            }
-            ControllerCommand::PoliciesChanged => {
-                self.coordinator.publish_local_entry().await;
-                self.coordinator.broadcast(&self.policies.announcement());
-                // A new node may take slots from now on.
-                self.coordinator.update_placement().await;
             }
             ControllerCommand::Slot(slot, reply) => {
                 let view = status::slot_view(

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::tls::Credentials;
-use ratelimit_client::{Admin, Client, Error};
+use ratelimit_client::{Admin, Client};
 use ratelimit_core::policy::{Limit, Limits, Policy, PolicySet};
-use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Role, Source};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
 use tokio::sync::oneshot;
 
-use crate::gossip::policies::versioned::MAX_POLICY_TEXT_BYTES;
+use crate::catalog::MAX_POLICY_TEXT_BYTES;
 use crate::peer::tests::credentials;
 
 fn policies(limit: &str) -> PolicySet {
@@ -131,12 +130,7 @@ async fn a_new_node_takes_slots_only_once_it_has_the_clusters_policies() {
     let (joined, admin) = start(&authority, &policies("1000/hour"), &seeds).await;
     let target = admin.owner("key").await.unwrap().target;
     assert_eq!(target, 0, "it would take slots with its own policies");
-    let refused = admin.apply_policies("policy.api.limit = \"5/hour\"").await;
-    let Error::Refused(WireError::CommandRefused { reason }) = refused.unwrap_err() else {
-        panic!("expected the command to be refused");
-    };
-    assert!(reason.contains("has just joined"), "{reason}");
-    operator
+    admin
         .apply_policies("policy.api.limit = \"5/hour\"")
         .await
         .unwrap();
@@ -201,16 +195,13 @@ async fn the_only_worker_keeps_serving_while_a_policy_change_waits_for_the_disk(
         .tls(credentials(&authority, Role::Client, "someone"))
         .timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
-    let engine = Arc::clone(node.engine());
     let cluster = Arc::clone(node.cluster());
     let (locked_tx, locked) = oneshot::channel();
     let (release, released) = mpsc::sync_channel::<()>(1);
     let stalled_change = tokio::task::spawn_blocking(move || {
-        cluster.update_policies(&engine, |_| {
-            locked_tx.send(()).unwrap();
-            released.recv().ok();
-            Vec::new()
-        });
+        let _guard = cluster.catalog.stall();
+        locked_tx.send(()).unwrap();
+        released.recv().ok();
     });
     locked.await.unwrap();
     let meanwhile = async {

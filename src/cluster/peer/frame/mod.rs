@@ -6,6 +6,7 @@ use ratelimit_core::types::NodeId;
 use ratelimit_engine::ClockReport;
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::Revision;
 use crate::consensus::ConsensusMessage;
 use crate::gossip::roster::RosterEntry;
 
@@ -30,16 +31,8 @@ pub(crate) enum PeerFrame {
     ),
     /// A hash of the sender's roster. A receiver with a different hash replies with its roster.
     RosterDigest(u64),
-    /// Identifies the sender's active policy set. A receiver with an older set fetches it.
-    Policies {
-        version: u64,
-        hash: u64,
-    },
-    /// The sender's cluster settings. The higher version wins.
-    Settings {
-        version: u64,
-        replicas: u8,
-    },
+    /// Identifies the sender's copy of the catalog. A receiver with an older one fetches it.
+    Catalog(Revision),
     /// The sender's clocks. It travels with the digests. The first one is answered at once.
     Clock(ClockReport),
     /// Generations that nodes have synced: all that the sender knows when it connects, and then its

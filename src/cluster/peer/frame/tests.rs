@@ -13,6 +13,7 @@ use ratelimit_core::types::{
 use ratelimit_engine::ClockReport;
 
 use super::{PeerFrame, consensus_frames, roster_frames};
+use crate::catalog::Revision;
 use crate::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
@@ -132,18 +133,19 @@ fn gossip_frames_match_golden_vectors() {
         counter: 9,
     };
     let generations = PeerFrame::Generations(vec![(NodeId(300), generation)]);
-    assert_golden(&generations, "060000000601ac020809");
-    let version = 3;
-    let hash = 300;
-    let replicas = 1;
-    assert_golden(&PeerFrame::Policies { version, hash }, "040000000303ac02");
-    assert_golden(&PeerFrame::Settings { version, replicas }, "03000000040301");
+    assert_golden(&generations, "060000000501ac020809");
+    let revision = Revision {
+        policies: 3,
+        settings: 1,
+        checksum: 300,
+    };
+    assert_golden(&PeerFrame::Catalog(revision), "05000000030301ac02");
     let report = ClockReport {
         boot_ms: 300,
         offset_ms: 2,
         lag_ms: Some(-1),
     };
-    assert_golden(&PeerFrame::Clock(report), "0600000005ac02040101");
+    assert_golden(&PeerFrame::Clock(report), "0600000004ac02040101");
 }
 
 #[test]

@@ -35,7 +35,7 @@ async fn concurrent_large_transfers_arrive_complete_and_in_order() {
         let mut tasks = Vec::new();
         for _ in 0..3 {
             let (request, mut chunks) = next_request(&mut one).await;
-            assert_eq!(request, SnapshotRequest::Policies);
+            assert_eq!(request, SnapshotRequest::Catalog(Vec::new()));
             tasks.push(tokio::spawn(async move {
                 for slot in Slot::all().take(8) {
                     let bytes = vec![u8::try_from(slot.number()).unwrap(); 1000];
@@ -55,7 +55,7 @@ async fn concurrent_large_transfers_arrive_complete_and_in_order() {
         }
     };
     let receive = || async {
-        let request = SnapshotRequest::Policies;
+        let request = SnapshotRequest::Catalog(Vec::new());
         let mut reader = client.fetch(NodeId(1), &request).await.unwrap();
         for expected in 0..8 {
             match reader.next().await.unwrap() {
@@ -81,20 +81,17 @@ async fn dropping_the_writer_interrupts_the_transfer() {
     let client = snapshot_client(&mut two).await;
     let sending = async {
         let (_, mut chunks) = next_request(&mut one).await;
-        chunks
-            .send(&SnapshotChunk::Policies(b"half"))
-            .await
-            .unwrap();
+        chunks.send(&SnapshotChunk::Catalog(b"half")).await.unwrap();
         drop(chunks);
     };
     let receiving = async {
         let mut reader = client
-            .fetch(NodeId(1), &SnapshotRequest::Policies)
+            .fetch(NodeId(1), &SnapshotRequest::Catalog(Vec::new()))
             .await
             .unwrap();
         loop {
             match reader.next().await {
-                Ok(Some(chunk)) => assert_eq!(chunk, SnapshotChunk::Policies(b"half")),
+                Ok(Some(chunk)) => assert_eq!(chunk, SnapshotChunk::Catalog(b"half")),
                 Ok(None) => panic!("the transfer looks complete"),
                 Err(error) => break error,
             }
@@ -106,7 +103,9 @@ async fn dropping_the_writer_interrupts_the_transfer() {
         "{error:?}"
     );
 
-    let unknown = client.fetch(NodeId(9), &SnapshotRequest::Policies).await;
+    let unknown = client
+        .fetch(NodeId(9), &SnapshotRequest::Catalog(Vec::new()))
+        .await;
     assert!(matches!(
         unknown,
         Err(SnapshotStreamError::UnknownAddress { .. })

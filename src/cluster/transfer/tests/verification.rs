@@ -60,7 +60,7 @@ async fn an_invalid_chunk_ends_the_transfer_and_only_verified_slots_are_kept() {
         ("not requested", slot_end(3, EPOCH, Some(0))),
         ("ended twice", slot_end(1, EPOCH, Some(0))),
         ("a row of another slot", rows(2, id, &row)),
-        ("policies", SnapshotChunk::Policies(b"x")),
+        ("policies", SnapshotChunk::Catalog(b"x")),
     ] {
         let send = async {
             let PeerEvent::SnapshotRequested {
@@ -78,7 +78,7 @@ async fn an_invalid_chunk_ends_the_transfer_and_only_verified_slots_are_kept() {
         let mut fetched = Vec::new();
         let receive = async {
             let reader = client
-                .fetch(NodeId(1), &SnapshotRequest::Policies)
+                .fetch(NodeId(1), &SnapshotRequest::Catalog(Vec::new()))
                 .await
                 .unwrap();
             receive_slots(

@@ -467,8 +467,8 @@ fn admin_request_encodings_are_stable() {
         ),
         (AdminRequest::Activity { max_samples: 2 }, "020000000b02"),
         (
-            AdminRequest::PolicyReplace((4, 300), "a"),
-            "060000000a04ac020161",
+            AdminRequest::PolicyReplace(vec![(4, 300)], "a"),
+            "070000000a0104ac020161",
         ),
     ];
     for (request, golden) in cases {

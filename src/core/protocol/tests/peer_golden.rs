@@ -140,7 +140,7 @@ fn snapshot_request_encodings_are_stable() {
             request(None, Some(position())),
             "0d0000000000010109ac020101ac020105",
         ),
-        (SnapshotRequest::Policies, "0100000001"),
+        (SnapshotRequest::Catalog(vec![7]), "03000000010107"),
     ];
     for (request, golden) in cases {
         assert_golden(&request, golden);
@@ -187,7 +187,7 @@ fn snapshot_chunk_encodings_are_stable() {
         (not_held, "03000000030009"),
         (busy, "020000000301"),
         (storage, "020000000302"),
-        (SnapshotChunk::Policies(b"set"), "050000000403736574"),
+        (SnapshotChunk::Catalog(b"set"), "050000000403736574"),
     ];
     for (chunk, golden) in cases {
         assert_golden_chunk(&chunk, golden);

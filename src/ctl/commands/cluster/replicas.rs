@@ -38,7 +38,7 @@ fn parse_replicas(text: &str) -> Result<u8, &'static str> {
 impl ReplicasArgs {
     pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let set = async |admin: &Admin| set_replicas(admin, self.replicas, self.yes).await;
-        let mut result = connector.with_admin(set).await?;
+        let mut result = connector.with_catalog(set).await?;
 
         let should_wait = self.replicas > 1 && !self.no_wait;
         if should_wait {
@@ -61,9 +61,8 @@ async fn set_replicas(admin: &Admin, replicas: u8, yes: bool) -> Result<Replicas
                         unavailable until it returns. Continue?";
         confirm(question, yes).await?;
     }
-    if result.changed {
-        admin.node_command(NodeCommand::Replicas(replicas)).await?;
-    }
+    // Sent even if nothing seems to change, because the node's copy may be out of date.
+    admin.node_command(NodeCommand::Replicas(replicas)).await?;
     Ok(result)
 }
 

@@ -65,7 +65,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::CostAboveLimit { .. } => "cost_above_limit",
             WireError::Overloaded { .. } => "overloaded",
             WireError::DeadlineExceeded => "deadline_exceeded",
-            WireError::Unavailable => "unavailable",
+            WireError::Unavailable | WireError::CatalogUnavailable { .. } => "unavailable",
             WireError::StorageFailed => "storage_failed",
             WireError::VersionMismatch { .. } => "version_mismatch",
             WireError::Malformed { .. } => "malformed",
@@ -81,7 +81,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::ResponseLost => "response_lost",
             WireError::CommandRefused { .. } => "command_refused",
             WireError::ReservationRequired => "reservation_required",
-            WireError::InvalidArgument { .. } => "refused",
+            WireError::InvalidArgument { .. } | WireError::PoliciesChanged { .. } => "refused",
         },
         _ => "other",
     }

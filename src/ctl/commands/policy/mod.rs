@@ -1,6 +1,7 @@
-//! `policy`: lists, exports, compares and applies the cluster's policy set.
+//! `policy`: lists, exports, compares, applies and rolls back the cluster's policy set.
 
 mod diff;
+mod history;
 mod list;
 mod version_line;
 
@@ -12,7 +13,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Subcommand;
 use diff::{ChangeKind, PolicyChange};
-use ratelimit_client::{ActivePolicies, Admin};
+use ratelimit_client::{ActivePolicies, Admin, Error};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_engine::config::PolicyFile;
 use serde::Serialize;
@@ -32,7 +33,9 @@ Examples:
   ratelimitctl policy diff limits.toml
   ratelimitctl policy apply limits.toml
   ratelimitctl policy apply limits.toml --yes
-  ratelimitctl policy apply before.toml --force
+  ratelimitctl policy history
+  ratelimitctl policy diff 6 7
+  ratelimitctl policy rollback 6
 
 The first line from `show` records the active version. `apply` refuses a file with that line if the
 policies have changed since, and updates the line after it has applied the file.
@@ -64,14 +67,33 @@ enum PolicyCommand {
     #[command(after_help = list::HELP)]
     List,
     /// Print the active policies as a limits.toml
-    Show,
-    /// Compare a file with the active policies; exits with 1 if they differ
+    Show {
+        /// Print this version from `history` instead
+        #[arg(id = "number", value_name = "VERSION")]
+        version: Option<u64>,
+    },
+    /// List the last 20 versions, with who applied them and when
+    History,
+    /// Show what applying a file or a version would change; exits with 1 if anything would
     Diff {
-        /// Policy file (limits.toml)
-        file: PathBuf,
+        /// Policy file (limits.toml), or a version from `history`
+        #[arg(value_name = "FILE|VERSION")]
+        first: PathBuf,
+        /// Show the changes from the first argument to this one instead
+        #[arg(value_name = "FILE|VERSION")]
+        second: Option<PathBuf>,
     },
     /// Replace the policies of the whole cluster with those in a file
     Apply(ApplyArgs),
+    /// Apply an earlier version again, as a new version
+    Rollback {
+        /// A version from `history` [default: the one before the active one]
+        #[arg(id = "number", value_name = "VERSION")]
+        version: Option<u64>,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -81,40 +103,100 @@ struct ApplyArgs {
     /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
-    /// Apply a file from `policy show` even if the policies have changed since, to roll back
+    /// Apply a file from `policy show` even if the policies have changed since
     #[arg(long)]
     force: bool,
 }
 
 impl PolicyArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let fetch_active = async |admin: &Admin| admin.policy_file().await;
         match self.command {
-            PolicyCommand::List => list::run(connector, output).await,
-            PolicyCommand::Show => {
-                let active = connector.with_admin(fetch_active).await?;
-                output.print(&ShowOutput {
-                    version: active.version,
-                    policies: PolicyHash(active.hash),
-                    text: version_line::remove(&active.text),
-                    file: version_line::insert(&active, &active.text),
-                })?;
-                Ok(Exit::Success)
+            PolicyCommand::List => return list::run(connector, output).await,
+            PolicyCommand::History => return history::run(connector, output).await,
+            PolicyCommand::Show { version } => {
+                let show = async |admin: &Admin| show(admin, version).await;
+                output.print(&connector.with_catalog(show).await?)?;
             }
-            PolicyCommand::Diff { file } => {
-                let file = LocalPolicies::read(&file)?;
-                let diff = file.diff(&connector.with_admin(fetch_active).await?)?;
+            PolicyCommand::Diff { first, second } => {
+                let first = DiffSide::read(&first)?;
+                let second = second.as_deref().map(DiffSide::read).transpose()?;
+                let compare = async |admin: &Admin| compare(admin, first, second).await;
+                let diff = connector.with_catalog(compare).await?;
                 output.print(&diff)?;
-                Ok(Exit::success_if(diff.changes.is_empty()))
+                return Ok(Exit::success_if(diff.changes.is_empty()));
             }
             PolicyCommand::Apply(args) => {
                 let file = LocalPolicies::read(&args.file)?;
                 let apply = async |admin: &Admin| apply(connector, admin, &file, &args).await;
-                output.print(&connector.with_admin(apply).await?)?;
-                Ok(Exit::Success)
+                output.print(&connector.with_catalog(apply).await?)?;
+            }
+            PolicyCommand::Rollback { version, yes } => {
+                let roll_back =
+                    async |admin: &Admin| roll_back(connector, admin, version, yes).await;
+                output.print(&connector.with_catalog(roll_back).await?)?;
             }
         }
+        Ok(Exit::Success)
     }
+}
+
+async fn show(admin: &Admin, version: Option<u64>) -> Result<ShowOutput, CliError> {
+    let shown = match version {
+        None => admin.policy_file().await?,
+        Some(version) => history::fetch(admin, version).await?,
+    };
+    Ok(ShowOutput {
+        version: shown.version,
+        policies: PolicyHash(shown.hash),
+        text: version_line::remove(&shown.text),
+        file: version_line::insert(&shown, &shown.text),
+    })
+}
+
+/// An argument of `diff`.
+enum DiffSide {
+    File(PolicySet),
+    Version(u64),
+}
+
+impl DiffSide {
+    /// A number is a version. A file with such a name can be written as `./7`.
+    fn read(argument: &Path) -> Result<Self, CliError> {
+        match argument.to_string_lossy().parse() {
+            Ok(version) => Ok(Self::Version(version)),
+            Err(_) => Ok(Self::File(LocalPolicies::read(argument)?.set)),
+        }
+    }
+
+    async fn into_set(self, admin: &Admin) -> Result<PolicySet, CliError> {
+        match self {
+            Self::File(set) => Ok(set),
+            Self::Version(version) => parse(&history::fetch(admin, version).await?),
+        }
+    }
+}
+
+async fn compare(
+    admin: &Admin,
+    first: DiffSide,
+    second: Option<DiffSide>,
+) -> Result<DiffOutput, CliError> {
+    let active = admin.policy_file().await?;
+    let first = first.into_set(admin).await?;
+    let changes = match second {
+        Some(second) => diff::diff(&first, &second.into_set(admin).await?),
+        None => diff::diff(&parse(&active)?, &first),
+    };
+    Ok(DiffOutput::new(&active, changes))
+}
+
+/// Parses policies that come from the cluster.
+fn parse(policies: &ActivePolicies) -> Result<PolicySet, CliError> {
+    let name = format!("version {}", policies.version);
+    let parsed = PolicyFile::parse(&name, &policies.text).map_err(|error| {
+        CliError::internal(error).hint("the node may run a newer version than ratelimitctl")
+    })?;
+    Ok(parsed.value)
 }
 
 async fn apply(
@@ -124,32 +206,64 @@ async fn apply(
     args: &ApplyArgs,
 ) -> Result<DiffOutput, CliError> {
     let active = admin.policy_file().await?;
-    let diff = file.diff(&active)?;
-    if diff.changes.is_empty() {
-        return Ok(diff);
-    }
-
-    if !args.force {
+    let changes = diff::diff(&parse(&active)?, &file.set);
+    if !args.force && !changes.is_empty() {
         file.check_not_stale(&active)?;
     }
-    if !args.yes {
-        output::eprint_line(diff.to_plain_text(None).trim_end());
-    }
-    confirm("Apply these changes to the whole cluster?", args.yes).await?;
 
-    // Compare-and-swap: someone else may have applied a set during the prompt.
     let text = version_line::remove(&file.text);
-    let applied = admin.replace_policies(&active, &text).await?;
+    let (applied, diff) = replace(connector, admin, &active, &text, changes, args.yes).await?;
+    if diff.applied {
+        file.record_version(&applied);
+    }
+    Ok(diff)
+}
+
+async fn roll_back(
+    connector: &Connector,
+    admin: &Admin,
+    version: Option<u64>,
+    yes: bool,
+) -> Result<DiffOutput, CliError> {
+    let active = admin.policy_file().await?;
+    let previous = active.version.saturating_sub(1);
+    let target = history::fetch(admin, version.unwrap_or(previous)).await?;
+    let changes = diff::diff(&parse(&active)?, &parse(&target)?);
+    let (_, diff) = replace(connector, admin, &active, &target.text, changes, yes).await?;
+    Ok(diff)
+}
+
+/// Replaces the `active` policies with `text`, once the user has confirmed the `changes`.
+async fn replace(
+    connector: &Connector,
+    admin: &Admin,
+    active: &ActivePolicies,
+    text: &str,
+    changes: Vec<PolicyChange>,
+    yes: bool,
+) -> Result<(ActivePolicies, DiffOutput), CliError> {
+    let diff = DiffOutput::new(active, changes);
+    if !diff.changes.is_empty() {
+        if !yes {
+            output::eprint_line(diff.to_plain_text(None).trim_end());
+        }
+        confirm("Apply these changes to the whole cluster?", yes).await?;
+    }
+
+    // Sent even without changes, because the node's copy may be out of date.
+    let applied = admin
+        .replace_policies(active, text)
+        .await
+        .map_err(explain_failure)?;
+    if applied.version == active.version {
+        return Ok((applied, diff));
+    }
 
     // The set is applied, so a failure to query a node no longer fails the command.
     let wait = async |cluster: &mut ClusterClient<'_>| {
         wait_for_propagation(cluster, PolicyHash(applied.hash)).await
     };
     let outdated = ClusterClient::scope(connector, wait).await;
-    if let Ok(active) = admin.policy_file().await {
-        check_not_superseded(&applied, &active)?;
-    }
-    file.record_version(&applied);
 
     if !outdated.is_empty() {
         let names = outdated.iter().map(|node| {
@@ -157,7 +271,7 @@ async fn apply(
             format!("{}{suffix}", node.id)
         });
         output::eprint_line(&format!(
-            "note: not yet active on {}; the change reaches them by gossip",
+            "note: not yet active on {}; they fetch the change from any node that has it",
             join(names, ", ")
         ));
     }
@@ -168,26 +282,22 @@ async fn apply(
         );
     }
 
-    Ok(DiffOutput {
-        version: applied.version,
-        policies: PolicyHash(applied.hash),
+    let diff = DiffOutput {
         applied: true,
-        changes: diff.changes,
-        changes_already_shown: !args.yes,
-    })
+        changes_already_shown: !yes,
+        ..DiffOutput::new(&applied, diff.changes)
+    };
+    Ok((applied, diff))
 }
 
-/// Two sets that are applied concurrently on different nodes both succeed at first, and one then
-/// wins everywhere. Fails if ours has lost.
-fn check_not_superseded(applied: &ActivePolicies, active: &ActivePolicies) -> Result<(), CliError> {
-    if active.version == applied.version && active.hash == applied.hash {
-        return Ok(());
+fn explain_failure(error: Error) -> CliError {
+    if !error.may_have_counted() {
+        return error.into();
     }
-    let version = active.version;
-    let message =
-        format!("another policy set was applied concurrently and won (version {version})");
-    Err(CliError::message(Exit::Rejected, message)
-        .hint("compare it with yours using `policy diff`"))
+    CliError::from(error).hint(
+        "the change may have been applied; it is safe to run `policy apply` again, or to \
+         roll back to the same version number",
+    )
 }
 
 async fn will_revert_to_own_file(admin: &Admin) -> bool {
@@ -312,19 +422,6 @@ impl LocalPolicies {
         };
         output::eprint_line(&note);
     }
-
-    fn diff(&self, active: &ActivePolicies) -> Result<DiffOutput, CliError> {
-        let current = PolicyFile::parse("active policies", &active.text).map_err(|error| {
-            CliError::internal(error).hint("the node may run a newer version than ratelimitctl")
-        })?;
-        Ok(DiffOutput {
-            version: active.version,
-            policies: PolicyHash(active.hash),
-            applied: false,
-            changes: diff::diff(&current.value, &self.set),
-            changes_already_shown: false,
-        })
-    }
 }
 
 #[derive(Debug, Serialize)]
@@ -344,7 +441,7 @@ impl Render for ShowOutput {
     }
 }
 
-/// The output of `diff` and `apply`. `version` and `policies` identify the set that is now active.
+/// The output of `diff`, `apply` and `rollback`. `version` and `policies` identify the active set.
 #[derive(Debug, Serialize)]
 struct DiffOutput {
     version: u64,
@@ -356,11 +453,23 @@ struct DiffOutput {
     changes_already_shown: bool,
 }
 
+impl DiffOutput {
+    const fn new(active: &ActivePolicies, changes: Vec<PolicyChange>) -> Self {
+        Self {
+            version: active.version,
+            policies: PolicyHash(active.hash),
+            applied: false,
+            changes,
+            changes_already_shown: false,
+        }
+    }
+}
+
 impl Render for DiffOutput {
     fn render(&self, page: &mut Page) {
         let version = format!("{} ({})", self.version, self.policies);
         if self.changes.is_empty() {
-            page.line(&format!("no difference from the active version {version}"));
+            page.line(&format!("no difference; the active version is {version}"));
         }
         if !self.changes_already_shown {
             for change in &self.changes {
@@ -418,20 +527,6 @@ mod tests {
     }
 
     #[test]
-    fn losing_to_a_concurrent_apply_is_an_error() {
-        let set = |version, hash| ActivePolicies {
-            version,
-            hash,
-            ..ActivePolicies::default()
-        };
-        assert!(check_not_superseded(&set(5, 7), &set(5, 7)).is_ok());
-        for winner in [set(5, 8), set(6, 1)] {
-            let error = check_not_superseded(&set(5, 7), &winner).unwrap_err();
-            assert!(error.to_string().contains("concurrently"), "{error}");
-        }
-    }
-
-    #[test]
     fn changes_are_listed_under_their_policies() {
         let change = |policy: Option<&str>, change, detail: &str| PolicyChange {
             policy: policy.map(str::to_owned),
@@ -470,7 +565,7 @@ mod tests {
         diff.changes.clear();
         assert_eq!(
             diff.to_plain_text(None),
-            "no difference from the active version 4 (abcd0000)\n"
+            "no difference; the active version is 4 (abcd0000)\n"
         );
     }
 }

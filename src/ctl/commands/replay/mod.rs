@@ -16,12 +16,11 @@ use ratelimit_core::policy::{LimitKind, Limits, TimeZone};
 use ratelimit_core::types::SlotTime;
 use ratelimit_engine::algorithm::{KeyState, LimitContext};
 use serde::Serialize;
-use time::OffsetDateTime;
 use traffic::Traffic;
 
 use super::check::limits_from_flags;
 use crate::error::{CliError, Exit};
-use crate::format::{escape_truncated, number, with_percent};
+use crate::format::{escape_truncated, format_utc, number, with_percent};
 use crate::output::{Column, GREEN, Output, Page, RED, Render};
 
 const HELP: &str = r#"Examples:
@@ -237,13 +236,6 @@ impl Render for ReplayOutput {
         });
         page.table(&columns, rows);
     }
-}
-
-/// Formats a Unix time as `2015-05-17 10:05:03 UTC`.
-fn format_utc(unix_ms: u64) -> String {
-    let time = OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_millis(unix_ms);
-    let (hour, minute, second) = time.to_hms();
-    format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! Reads and replaces the cluster's policy file, with an entity tag against lost updates.
+//! Reads and replaces the cluster's policy file, with an entity tag against lost updates, and
+//! reads its earlier versions.
 
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
-use http::HeaderMap;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
+use http::{HeaderMap, StatusCode};
 use ratelimit_core::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::config::{ConfigError, PolicyFile, Severity};
@@ -11,9 +12,12 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::{ApiRequest, ApiResult};
-use crate::http::bodies::{PolicyErrorBody, PolicyErrorsBody};
+use crate::http::bodies::{
+    PolicyErrorBody, PolicyErrorsBody, PolicyHistoryBody, PolicyVersionBody,
+};
 use crate::http::openapi::RestOperation as _;
 use crate::http::problem::{ApiError, PROBLEM_JSON, Problem};
+use crate::http::response;
 use crate::openapi::Document;
 
 const TOML: &str = "application/toml";
@@ -21,8 +25,10 @@ const TOML: &str = "application/toml";
 /// `GET /v1/policies`.
 pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
-    let active = execute(&request, &AdminRequest::ActivePolicies).await?;
-    Ok(policy_file(active))
+    match execute(&request, &AdminRequest::ActivePolicies).await? {
+        AdminResponse::ActivePolicies(active) => Ok(policy_file(active)),
+        other => unexpected(&other),
+    }
 }
 
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
@@ -30,8 +36,7 @@ pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
     request.caller.may_administer_all()?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
-    let active = execute(&request, &AdminRequest::ActivePolicies).await?;
-    check_precondition(&request.headers, &active)?;
+    let expected = expected_versions(&request.headers)?;
     let text = match std::str::from_utf8(body.bytes()) {
         Ok(text) => text,
         Err(error) => return Ok(rejection(&format!("the file is not UTF-8: {error}"))),
@@ -52,66 +57,98 @@ pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
         Ok(_) => {}
     }
 
-    let replace = AdminRequest::PolicyReplace((active.version, active.hash), text);
-    match execute(&request, &replace).await {
-        Ok(applied) => Ok(policy_file(applied)),
+    // This node's copy may be out of date, so the precondition travels with the change.
+    let change = match expected {
+        Some(expected) => AdminRequest::PolicyReplace(expected, text),
+        None => AdminRequest::PolicyApply(text),
+    };
+    match execute(&request, &change).await {
+        Ok(AdminResponse::Applied { active, .. }) => Ok(policy_file(active)),
+        Ok(other) => unexpected(&other),
         Err(WireError::Malformed { reason }) => Ok(rejection(&reason)),
-        Err(error @ WireError::CommandRefused { .. }) => {
-            // If another change was applied meanwhile, report that as a failed precondition.
-            let active = execute(&request, &AdminRequest::ActivePolicies).await?;
-            check_precondition(&request.headers, &active)?;
-            Err(error.into())
-        }
         Err(error) => Err(error.into()),
     }
+}
+
+/// `GET /v1/policies/history`.
+pub(in crate::http) async fn history(request: ApiRequest) -> ApiResult {
+    request.caller.may_administer_all()?;
+    let history = match execute(&request, &AdminRequest::PolicyHistory).await? {
+        AdminResponse::PolicyHistory(history) => history,
+        other => unexpected(&other),
+    };
+    let versions = history.into_iter().map(|entry| PolicyVersionBody {
+        version: entry.version,
+        etag: entity_tag(&entry.tag()),
+        applied_at_ms: entry.applied_at_ms,
+        applied_by: entry.applied_by,
+    });
+    let body = PolicyHistoryBody {
+        versions: versions.collect(),
+    };
+    Ok(response::json(StatusCode::OK, &body).map(Body::from))
+}
+
+/// `GET /v1/policies/history/{version}`.
+pub(in crate::http) async fn version(request: ApiRequest) -> ApiResult {
+    request.caller.may_administer_all()?;
+    let not_found = || {
+        Problem::NotFound
+            .with_detail("the cluster has no text of this version; see /v1/policies/history")
+    };
+    let version = request.path_after("/v1/policies/history/");
+    let version = version.parse().map_err(|_| not_found())?;
+    let text = match execute(&request, &AdminRequest::PolicyText(version)).await? {
+        AdminResponse::PolicyText(text) => text.ok_or_else(not_found)?,
+        other => unexpected(&other),
+    };
+    Ok(([(CONTENT_TYPE, TOML), (CACHE_CONTROL, "no-store")], text).into_response())
 }
 
 async fn execute(
     request: &ApiRequest,
     command: &AdminRequest<'_>,
-) -> Result<ActivePolicies, WireError> {
-    match request
-        .api
-        .dispatcher
-        .backend()
-        .admin(command, &request.actor())
-        .await
-    {
-        AdminResponse::ActivePolicies(active) | AdminResponse::Applied(active) => Ok(active),
+) -> Result<AdminResponse, WireError> {
+    let backend = request.api.dispatcher.backend();
+    match backend.admin(command, &request.actor()).await {
         AdminResponse::Failed(error) => Err(error),
-        other => unreachable!("{other:?} does not answer a request about the policy file"),
+        response => Ok(response),
     }
 }
 
-fn entity_tag(active: &ActivePolicies) -> String {
-    format!("\"{}\"", active.tag())
+fn unexpected(response: &AdminResponse) -> ! {
+    unreachable!("{response:?} does not answer the request about the policy file")
 }
 
-/// Evaluates `If-Match` (RFC 9110, section 13.1.1).
-fn check_precondition(headers: &HeaderMap, active: &ActivePolicies) -> Result<(), ApiError> {
+fn entity_tag(tag: &str) -> String {
+    format!("\"{tag}\"")
+}
+
+/// Reads `If-Match` (RFC 9110, section 13.1.1) as versions and hashes, or as `None` for `*`. Weak
+/// and foreign tags match nothing, and are left out.
+fn expected_versions(headers: &HeaderMap) -> Result<Option<Vec<(u64, u64)>>, ApiError> {
     if !headers.contains_key(IF_MATCH) {
         return Err(Problem::IfMatchRequired.with_detail(
             "send If-Match with the ETag of GET /v1/policies, or `*` to replace any version",
         ));
     }
-    let current = entity_tag(active);
-    let matches = headers
-        .get_all(IF_MATCH)
-        .into_iter()
-        .flat_map(|value| value.as_bytes().split(|&byte| byte == b','))
-        .map(<[u8]>::trim_ascii)
-        .any(|tag| tag == b"*" || tag == current.as_bytes());
-    if matches {
-        return Ok(());
+    let values = headers.get_all(IF_MATCH).into_iter();
+    let tags: Vec<&str> = values
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .map(str::trim)
+        .collect();
+    if tags.contains(&"*") {
+        return Ok(None);
     }
-    Err(Problem::PoliciesChanged.with_detail(format!(
-        "the active policies have the ETag {current}; get them again and repeat your change"
-    )))
+
+    let parse = |tag: &str| ActivePolicies::parse_tag(tag.strip_prefix('"')?.strip_suffix('"')?);
+    Ok(Some(tags.into_iter().filter_map(parse).collect()))
 }
 
 fn policy_file(active: ActivePolicies) -> Response {
     let headers = [(CONTENT_TYPE, TOML), (CACHE_CONTROL, "no-store")];
-    (headers, [(ETAG, entity_tag(&active))], active.text).into_response()
+    (headers, [(ETAG, entity_tag(&active.tag()))], active.text).into_response()
 }
 
 fn syntax_errors(error: &ConfigError) -> Response {
@@ -154,6 +191,26 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .response(200, "The active policy file")
         .content::<String>(TOML)
         .header::<String>("ETag", "Identifies this version, for If-Match.");
+
+    document
+        .operation("get", "/v1/policies/history", "getPolicyHistory")
+        .summary("List the last 20 versions of the policy file")
+        .admin_token()
+        .json_response::<PolicyHistoryBody>(200, "The versions, newest first");
+
+    document
+        .operation("get", "/v1/policies/history/{version}", "getPolicyVersion")
+        .summary("Read a version of the policy file")
+        .admin_token()
+        .path_parameter("version", "A version from the history.")
+        .response(200, "The policy file of that version")
+        .content::<String>(TOML)
+        .problems(&[
+            Problem::NotFound,
+            Problem::Unavailable,
+            Problem::StorageFailed,
+            Problem::ResponseLost,
+        ]);
 
     let if_match = json!({
         "name": "If-Match",

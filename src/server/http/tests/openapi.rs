@@ -258,6 +258,12 @@ async fn statuses_and_problems_of_a_real_node_are_documented() {
         ("/v1/cluster", "GET /v1/cluster", 200),
         ("/v1/hot-keys", "GET /v1/hot-keys", 200),
         ("/v1/policies", "GET /v1/policies", 200),
+        ("/v1/policies/history", "GET /v1/policies/history", 200),
+        (
+            "/v1/policies/history/{version}",
+            "GET /v1/policies/history/1",
+            200,
+        ),
         ("/v1/policies", "PUT /v1/policies", 422),
     ] {
         send(path, start, json!({}), status).await;

@@ -62,6 +62,37 @@ async fn one_of_several_concurrent_changes_wins() {
 }
 
 #[tokio::test]
+async fn the_last_twenty_versions_are_kept() {
+    let node = TestNode::start(POLICIES);
+    // Version 2 takes several commits, and version 23 reuses its rows.
+    let text = |version: usize| {
+        let padding = " ".repeat(if version % 10 == 2 { 300_000 } else { 0 });
+        format!("#{padding}\npolicy.api.limit = \"{version}/min\"")
+    };
+    for version in 2..=24 {
+        assert_eq!(put(&node, "*", &text(version)).await.status, 200);
+    }
+
+    let history = node.send("GET /v1/policies/history", &[ADMIN]).await.json();
+    let entries = history["versions"].as_array().unwrap();
+    assert_eq!(entries.len(), 20);
+    assert_eq!(entries[0]["etag"], get(&node).await.0);
+    for (entry, version) in entries.iter().zip((5..=24).rev()) {
+        assert_eq!(entry["version"], version);
+        let request = format!("GET /v1/policies/history/{version}");
+        let reply = node.send(&request, &[ADMIN]).await;
+        assert!(reply.body == text(version).as_bytes(), "version {version}");
+    }
+    for unknown in ["4", "25", "latest"] {
+        let request = format!("GET /v1/policies/history/{unknown}");
+        assert_eq!(node.send(&request, &[ADMIN]).await.status, 404);
+    }
+    for request in ["GET /v1/policies/history", "GET /v1/policies/history/24"] {
+        assert_eq!(node.send(request, &[]).await.status, 401);
+    }
+}
+
+#[tokio::test]
 async fn invalid_file_is_rejected_with_all_errors() {
     let node = TestNode::start(POLICIES);
     let before = get(&node).await;

@@ -1,0 +1,276 @@
+//! What a catalog contains.
+
+use std::sync::Arc;
+
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::admin::{ActivePolicies, PolicyVersion};
+use ratelimit_core::types::NodeId;
+use ratelimit_engine::clock;
+use ratelimit_engine::config::{ConfigError, PolicyFile, render_policies};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The versions of the policies that are kept, including the active one.
+pub(super) const MAX_VERSIONS: usize = 20;
+
+/// The longest text that nodes can send to each other. A single node may use a longer file.
+pub(crate) const MAX_POLICY_TEXT_BYTES: usize = 1024 * 1024 - 1024;
+
+/// Longer names are truncated, so that the head fits in one row.
+const MAX_AUTHOR_CHARS: usize = 128;
+
+/// With two replicas, losing either would stop all grants.
+pub(super) const REPLICA_COUNTS: [u8; 2] = [1, 3];
+
+/// A valid `limits.toml`.
+#[derive(Debug, Clone)]
+pub(super) struct ParsedPolicies {
+    pub(super) text: Arc<str>,
+    pub(super) set: Arc<PolicySet>,
+    /// Of the set's canonical rendering, so comments and formatting do not affect it. Never 0.
+    pub(super) hash: u64,
+}
+
+impl ParsedPolicies {
+    /// `name` is the file name for diagnostics.
+    pub(super) fn parse(name: &str, text: &str) -> Result<Self, ConfigError> {
+        let set = PolicyFile::parse(name, text)?.value;
+        Ok(Self {
+            text: text.into(),
+            // In the roster, 0 means "unknown".
+            hash: xxh3_64(render_policies(&set).as_bytes()).max(1),
+            set: Arc::new(set),
+        })
+    }
+
+    pub(super) fn from_set(set: &PolicySet) -> Result<Self, ConfigError> {
+        Self::parse("the policies", &render_policies(set))
+    }
+}
+
+/// Where a version of the policies comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Author {
+    /// The name of a certificate or token.
+    Admin(String),
+    /// The policy file of this node.
+    File(NodeId),
+    Restore,
+}
+
+impl Author {
+    pub(super) fn admin(name: &str) -> Self {
+        Self::Admin(name.chars().take(MAX_AUTHOR_CHARS).collect())
+    }
+
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Admin(name) => name,
+            Self::File(_) => "policy file",
+            Self::Restore => "restore",
+        }
+    }
+}
+
+/// Describes one version of the policies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VersionEntry {
+    pub(super) version: u64,
+    /// [`ParsedPolicies::hash`] on the node that created the version. Another release may render
+    /// the set differently, and nodes of both releases must still agree.
+    pub(super) hash: u64,
+    text_checksum: u64,
+    applied_at_ms: u64,
+    pub(super) author: Author,
+}
+
+impl VersionEntry {
+    fn new(version: u64, policies: &ParsedPolicies, author: Author) -> Self {
+        Self {
+            version,
+            hash: policies.hash,
+            text_checksum: xxh3_64(policies.text.as_bytes()),
+            applied_at_ms: clock::wall_now_ms(),
+            author,
+        }
+    }
+
+    pub(super) fn has_text(&self, text: &[u8]) -> bool {
+        xxh3_64(text) == self.text_checksum
+    }
+}
+
+/// Identifies a catalog.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Revision {
+    pub(crate) policies: u64,
+    pub(crate) settings: u64,
+    /// Of the head. It tells apart two catalogs that got the same numbers because data was lost.
+    pub(crate) checksum: u64,
+}
+
+impl Revision {
+    pub(crate) fn is_newer_than(self, other: Self) -> bool {
+        (self.policies, self.settings) > (other.policies, other.settings)
+    }
+
+    pub(super) fn conflicts_with(self, other: Self) -> bool {
+        self != other && !self.is_newer_than(other) && !other.is_newer_than(self)
+    }
+}
+
+/// Everything in the catalog except the texts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Head {
+    pub(super) active: VersionEntry,
+    /// Newest first.
+    earlier: Vec<VersionEntry>,
+    settings_version: u64,
+    replicas: u8,
+}
+
+impl Head {
+    pub(super) fn revision(&self) -> Revision {
+        Revision {
+            policies: self.active.version,
+            settings: self.settings_version,
+            checksum: xxh3_64(&encode(self)),
+        }
+    }
+
+    /// Newest first.
+    pub(super) fn versions(&self) -> impl Iterator<Item = &VersionEntry> {
+        std::iter::once(&self.active).chain(&self.earlier)
+    }
+
+    pub(super) fn find(&self, version: u64) -> Option<&VersionEntry> {
+        self.versions().find(|entry| entry.version == version)
+    }
+}
+
+/// A [`Catalog`] as it is stored in a node's copy and sent to peers.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RawCatalog {
+    pub(super) head: Head,
+    pub(super) text: String,
+}
+
+impl RawCatalog {
+    /// Fails if the text uses settings from a newer release.
+    pub(super) fn parse(self) -> Result<Catalog, ConfigError> {
+        // The error is logged, so it must not quote the text.
+        let policies = ParsedPolicies::parse("the cluster's policies", &self.text)
+            .map_err(ConfigError::without_excerpts)?;
+        Ok(Catalog {
+            head: self.head,
+            policies,
+        })
+    }
+}
+
+/// One revision of the catalog, with the text of its active policies.
+#[derive(Debug, Clone)]
+pub struct Catalog {
+    head: Head,
+    policies: ParsedPolicies,
+}
+
+impl Catalog {
+    /// A catalog without a history.
+    pub(super) fn new(
+        version: u64,
+        policies: ParsedPolicies,
+        author: Author,
+        replicas: u8,
+    ) -> Self {
+        let head = Head {
+            active: VersionEntry::new(version, &policies, author),
+            earlier: Vec::new(),
+            settings_version: 0,
+            replicas,
+        };
+        Self { head, policies }
+    }
+
+    /// The next revision, with a new version of the policies.
+    pub(super) fn with_policies(&self, policies: ParsedPolicies, author: Author) -> Self {
+        let committed = self.head.versions().filter(|entry| entry.version > 0);
+        let head = Head {
+            active: VersionEntry::new(self.version().saturating_add(1), &policies, author),
+            earlier: committed.take(MAX_VERSIONS - 1).cloned().collect(),
+            ..self.head
+        };
+        Self { head, policies }
+    }
+
+    /// The next revision, with this replica count.
+    pub(super) fn with_replicas(&self, replicas: u8) -> Self {
+        let mut next = self.clone();
+        next.head.settings_version = self.head.settings_version.saturating_add(1);
+        next.head.replicas = replicas;
+        next
+    }
+
+    /// The version of the active policies. A joining node uses its own file as version 0, and takes
+    /// no slots, until it has fetched a copy.
+    pub const fn version(&self) -> u64 {
+        self.head.active.version
+    }
+
+    pub(crate) const fn policy_hash(&self) -> u64 {
+        self.head.active.hash
+    }
+
+    /// The desired replicas per slot. A cluster with too few nodes has fewer.
+    pub const fn replicas(&self) -> u8 {
+        self.head.replicas
+    }
+
+    pub(crate) fn revision(&self) -> Revision {
+        self.head.revision()
+    }
+
+    pub fn active_policies(&self) -> ActivePolicies {
+        ActivePolicies {
+            version: self.version(),
+            hash: self.policy_hash(),
+            text: self.policies.text.as_ref().to_owned(),
+        }
+    }
+
+    /// Newest first.
+    pub(crate) fn history(&self) -> Vec<PolicyVersion> {
+        let describe = |entry: &VersionEntry| PolicyVersion {
+            version: entry.version,
+            hash: entry.hash,
+            applied_at_ms: entry.applied_at_ms,
+            applied_by: entry.author.name().to_owned(),
+        };
+        self.head.versions().map(describe).collect()
+    }
+
+    /// Whether the active policies come from a backup.
+    pub(super) fn is_restored(&self) -> bool {
+        self.head.active.author == Author::Restore
+    }
+
+    pub(super) const fn head(&self) -> &Head {
+        &self.head
+    }
+
+    pub(super) const fn policies(&self) -> &ParsedPolicies {
+        &self.policies
+    }
+
+    pub(super) fn to_raw(&self) -> RawCatalog {
+        RawCatalog {
+            head: self.head.clone(),
+            text: self.policies.text.as_ref().to_owned(),
+        }
+    }
+}
+
+/// Rows, metadata and connections have their own checksums and format versions.
+pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("a vector grows as needed")
+}

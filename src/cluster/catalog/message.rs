@@ -1,0 +1,74 @@
+//! What nodes ask each other about the catalog. Variants are encoded by position.
+
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::contents::{Author, RawCatalog};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Reads the receiver's copy. All other requests are for the owner of the catalog's slot.
+    Copy,
+    /// Reads the text of a version.
+    Text(u64),
+    SetPolicies(PolicyChange),
+    SetReplicas(u8),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PolicyChange {
+    pub(super) text: String,
+    pub(super) author: Author,
+    /// The active policies must have one of these versions and hashes.
+    pub(super) expected: Option<Vec<(u64, u64)>>,
+    /// For a followed file, the last version that it matched. See [`super::file::is_catching_up`].
+    pub(super) file_matched: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Response {
+    /// A committed catalog, and what the request did to it.
+    Catalog(RawCatalog, Outcome),
+    Text(Option<String>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Outcome {
+    Changed,
+    /// There was nothing to change.
+    Unchanged,
+    /// A condition of the change does not hold.
+    Conflict,
+}
+
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub(super) enum RequestError {
+    /// The request has had no effect, and may succeed later.
+    #[error(transparent)]
+    Blocked(#[from] Obstacle),
+    #[error(transparent)]
+    Failed(#[from] WireError),
+}
+
+/// Why the catalog's slot is out of service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error(
+        "the policies and settings are stored in slot 0, whose owner, node {0}, is unreachable; \
+         start or reconnect it, or run `ratelimitctl node remove` if it is gone for good"
+    )]
+    OwnerUnreachable(NodeId),
+    #[error(
+        "the policies and settings are stored in slot 0, which is moving or has no quorum; try \
+         again, and see `ratelimitctl cluster status` if this persists"
+    )]
+    NoQuorum,
+    #[error(
+        "slot 0 has lost data, and node {0} may have the newest copy of the policies; start or \
+         reconnect it, or run `ratelimitctl node remove` if it is gone for good"
+    )]
+    CopyMissing(NodeId),
+    #[error("earlier changes are still in progress; try again")]
+    Busy,
+}

@@ -1,0 +1,37 @@
+//! The catalog: the cluster's policies, their history, and the replica count.
+//!
+//! It is stored in the system rows of slot 0, which is replicated and fails over like any other.
+//! Every node also has a durable *copy*, which is what it enforces, so checks never depend on that
+//! slot.
+//!
+//! A change takes these steps:
+//!
+//! 1. The node that receives it passes it to the slot's owner ([`service`]).
+//! 2. The owner makes sure that it still owns the slot, and compares the versions ([`owner`]).
+//! 3. It commits the text, and then the head row that refers to it ([`rows`]).
+//! 4. Once a quorum has synced the head, the owner replaces its [`copy`], and responds.
+//! 5. Nodes announce the revisions of their copies, and fetch a newer one from any peer.
+//!
+//! **Invariant**: a copy is made only of a committed catalog, and is replaced only by a newer one.
+//! The exception is the first copy of a new cluster, whose only node seeds the slot from it.
+//!
+//! [`contents`] and [`message`] have the data. [`file`](mod@file) decides when the node's own
+//! policy file is applied.
+
+mod contents;
+mod copy;
+mod file;
+mod message;
+mod owner;
+mod rows;
+mod service;
+#[cfg(test)]
+mod tests;
+
+pub use self::contents::Catalog;
+#[cfg(test)]
+pub(crate) use self::contents::MAX_POLICY_TEXT_BYTES;
+pub(crate) use self::contents::Revision;
+pub(crate) use self::file::ClusterSize;
+pub use self::file::PolicyFileState;
+pub use self::service::CatalogService;

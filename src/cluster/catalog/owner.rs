@@ -1,0 +1,262 @@
+//! What the owner of the catalog's slot does: compare and set, one change at a time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::spawn_blocking;
+use ratelimit_core::types::NodeId;
+use ratelimit_engine::Engine;
+use tokio::time::timeout;
+
+use super::contents::{
+    Author, Catalog, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog, Revision,
+};
+use super::copy::{self, LocalCopy};
+use super::file::{NO_POLICIES_MESSAGE, is_catching_up};
+use super::message::{Obstacle, Outcome, PolicyChange, RequestError};
+use super::rows::{CatalogRows, WriteError};
+
+/// How long a change waits for earlier ones.
+const TURN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Every method is cancel safe: the next change, or [`CatalogOwner::reconcile`], finishes a write
+/// that was interrupted.
+#[derive(Debug)]
+pub(super) struct CatalogOwner {
+    engine: Arc<Engine>,
+    copy: Arc<LocalCopy>,
+    /// Held from reading the head until the next one is installed.
+    turn: tokio::sync::Mutex<()>,
+    /// The other members, with the revision that each has announced on its current connection.
+    peers: Mutex<BTreeMap<NodeId, Option<Revision>>>,
+}
+
+impl CatalogOwner {
+    pub(super) fn new(engine: &Arc<Engine>, copy: &Arc<LocalCopy>) -> Self {
+        Self {
+            engine: Arc::clone(engine),
+            copy: Arc::clone(copy),
+            turn: tokio::sync::Mutex::new(()),
+            peers: Mutex::default(),
+        }
+    }
+
+    pub(super) fn set_peers(&self, members: impl Iterator<Item = NodeId>) {
+        let mut peers = self.peers.lock();
+        let with_revision = |node| (node, peers.get(&node).copied().flatten());
+        *peers = members.map(with_revision).collect();
+    }
+
+    pub(super) fn set_peer_revision(&self, peer: NodeId, revision: Option<Revision>) {
+        if let Some(known) = self.peers.lock().get_mut(&peer) {
+            *known = revision;
+        }
+    }
+
+    pub(super) async fn set_policies(
+        &self,
+        change: &PolicyChange,
+    ) -> Result<(Catalog, Outcome), RequestError> {
+        let policies = parse(&change.text).await?;
+        let (_turn, rows) = self.take_turn().await?;
+        let current = self.read_committed(&rows).await?;
+
+        let outcome = evaluate(&current, change, &policies)?;
+        if outcome != Outcome::Changed {
+            return Ok((current, outcome));
+        }
+
+        let next = current.with_policies(policies, change.author.clone());
+        rows.write_text(next.version(), &change.text).await?;
+        self.commit_change(&rows, &next).await?;
+        if current.policies().text.len() > MAX_POLICY_TEXT_BYTES {
+            // Nobody could roll back to so long a text, and twenty of them would fill the memory.
+            rows.write_text(current.version(), "").await.ok();
+        }
+        Ok((next, outcome))
+    }
+
+    pub(super) async fn set_replicas(
+        &self,
+        replicas: u8,
+    ) -> Result<(Catalog, Outcome), RequestError> {
+        if !REPLICA_COUNTS.contains(&replicas) {
+            let reason = format!(
+                "the replica count must be 1 or 3, not {replicas}: with 2, losing either replica \
+                 stops all grants"
+            );
+            return Err(WireError::CommandRefused { reason }.into());
+        }
+
+        let (_turn, rows) = self.take_turn().await?;
+        let current = self.read_committed(&rows).await?;
+        if current.replicas() == replicas {
+            return Ok((current, Outcome::Unchanged));
+        }
+        let next = current.with_replicas(replicas);
+        self.commit_change(&rows, &next).await?;
+        Ok((next, Outcome::Changed))
+    }
+
+    /// The text of a committed version, if it is kept.
+    pub(super) async fn text(&self, version: u64) -> Result<Option<String>, RequestError> {
+        let (_turn, rows) = self.take_turn().await?;
+        let current = self.read_committed(&rows).await?;
+        let text = current
+            .head()
+            .find(version)
+            .and_then(|entry| rows.text(entry));
+        // A slot that has moved away takes its rows along.
+        if !rows.is_still_served() {
+            return Err(Obstacle::NoQuorum.into());
+        }
+        Ok(text)
+    }
+
+    /// Brings the slot and the copies into agreement, if this node serves the slot. That activates
+    /// a change whose writer has died, and seeds a slot that is new or has lost data.
+    pub(super) async fn reconcile(&self) -> Result<(), RequestError> {
+        let Some(rows) = CatalogRows::open(&self.engine) else {
+            return Ok(());
+        };
+        let copy = self.copy.current();
+        if rows.head().as_ref() == Some(copy.head()) && !self.has_conflicting_copy(&copy) {
+            return Ok(());
+        }
+
+        let (_turn, rows) = self.take_turn().await?;
+        self.read_committed(&rows).await.map(drop)
+    }
+
+    async fn take_turn(
+        &self,
+    ) -> Result<(tokio::sync::MutexGuard<'_, ()>, CatalogRows<'_>), RequestError> {
+        let turn = timeout(TURN_TIMEOUT, self.turn.lock())
+            .await
+            .map_err(|_| Obstacle::Busy)?;
+        if self.engine.fail_stop().is_tripped() {
+            return Err(WireError::StorageFailed.into());
+        }
+        let rows = CatalogRows::open(&self.engine).ok_or(Obstacle::NoQuorum)?;
+        Ok((turn, rows))
+    }
+
+    /// Returns the latest committed catalog, and installs it.
+    ///
+    /// Reading the head is not enough. It may come from a write that never reached a quorum, and
+    /// this node may have been replaced as the owner without knowing. Writing it back settles both,
+    /// as in the read of Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing
+    /// Systems", 1995.
+    async fn read_committed(&self, rows: &CatalogRows<'_>) -> Result<Catalog, RequestError> {
+        let latest = self.find_latest(rows).await?;
+        if rows.text(&latest.head().active).is_none() {
+            rows.write_text(latest.version(), &latest.policies().text)
+                .await?;
+        }
+        rows.write_head(latest.head()).await?;
+        self.copy.install(&latest).await?;
+        Ok(latest)
+    }
+
+    /// Returns the catalog in the slot, or the newest copy if the slot has lost it.
+    async fn find_latest(&self, rows: &CatalogRows<'_>) -> Result<Catalog, RequestError> {
+        let stored = rows.head().and_then(|head| {
+            let text = rows.text(&head.active)?;
+            Some(RawCatalog { head, text })
+        });
+        let has_lost_data =
+            stored.is_none() || self.engine.table().system_rows().may_have_lost_writes();
+
+        let mut latest = Catalog::clone(&self.copy.current());
+        if let Some(stored) = stored
+            && stored.head.revision().is_newer_than(latest.revision())
+        {
+            latest = copy::parse(stored).await?;
+        }
+        self.check_no_newer_copy(latest.revision(), has_lost_data)?;
+
+        if latest.version() == 0 {
+            // All nodes with a copy were lost before any other had fetched one.
+            let author = Author::File(self.engine.info().node);
+            latest = latest.with_policies(latest.policies().clone(), author);
+        } else if self.has_conflicting_copy(&latest) {
+            // Only a newer revision makes that peer give up its copy.
+            latest = latest.with_replicas(latest.replicas());
+        }
+        Ok(latest)
+    }
+
+    /// Fails while a newer copy is still to be fetched. After a loss, a silent member may have one.
+    fn check_no_newer_copy(&self, latest: Revision, has_lost_data: bool) -> Result<(), Obstacle> {
+        for (&peer, announced) in self.peers.lock().iter() {
+            if announced.map_or(has_lost_data, |revision| revision.is_newer_than(latest)) {
+                return Err(Obstacle::CopyMissing(peer));
+            }
+        }
+        Ok(())
+    }
+
+    /// Suppose that the slot loses version 7, and an operator acknowledges the loss while the only
+    /// node with a copy of it is down. The next change is then another version 7.
+    fn has_conflicting_copy(&self, catalog: &Catalog) -> bool {
+        let revision = catalog.revision();
+        let peers = self.peers.lock();
+        peers
+            .values()
+            .flatten()
+            .any(|other| other.conflicts_with(revision))
+    }
+
+    async fn commit_change(
+        &self,
+        rows: &CatalogRows<'_>,
+        next: &Catalog,
+    ) -> Result<(), RequestError> {
+        match rows.write_head(next.head()).await {
+            Ok(()) => Ok(self.copy.install(next).await?),
+            Err(WriteError::NotServed) => Err(Obstacle::NoQuorum.into()),
+            Err(WriteError::InDoubt) => Err(WireError::ResponseLost.into()),
+        }
+    }
+}
+
+/// Decides what `change`, whose text has these `policies`, does to `current`.
+pub(super) fn evaluate(
+    current: &Catalog,
+    change: &PolicyChange,
+    policies: &ParsedPolicies,
+) -> Result<Outcome, WireError> {
+    let active_tag = (current.version(), current.policy_hash());
+    let active_set = &current.policies().set;
+    if change
+        .expected
+        .as_ref()
+        .is_some_and(|tags| !tags.contains(&active_tag))
+    {
+        return Ok(Outcome::Conflict);
+    }
+    if policies.set == *active_set {
+        return Ok(Outcome::Unchanged);
+    }
+    if is_catching_up(current.head(), change, policies.hash) {
+        return Ok(Outcome::Conflict);
+    }
+    if policies.set.is_empty() && !active_set.is_empty() {
+        let reason = format!("nothing was applied: {NO_POLICIES_MESSAGE}");
+        return Err(WireError::CommandRefused { reason });
+    }
+    Ok(Outcome::Changed)
+}
+
+async fn parse(text: &str) -> Result<ParsedPolicies, WireError> {
+    let text = text.to_owned();
+    let parsed = spawn_blocking(move || ParsedPolicies::parse("the applied file", &text)).await;
+    parsed
+        .map_err(|_| WireError::Unavailable)?
+        .map_err(|error| WireError::Malformed {
+            reason: error.to_string(),
+        })
+}

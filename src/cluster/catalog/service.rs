@@ -1,0 +1,397 @@
+//! The catalog's interface on every node. It passes changes to the owner of the catalog's slot.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::admin::ActivePolicies;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
+use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_engine::{Engine, clock};
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+
+use super::contents::{Author, Catalog, ParsedPolicies, Revision, encode};
+use super::copy::{self, LocalCopy};
+use super::file::{
+    ClusterSize, FileProgress, FileTracker, LoadReason, PolicyFileState, check_length,
+};
+use super::message::{Obstacle, Outcome, PolicyChange, Request, RequestError, Response};
+use super::owner::CatalogOwner;
+use crate::audit::admin_change;
+use crate::controller::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
+use crate::peer::{SnapshotClient, SnapshotStreamError};
+use crate::proxy::Forwarder;
+
+/// Metadata key of the [`FileProgress`].
+const FILE_PROGRESS_KEY: &str = "policy_file";
+
+/// How long a request that has had no effect is repeated. It outlasts a hand-off or a failover.
+const RETRY_PERIOD: Duration = Duration::from_secs(8);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Reads and changes the catalog. Shared by all threads. Every method is cancel safe, but leaves
+/// the outcome of its change unknown if it is cancelled.
+#[derive(Debug)]
+pub struct CatalogService {
+    engine: Arc<Engine>,
+    forwarder: Arc<Forwarder>,
+    copy: Arc<LocalCopy>,
+    owner: CatalogOwner,
+    /// Reaches the peers, and must be used on this runtime. Set when the controller starts.
+    network: OnceLock<(SnapshotClient, Handle)>,
+    file: Mutex<FileTracker>,
+    /// Held while the file is applied, so that its changes reach the owner in order.
+    stored_progress: tokio::sync::Mutex<FileProgress>,
+    logged_file_state: Mutex<PolicyFileState>,
+}
+
+impl CatalogService {
+    /// Activates the node's copy. A changed file waits for [`Self::reconcile`].
+    pub(crate) fn load(
+        engine: &Arc<Engine>,
+        forwarder: &Arc<Forwarder>,
+        options: &ClusterOptions<'_>,
+        file: LoadedPolicyFile<'_>,
+        cluster_size: ClusterSize,
+        is_first_start: bool,
+    ) -> Result<Self, ClusterStartError> {
+        let contents = match file {
+            Ok(set) => Ok(ParsedPolicies::from_set(set)?),
+            Err(reason) => Err(reason.into()),
+        };
+        let copy = LocalCopy::load(
+            engine,
+            forwarder,
+            contents.as_ref().ok(),
+            options.config.replicas,
+        )?;
+        let copy = Arc::new(copy);
+
+        // Without its progress, a follower applies nothing until its file changes.
+        let stored = engine.store().meta(FILE_PROGRESS_KEY)?.unwrap_or_default();
+        let progress = postcard::from_bytes(&stored).unwrap_or_default();
+        let reason = if is_first_start {
+            LoadReason::FirstStart
+        } else {
+            LoadReason::Restart
+        };
+        let mut tracker =
+            FileTracker::new(engine.info().node, cluster_size, options.follow_policies);
+        tracker.resume(progress, &copy.current());
+        tracker.on_loaded(contents, reason, &copy.current());
+
+        Ok(Self {
+            engine: Arc::clone(engine),
+            forwarder: Arc::clone(forwarder),
+            owner: CatalogOwner::new(engine, &copy),
+            copy,
+            network: OnceLock::new(),
+            file: Mutex::new(tracker),
+            stored_progress: tokio::sync::Mutex::new(progress),
+            logged_file_state: Mutex::new(PolicyFileState::Same),
+        })
+    }
+
+    /// This node's copy.
+    pub fn current(&self) -> Arc<Catalog> {
+        self.copy.current()
+    }
+
+    // An admin's requests.
+
+    /// Makes `text` the next version, if the active one has one of the `expected` versions and
+    /// hashes. Returns the resulting policies, and the version before them.
+    pub(crate) async fn set_policies(
+        &self,
+        text: &str,
+        expected: Option<&[(u64, u64)]>,
+        admin: &str,
+    ) -> Result<(ActivePolicies, u64), WireError> {
+        check_length(text).map_err(|reason| WireError::Malformed { reason })?;
+        let request = Request::SetPolicies(PolicyChange {
+            text: text.to_owned(),
+            author: Author::admin(admin),
+            expected: expected.map(<[_]>::to_vec),
+            file_matched: None,
+        });
+        let response = self.ask_owner_with_retries(&request).await?;
+        let (catalog, outcome) = self.adopt(response).await?;
+
+        let version = catalog.version();
+        match outcome {
+            Outcome::Changed => Ok((catalog.active_policies(), version.saturating_sub(1))),
+            Outcome::Unchanged => Ok((catalog.active_policies(), version)),
+            Outcome::Conflict => Err(WireError::PoliciesChanged { version }),
+        }
+    }
+
+    pub(crate) async fn set_replicas(&self, replicas: u8) -> Result<(), WireError> {
+        let response = self
+            .ask_owner_with_retries(&Request::SetReplicas(replicas))
+            .await?;
+        self.adopt(response).await.map(drop)
+    }
+
+    /// The text of a version, or `None` if the cluster does not keep it.
+    pub(crate) async fn text(&self, version: u64) -> Result<Option<String>, WireError> {
+        let current = self.current();
+        if version == current.version() {
+            return Ok(Some(current.active_policies().text));
+        }
+        match self.ask_owner_with_retries(&Request::Text(version)).await? {
+            Response::Text(text) => Ok(text),
+            Response::Catalog(..) => Err(WireError::ResponseLost),
+        }
+    }
+
+    // The policy file.
+
+    pub fn file_state(&self) -> PolicyFileState {
+        self.file.lock().state(&self.current())
+    }
+
+    /// Handles a reload of the file. A change that cannot be applied now is repeated until it is.
+    pub async fn on_file_loaded(&self, set: &PolicySet) -> Result<(), ClusterStartError> {
+        let contents = Ok(ParsedPolicies::from_set(set)?);
+        let mut stored_progress = self.stored_progress.lock().await;
+        self.file
+            .lock()
+            .on_loaded(contents, LoadReason::Reload, &self.current());
+        if let Err(error) = self.apply_file(&mut stored_progress).await {
+            tracing::warn!(%error, "cannot apply the policy file yet; this node keeps trying");
+        }
+        self.log_reloaded_file();
+        Ok(())
+    }
+
+    /// Handles a failed reload of the file.
+    pub fn on_file_invalid(&self, reason: &str) {
+        // The lock keeps `reconcile` from logging the same error.
+        let mut logged = self.logged_file_state.lock();
+        self.file
+            .lock()
+            .on_loaded(Err(reason.into()), LoadReason::Reload, &self.current());
+        *logged = PolicyFileState::Same;
+        self.log_file_state(&mut logged);
+    }
+
+    /// Sends the file's pending change to the owner, if it has one.
+    async fn apply_file(&self, stored_progress: &mut FileProgress) -> Result<(), RequestError> {
+        let pending = self.file.lock().pending().cloned();
+        if let Some(change) = pending {
+            let response = self
+                .ask_owner(&Request::SetPolicies(change.clone()))
+                .await?;
+            let (catalog, outcome) = self.adopt(response).await?;
+            self.file.lock().on_answered(&change);
+            if outcome == Outcome::Changed {
+                log_applied_file(&catalog);
+            }
+        }
+
+        let progress = self.file.lock().advance(&self.current());
+        if let Some(progress) = progress
+            && progress != *stored_progress
+        {
+            let stored = self.engine.put_meta(FILE_PROGRESS_KEY, &encode(&progress));
+            stored.map_err(|_| WireError::StorageFailed)?;
+            *stored_progress = progress;
+        }
+        Ok(())
+    }
+
+    /// A file that does not become active is logged on every reload, so that its editor notices.
+    fn log_reloaded_file(&self) {
+        let mut logged = self.logged_file_state.lock();
+        *logged = PolicyFileState::Same;
+        self.log_file_state(&mut logged);
+    }
+
+    /// Logs the file's state if it is not the `logged` one.
+    fn log_file_state(&self, logged: &mut PolicyFileState) {
+        let state = self.file_state();
+        match &state {
+            _ if state == *logged => {}
+            PolicyFileState::Same => {
+                tracing::info!("the policy file matches the cluster's active policies");
+            }
+            // This is routine while a change reaches the nodes' files one by one.
+            PolicyFileState::Differs if self.file.lock().is_following() => tracing::info!(
+                "the policy file differs from the cluster's active policies; if it does not catch \
+                 up, compare them with `ratelimitctl policy diff`"
+            ),
+            PolicyFileState::Differs => tracing::warn!(
+                "the policy file differs from the cluster's active policies; compare them with \
+                 `ratelimitctl policy diff`, and activate the file with `ratelimitctl policy apply`"
+            ),
+            PolicyFileState::Invalid(error) => tracing::error!(
+                %error,
+                "the policy file is invalid; the stored policies stay active until it is fixed"
+            ),
+        }
+        *logged = state;
+    }
+
+    // For the controller.
+
+    /// Must be called on the runtime of the peer network.
+    pub(crate) fn connect(&self, client: SnapshotClient) {
+        self.network.get_or_init(|| (client, Handle::current()));
+    }
+
+    pub(crate) fn set_members(&self, size: ClusterSize, others: impl Iterator<Item = NodeId>) {
+        self.file.lock().set_cluster_size(size);
+        self.owner.set_peers(others);
+    }
+
+    /// Records what a peer has announced, or with `None` that it has disconnected.
+    pub(crate) fn set_peer_revision(&self, peer: NodeId, revision: Option<Revision>) {
+        self.owner.set_peer_revision(peer, revision);
+    }
+
+    pub(crate) fn is_single_node(&self) -> bool {
+        self.file.lock().is_single_node()
+    }
+
+    /// Resolves once the copy has been replaced. For one waiter.
+    pub(crate) async fn changed(&self) {
+        self.copy.changed().await;
+    }
+
+    /// Makes one attempt at whatever is left to do for the slot and the file. Usually nothing is.
+    pub(crate) async fn reconcile(&self) {
+        if let Err(error) = self.owner.reconcile().await {
+            tracing::debug!(%error, "cannot reconcile the catalog yet");
+        }
+        let mut stored_progress = self.stored_progress.lock().await;
+        if let Err(error) = self.apply_file(&mut stored_progress).await {
+            tracing::debug!(%error, "cannot apply the policy file yet");
+        }
+        self.log_file_state(&mut self.logged_file_state.lock());
+    }
+
+    /// Installs the copy of `peer`, if it is newer.
+    pub(crate) async fn fetch(&self, peer: NodeId) -> Result<(), WireError> {
+        let response = self.ask_peer(peer, &Request::Copy).await;
+        self.adopt(response.map_err(|_| WireError::Unavailable)?)
+            .await
+            .map(drop)
+    }
+
+    /// Answers a peer's encoded request.
+    pub(crate) async fn answer(&self, request: &[u8]) -> Vec<u8> {
+        let response = match postcard::from_bytes(request) {
+            Ok(request) => self.execute(&request).await,
+            Err(error) => Err(WireError::Malformed {
+                reason: error.to_string(),
+            }
+            .into()),
+        };
+        encode(&response)
+    }
+
+    /// Holds up every change of the copy, as a slow disk would, until the guard is dropped.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn stall(&self) -> parking_lot::MutexGuard<'_, ()> {
+        self.copy.stall()
+    }
+
+    // Requests.
+
+    async fn execute(&self, request: &Request) -> Result<Response, RequestError> {
+        let (catalog, outcome) = match request {
+            Request::Copy => (Catalog::clone(&self.current()), Outcome::Unchanged),
+            Request::Text(version) => return self.owner.text(*version).await.map(Response::Text),
+            Request::SetPolicies(change) => self.owner.set_policies(change).await?,
+            Request::SetReplicas(replicas) => self.owner.set_replicas(*replicas).await?,
+        };
+        Ok(Response::Catalog(catalog.to_raw(), outcome))
+    }
+
+    /// Installs the catalog in a response, so that the caller's next read on this node sees it.
+    async fn adopt(&self, response: Response) -> Result<(Arc<Catalog>, Outcome), WireError> {
+        let Response::Catalog(raw, outcome) = response else {
+            return Err(WireError::ResponseLost);
+        };
+        let current = self.current();
+        if raw.head == *current.head() {
+            return Ok((current, outcome));
+        }
+        let catalog = copy::parse(raw).await?;
+        self.copy.install(&catalog).await?;
+        Ok((Arc::new(catalog), outcome))
+    }
+
+    async fn ask_owner_with_retries(&self, request: &Request) -> Result<Response, WireError> {
+        let deadline = clock::mono_now().plus(RETRY_PERIOD);
+        loop {
+            match self.ask_owner(request).await {
+                Ok(response) => return Ok(response),
+                Err(RequestError::Failed(error)) => return Err(error),
+                Err(RequestError::Blocked(obstacle)) if clock::mono_now() >= deadline => {
+                    let reason = obstacle.to_string();
+                    return Err(WireError::CatalogUnavailable { reason });
+                }
+                Err(RequestError::Blocked(_)) => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    async fn ask_owner(&self, request: &Request) -> Result<Response, RequestError> {
+        if self.engine.serves(Slot::SYSTEM) {
+            return Box::pin(self.execute(request)).await;
+        }
+        match self.forwarder.map().owner(Slot::SYSTEM) {
+            Some(owner) if owner != self.engine.info().node => self.ask_peer(owner, request).await,
+            _ => Err(Obstacle::NoQuorum.into()),
+        }
+    }
+
+    async fn ask_peer(&self, peer: NodeId, request: &Request) -> Result<Response, RequestError> {
+        let (client, runtime) = self.network.get().ok_or(Obstacle::OwnerUnreachable(peer))?;
+        let exchange = runtime.spawn(exchange(client.clone(), peer, encode(request)));
+        exchange.await.map_err(|_| WireError::ResponseLost)?
+    }
+}
+
+/// Sends a request once. Any failure after it may have left this node is an unknown outcome.
+async fn exchange(
+    client: SnapshotClient,
+    peer: NodeId,
+    request: Vec<u8>,
+) -> Result<Response, RequestError> {
+    let mut reader = match client.fetch(peer, &SnapshotRequest::Catalog(request)).await {
+        Ok(reader) => reader,
+        Err(SnapshotStreamError::UnknownAddress { .. } | SnapshotStreamError::Dial(_)) => {
+            return Err(Obstacle::OwnerUnreachable(peer).into());
+        }
+        Err(_) => return Err(WireError::ResponseLost.into()),
+    };
+    match reader.next().await {
+        Ok(Some(SnapshotChunk::Catalog(bytes))) => {
+            postcard::from_bytes(bytes).map_err(|_| WireError::ResponseLost)?
+        }
+        Ok(Some(SnapshotChunk::Rejected(_))) => Err(Obstacle::Busy.into()),
+        _ => Err(WireError::ResponseLost.into()),
+    }
+}
+
+/// Reports that this node's file has become the active version of `catalog`.
+fn log_applied_file(catalog: &Catalog) {
+    let Some(replaced) = catalog.head().versions().nth(1) else {
+        return;
+    };
+    admin_change::record_policy_file(replaced.version, catalog.version());
+
+    if !matches!(replaced.author, Author::File(_)) {
+        tracing::warn!(
+            replaced = replaced.version,
+            policy_version = catalog.version(),
+            "the policy file replaced the active policies; add changes made with `policy apply` to \
+             the file as well"
+        );
+    }
+}

@@ -1,0 +1,104 @@
+//! Runs the catalog's background work. Each node announces the revision of its copy, and a node
+//! that hears of a newer one fetches it.
+
+use std::sync::Arc;
+
+use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRejection};
+use ratelimit_core::types::NodeId;
+use ratelimit_engine::clock;
+use tokio::task::JoinSet;
+
+use super::fetch_backoff::FetchBackoff;
+use crate::catalog::{CatalogService, Revision};
+use crate::peer::ChunkWriter;
+use crate::peer::frame::PeerFrame;
+
+/// Limit on the requests from peers that are answered at once.
+const MAX_REQUESTS: usize = 64;
+
+/// The tasks in progress. Must be used inside a `LocalSet`.
+#[derive(Debug)]
+pub(super) struct CatalogExchange {
+    catalog: Arc<CatalogService>,
+    backoff: FetchBackoff,
+    fetches: JoinSet<()>,
+    requests: JoinSet<()>,
+    /// Has at most one task.
+    reconciliation: JoinSet<()>,
+}
+
+impl CatalogExchange {
+    pub(super) fn new(catalog: Arc<CatalogService>) -> Self {
+        Self {
+            catalog,
+            backoff: FetchBackoff::default(),
+            fetches: JoinSet::new(),
+            requests: JoinSet::new(),
+            reconciliation: JoinSet::new(),
+        }
+    }
+
+    /// The frame that tells peers which copy this node has.
+    pub(super) fn announcement(&self) -> PeerFrame {
+        PeerFrame::Catalog(self.catalog.current().revision())
+    }
+
+    /// Starts to fetch the copy that `peer` has announced, if it is newer.
+    pub(super) fn on_announcement(&mut self, peer: NodeId, revision: Revision) {
+        self.catalog.set_peer_revision(peer, Some(revision));
+        let is_newer = revision.is_newer_than(self.catalog.current().revision());
+        if !is_newer || !self.backoff.try_fetch(revision, clock::mono_now()) {
+            return;
+        }
+
+        let catalog = Arc::clone(&self.catalog);
+        self.fetches.spawn_local(async move {
+            if let Err(error) = catalog.fetch(peer).await {
+                tracing::warn!(
+                    %peer,
+                    %error,
+                    "failed to fetch the cluster's policies; a new node takes no slots until it \
+                     has them. If they exceed 1 MiB, apply a smaller set"
+                );
+            }
+        });
+    }
+
+    pub(super) fn on_request(&mut self, request: Vec<u8>, writer: ChunkWriter) {
+        let catalog = Arc::clone(&self.catalog);
+        let is_busy = self.requests.len() >= MAX_REQUESTS;
+        self.requests.spawn_local(async move {
+            let sent = if is_busy {
+                writer
+                    .finish(&SnapshotChunk::Rejected(SnapshotRejection::Busy))
+                    .await
+            } else {
+                let response = catalog.answer(&request).await;
+                writer.finish(&SnapshotChunk::Catalog(&response)).await
+            };
+            if let Err(error) = sent {
+                tracing::debug!(%error, "failed to answer a request about the catalog");
+            }
+        });
+    }
+
+    /// Starts [`CatalogService::reconcile`], unless it is running.
+    pub(super) fn reconcile(&mut self) {
+        if self.reconciliation.is_empty() {
+            let catalog = Arc::clone(&self.catalog);
+            self.reconciliation
+                .spawn_local(async move { catalog.reconcile().await });
+        }
+    }
+
+    /// Frees the tasks that have ended.
+    pub(super) fn reap_tasks(&mut self) {
+        for tasks in [
+            &mut self.fetches,
+            &mut self.requests,
+            &mut self.reconciliation,
+        ] {
+            while tasks.try_join_next().is_some() {}
+        }
+    }
+}
