@@ -15,6 +15,7 @@
 //! | [`workload`] | clients that check, refund and reserve, and record a history |
 //! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
 //! | [`lease_workload`] | clients that spend leases, on machines that drift, pause and suspend |
+//! | [`policy_workload`] | admins that change the policies concurrently |
 //! | [`nemesis`] | random faults and operator commands |
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
@@ -40,6 +41,7 @@ mod limit_workload;
 mod machine;
 mod nemesis;
 mod network;
+mod policy_workload;
 mod recorder;
 mod run;
 mod scripts;

@@ -15,6 +15,7 @@ use super::disk::Disk;
 use super::limit_workload::choose;
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
+use super::policy_workload::PolicyWriters;
 use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now};
 use super::world::{CLIENT_MACHINE, RunningNode, World};
@@ -110,6 +111,7 @@ pub(crate) enum Fault {
 pub(crate) struct Workloads {
     pub(crate) limit_types: bool,
     pub(crate) leases: bool,
+    pub(crate) policy_writers: bool,
 }
 
 /// Ends a fault.
@@ -200,6 +202,9 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     if workloads.leases {
         lease_workload::start(&mut world, &is_running);
     }
+    let policy_writers = workloads
+        .policy_writers
+        .then(|| PolicyWriters::start(&world, may_lose_data(&faults, replicas)));
 
     let mut nemesis = Nemesis {
         world: &mut world,
@@ -229,6 +234,17 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         limit_workload::check_liveness(&mut world);
     }
     workload::check_liveness(&mut world);
+    if let Some(writers) = policy_writers {
+        writers.finish(&mut world);
+    }
+}
+
+/// Whether `faults` can destroy all copies of something that a quorum has synced.
+fn may_lose_data(faults: &[Fault], replicas: u8) -> bool {
+    let has = |fault| faults.contains(&fault);
+    let may_be_unreplicated = replicas == 1 || has(Fault::ReplicaCountChange);
+    let loses_a_disk = has(Fault::PermanentLoss) || has(Fault::DiskReplacement);
+    has(Fault::QuorumLoss) || (may_be_unreplicated && loses_a_disk)
 }
 
 fn policy_file(workloads: Workloads) -> String {

@@ -69,6 +69,9 @@ pub struct Plan {
     /// Also run clients that spend leases [default: with every fourth seed]
     #[arg(long)]
     leases: Option<bool>,
+    /// Also run admins that change the policies concurrently [default: with every fourth seed]
+    #[arg(long)]
+    policy_writers: Option<bool>,
     /// Inject this sequence of faults instead of random ones [default: 3 nodes, 3 replicas]
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults"])]
     script: Option<Script>,
@@ -118,6 +121,7 @@ impl Plan {
                     Workloads {
                         limit_types: self.limit_types.unwrap_or(seed % 2 == 1),
                         leases: self.leases.unwrap_or(seed % 4 == 2),
+                        policy_writers: self.policy_writers.unwrap_or(seed % 4 == 3),
                     },
                 );
             }

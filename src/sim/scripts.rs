@@ -10,8 +10,8 @@ use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
 use super::recorder::{count_of, violation};
 use super::time::{SECOND, sleep};
-use super::workload;
 use super::world::World;
+use super::{policy_workload, workload};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Script {
@@ -55,6 +55,12 @@ pub(crate) enum Script {
     ChangedWeights,
     /// Three replicas become one, and three again
     ChangedReplicaCount,
+    /// Admins change the policies on both sides of a partition
+    IsolatedCatalogOwner,
+    /// The catalog's owner dies when a change has reached a replica, but no node's copy
+    KilledCatalogOwner,
+    /// The catalog's slot is lost for good; use one replica
+    LostCatalog,
 }
 
 impl Script {
@@ -95,6 +101,9 @@ impl Script {
             Self::Blackout => blackout(&mut world),
             Self::ChangedWeights => changed_weights(&mut world),
             Self::ChangedReplicaCount => changed_replica_count(&mut world),
+            Self::IsolatedCatalogOwner => policy_workload::isolated_owner(&mut world),
+            Self::KilledCatalogOwner => policy_workload::killed_writer(&mut world),
+            Self::LostCatalog => policy_workload::lost_slot(&mut world),
         }
 
         for id in world.machines() {
@@ -397,7 +406,7 @@ fn served_slots(world: &World) -> usize {
 }
 
 /// Cuts both directions of the links between `id` and `others`.
-fn disconnect(world: &World, id: MachineId, others: &[MachineId]) {
+pub(crate) fn disconnect(world: &World, id: MachineId, others: &[MachineId]) {
     for &other in others {
         world.network().cut(id, other);
         world.network().cut(other, id);
@@ -405,7 +414,7 @@ fn disconnect(world: &World, id: MachineId, others: &[MachineId]) {
 }
 
 /// Undoes [`disconnect`].
-fn reconnect(world: &World, id: MachineId, others: &[MachineId]) {
+pub(crate) fn reconnect(world: &World, id: MachineId, others: &[MachineId]) {
     for &other in others {
         world.network().reconnect(id, other);
         world.network().reconnect(other, id);

@@ -27,6 +27,10 @@
 //! - **L7** A lease takes at most half of what its check leaves.
 //! - **L8** Clients spend and refund no more permits than they have leased. For I1, a leased permit
 //!   counts at the time when it is spent; for L4, it may be one second behind.
+//! - **C1** Each version of the policies has one text, on all nodes and in all responses.
+//! - **C2** A change of the policies succeeds only on the latest version, and creates the next. A
+//!   conflict names a version that is at least as new as any seen before the request.
+//! - **C3** A change that is refused never becomes active.
 //! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
 //!   its owner promises a higher ballot.
 //! - **O3**, **R1** A replica acknowledges only commits that are in its WAL, and none that it has
@@ -45,10 +49,12 @@ mod consensus;
 mod denials;
 mod history;
 mod limits;
+mod policies;
 mod replication;
 
 pub(crate) use self::consensus::ConsensusChecker;
 pub(crate) use self::denials::DenialChecker;
 pub(crate) use self::history::{GrantId, GrantRecord, History, PolicySpec};
 pub(crate) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
+pub(crate) use self::policies::PolicyHistory;
 pub(crate) use self::replication::ReplicationChecker;

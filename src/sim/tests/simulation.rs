@@ -124,6 +124,25 @@ mod scripts {
     }
 }
 
+/// Changes of the policies are linearizable, and reach every node.
+mod policy_changes {
+    runs! {
+        isolated_owner: "--script isolated-catalog-owner",
+        killed_owner: "--script killed-catalog-owner",
+        lost_slot: "--script lost-catalog --replicas 1",
+    }
+
+    #[test]
+    fn concurrent_writers_under_faults() {
+        let faults = "--nodes 3 --faults kill,blackout,isolation,pause,drain";
+        let search = "--seeds 3 --jobs 1 --limit-types false --leases false --coverage";
+        let output = crate::assert_passes(&format!("--policy-writers true {faults} {search}"));
+        for outcome in ["applied", "conflict", "outcome unknown"] {
+            assert!(output.contains(&format!("policies: {outcome}")), "{output}");
+        }
+    }
+}
+
 mod limit_scripts {
     runs! {
         buckets: "--limit-script buckets",
