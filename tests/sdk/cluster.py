@@ -39,12 +39,14 @@ HERE = Path(__file__).resolve().parent
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", HERE.parents[1] / "target/debug"))
 POLICIES = (HERE / "limits.toml").read_text()
 START_TIMEOUT_S = 120
+# The kernel does not assign these itself. Each is tried once, since its node binds it only later.
+UNTRIED_PORTS = random.sample(range(10_000, 32_000), 1000)
 
 
 def free_port():
-    """Returns a port that is free for TCP and UDP, and that the kernel does not assign itself."""
+    """Returns a port that is free for TCP and UDP."""
     while True:
-        port = random.randrange(10_000, 32_000)
+        port = UNTRIED_PORTS.pop()
         with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
             try:
                 tcp.bind(("127.0.0.1", port))

@@ -5,7 +5,6 @@ package ratelimit_test
 import (
 	"context"
 	"testing"
-	"time"
 
 	"distributed-rate-limiter/ratelimit"
 )
@@ -20,16 +19,11 @@ func reserve(t *testing.T, client *ratelimit.Client, key string, options ...rate
 
 func TestCloseSettlesAtTheEstimateAndOtherHoldersAreTold(t *testing.T) {
 	client, key := newClient(t, cluster.Endpoints), newKey()
-	first := reserve(t, client, key, ratelimit.ID("id"), ratelimit.TTL(3*time.Second))
-	second := reserve(t, client, key, ratelimit.ID("id"), ratelimit.TTL(3*time.Second))
+	first := reserve(t, client, key, ratelimit.ID("id"))
+	second := reserve(t, client, key, ratelimit.ID("id"))
 	check(t, first.Close())
 	equal(t, "used", used(t, "tokens", key), 600)
-	select {
-	case err := <-second.RenewalErrors():
-		wantError(t, err, ratelimit.ErrUnknownReservation, "unknown-reservation")
-	case <-time.After(longTimeout):
-		t.Error("the failed renewal was not reported")
-	}
+	wantError(t, second.Renew(t.Context()), ratelimit.ErrUnknownReservation, "unknown-reservation")
 }
 
 func TestCleanUpWithACancelledContext(t *testing.T) {

@@ -17,7 +17,9 @@ import (
 	"time"
 )
 
-// A stub returns the body of a response, which is 204 if that is empty.
+const unknownReservation = `{"status": 404, "code": "unknown-reservation", "detail": "it was settled"}`
+
+// A stub returns the body of a response. The status follows from that.
 type stub func(*http.Request) string
 
 func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -25,8 +27,11 @@ func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err := r.Context().Err(); err != nil {
 		return nil, err
 	}
-	if body == "" {
+	switch body {
+	case "":
 		status = http.StatusNoContent
+	case unknownReservation:
+		status = http.StatusNotFound
 	}
 	return &http.Response{StatusCode: status, Body: io.NopCloser(strings.NewReader(body))}, nil
 }
@@ -81,6 +86,25 @@ func TestLossIsReportedInTimeWhileARenewalHangs(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestRefusedRenewalIsReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := stubClient(t, func(r *http.Request) string {
+			if r.URL.Path == "/v1/reservations/token/renew" {
+				return unknownReservation
+			}
+			return `{"allowed": true, "reservation": "token", "decisions": [{"source": "owner"}]}`
+		})
+		r, err := client.Reserve(t.Context(), []Check{NewCheck("p", "k")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var failure *Error
+		if err := <-r.RenewalErrors(); !errors.As(err, &failure) || failure.Code != "unknown-reservation" {
+			t.Errorf("got %v, want the node's refusal", err)
+		}
+	})
 }
 
 func TestReservationIsRenewedUntilMaxHold(t *testing.T) {

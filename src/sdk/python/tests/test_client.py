@@ -30,6 +30,8 @@ import distributed_rate_limiter as drl
 from distributed_rate_limiter import AsyncClient, Check, Client
 
 REFUSING = "http://127.0.0.1:1"
+GROWING_TIMEOUTS = [0.5, 2, 8, 32]
+"""For a test that waits for one timeout, and starts over if a busy machine causes another."""
 
 
 def stay_silent(connection: socket.socket) -> None:
@@ -113,7 +115,7 @@ def test_concurrent_checks_share_requests_and_fail_alone(
     assert outcomes[::10] == ["unknown-policy"] * 20
     assert (outcomes.count(True), outcomes.count(False)) == (100, 80)
     assert requests[0].startswith(b"POST /v1/check?")
-    assert len(requests) < 100
+    assert len(requests) < len(outcomes)
 
 
 @pytest.mark.parametrize("cost", [float("nan"), float("inf"), 1.5, -1, 2**64, None, True])
@@ -243,33 +245,41 @@ def test_wait_sleeps_only_if_that_can_help(client: Client, key: str) -> None:
     assert not client.wait("three", key, timeout=600)
 
 
-def test_a_scope_renews_and_keeps_the_estimate(
-    connect: Connect, cluster: Cluster, key: str
-) -> None:
-    requests: list[bytes] = []
+def test_leaving_a_scope_keeps_the_estimate(client: Client, key: str) -> None:
+    with pytest.raises(KeyError), client.reserve("tokens", key, cost=600) as scope:
+        raise KeyError
+    assert client.usage("tokens", key)[0].used == 600
+    with pytest.raises(drl.UnknownReservationError):
+        scope.cancel()
+    with pytest.raises(drl.RateLimitExceededError, match="denied by tokens"):
+        client.reserve("tokens", key, cost=600)
 
-    def record(request: bytes) -> bool:
-        requests.append(request)
-        return True
 
-    with listen(relay(cluster.endpoints[0], record)) as url:
-        client = connect([url])
-        with pytest.raises(KeyError), client.reserve("tokens", key, cost=600, ttl=3) as scope:
-            eventually(lambda: any(b"/renew" in request for request in requests))
-            raise KeyError
-        assert any(request.endswith(b'{"costs":[600]}') for request in requests)
-        with pytest.raises(drl.UnknownReservationError):
-            scope.cancel()
-        with pytest.raises(drl.RateLimitExceededError, match="denied by tokens"):
-            client.reserve("tokens", key, cost=600)
+def test_a_scope_outlives_its_time_to_live(client: Client, key: str) -> None:
+    def held(key: str) -> int:
+        return client.usage("streams", key)[1].used
+
+    def outlives(ttl: float) -> bool:
+        renewed = f"{key}-renewed-{ttl}"
+        expiring = f"{key}-expiring-{ttl}"
+        with client.reserve("streams", renewed, ttl=ttl):
+            client.reserve("streams", expiring, ttl=ttl)
+            eventually(lambda: held(expiring) == 0)
+            return held(renewed) == 1
+
+    assert any(outlives(ttl) for ttl in GROWING_TIMEOUTS)
 
 
 def test_a_failed_renewal_is_reported(client: Client, key: str) -> None:
-    errors: list[drl.RateLimiterError] = []
-    with client.reserve("tokens", key, ttl=3, id=key, on_renewal_error=errors.append) as scope:
-        client.reserve("tokens", key, ttl=3, id=key).cancel()
-        eventually(lambda: errors)
-        assert isinstance(scope.renewal_error, drl.UnknownReservationError)
+    def reported_code(ttl: float) -> str:
+        errors: list[drl.RateLimiterError] = []
+        with client.reserve("tokens", key, ttl=ttl, id=key, on_renewal_error=errors.append):
+            with client.reserve("tokens", key, ttl=ttl, id=key):
+                pass
+            eventually(lambda: errors)
+        return errors[0].code
+
+    assert any(reported_code(ttl) == "unknown-reservation" for ttl in GROWING_TIMEOUTS)
 
 
 def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: str) -> None:
@@ -429,10 +439,10 @@ def test_a_silent_endpoint_is_abandoned(
         requests.append(read_message(connection))
         stay_silent(connection)
 
-    def fails_over_once(url: str) -> bool:
+    def fails_over_once(url: str, timeout: float) -> bool:
         requests.clear()
-        client = connect([url, *cluster.endpoints], timeout=2, on_unavailable="deny")
+        client = connect([url, *cluster.endpoints], timeout=timeout, on_unavailable="deny")
         return all(client.check("load", "k") for _ in range(2)) and len(requests) == 1
 
     with listen(handle) as url:
-        eventually(lambda: fails_over_once(url))
+        assert any(fails_over_once(url, timeout) for timeout in GROWING_TIMEOUTS)

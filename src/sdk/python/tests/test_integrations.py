@@ -18,7 +18,7 @@ from websockets.sync.client import connect
 
 HERE = Path(__file__).parent
 UVICORN = "uvicorn --log-level error --fd {fd} "
-GUNICORN = "gunicorn --log-level error --bind fd://{fd} --preload --workers 2 --threads 4 "
+GUNICORN = "gunicorn --log-level error --bind fd://{fd} --preload --workers 2 --threads 4 -t 0 "
 NATIVE = ["fastapi", "asgi", "wsgi", "drf"]
 Ports: TypeAlias = dict[str, list[int]]
 

@@ -1,9 +1,8 @@
 import assert from "node:assert/strict";
-import { getEventListeners, once } from "node:events";
+import { getEventListeners } from "node:events";
 import { readFileSync } from "node:fs";
 import net from "node:net";
 import { after, describe, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import {
   type Check,
   Client,
@@ -233,20 +232,27 @@ describe("a reservation", () => {
   });
 
   test("outlives its time to live while it is open", async () => {
-    await using reservation = await client.reserve("tokens", "renewed", { cost: 50, ttlMs: 3000 });
-    await sleep(4500);
-    await reservation.settle(5);
-    assert.equal(await used("tokens", "renewed"), 5);
+    const held = async (key: string) => (await client.usage("streams", key))[1]?.used;
+    // A busy machine can miss a renewal, so each attempt has twice the time of the one before.
+    for (let ttlMs = 500; ttlMs < PATIENT.timeoutMs; ttlMs *= 2) {
+      const renewed = `renewed-${ttlMs}`;
+      const expiring = `expiring-${ttlMs}`;
+      await using _reservation = await client.reserve("streams", renewed, { ttlMs });
+      await client.reserve("streams", expiring, { ttlMs, autoRenew: false });
+      await until(async () => (await held(expiring)) === 0);
+      if ((await held(renewed)) === 1) return;
+    }
+    assert.fail("every reservation has expired");
   });
 
   test("is settled at its estimate when its scope ends, and reports a failed renewal", async () => {
-    const options = { cost: 50, ttlMs: 3000, id: "shared" };
+    const options = { cost: 50, id: "shared" };
     await using twin = await client.reserve("tokens", "scoped", options);
     {
       await using reservation = await client.reserve("tokens", "scoped", options);
       assert.ok(reservation.allowed);
     }
-    if (!twin.signal.aborted) await once(twin.signal, "abort");
+    await assert.rejects(twin.renew(), UnknownReservationError);
     assert.ok(twin.signal.reason instanceof UnknownReservationError);
     assert.equal(await used("tokens", "scoped"), 50);
   });
@@ -292,6 +298,23 @@ test("a body that reached the node too slowly is an outage", async (t) => {
   t.mock.method(Math, "random", () => 0);
   const endpoints = [(await listen(t, server)).url, node];
   assert.ok((await connect(node, { endpoints }).check("api", "slow")).allowed);
+});
+
+test("a call survives a hung endpoint, which is not tried first again", async (t) => {
+  t.mock.method(Math, "random", () => 0);
+  // On a busy machine, the healthy endpoint can time out too.
+  let timeoutMs = 250;
+  await until(async () => {
+    timeoutMs *= 2;
+    const silent = await silentServer(t);
+    const onConnection = t.mock.fn();
+    silent.server.on("connection", onConnection);
+    const endpoints = [silent.url, node];
+    await using failingOver = connect(node, { endpoints, timeoutMs, onUnavailable: "deny" });
+    const first = await failingOver.check("api", "hung");
+    const second = await failingOver.check("api", "hung");
+    return first.allowed && second.allowed && onConnection.mock.callCount() === 1;
+  });
 });
 
 test("the headers equal those of the node", async (t) => {

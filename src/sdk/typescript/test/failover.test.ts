@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Client } from "distributed-rate-limiter";
-import { PATIENT, SILENT, silentServer, startCluster, times, until } from "./support.js";
+import { PATIENT, SILENT, startCluster, times, until } from "./support.js";
 
 test("failover", async (t) => {
   const cluster = await startCluster();
@@ -9,20 +9,6 @@ test("failover", async (t) => {
   const { endpoints, pids } = cluster;
   // Every client starts with its first endpoint.
   t.mock.method(Math, "random", () => 0);
-
-  await t.test("a call survives a hung endpoint, which is not tried first again", async (t) => {
-    const silent = await silentServer(t);
-    const client = new Client({ endpoints: [silent.url, endpoints[0]], timeoutMs: 6000 });
-    assert.ok((await client.check("api", "hung")).allowed);
-    await until(() => silent.sockets.size === 0);
-    const next = client.check("api", "hung");
-    let wasTriedAgain = false;
-    silent.server.on("connection", () => {
-      wasTriedAgain = true;
-    });
-    assert.ok((await next).allowed);
-    assert.ok(!wasTriedAgain);
-  });
 
   await t.test(
     "calls succeed, and counts are kept, when the connected node is killed",

@@ -30,12 +30,17 @@ after(() => node.stop());
 process.env.RATELIMIT_URL = ` ${REFUSING}, ${node.url}`;
 process.env.RATELIMIT_TOKEN = node.adminToken;
 
-/** Returns a page's blocks in one language, adapted to the test's node and to a busy machine. */
-async function codeBlocks(page: string, language: string): Promise<string[]> {
-  const text = (await readFile(page, "utf8"))
+/** Reads a file, and adapts its code to the test's node and to a busy machine. */
+async function readAdapted(path: string): Promise<string> {
+  return (await readFile(path, "utf8"))
     .replaceAll("http://127.0.0.1:7480", node.url)
     .replaceAll("new Client()", "new Client({})")
     .replaceAll("new Client({", `new Client({ timeoutMs: ${PATIENT.timeoutMs},`);
+}
+
+/** Returns a page's blocks in one language. */
+async function codeBlocks(page: string, language: string): Promise<string[]> {
+  const text = await readAdapted(page);
   const blocks = [...text.matchAll(/```(\w+)\n(.*?)```/gs)];
   return blocks.filter((block) => block[1] === language).map((block) => block[2] ?? "");
 }
@@ -161,7 +166,9 @@ test("the README's examples run", async (t) => {
 });
 
 test("the runnable example runs", async () => {
-  const { stdout } = await run("node", [`${PACKAGE}/examples/basic.js`, node.url]);
+  const path = `${PACKAGE}/build/basic-example.js`;
+  await writeFile(path, await readAdapted(`${PACKAGE}/examples/basic.js`));
+  const { stdout } = await run("node", [path, node.url]);
   assert.match(stdout, /used 4 of 100/);
 });
 
