@@ -220,7 +220,7 @@ class Control:
 
 async def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3)
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--secure", action="store_true", help="use HTTPS and require a token")
     options = parser.parse_args()
 

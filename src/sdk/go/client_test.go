@@ -145,7 +145,7 @@ func TestNewRejectsBadEndpoints(t *testing.T) {
 
 func TestTLSAndTokens(t *testing.T) {
 	t.Parallel()
-	secure := startCluster(t, "--nodes", "1", "--secure")
+	secure := startCluster(t, "--secure")
 	ca, err := os.ReadFile(filepath.Join(secure.Certs, "ca.pem"))
 	check(t, err)
 	roots := x509.NewCertPool()
@@ -166,7 +166,7 @@ func TestTLSAndTokens(t *testing.T) {
 }
 
 func TestPolicies(t *testing.T) {
-	admin := newAdmin(t, cluster.Endpoints[:1])
+	admin := newAdmin(t, cluster.Endpoints)
 	toml, etag, err := admin.Policies(t.Context())
 	check(t, err)
 	_, err = admin.SetPolicies(t.Context(), "x=", etag)
@@ -174,10 +174,9 @@ func TestPolicies(t *testing.T) {
 
 	newETag, err := admin.SetPolicies(t.Context(), toml+"[policy.added]\nlimit = \"7/min\"\n", etag)
 	check(t, err)
-	eventually(t, "the policy has reached the key's owner", func() bool {
-		d, _ := admin.Check(t.Context(), "added", "k")
-		return d.Limit == 7
-	})
+	d, err := admin.Check(t.Context(), "added", "k")
+	check(t, err)
+	equal(t, "limit", d.Limit, 7)
 
 	_, err = admin.SetPolicies(t.Context(), toml, etag)
 	wantError(t, err, ratelimit.ErrPoliciesChanged, "policies-changed")

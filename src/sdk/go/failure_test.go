@@ -20,7 +20,7 @@ import (
 
 func TestFailover(t *testing.T) {
 	t.Parallel()
-	doomed := startCluster(t)
+	doomed := startCluster(t, "--nodes", "3")
 	client := newClient(t, doomed.Endpoints)
 	client.PreferFirstEndpoint()
 	_, err := client.Check(t.Context(), "load", "k")

@@ -25,7 +25,7 @@ def anyio_backend():
 
 @pytest.fixture(scope="module")
 def cluster():
-    command = [sys.executable, Path(__file__).parents[1] / "cluster.py"]
+    command = [sys.executable, Path(__file__).parents[1] / "cluster.py", "--nodes", "3"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         yield json.loads(process.stdout.readline())
 

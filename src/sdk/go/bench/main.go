@@ -44,7 +44,7 @@ func run(ctx context.Context) error {
 		return err
 	}
 	defer server.Process.Kill()
-	cluster, err := testcluster.Start("--nodes", "1")
+	cluster, err := testcluster.Start()
 	if err != nil {
 		return err
 	}

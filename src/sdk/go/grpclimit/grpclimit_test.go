@@ -32,7 +32,7 @@ var down = []string{"http://127.0.0.1:1"}
 
 func TestMain(m *testing.M) {
 	var err error
-	if cluster, err = testcluster.Start("--nodes", "1"); err != nil {
+	if cluster, err = testcluster.Start(); err != nil {
 		log.Fatal(err)
 	}
 	defer cluster.Stop()

@@ -53,8 +53,8 @@ def client(connect: Callable[..., Client], cluster: Cluster) -> Client:
 
 
 @pytest.fixture(scope="session")
-def stores() -> Iterator[Stores]:
-    with start_redis() as path, start_cluster("--nodes", "1") as cluster:
+def stores(cluster: Cluster) -> Iterator[Stores]:
+    with start_redis() as path:
         yield Stores(f"redis+unix://{path}", cluster.endpoints[0].replace("http", "drl"))
 
 

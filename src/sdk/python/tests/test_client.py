@@ -298,10 +298,7 @@ def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: 
     assert len(requests) == 7
 
 
-def test_policies_are_replaced_only_if_unchanged(
-    connect: Connect, cluster: Cluster, key: str
-) -> None:
-    client = connect(cluster.endpoints[:1], token=cluster.admin_token)
+def test_policies_are_replaced_only_if_unchanged(client: Client, key: str) -> None:
     old = client.get_policies()
     with pytest.raises(drl.InvalidRequestError, match="line 1"):
         client.put_policies("nonsense", etag=old.etag)
@@ -315,7 +312,7 @@ def test_policies_are_replaced_only_if_unchanged(
 def test_tls_and_tokens(
     connect: Connect, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with start_cluster("--nodes", "1", "--secure") as node:
+    with start_cluster("--secure") as node:
         tls = ssl.create_default_context(cafile=f"{node.certs}/ca.pem")
         assert connect(node.endpoints, tls=tls, token=node.client_token).check("api", "k")
         with pytest.raises(drl.UnauthorizedError, match="token"):
@@ -369,7 +366,7 @@ def test_the_environment_supplies_what_is_left_out(
     monkeypatch.delenv("RATELIMIT_URL", raising=False)
     with pytest.raises(ValueError, match="RATELIMIT_URL"):
         connect(None)
-    monkeypatch.setenv("RATELIMIT_URL", ", ".join(cluster.endpoints))
+    monkeypatch.setenv("RATELIMIT_URL", ", ".join([REFUSING, *cluster.endpoints]))
     monkeypatch.setenv("RATELIMIT_TOKEN", cluster.admin_token)
     connect(None).reset("api", key)
     with pytest.raises(drl.UnauthorizedError):

@@ -273,7 +273,7 @@ def test_an_invalid_limit_is_not_swallowed(store: Store, caplog: pytest.LogCaptu
 def test_a_client_token_suffices_and_a_wrong_one_is_not_swallowed(
     store: Store, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster = store.cleanup.enter_context(start_cluster("--nodes", "1", "--secure"))
+    cluster = store.cleanup.enter_context(start_cluster("--secure"))
     store.uri = cluster.endpoints[0].replace("https://", f"drls://:{cluster.client_token}@")
     store.options["tls"] = ssl.create_default_context(cafile=f"{cluster.certs}/ca.pem")
     answers = after(lambda app: app.run("clear", "--key", "alice", "-y"))(store)

@@ -1,13 +1,18 @@
-"""Kills a node of the shared cluster, to save starting another. This file sorts last."""
-
 import asyncio
 import os
 import signal
+from collections.abc import Iterator
 
 import pytest
-from support import TIMEOUT, Cluster
+from support import TIMEOUT, Cluster, start_cluster
 
 from distributed_rate_limiter import AsyncClient, Client
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with start_cluster("--nodes", "3") as cluster:
+        yield cluster
 
 
 def test_calls_survive_the_death_of_their_node(

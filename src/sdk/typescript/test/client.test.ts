@@ -27,7 +27,7 @@ import {
   until,
 } from "./support.js";
 
-const cluster = await startCluster("--nodes", "1");
+const cluster = await startCluster();
 after(() => cluster.stop());
 const [node] = cluster.endpoints;
 
@@ -367,7 +367,7 @@ test("closing the client ends its calls", async (t) => {
 });
 
 test("a secure node needs a trusted certificate and the right token", async (t) => {
-  const secure = await startCluster("--nodes", "1", "--secure");
+  const secure = await startCluster("--secure");
   t.after(() => secure.stop());
   const [endpoint] = secure.endpoints;
   const [tls, token] = [{ ca: readFileSync(`${secure.certs}/ca.pem`) }, secure.client_token];

@@ -226,10 +226,7 @@ class Runner implements AsyncDisposable {
 }
 
 // The ordinary cases need a fresh cluster for each transport. The fault cases share one.
-const [first, second] = await Promise.all([
-  startCluster("--nodes", "1"),
-  startCluster("--nodes", "1"),
-]);
+const [first, second] = await Promise.all([startCluster(), startCluster()]);
 after(() => Promise.all([first.stop(), second.stop()]));
 
 for (const [transport, options, cluster] of [

@@ -4,7 +4,7 @@ import { Client } from "distributed-rate-limiter";
 import { PATIENT, SILENT, startCluster, times, until } from "./support.js";
 
 test("failover", async (t) => {
-  const cluster = await startCluster();
+  const cluster = await startCluster("--nodes", "3");
   t.after(() => cluster.stop());
   const { endpoints, pids } = cluster;
   // Every client starts with its first endpoint.

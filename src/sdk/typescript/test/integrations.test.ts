@@ -18,7 +18,7 @@ import { type Context, Hono, type MiddlewareHandler } from "hono";
 import { WebSocket, WebSocketServer } from "ws";
 import { listen, PATIENT, REFUSING, SILENT, startCluster, times, until } from "./support.js";
 
-const cluster = await startCluster("--nodes", "1");
+const cluster = await startCluster();
 after(() => cluster.stop());
 const { endpoints, admin_token: token } = cluster;
 const observer = new Client({ endpoints, token, ...PATIENT, ...SILENT });

@@ -6,7 +6,7 @@ import { build } from "esbuild";
 import { Miniflare } from "miniflare";
 import { PACKAGE, PATIENT, post, startCluster, times, until } from "./support.js";
 
-const cluster = await startCluster("--nodes", "1");
+const cluster = await startCluster();
 after(() => cluster.stop());
 
 // These are Wrangler's settings. Bundling fails if anything imports a module of Node.

@@ -34,7 +34,7 @@ export async function startServers() {
   const disconnectedRedis = new Redis({ path, lazyConnect: true });
   disconnectedRedis.disconnect();
 
-  const cluster = await startCluster("--nodes", "1", "--secure");
+  const cluster = await startCluster("--secure");
   const tls = { ca: await readFile(join(cluster.certs, "ca.pem"), "utf8") };
   const { endpoints, client_token: token, admin_token: adminToken } = cluster;
   const clients: Client[] = [];
