@@ -42,7 +42,7 @@ def start_redis() -> Iterator[str]:
     """Yields the path of a Redis server's socket."""
     # Debian's redis-tools has the server under another name, and the name selects the program.
     program = shutil.which("redis-server") or shutil.which("redis-check-rdb")
-    assert program, "Redis is not installed; run tools/install-test-programs"
+    assert program, "Redis is not installed; run tools/test-sdks python"
 
     def is_ready() -> object:
         try:

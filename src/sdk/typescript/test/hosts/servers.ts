@@ -18,7 +18,7 @@ export async function startServers() {
   const directory = await mkdtemp(join(tmpdir(), "redis-"));
   const path = join(directory, "socket");
   // Redis is one program, whose name selects what it does. This copy is in Debian's redis-tools,
-  // which tools/install-test-programs installs, and which starts no service.
+  // which tools/test-sdks installs, and which starts no service.
   const server = spawn("redis-check-rdb", ["--port", "0", "--unixsocket", path, "--save", ""], {
     argv0: "redis-server",
     cwd: directory,
