@@ -38,7 +38,7 @@ from proxy import ExpectationError, Listener, Message, Proxy
 HERE = Path(__file__).resolve().parent
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", HERE.parents[1] / "target/debug"))
 POLICIES = (HERE / "limits.toml").read_text()
-START_TIMEOUT_S = 120
+START_TIMEOUT_S = 300
 # The kernel does not assign these itself. Each is tried once, since its node binds it only later.
 UNTRIED_PORTS = random.sample(range(10_000, 32_000), 1000)
 

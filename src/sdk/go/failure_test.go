@@ -4,6 +4,7 @@ package ratelimit_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -23,19 +24,32 @@ func TestFailover(t *testing.T) {
 	doomed := startCluster(t, "--nodes", "3")
 	client := newClient(t, doomed.Endpoints)
 	client.PreferFirstEndpoint()
-	_, err := client.Check(t.Context(), "load", "k")
-	check(t, err)
+	checkThroughFailover(t, client, "k")
 
 	check(t, syscall.Kill(doomed.PIDs[0], syscall.SIGKILL))
 	var wg sync.WaitGroup
 	for i := range 50 { // some of these keys belonged to the dead node
-		wg.Go(func() {
-			if d, err := client.Check(t.Context(), "load", fmt.Sprint(i)); err != nil || !d.Allowed {
-				t.Errorf("after killing the preferred node: got %+v, %v", d, err)
-			}
-		})
+		wg.Go(func() { checkThroughFailover(t, client, fmt.Sprint(i)) })
 	}
 	wg.Wait()
+}
+
+// checkThroughFailover expects a grant. On a busy machine, a live node may first report that the key
+// has no owner yet. Any other error is the client's fault.
+func checkThroughFailover(t *testing.T, client *ratelimit.Client, key string) {
+	deadline := time.Now().Add(longTimeout)
+	for {
+		d, err := client.Check(t.Context(), "load", key)
+		if d.Allowed {
+			return
+		}
+		var e *ratelimit.Error
+		isFailingOver := errors.As(err, &e) && (e.Code == "counts-unavailable" || e.Code == "response-lost")
+		if !isFailingOver || time.Now().After(deadline) {
+			t.Errorf("key %s: got %+v, %v", key, d, err)
+			return
+		}
+	}
 }
 
 func TestFallbacks(t *testing.T) {

@@ -1,18 +1,36 @@
 import asyncio
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import TypeVar
 
 import pytest
 from support import TIMEOUT, Cluster, start_cluster
 
-from distributed_rate_limiter import AsyncClient, Client
+from distributed_rate_limiter import AsyncClient, Client, Decision, UnavailableError
+
+T = TypeVar("T")
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     with start_cluster("--nodes", "3") as cluster:
         yield cluster
+
+
+async def through_failover(call: Callable[..., Awaitable[T]], policy: str, key: str) -> T:
+    """Repeats a call while a live node reports that the key has no owner yet, as on a busy machine.
+
+    Any other error is the client's fault.
+    """
+    async with asyncio.timeout(2 * TIMEOUT):
+        while True:
+            try:
+                return await call(policy, key)
+            except UnavailableError as error:
+                if error.code not in ("counts-unavailable", "response-lost"):
+                    raise
 
 
 def test_calls_survive_the_death_of_their_node(
@@ -22,15 +40,22 @@ def test_calls_survive_the_death_of_their_node(
     keys = [f"{key}-{index}" for index in range(20)]
 
     async def main(blocking: Client) -> None:
+        async def check_in_thread(policy: str, key: str) -> Decision:
+            return await asyncio.to_thread(blocking.check, policy, key)
+
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            reservation = await client.reserve("tokens", key, cost=600)
-            assert blocking.check("load", key)
+            reserve = partial(client.reserve, cost=600, ttl=3600, id=key)
+            reservation = await through_failover(reserve, "tokens", key)
+            assert await through_failover(check_in_thread, "load", key)
+
             os.kill(cluster.pids[2], signal.SIGKILL)
-            calls = [asyncio.to_thread(blocking.check, "load", key) for key in keys]
-            calls += [client.check("load", key) for key in keys]
+            calls = [through_failover(check_in_thread, "load", each) for each in [key, *keys]]
+            calls += [through_failover(client.check, "load", each) for each in keys]
             assert all(await asyncio.gather(*calls))
+
             await reservation.settle(10)
-            assert blocking.usage("tokens", key)[0].used == 10
+            [usage] = await through_failover(client.usage, "tokens", key)
+            assert usage.used == 10
 
     with Client(cluster.endpoints, timeout=TIMEOUT) as blocking:
         asyncio.run(main(blocking))

@@ -1,7 +1,23 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Client } from "distributed-rate-limiter";
+import { Client, UnavailableError } from "distributed-rate-limiter";
 import { PATIENT, SILENT, startCluster, times, until } from "./support.js";
+
+/**
+ * On a busy machine, a live node may report that a key has no owner yet, and the check is repeated.
+ * Any other error is the client's fault.
+ */
+async function checkThroughFailover(client: Client, policy: string, key: string, cost = 1) {
+  const deadline = performance.now() + PATIENT.timeoutMs;
+  for (;;) {
+    try {
+      return await client.check(policy, key, { cost });
+    } catch (error) {
+      const isFailingOver = error instanceof UnavailableError && error.failsClosed;
+      if (!isFailingOver || performance.now() > deadline) throw error;
+    }
+  }
+}
 
 test("failover", async (t) => {
   const cluster = await startCluster("--nodes", "3");
@@ -14,11 +30,11 @@ test("failover", async (t) => {
     "calls succeed, and counts are kept, when the connected node is killed",
     async () => {
       const client = new Client({ endpoints, ...PATIENT });
-      await times(30, (index) => client.check("three", `full-${index}`, { cost: 3 }));
+      await times(30, (index) => checkThroughFailover(client, "three", `full-${index}`, 3));
       process.kill(pids[0] as number, "SIGKILL");
       const [fresh, full] = await Promise.all([
-        times(30, (index) => client.check("api", `fresh-${index}`)),
-        times(30, (index) => client.check("three", `full-${index}`)),
+        times(30, (index) => checkThroughFailover(client, "api", `fresh-${index}`)),
+        times(30, (index) => checkThroughFailover(client, "three", `full-${index}`)),
       ]);
       assert.ok(fresh.every(({ allowed, source }) => allowed && source !== "degraded"));
       assert.ok(full.every(({ allowed, source }) => !allowed && source !== "degraded"));

@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
+import http from "node:http";
 import net from "node:net";
 import { createInterface } from "node:readline";
 import type { TestContext } from "node:test";
@@ -48,6 +49,8 @@ export async function post(url: string, body: object) {
 
 /** Listens on a free port until the test ends. */
 export async function listen(t: TestContext, server: net.Server) {
+  // On a busy machine, closing an idle connection can race with the next request.
+  if (server instanceof http.Server) server.keepAliveTimeout = 0;
   const sockets = new Set<net.Socket>();
   server.on("connection", (socket) => {
     sockets.add(socket);

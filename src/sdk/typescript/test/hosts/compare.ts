@@ -124,7 +124,6 @@ export async function deploy<Options>(
   prefix: string = randomUUID(),
 ): Promise<Get> {
   const server = http.createServer(await host.application(backend, prefix, options));
-  server.keepAliveTimeout = 0;
   const { url } = await listen(t, server);
   return async (path = "/", headers = {}) => {
     const response = await fetch(url + path, { headers });
