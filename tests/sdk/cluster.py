@@ -175,8 +175,7 @@ class Control:
 
     async def _set_up(self, case):
         setup = case.get("setup")
-        async with self._starting:
-            cluster = await asyncio.to_thread(self._cluster_for, setup)
+        cluster = await self._cluster_for(setup)
         tls = self._tls_context() if setup == "untrusted-certificate" else None
 
         nodes = itertools.cycle(cluster["endpoints"])
@@ -191,12 +190,14 @@ class Control:
             "steps": with_key_suffix(case.get("steps", []), f"-{index}"),
         }
 
-    def _cluster_for(self, setup):
+    async def _cluster_for(self, setup):
         match setup:
             case "no-quorum":
-                return self._cluster_without_quorum
+                async with self._starting:
+                    return await asyncio.to_thread(lambda: self._cluster_without_quorum)
             case "wrong-credentials":
-                return self._cluster_with_token
+                async with self._starting:
+                    return await asyncio.to_thread(lambda: self._cluster_with_token)
             case _:
                 return self._cluster
 
