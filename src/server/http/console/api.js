@@ -12,9 +12,10 @@ export const token = {
 
 /**
  * Sends a request, and never throws. Returns `{ ok, status, body }`, and after a failure also the
- * problem's `code` and a `message`. The status is 0 if there was no usable response.
+ * problem's `code` and a `message`. The status is 0 if there was no usable response. `parse` turns
+ * the text of a successful GET into the `body`.
  */
-export async function request(path, { method = "GET", body, bearer = token.get() } = {}) {
+export async function request(path, { method = "GET", body, bearer = token.get(), parse = JSON.parse } = {}) {
   const headers = {};
   if (bearer) headers.Authorization = `Bearer ${bearer}`;
   if (body) headers["Content-Type"] = "application/json";
@@ -28,7 +29,7 @@ export async function request(path, { method = "GET", body, bearer = token.get()
     });
     const { ok, status } = response;
     const text = await response.text();
-    if (ok) return { ok, status, body: method === "GET" ? JSON.parse(text) : null };
+    if (ok) return { ok, status, body: method === "GET" ? parse(text) : null };
     // A proxy in front of the node does not answer with problem details.
     const isProblem = text && response.headers.get("Content-Type")?.includes("json");
     const { code, detail = `the response has status ${status}` } = isProblem ? JSON.parse(text) : {};
@@ -39,6 +40,7 @@ export async function request(path, { method = "GET", body, bearer = token.get()
 }
 
 /** The key goes in the query, because browsers remove the path segments `.` and `..`. */
-export function keyPath(resource, { policy, key }) {
-  return `v1/${resource}/${encodeURIComponent(policy)}?key=${encodeURIComponent(key)}`;
+export function keyPath(resource, { policy, key }, layer) {
+  const path = `v1/${resource}/${encodeURIComponent(policy)}?key=${encodeURIComponent(key)}`;
+  return layer ? `${path}&layer=${layer}` : path;
 }

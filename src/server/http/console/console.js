@@ -1,14 +1,34 @@
-// The console's entry point: polling, the health banner, signing in, and the most denied keys.
+// The console's entry point: pages, polling, the health banner, signing in, and the most denied keys.
 
 import { request, token } from "./console/api.js";
 import { closeDialog, openDialog } from "./console/dialog.js";
 import { bar, byId, html, sentence, svg, update } from "./console/dom.js";
 import * as format from "./console/format.js";
-import { lookUp, refreshLookup, setLookupRole } from "./console/lookup.js";
+import { lookUp, lookupPage } from "./console/lookup.js";
 import { showNodes } from "./console/nodes.js";
+import { overridesPage } from "./console/overrides.js";
+import { policyPage } from "./console/policy.js";
+import { currentRoute, navigate } from "./console/router.js";
 import { showTraffic } from "./console/traffic.js";
+import { usagePage } from "./console/usage.js";
+import { accessNotice, column, keyLink, placeholder, table } from "./console/widgets.js";
 
 const POLL_INTERVAL_MS = 2000;
+
+/**
+ * The pages by name. Each may have these methods:
+ *
+ * - `setRole(role)` removes whatever the role may not see, even if the page is hidden.
+ * - `open(params, policies)` gets the URL's parameters, and the busiest policies for its defaults.
+ * - `refresh()` is polled while the page is open.
+ */
+const PAGES = {
+  overview: {},
+  policy: policyPage,
+  overrides: overridesPage,
+  usage: usagePage,
+  lookup: lookupPage,
+};
 
 const ICONS = {
   check: "M12 3a9 9 0 1 0 0 18a9 9 0 0 0 0-18M8 12.5l3 3l5-6",
@@ -36,6 +56,24 @@ let role = "unknown";
 let updatedAt = null;
 /** Whether the node refused to show the cluster without a token. */
 let isLocked = false;
+/** The busiest policies, or `null` while the cluster is not shown. */
+let policies = null;
+
+function currentPageName() {
+  const { page } = currentRoute();
+  return Object.hasOwn(PAGES, page) ? page : "overview";
+}
+
+function openPage() {
+  const name = currentPageName();
+  for (const page of document.querySelectorAll("[data-page]")) page.hidden = page.dataset.page !== name;
+  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === `#${name}` ? "page" : null;
+  if (policies) PAGES[name].open?.(currentRoute().params, policies);
+}
+
+async function refreshPage() {
+  if (policies) await PAGES[currentPageName()].refresh?.();
+}
 
 function showBanner({ state, summary, action, warnings = [] }) {
   const { label, tone, icon } = STATES[state];
@@ -77,7 +115,11 @@ async function refreshCluster() {
     showTraffic(cluster, updatedAt);
     showNodes(cluster);
     update(byId("served-by"), `Served by node ${cluster.node.slice(0, 8)}, version ${cluster.version}`);
+    const isFirst = policies === null;
+    policies = cluster.policies;
+    if (isFirst) openPage();
   } else if (isLocked) {
+    policies = null;
     if (bearer) signOut();
     updatedAt = null;
     showFreshness("none");
@@ -123,29 +165,16 @@ async function refreshHotKeys() {
 function showHotKeys({ denied, span_ms }) {
   update(byId("hot-keys-caption"), `last ${format.duration(span_ms)}`);
   const max = Math.max(...denied.map(({ denials }) => denials));
-  const row = ({ policy, key, denials }) => {
-    const link = { type: "button", class: "link key", title: key, "data-policy": policy, "data-key": key };
-    return html(
+  const row = ({ policy, key, denials }) =>
+    html(
       "tr",
       { "data-id": JSON.stringify([policy, key]) },
-      html("th", { scope: "row" }, html("button", link, key)),
+      html("th", { scope: "row" }, keyLink({ policy, key })),
       html("td", {}, policy),
       html("td", { class: "number" }, format.count(denials), bar(denials / max, "denied")),
     );
-  };
-  const column = (name, className) => html("th", { scope: "col", class: className }, name);
-  const table = html(
-    "table",
-    {},
-    html("thead", {}, html("tr", {}, column("Key"), column("Policy"), column("Denials", "number"))),
-    html("tbody", {}, denied.map(row)),
-  );
-  update(byId("hot-keys-body"), denied.length > 0 ? table : placeholder("No key was denied."));
-}
-
-function placeholder(text, hasSignIn = false) {
-  const signIn = html("button", { type: "button", "data-sign-in": true }, "Sign in");
-  return html("div", { class: "placeholder" }, html("p", {}, sentence(text)), hasSignIn && signIn);
+  const columns = [column("Key"), column("Policy"), column("Denials", "number")];
+  update(byId("hot-keys-body"), denied.length > 0 ? table(columns, denied.map(row)) : placeholder("No key was denied."));
 }
 
 function setRole(value) {
@@ -155,17 +184,11 @@ function setRole(value) {
   byId("role").textContent = role;
   byId("session").hidden = role === "probe";
   byId("session").textContent = token.get() ? "Sign out" : "Sign in";
-  setLookupRole(role);
 
-  const reason = {
-    probe: "Keys are available in the console at the node's main HTTP address.",
-    anonymous: "Keys are shown only with a token.",
-    client: "This list needs an admin token.",
-  };
-  const explanation = () => placeholder(reason[role] ?? "Loading…", role === "anonymous");
   update(byId("hot-keys-caption"));
-  update(byId("hot-keys-body"), explanation());
-  update(byId("lookup-locked"), !isSignedIn && explanation());
+  update(byId("hot-keys-body"), accessNotice(role, "Keys"));
+  for (const page of Object.values(PAGES)) page.setRole?.(role);
+  openPage();
 }
 
 function signIn() {
@@ -173,7 +196,7 @@ function signIn() {
   openDialog({
     title: "Sign in",
     text: [html("p", {}, text)],
-    fields: "sign-in-fields",
+    fields: ["sign-in-fields"],
     button: "Sign in",
     submit: async (values) => {
       const bearer = values.token.trim();
@@ -209,7 +232,16 @@ byId("session").addEventListener("click", () => (token.get() ? signOut() : signI
 
 document.addEventListener("click", ({ target: { dataset } }) => {
   if (dataset.signIn) signIn();
-  if (dataset.key) lookUp(dataset.policy, dataset.key);
+  if (dataset.key) {
+    navigate("lookup");
+    lookUp(dataset.policy, dataset.key);
+  }
+});
+
+addEventListener("hashchange", () => {
+  closeDialog();
+  openPage();
+  scrollTo(0, 0);
 });
 
 // A hidden tab does not poll, so its numbers are old when it comes back.
@@ -227,4 +259,4 @@ const { status } = await request("openapi.json", { method: "HEAD", bearer: null 
 if (status === 404) setRole("probe");
 else if (!token.get()) setRole("anonymous");
 poll(refreshHotKeys);
-poll(refreshLookup);
+poll(refreshPage);

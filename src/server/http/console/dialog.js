@@ -11,14 +11,14 @@ let onSubmit = null;
 let container = null;
 
 /**
- * Opens the dialog. `fields` is the id of a template, and `values` has initial values by name.
+ * Opens the dialog. `fields` has the ids of templates, and `values` has initial values by name.
  * `submit` receives the entered values. It resolves to an error message, which keeps the dialog
  * open, or to nothing.
  */
-export function openDialog({ title, text, fields, values = {}, button, isDestructive, submit }) {
+export function openDialog({ title, text, fields = [], values = {}, button, isDestructive, submit }) {
   byId("dialog-title").textContent = title;
   byId("dialog-text").replaceChildren(...text);
-  byId("dialog-fields").replaceChildren(fields ? byId(fields).content.cloneNode(true) : "");
+  byId("dialog-fields").replaceChildren(...fields.map((id) => byId(id).content.cloneNode(true)));
   byId("dialog-error").replaceChildren();
   byId("dialog-submit").textContent = button;
   byId("dialog-submit").className = isDestructive ? "primary danger" : "primary";

@@ -58,3 +58,6 @@ export const duration = orNone((ms) => {
 
 /** The local time of day, such as `14:05:09`. */
 export const time = (ms) => new Date(ms).toLocaleTimeString("en-GB");
+
+/** The local date and time, such as `3 Mar 2026, 14:05:09`. */
+export const dateTime = (ms) => new Date(ms).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });

@@ -1,23 +1,28 @@
-// Key lookup: a key's usage and override, and the admin actions on it.
+// The page of one key: its usage, its layers, and the admin actions on it.
 
+import { RESET, confirmAction, liftLayer, setLayer } from "./actions.js";
 import { keyPath, request } from "./api.js";
-import { openDialog } from "./dialog.js";
-import { bar, byId, html, sentence, update } from "./dom.js";
-import * as format from "./format.js";
+import { byId, html, sentence, update } from "./dom.js";
+import { LAYERS, describeExpiry, describeSettings } from "./layers.js";
+import { meter } from "./meter.js";
+import { accessNotice, errorMessage, keyHeading, policyLink } from "./widgets.js";
 
 const form = byId("lookup-form");
 const result = byId("key");
 
 let isAdmin = false;
-/** The key that is shown: `{ policy, key }`, and once it is loaded its `override`. */
+/** The key that is shown: `{ policy, key }`, and once they are loaded its `layers`, top first. */
 let current = null;
 /** Numbers the loads, so that a slow response cannot replace a newer one. */
 let lastLoad = 0;
 
+export const lookupPage = { setRole, refresh };
+
 /** Enables the lookup for the role `admin` or `client`. For any other, it clears the key. */
-export function setLookupRole(role) {
+function setRole(role) {
   isAdmin = role === "admin";
   form.hidden = !isAdmin && role !== "client";
+  update(byId("lookup-locked"), form.hidden && accessNotice(role, "Keys"));
   if (!form.hidden) return;
   current = null;
   lastLoad += 1;
@@ -30,63 +35,53 @@ export async function lookUp(policy, key) {
   form.elements.policy.value = policy;
   form.elements.key.value = key;
   current = { policy, key };
-  update(result, heading(current), html("p", { class: "muted" }, "Loading…"));
+  update(result, keyHeading(current), html("p", { class: "muted" }, "Loading…"));
   say(null);
   result.focus({ preventScroll: true });
   await load();
   if (document.activeElement === result) result.scrollIntoView({ block: "nearest" });
 }
 
-export async function refreshLookup() {
+async function refresh() {
   if (current && !current.isRefused) await load();
 }
 
 async function load() {
   const target = current;
   const thisLoad = ++lastLoad;
-  const [usage, override] = await Promise.all([
+  const readableLayers = isAdmin ? Object.keys(LAYERS) : [];
+  const [usage, ...layers] = await Promise.all([
     request(keyPath("keys", target)),
-    isAdmin ? request(keyPath("overrides", target)) : null,
+    ...readableLayers.map((layer) => request(keyPath("overrides", target, layer))),
   ]);
   if (thisLoad !== lastLoad) return;
   // Asking again would not help, and the node logs every refused token.
   target.isRefused = usage.status >= 400 && usage.status < 500;
-  const isOverrideKnown = override?.ok || override?.code === "no-override";
-  if (isOverrideKnown) target.override = override.body;
-  const error = (response) => html("p", { class: "error", role: "alert" }, sentence(response.message));
+  const failure = layers.find(({ ok, code }) => !ok && code !== "no-override");
+  if (isAdmin && !failure) target.layers = layers.filter(({ ok }) => ok).map(({ body }) => body);
   update(
     result,
-    heading(target, usage.ok && verdict(usage.body.limits)),
-    usage.ok ? meters(usage.body.limits) : error(usage),
-    usage.ok && override && (isOverrideKnown ? describeOverride(target.override) : error(override)),
+    keyHeading(target, usage.ok && verdict(usage.body.limits, findLayer(target, "block"))),
+    usage.ok ? meters(usage.body.limits) : errorMessage(usage.message),
+    usage.ok && failure && errorMessage(failure.message),
     usage.ok && !isAdmin && html("p", { class: "muted" }, "Overrides and actions need an admin token."),
     // The buttons stay through an outage, because one of them may have the focus.
-    isAdmin && !target.isRefused && "override" in target && buttons(target.override),
+    !target.isRefused && target.layers && [layerList(target), resetButton()],
   );
 }
 
 const say = (message) => update(byId("key-message"), message);
 
-function heading({ policy, key }, tag) {
-  return html(
-    "header",
-    {},
-    html("h3", {}, html("bdi", { class: "key" }, key)),
-    html("span", { class: "caption" }, `policy ${policy}`),
-    tag,
-  );
-}
+const findLayer = ({ layers }, layer) => layers?.find((override) => override.layer === layer);
 
 /** The API reports a blocked key as having one limit of zero. */
 const isBlocked = (limits) => limits.length === 1 && limits[0].limit === 0;
 
-const isBlock = (override) => override?.limits?.[0] === "blocked";
-
-function verdict(limits) {
+function verdict(limits, block) {
   const tag = (tone, text) => html("span", { id: "verdict", class: `tag ${tone}` }, text);
+  if (block || isBlocked(limits)) return tag("bad", "blocked");
   if (limits.length === 0) return tag("good", "unlimited");
-  if (isBlocked(limits)) return tag("bad", "blocked");
-  // A key with permits left gets no tag, because the API does not report a block by `block_for`.
+  // A key with permits left gets no tag, because a client token cannot see a block by `block_for`.
   return limits.some((limit) => limit.remaining === 0) && tag("warn", "limit reached");
 }
 
@@ -96,151 +91,46 @@ function meters(limits) {
   return html("div", { class: "meters" }, limits.map(meter));
 }
 
-function meter(usage) {
-  const { limit, used, remaining } = usage;
-  const [type, size, reset] = describeLimit(usage);
-  const amount = `${format.count(used)} of ${format.count(limit)} used`;
-  return html(
-    "div",
-    { class: "meter" },
-    html("div", {}, html("b", {}, type), " ", html("span", { class: "muted" }, size)),
-    html("div", { class: "value" }, html("span", {}, amount), html("span", {}, format.percent(used / limit))),
-    bar(used / limit, remaining === 0 ? "denied" : "allowed"),
+/** All layers from the top down, including those that are not set, and the policy file below them. */
+function layerList(target) {
+  const source = target.layers.find(({ limits, tier }) => limits || tier)?.layer ?? "file";
+  const item = (id, name, description, buttons) =>
     html(
-      "div",
-      { class: "caption" },
-      html("span", {}, `${format.count(remaining)} remaining`),
-      used > 0 && reset && html("span", {}, reset),
-    ),
-  );
+      "li",
+      { "data-id": id, class: id === source && "source" },
+      html("div", {}, html("b", {}, name), id === source && html("div", { class: "caption" }, "sets the limits now")),
+      description,
+      html("div", { class: "actions" }, buttons),
+    );
+  const items = Object.entries(LAYERS).map(([layer, name]) => {
+    const override = findLayer(target, layer);
+    return item(layer, name, describeLayer(override), layerButtons(layer, override));
+  });
+  const file = item("file", "Policy file", html("div", {}, policyLink(target.policy)));
+  return html("ol", { id: "layers", "data-id": "layers", "aria-label": "Layers, from the top down" }, items, file);
 }
 
-/** Returns the limit's type, its size, and when all of it is available again. */
-function describeLimit({ type, limit, window_ms, reset_after_ms }) {
-  const permits = format.count(limit);
-  const window = format.duration(window_ms);
-  const wait = format.duration(reset_after_ms);
-  switch (type) {
-    case "token_bucket":
-      return ["Token bucket", `burst of ${permits}, refills in ${window}`, `full in ${wait}`];
-    case "calendar_quota":
-      return ["Calendar quota", `${permits} per ${calendarPeriod(window_ms)}`, `resets in ${wait}`];
-    case "concurrency":
-      return ["Concurrency", `${permits} at a time`, null];
-    default:
-      return ["Sliding window", `${permits} in ${window}`, `clear in ${wait}`];
-  }
+function describeLayer(override) {
+  if (!override) return html("div", { class: "muted" }, "none");
+  return html("div", {}, describeSettings(override), html("div", { class: "caption" }, describeExpiry(override)));
 }
 
-/** Months differ in length, as do days when the clocks change. */
-function calendarPeriod(windowMs) {
-  const minHours = { year: 360 * 24, month: 27 * 24, week: 6 * 24, day: 20, hour: 0.5, minute: 0 };
-  return Object.keys(minHours).find((period) => windowMs >= minHours[period] * 3_600_000);
-}
-
-function overrideText({ limits, tier, reset_day, expires_in_ms }) {
-  const parts = [
-    tier ? `tier ${tier}` : limits.join(", "),
-    reset_day && `monthly reset on day ${reset_day}`,
-    expires_in_ms ? `expires in ${format.duration(expires_in_ms)}` : "does not expire",
-  ];
-  return parts.filter(Boolean).join("; ");
-}
-
-function describeOverride(override) {
-  const text = override ? overrideText(override) : "none, so the policy file sets the limits";
-  return html("p", { id: "override" }, html("b", {}, "Override: "), text);
-}
-
-function buttons(override) {
-  const button = (id, action, label) =>
-    html("button", { type: "button", "data-id": id, "data-action": action }, label);
-  return html(
-    "div",
-    { class: "actions", "data-id": "actions" },
-    // Block and Unblock share an id, so that the focus stays when one replaces the other.
-    isBlock(override) ? button("block", "unblock", "Unblock…") : button("block", "block", "Block…"),
-    button("reset", "reset", "Reset counts…"),
-    button("override", "setOverride", "Set override…"),
-    override && !isBlock(override) && button("remove", "removeOverride", "Remove override…"),
-  );
-}
-
-const numberOrNull = (text) => (text ? Number(text) : null);
-
-/** Each action returns its dialog's settings, and `send` turns the entered values into a request. */
-const ACTIONS = {
-  block: (override) => ({
-    title: "Block this key?",
-    effect: override
-      ? `All its checks will be denied. The block replaces its override (${overrideText(override)}), which does not come back afterwards.`
-      : "All its checks will be denied.",
-    fields: "block-fields",
-    button: "Block",
-    isDestructive: true,
-    send: ({ duration }) => ["PUT", "overrides", { limits: ["blocked"], expires_in_ms: numberOrNull(duration) }],
-    done: "The key was blocked.",
-  }),
-  unblock: () => ({
-    title: "Unblock this key?",
-    effect: "The limits of the policy file will apply again.",
-    button: "Unblock",
-    send: () => ["DELETE", "overrides"],
-    done: "The key was unblocked.",
-  }),
-  reset: () => ({
-    title: "Reset this key's counts?",
-    effect: "It gets all its permits back, and a block by `block_for` ends. This cannot be undone.",
-    button: "Reset",
-    isDestructive: true,
-    send: () => ["DELETE", "keys"],
-    done: "The counts were reset.",
-  }),
-  setOverride: (override) => ({
-    title: "Set an override",
-    effect: override
-      ? `This replaces its current override (${overrideText(override)}).`
-      : "The key gets its own limits, and keeps its usage.",
-    fields: "override-fields",
-    values: isBlock(override)
-      ? {}
-      : { limits: override?.limits?.join(", "), tier: override?.tier, resetDay: override?.reset_day },
-    button: "Set override",
-    send: ({ limits, tier, duration, resetDay }) => [
-      "PUT",
-      "overrides",
-      {
-        limits: limits.trim() ? limits.split(",").map((limit) => limit.trim()) : null,
-        tier: tier.trim() || null,
-        expires_in_ms: numberOrNull(duration),
-        reset_day: numberOrNull(resetDay),
-      },
-    ],
-    done: "The override was set.",
-  }),
-  removeOverride: (override) => ({
-    title: "Remove this key's override?",
-    effect: `The limits of the policy file will apply instead of its override (${overrideText(override)}).`,
-    button: "Remove",
-    isDestructive: true,
-    send: () => ["DELETE", "overrides"],
-    done: "The override was removed.",
-  }),
-};
-
-function confirmAction(target, { effect, send, done, ...dialog }) {
-  const submit = async (values) => {
-    const [method, resource, body] = send(values);
-    const response = await request(keyPath(resource, target), { method, body });
-    // A change whose response was lost may still have been made.
-    const isInDoubt = response.status === 0 || response.status >= 500;
-    const error = isInDoubt ? `${response.message} The change may have been made.` : response.message;
-    if (target === current && (response.ok || isInDoubt)) await load();
-    if (target === current) say(response.ok ? done : sentence(error));
-    return response.ok ? null : error;
+function layerButtons(layer, override) {
+  const button = (action, verb) => {
+    const label = `${verb} the ${LAYERS[layer].toLowerCase()}`;
+    return html("button", { type: "button", "aria-label": label, "data-action": action, "data-layer": layer }, `${verb}…`);
   };
-  say(null);
-  openDialog({ ...dialog, text: [heading(target), html("p", {}, sentence(effect))], submit });
+  return override ? [button("set", "Change"), button("lift", "Lift")] : [button("set", "Set")];
+}
+
+function resetButton() {
+  return html("div", { "data-id": "reset" }, html("button", { type: "button", "data-action": "reset" }, "Reset counts…"));
+}
+
+function chooseAction({ action, layer }) {
+  if (action === "reset") return RESET;
+  const override = findLayer(current, layer);
+  return action === "lift" ? liftLayer(override) : setLayer(layer, override);
 }
 
 form.addEventListener("submit", (event) => {
@@ -248,7 +138,12 @@ form.addEventListener("submit", (event) => {
   lookUp(form.elements.policy.value.trim(), form.elements.key.value);
 });
 
-result.addEventListener("click", (event) => {
-  const action = ACTIONS[event.target.dataset.action];
-  if (action) confirmAction(current, action(current.override));
+result.addEventListener("click", ({ target: { dataset } }) => {
+  if (!dataset.action) return;
+  const target = current;
+  say(null);
+  confirmAction(target, chooseAction(dataset), async (message) => {
+    if (target === current) await load();
+    if (target === current) say(sentence(message));
+  });
 });

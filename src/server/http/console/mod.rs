@@ -10,18 +10,30 @@ const CSS: &str = "text/css; charset=utf-8";
 const JS: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and content of each file.
+#[rustfmt::skip]
 const FILES: &[(&str, &str, &str)] = &[
     ("/", HTML, include_str!("index.html")),
     ("/console.css", CSS, include_str!("console.css")),
     ("/console.js", JS, include_str!("console.js")),
+    ("/console/actions.js", JS, include_str!("actions.js")),
     ("/console/api.js", JS, include_str!("api.js")),
     ("/console/chart.js", JS, include_str!("chart.js")),
     ("/console/dialog.js", JS, include_str!("dialog.js")),
     ("/console/dom.js", JS, include_str!("dom.js")),
     ("/console/format.js", JS, include_str!("format.js")),
+    ("/console/layers.js", JS, include_str!("layers.js")),
+    ("/console/listing.js", JS, include_str!("listing.js")),
     ("/console/lookup.js", JS, include_str!("lookup.js")),
+    ("/console/meter.js", JS, include_str!("meter.js")),
     ("/console/nodes.js", JS, include_str!("nodes.js")),
+    ("/console/overrides.js", JS, include_str!("overrides.js")),
+    ("/console/policy-file.js", JS, include_str!("policy-file.js")),
+    ("/console/policy-history.js", JS, include_str!("policy-history.js")),
+    ("/console/policy.js", JS, include_str!("policy.js")),
+    ("/console/router.js", JS, include_str!("router.js")),
     ("/console/traffic.js", JS, include_str!("traffic.js")),
+    ("/console/usage.js", JS, include_str!("usage.js")),
+    ("/console/widgets.js", JS, include_str!("widgets.js")),
 ];
 
 /// The console loads nothing from elsewhere, and no other site may frame it.

@@ -3,6 +3,7 @@
 import { Chart } from "./chart.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
+import { policyLink, shadowTag } from "./widgets.js";
 
 const OUTCOMES = [
   { field: "allowed", label: "Allowed", className: "allowed", isFilled: true },
@@ -15,14 +16,21 @@ const PERCENTILES = [
   { field: "p99_us", label: "p99", className: "p99", detail: "99th percentile" },
 ];
 
-const charts = [
-  new Chart(byId("checks-chart"), {
+export function checksChart(figure) {
+  return new Chart(figure, {
     title: "Checks",
     unit: "per second",
     series: OUTCOMES,
     formatTick: format.compact,
     formatValue: format.rate,
-  }),
+  });
+}
+
+/** Gives each point its `time`, from its age at `receivedAt`. */
+export const withTimes = (points, receivedAt) => points.map((point) => ({ ...point, time: receivedAt - point.age_ms }));
+
+const charts = [
+  checksChart(byId("checks-chart")),
   new Chart(byId("latency-chart"), {
     title: "Latency",
     unit: "per check",
@@ -35,10 +43,12 @@ const charts = [
 /** `receivedAt` is the time that the ages in the history refer to. */
 export function showTraffic({ history, policies, policy_count }, receivedAt) {
   showNumbers(history.points.at(-1));
-  const points = history.points.map((point) => ({ ...point, time: receivedAt - point.age_ms }));
+  const points = withTimes(history.points, receivedAt);
   for (const chart of charts) chart.show(points);
   const missing = history.missing_nodes.join(", ");
-  update(byId("history-note"), missing !== "" && `The graphs lack the traffic of ${missing}.`);
+  for (const note of document.querySelectorAll(".history-note")) {
+    update(note, missing !== "" && `The graphs lack the traffic of ${missing}.`);
+  }
 
   update(byId("policy-rows"), policies.map(policyRow));
   const shown = policies.length < policy_count ? `the busiest ${policies.length} of ${policy_count}, ` : "";
@@ -78,9 +88,9 @@ function policyRow(policy) {
   const name = html(
     "th",
     { scope: "row" },
-    html("b", {}, policy.name),
+    html("b", {}, policyLink(policy.name)),
     " ",
-    policy.shadow && html("span", { class: "tag", title: "Denials are not enforced" }, "shadow"),
+    policy.shadow && shadowTag(),
     html("div", { class: "caption" }, policy.limits.join(", ")),
   );
   return html("tr", { "data-id": policy.name }, name, OUTCOMES.map(cell));

@@ -1,0 +1,97 @@
+// The admin actions on a key. An action has the settings of the dialog that confirms it, and `send`
+// turns the entered values into a request.
+
+import { keyPath, request } from "./api.js";
+import { openDialog } from "./dialog.js";
+import { html, sentence } from "./dom.js";
+import { LAYERS, describeSettings } from "./layers.js";
+import { keyHeading } from "./widgets.js";
+
+const numberOrNull = (text) => (text ? Number(text) : null);
+
+export const RESET = {
+  title: "Reset this key's counts?",
+  effect: "It gets all its permits back, and a block by `block_for` ends. This cannot be undone.",
+  button: "Reset",
+  isDestructive: true,
+  send: () => ({ method: "DELETE", resource: "keys" }),
+  done: "The counts were reset.",
+};
+
+const BLOCK = {
+  title: "Block this key?",
+  effect: "All its checks will be denied. It keeps its overrides and its usage for when the block ends.",
+  fields: ["block-fields"],
+  button: "Block",
+  isDestructive: true,
+  send: ({ duration }) => ({
+    method: "PUT",
+    resource: "overrides",
+    body: { limits: ["blocked"], expires_in_ms: numberOrNull(duration) },
+  }),
+  done: "The key was blocked.",
+};
+
+/** `existing` is the override that the layer has now, if any. */
+export function setLayer(layer, existing) {
+  if (layer === "block") return BLOCK;
+  const name = LAYERS[layer].toLowerCase();
+  const replaced = existing ? `This replaces the current one (${describeSettings(existing)}). ` : "";
+  return {
+    title: `Set the ${name}`,
+    effect: `${replaced}What you leave empty comes from the layers below. The key keeps its usage.`,
+    fields: layer === "temporary" ? ["override-fields", "expiry-fields"] : ["override-fields"],
+    values: {
+      limits: existing?.limits?.join(", "),
+      tier: existing?.tier,
+      resetDay: existing?.reset_day,
+      timezone: existing?.timezone,
+    },
+    button: "Set override",
+    send: ({ limits, tier, duration, resetDay, timezone }) => ({
+      method: "PUT",
+      resource: "overrides",
+      body: {
+        limits: limits.trim() ? limits.split(",").map((limit) => limit.trim()) : null,
+        tier: tier.trim() || null,
+        expires_in_ms: numberOrNull(duration),
+        reset_day: numberOrNull(resetDay),
+        timezone: timezone.trim() || null,
+      },
+    }),
+    done: "The override was set.",
+  };
+}
+
+/** The request names the layer, so that repeating it cannot lift the one below. */
+export function liftLayer(override) {
+  const { layer } = override;
+  const name = LAYERS[layer].toLowerCase();
+  return {
+    title: `Lift this key's ${name}?`,
+    effect: `Only this layer (${describeSettings(override)}) is lifted. The key keeps its other layers and its usage.`,
+    button: "Lift",
+    isDestructive: layer !== "block",
+    send: () => ({ method: "DELETE", resource: "overrides", layer }),
+    done: `The ${name} was lifted.`,
+  };
+}
+
+/** Asks before it acts on `target`. If the key may have changed, it awaits `onChange(message)`. */
+export function confirmAction(target, { effect, send, done, ...dialog }, onChange) {
+  const submit = async (values) => {
+    const { method, resource, layer, body } = send(values);
+    const response = await request(keyPath(resource, target, layer), { method, body });
+    if (response.ok) {
+      await onChange(done);
+      return null;
+    }
+    // A change whose response was lost may still have been made.
+    const isInDoubt = response.status === 0 || response.status >= 500;
+    if (!isInDoubt) return response.message;
+    const error = `${response.message} The change may have been made.`;
+    await onChange(error);
+    return error;
+  };
+  openDialog({ ...dialog, text: [keyHeading(target), html("p", {}, sentence(effect))], submit });
+}

@@ -1,0 +1,25 @@
+// Describes the layers of a key's settings.
+
+import * as format from "./format.js";
+
+/** The name of each layer, from the top down. */
+export const LAYERS = {
+  block: "Block",
+  temporary: "Temporary override",
+  permanent: "Permanent override",
+};
+
+/** What one layer sets, such as `tier pro; monthly reset on day 15`. */
+export function describeSettings({ layer, automatic, limits, tier, reset_day, timezone }) {
+  if (layer === "block") return automatic ? "blocked automatically, by block_for" : "blocked by an admin";
+  const parts = [
+    tier ? `tier ${tier}` : limits?.join(", "),
+    reset_day && `monthly reset on day ${reset_day}`,
+    timezone && `time zone ${timezone}`,
+  ];
+  return parts.filter(Boolean).join("; ");
+}
+
+export function describeExpiry({ expires_in_ms }) {
+  return Number.isFinite(expires_in_ms) ? `expires in ${format.duration(expires_in_ms)}` : "does not expire";
+}

@@ -1,0 +1,68 @@
+// Shows how much of one limit a key has used.
+
+import { bar, html } from "./dom.js";
+import * as format from "./format.js";
+
+/** From this share on, a key is near its limit. */
+export const NEAR_SHARE = 0.8;
+
+export function toneOf(share) {
+  if (share >= 1) return "bad";
+  return share >= NEAR_SHARE ? "warn" : "";
+}
+
+/** A smaller form of `meter`, for a row of a table. */
+export function compactMeter(usage) {
+  const { limit, used } = usage;
+  if (limit === 0) return html("div", {}, "blocked");
+  const [type, size, reset] = describeLimit(usage);
+  const amount = html("span", {}, html("b", {}, format.count(used)), usage.type === "token_bucket" ? " of a " : " of ", size);
+  return html(
+    "div",
+    { title: type },
+    html("div", { class: "caption" }, amount, used > 0 && reset && html("span", {}, reset)),
+    bar(used / limit, toneOf(used / limit)),
+  );
+}
+
+export function meter(usage) {
+  const { limit, used, remaining } = usage;
+  const [type, size, reset] = describeLimit(usage);
+  const amount = `${format.count(used)} of ${format.count(limit)} used`;
+  return html(
+    "div",
+    { class: "meter" },
+    html("div", {}, html("b", {}, type), " ", html("span", { class: "muted" }, size)),
+    html("div", { class: "value" }, html("span", {}, amount), html("span", {}, format.percent(used / limit))),
+    bar(used / limit, toneOf(used / limit)),
+    html(
+      "div",
+      { class: "caption" },
+      html("span", {}, `${format.count(remaining)} remaining`),
+      used > 0 && reset && html("span", {}, reset),
+    ),
+  );
+}
+
+/** Returns the limit's type, its size, and when all of it is available again. */
+function describeLimit({ type, limit, window_ms, reset_after_ms }) {
+  const permits = format.count(limit);
+  const window = format.duration(window_ms);
+  const wait = format.duration(reset_after_ms);
+  switch (type) {
+    case "token_bucket":
+      return ["Token bucket", `burst of ${permits}, refills in ${window}`, `full in ${wait}`];
+    case "calendar_quota":
+      return ["Calendar quota", `${permits} per ${calendarPeriod(window_ms)}`, `resets in ${wait}`];
+    case "concurrency":
+      return ["Concurrency", `${permits} at a time`, null];
+    default:
+      return ["Sliding window", `${permits} in ${window}`, `clear in ${wait}`];
+  }
+}
+
+/** Months differ in length, as do days when the clocks change. */
+function calendarPeriod(windowMs) {
+  const minHours = { year: 360 * 24, month: 27 * 24, week: 6 * 24, day: 20, hour: 0.5, minute: 0 };
+  return Object.keys(minHours).find((period) => windowMs >= minHours[period] * 3_600_000);
+}

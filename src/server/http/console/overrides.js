@@ -1,0 +1,67 @@
+// The page that lists overrides and blocks, with one row for each layer of a key.
+
+import { confirmAction, liftLayer } from "./actions.js";
+import { byId, html, sentence, update } from "./dom.js";
+import { LAYERS, describeExpiry, describeSettings } from "./layers.js";
+import { Listing } from "./listing.js";
+import { navigateOnSubmit } from "./router.js";
+import { accessNotice, column, keyLink, policyLink, tag } from "./widgets.js";
+
+const TONES = { block: "bad", temporary: "warn", permanent: "" };
+
+const card = byId("override-list");
+const form = card.querySelector("form");
+
+const compareText = new Intl.Collator("en", { numeric: true }).compare;
+const depth = ({ layer }) => Object.keys(LAYERS).indexOf(layer);
+const idOf = ({ policy, key, layer }) => JSON.stringify([policy, key, layer]);
+
+const listing = new Listing(card, {
+  path: "v1/overrides",
+  field: "overrides",
+  compare: (a, b) => compareText(a.policy, b.policy) || compareText(a.key, b.key) || depth(a) - depth(b),
+  columns: () => ["Key", "Policy", "Layer", "Settings", "Expiry", "Action"].map((name) => column(name)),
+  row,
+});
+
+export const overridesPage = {
+  setRole(role) {
+    form.hidden = role !== "admin";
+    listing.clear(accessNotice(role, "Overrides and blocks"));
+  },
+
+  open({ policy = "", layer = "" }) {
+    update(byId("override-message"));
+    if (form.hidden) return;
+    const keys = policy ? `No key of ${policy}` : "No key";
+    const what = Object.hasOwn(LAYERS, layer) ? `a ${LAYERS[layer].toLowerCase()}` : "an override or a block";
+    listing.load({ policy, layer }, `${keys} has ${what}. To set one, look the key up.`);
+  },
+};
+
+function row(override) {
+  const { policy, key, layer } = override;
+  const label = `Lift the ${LAYERS[layer].toLowerCase()} of ${key}`;
+  return html(
+    "tr",
+    { "data-id": idOf(override) },
+    html("th", { scope: "row" }, keyLink(override)),
+    html("td", {}, policyLink(policy)),
+    html("td", {}, tag(layer, TONES[layer])),
+    html("td", {}, describeSettings(override)),
+    html("td", { class: "muted" }, describeExpiry(override)),
+    html("td", {}, html("button", { type: "button", "aria-label": label, "data-lift": idOf(override) }, "Lift…")),
+  );
+}
+
+navigateOnSubmit(form, "overrides");
+
+card.addEventListener("click", ({ target: { dataset } }) => {
+  if (!dataset.lift) return;
+  const override = listing.find((entry) => idOf(entry) === dataset.lift);
+  update(byId("override-message"));
+  confirmAction(override, liftLayer(override), async (message) => {
+    await listing.reload();
+    update(byId("override-message"), sentence(message));
+  });
+});

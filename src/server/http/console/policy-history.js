@@ -1,0 +1,124 @@
+// A policy's settings, and what each kept version of the policy file changed in them.
+
+import { request } from "./api.js";
+import { byId, html, update } from "./dom.js";
+import * as format from "./format.js";
+import { compareSettings, parseSettings } from "./policy-file.js";
+import { accessNotice, errorMessage, placeholder, tag } from "./widgets.js";
+
+/** A policy can have thousands of file overrides. */
+const MAX_LINES = 100;
+const MAX_NAMES = 5;
+
+let role = "unknown";
+/** What is shown: `{ policy, etag, isRefused }`, where `etag` is that of the newest version. */
+let current = null;
+/** The settings of each kept version by its ETag. A version never changes, so it is read once. */
+let cache = new Map();
+
+export function setHistoryRole(value) {
+  role = value;
+  cache = new Map();
+  openHistory(null);
+}
+
+export function openHistory(policy) {
+  current = policy && role === "admin" ? { policy } : null;
+  update(byId("policy-settings"), accessNotice(role, "Settings"));
+  update(byId("policy-history"), accessNotice(role, "Changes"));
+}
+
+export async function refreshHistory() {
+  const target = current;
+  if (!target || target.isRefused) return;
+  const { versions, failure } = await readVersions();
+  if (target !== current) return;
+  if (failure) {
+    // Asking again would not help, and the node logs every refused token.
+    target.isRefused = failure.status === 401 || failure.status === 403;
+    target.etag = null;
+    update(byId("policy-settings"), placeholder("The policy file could not be read."));
+    update(byId("policy-history"), html("div", { class: "placeholder" }, errorMessage(failure.message)));
+  } else if (versions.length === 0) {
+    for (const id of ["policy-settings", "policy-history"]) update(byId(id), placeholder("No version is stored yet."));
+  } else if (versions[0].etag !== target.etag) {
+    target.etag = versions[0].etag;
+    cache = new Map(versions.map(({ etag, settings }) => [etag, settings]));
+    show(target.policy, versions);
+  }
+}
+
+/** Returns the `versions` with their `settings`, newest first, or a response as the `failure`. */
+async function readVersions() {
+  const list = await request("v1/policies/history");
+  if (!list.ok) return { failure: list };
+  const { versions } = list.body;
+  for (const version of versions) {
+    version.settings = cache.get(version.etag);
+    if (cache.has(version.etag)) continue;
+    const file = await request(`v1/policies/history/${version.version}?canonical=1`, { parse: parseSettings });
+    // The text of an old version can be lost, and then it has no `settings`.
+    const isLost = file.status === 404 && version !== versions[0];
+    if (!file.ok && !isLost) return { failure: file };
+    version.settings = file.body;
+  }
+  return { versions };
+}
+
+const ofPolicy = (settings, policy) => settings.filter((setting) => setting.policy === policy);
+
+function show(policy, versions) {
+  const active = ofPolicy(versions[0].settings, policy);
+  update(byId("policy-settings"), active.length > 0 ? lines(active) : placeholder("It is not in the policy file."));
+
+  const item = ({ version, applied_at_ms, applied_by, settings }, index) => {
+    const previous = versions[index + 1];
+    const header = html(
+      "header",
+      {},
+      html("b", {}, `Version ${version}`),
+      html("span", {}, "by ", html("bdi", {}, applied_by)),
+      index === 0 && tag("active", "good"),
+      html("time", { class: "caption" }, format.dateTime(applied_at_ms)),
+    );
+    return html("li", { "data-id": version }, header, describeVersion(policy, previous?.settings, settings));
+  };
+  update(byId("policy-history"), html("ol", {}, versions.map(item)));
+}
+
+const remark = (text) => html("p", { class: "muted" }, text);
+
+function describeVersion(policy, before, after) {
+  if (!after) return remark("The text of this version is no longer kept.");
+  if (before) return describeChanges(policy, before, after);
+  const own = ofPolicy(after, policy);
+  if (own.length === 0) return remark("This version does not have the policy.");
+  return [remark("There is no earlier version to compare with."), lines(own)];
+}
+
+function describeChanges(policy, before, after) {
+  const changes = compareSettings(before, after);
+  if (changes.length === 0) return remark("No setting changed.");
+
+  const own = ofPolicy(changes, policy);
+  const names = new Set(changes.map((setting) => setting.policy ?? setting.name.split(".")[0]));
+  if (own.length > 0) names.delete(policy);
+  const rest = names.size > MAX_NAMES ? ` and ${format.count(names.size - MAX_NAMES)} more` : "";
+  const others = [...names].slice(0, MAX_NAMES).join(", ") + rest;
+  if (own.length === 0) return remark(`Changed only ${others}.`);
+  return [lines(own), names.size > 0 && remark(`Also changed ${others}.`)];
+}
+
+function lines(settings) {
+  const line = ({ name, value, change }) => {
+    const element = { removed: "del", added: "ins" }[change] ?? "div";
+    return html(element, {}, `${name} = ${value}`);
+  };
+  const omitted = settings.length - MAX_LINES;
+  return html(
+    "div",
+    { class: "settings" },
+    settings.slice(0, MAX_LINES).map(line),
+    omitted > 0 && remark(`… and ${format.plural(omitted, "more line")}`),
+  );
+}

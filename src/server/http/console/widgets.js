@@ -1,0 +1,55 @@
+// Elements that several pages use.
+
+import { html, sentence } from "./dom.js";
+import { pageUrl } from "./router.js";
+
+/** `tone` is `good`, `warn`, `bad` or empty. */
+export const tag = (text, tone = "") => html("span", { class: `tag ${tone}` }, text);
+
+export const shadowTag = () => html("span", { class: "tag", title: "Denials are not enforced" }, "shadow");
+
+/** Stands in for content that is absent, and says why. */
+export function placeholder(text, button) {
+  return html("div", { class: "placeholder" }, html("p", {}, sentence(text)), button);
+}
+
+export const errorMessage = (text) => html("p", { class: "error", role: "alert" }, sentence(text));
+
+/** Says why a user with this role cannot see `subject`, which is a plural such as "Keys". */
+export function accessNotice(role, subject) {
+  switch (role) {
+    case "probe":
+      return placeholder(`${subject} are available in the console at the node's main HTTP address.`);
+    case "anonymous": {
+      const signIn = html("button", { type: "button", "data-sign-in": true }, "Sign in");
+      return placeholder(`${subject} are shown only with a token.`, signIn);
+    }
+    case "client":
+      return placeholder("This list needs an admin token.");
+    default:
+      return placeholder("Loading…");
+  }
+}
+
+/** Opens the key lookup. It is a button, because a link would put the key in the browser's history. */
+export function keyLink({ policy, key }) {
+  return html("button", { type: "button", class: "link key", title: key, "data-policy": policy, "data-key": key }, key);
+}
+
+export const policyLink = (policy) => html("a", { href: pageUrl("policy", { policy }) }, policy);
+
+export function keyHeading({ policy, key }, verdict) {
+  return html(
+    "header",
+    {},
+    html("h3", {}, html("bdi", { class: "key" }, key)),
+    html("span", { class: "caption" }, `policy ${policy}`),
+    verdict,
+  );
+}
+
+export const column = (name, className) => html("th", { scope: "col", class: className }, name);
+
+export function table(columns, rows) {
+  return html("table", {}, html("thead", {}, html("tr", {}, columns)), html("tbody", {}, rows));
+}
