@@ -291,7 +291,9 @@ fn query_parameter(param: Param, description: &str) -> Value {
             "maximum": MAX_TIMEOUT.as_millis(),
         }),
         Param::Layer => json!({"type": "string", "enum": OverrideLayer::ALL}),
-        Param::InSync => json!({"type": "integer", "format": "int32", "enum": [1]}),
+        Param::InSync | Param::Canonical => {
+            json!({"type": "integer", "format": "int32", "enum": [1]})
+        }
         Param::Cursor | Param::Policy => json!({"type": "string"}),
     };
     json!({
@@ -318,6 +320,7 @@ const fn param_description(param: Param) -> &'static str {
         Param::TimeoutMs => "How long to wait for the decision, in milliseconds.",
         Param::Layer => "Only this layer, even if another lies on top of it.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
+        Param::Canonical => "Drop comments and use one spelling and order, for comparing versions.",
         Param::Cursor => "The next_cursor of the previous page. It is valid at any node.",
         Param::Policy => {
             "List only the overrides of this policy. Required if the token is limited to some \

@@ -81,6 +81,7 @@ pub(super) enum Param {
     Limit,
     TimeoutMs,
     InSync,
+    Canonical,
     Layer,
     Cursor,
     Policy,
@@ -94,6 +95,7 @@ impl Param {
             Self::Limit => "limit",
             Self::TimeoutMs => "timeout_ms",
             Self::InSync => "in_sync",
+            Self::Canonical => "canonical",
             Self::Layer => "layer",
             Self::Cursor => "cursor",
             Self::Policy => "policy",
@@ -109,6 +111,7 @@ pub(super) struct QueryParams<'a> {
     pub(super) limit: Option<Vec<Cow<'a, str>>>,
     pub(super) timeout: Option<Duration>,
     pub(super) in_sync: bool,
+    pub(super) canonical: bool,
     pub(super) layer: Option<OverrideLayer>,
     pub(super) cursor: Option<Cow<'a, str>>,
     pub(super) policy: Option<Cow<'a, str>>,
@@ -136,7 +139,10 @@ impl<'a> QueryParams<'a> {
                 }
                 Param::TimeoutMs => params.timeout.replace(parse_timeout(&value)?).is_some(),
                 Param::InSync if value == "1" => std::mem::replace(&mut params.in_sync, true),
-                Param::InSync => return Err(bad_request("`in_sync` must be 1")),
+                Param::Canonical if value == "1" => std::mem::replace(&mut params.canonical, true),
+                Param::InSync | Param::Canonical => {
+                    return Err(bad_request(format!("`{name}` must be 1")));
+                }
                 Param::Layer => {
                     let layer = value
                         .parse()

@@ -7,7 +7,7 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
 use http::{HeaderMap, StatusCode};
 use ratelimit_core::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_engine::config::{ConfigError, PolicyFile, Severity};
+use ratelimit_engine::config::{ConfigError, PolicyFile, Severity, render_policies};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
@@ -17,6 +17,7 @@ use crate::http::bodies::{
 };
 use crate::http::openapi::RestOperation as _;
 use crate::http::problem::{ApiError, PROBLEM_JSON, Problem};
+use crate::http::request::Param;
 use crate::http::response;
 use crate::openapi::Document;
 
@@ -92,6 +93,7 @@ pub(in crate::http) async fn history(request: ApiRequest) -> ApiResult {
 /// `GET /v1/policies/history/{version}`.
 pub(in crate::http) async fn version(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
+    let is_canonical = request.query(&[Param::Canonical])?.canonical;
     let not_found = || {
         Problem::NotFound
             .with_detail("the cluster has no text of this version; see /v1/policies/history")
@@ -102,7 +104,25 @@ pub(in crate::http) async fn version(request: ApiRequest) -> ApiResult {
         AdminResponse::PolicyText(text) => text.ok_or_else(not_found)?,
         other => unexpected(&other),
     };
+    let text = if is_canonical {
+        to_canonical(text).await?
+    } else {
+        text
+    };
     Ok(([(CONTENT_TYPE, TOML), (CACHE_CONTROL, "no-store")], text).into_response())
+}
+
+/// Rewrites a policy file so that equal policies have equal text, with one setting on each line.
+async fn to_canonical(text: String) -> Result<String, ApiError> {
+    let render = move || {
+        let parsed = PolicyFile::parse("the version", &text).ok()?;
+        Some(render_policies(&parsed.value))
+    };
+    let rendered = spawn_blocking(render).await.ok().flatten();
+    rendered.ok_or_else(|| {
+        let detail = "this node's release cannot read that version; ask an upgraded node";
+        Problem::Unavailable.with_detail(detail)
+    })
 }
 
 async fn execute(
@@ -203,9 +223,11 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .summary("Read a version of the policy file")
         .admin_token()
         .path_parameter("version", "A version from the history.")
+        .query(&[Param::Canonical])
         .response(200, "The policy file of that version")
         .content::<String>(TOML)
         .problems(&[
+            Problem::BadRequest,
             Problem::NotFound,
             Problem::Unavailable,
             Problem::StorageFailed,
