@@ -74,6 +74,7 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         timezone: policy.timezone.to_string(),
         block_for_ms: policy.block_for.and_then(to_ms),
         max_ttl_ms: policy.max_ttl.and_then(to_ms),
+        store_keys: policy.store_keys,
     }
 }
 

@@ -61,6 +61,7 @@ async fn each_admin_request_uses_its_own_stream() {
             timezone: "UTC".to_owned(),
             block_for_ms: None,
             max_ttl_ms: None,
+            store_keys: false,
         })
         .collect();
     let expected = summaries.clone();

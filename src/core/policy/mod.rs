@@ -131,6 +131,9 @@ pub struct Policy {
     /// If set, a node that owns about this many live keys of the policy refuses new ones with
     /// [`NewKeyRefused`](crate::protocol::error::WireError::NewKeyRefused).
     pub max_keys: Option<u64>,
+    /// Whether each key is stored in plain text beside its counts, so that the policy's usage can
+    /// be listed. A change applies to an existing key when that is next used or read.
+    pub store_keys: bool,
 }
 
 impl Policy {
@@ -149,6 +152,7 @@ impl Policy {
             block_for: None,
             max_ttl: None,
             max_keys: None,
+            store_keys: false,
         }
     }
 

@@ -588,6 +588,8 @@ pub struct PolicySummary {
     pub block_for_ms: Option<u64>,
     /// The longest time to live of a reservation, if the policy sets one.
     pub max_ttl_ms: Option<u64>,
+    /// Whether the policy stores its keys, so that their usage can be listed.
+    pub store_keys: bool,
 }
 
 /// A node's health and statistics. Counters start at zero when the process starts.

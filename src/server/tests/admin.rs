@@ -34,6 +34,7 @@ fn policy_summary(name: String) -> PolicySummary {
         timezone: "UTC".to_owned(),
         block_for_ms: None,
         max_ttl_ms: None,
+        store_keys: false,
     }
 }
 

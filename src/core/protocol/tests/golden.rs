@@ -508,6 +508,7 @@ fn admin_response_encodings_are_stable() {
         timezone: "UTC".to_owned(),
         block_for_ms: Some(2),
         max_ttl_ms: None,
+        store_keys: false,
     };
     let cases = [
         (
@@ -516,7 +517,7 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::Policies(vec![summary]),
-            "2800000001010361706901073130302f6d696e0464656e790770726f63657373000101017003555443010200",
+            "2900000001010361706901073130302f6d696e0464656e790770726f6365737300010101700355544301020000",
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),

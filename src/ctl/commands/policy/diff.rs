@@ -193,6 +193,9 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
     if let Some(max) = policy.max_keys {
         details.push(format!("max_keys {max}"));
     }
+    if policy.store_keys {
+        details.push("store_keys true".to_owned());
+    }
 
     for (name, limits) in &policy.tiers {
         details.push(format!("tier {name}: {limits}"));
@@ -249,6 +252,8 @@ fn diff_policy_settings(old: &Policy, new: &Policy) -> Vec<String> {
         diff_duration("block_for", old.block_for, new.block_for),
         diff_duration("max_ttl", old.max_ttl, new.max_ttl),
         diff_value("max_keys", &max_keys(old), &max_keys(new)),
+        diff_value("store_keys", &old.store_keys, &new.store_keys)
+            .map(|change| format!("{change} (for each existing key, once it is next used)")),
     ];
     settings.into_iter().flatten().collect()
 }

@@ -71,6 +71,7 @@ fn notes(policy: &PolicySummary) -> String {
         policy
             .max_ttl_ms
             .map(|ms| format!("max_ttl {}", duration(ms))),
+        policy.store_keys.then(|| "store_keys".to_owned()),
     ];
     join(notes.into_iter().flatten(), ", ")
 }

@@ -51,6 +51,7 @@ const POLICY_KEYS: &[&str] = &[
     "block_for",
     "max_ttl",
     "max_keys",
+    "store_keys",
     "tier",
     "override",
 ];
@@ -175,6 +176,7 @@ impl<'a> PolicyParser<'a> {
             field.one_of(&mut self.reporter, &variants, Durability::as_str)
         });
         let shadow = self.flag(table, "shadow");
+        let store_keys = self.flag(table, "store_keys");
 
         let timezone = table
             .get("timezone")
@@ -202,6 +204,7 @@ impl<'a> PolicyParser<'a> {
         policy.block_for = block_for;
         policy.max_ttl = max_ttl;
         policy.max_keys = max_keys.map(|max| max as u64);
+        policy.store_keys = store_keys;
         policy.tiers = tiers;
         for (target, limits) in file_overrides {
             match target {

@@ -10,7 +10,8 @@ use super::pattern::KeyPattern;
 use crate::config::units::format_duration;
 
 /// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
-/// except those of `timezone`, `block_for`, `max_ttl` and `max_keys`, which most policies lack.
+/// except those of `timezone`, `block_for`, `max_ttl`, `max_keys` and `store_keys`, which most
+/// policies lack.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
 }
@@ -58,6 +59,9 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     }
     if let Some(max_keys) = policy.max_keys {
         writeln!(f, "max_keys = {max_keys}")?;
+    }
+    if policy.store_keys {
+        writeln!(f, "store_keys = true")?;
     }
     if !policy.tiers.is_empty() {
         writeln!(f, "\n[policy.{name}.tier]")?;

@@ -54,6 +54,7 @@ fn parses_every_policy_key() {
         timezone = "europe/berlin"
         block_for = "10min"
         max_ttl = "90s"
+        store_keys = true
         [policy.api.tier]
         free = "10/s burst 50"
         pro = ["500/calendar-month", "8 concurrent"]
@@ -71,6 +72,7 @@ fn parses_every_policy_key() {
     api.timezone = "Europe/Berlin".parse().unwrap();
     api.block_for = Some(Duration::from_secs(600));
     api.max_ttl = Some(Duration::from_secs(90));
+    api.store_keys = true;
     api.tiers.insert("free".into(), limits("10/s burst 50"));
     api.tiers
         .insert("pro".into(), limits("500/calendar-month,8 concurrent"));
@@ -148,7 +150,7 @@ fn reports_syntax_errors_and_unknown_keys() {
     assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nmax_policies = 3\non-failure = \"deny\"\ncolour = 1", &[
         "3:1: error: unknown key `max_policies` in [policy.a] | `max_policies` belongs at the top level",
         "4:1: error: unknown key `on-failure` in [policy.a] | did you mean `on_failure`?",
-        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, timezone, block_for, max_ttl, max_keys, tier, override",
+        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, timezone, block_for, max_ttl, max_keys, store_keys, tier, override",
     ]);
 }
 
@@ -555,16 +557,17 @@ prop_compose! {
         shadow: bool,
         tiers in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_limits(), 0..3),
         zone in select(vec!["UTC", "Etc/UTC", "Europe/Berlin", "Etc/GMT+5"]),
-        (block_for, max_ttl, max_keys) in (
+        (block_for, max_ttl, max_keys, store_keys) in (
             prop::option::of(any_duration(MAX_WINDOW_MS)),
             prop::option::of(any_duration(86_400_000)),
             prop::option::of(1..=4_000_000_000_u64),
+            any::<bool>(),
         ),
     ) -> Policy {
         let timezone = zone.parse().unwrap();
         Policy {
             limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers, timezone,
-            block_for, max_ttl, max_keys,
+            block_for, max_ttl, max_keys, store_keys,
         }
     }
 }

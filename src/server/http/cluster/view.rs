@@ -117,6 +117,8 @@ struct PolicyView<'a> {
     name: &'a str,
     limits: &'a [String],
     shadow: bool,
+    /// Whether `GET /v1/usage` can list its keys.
+    store_keys: bool,
     #[serde(flatten)]
     rates: Rates,
 }
@@ -201,6 +203,7 @@ fn busiest_policies<'a>(
             name,
             limits: policy.map(|p| p.limits.as_slice()).unwrap_or_default(),
             shadow: policy.is_some_and(|policy| policy.shadow),
+            store_keys: policy.is_some_and(|policy| policy.store_keys),
             rates,
         }
     };

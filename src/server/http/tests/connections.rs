@@ -213,6 +213,7 @@ fn inflate_cluster_view(server: &TestServer) {
         timezone: String::new(),
         block_for_ms: None,
         max_ttl_ms: None,
+        store_keys: false,
     });
 }
 
