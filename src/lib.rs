@@ -59,12 +59,12 @@ pub mod docs;
 pub use ratelimit_client as client;
 pub use ratelimit_client::{
     Allowed, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Client, ClientBuilder,
-    ConnectError, Credentials, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT,
+    ConnectError, Credentials, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT,
     Decision, Denied, Error, Grant, KeyCall, KeyError, KeyOverride, KeyRefusal, Limit, LimitKind,
-    Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage, OverrideCursor, OverrideEntry,
-    OverrideLayer, OverrideLimits, OverridePage, ParseCursorError, ParseLayerError, RateLimiter,
-    Reservation, ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage, WaitCall,
-    WireError, transport,
+    Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage, OverrideEntry, OverrideFilter,
+    OverrideLayer, OverrideLimits, Page, ParseCursorError, ParseLayerError, RateLimiter,
+    Reservation, ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage, UsageEntry,
+    UsageFilter, WaitCall, WireError, transport,
 };
 pub use ratelimit_core::policy::{self, Policy, PolicySet};
 pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::api::{
-    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
-    KeyBackend, KeyCall, Operation, Outcome, OverrideCursor, OverridePage, RateLimiter,
-    Reservation, ReserveCall, Stopwatch, Usage, WaitCall,
+    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
+    KeyBackend, KeyCall, Operation, Outcome, OverrideFilter, Page, RateLimiter, Reservation,
+    ReserveCall, Stopwatch, Usage, UsageEntry, UsageFilter, WaitCall,
 };
-use ratelimit_core::policy::{KeyOverride, OverrideLayer};
+use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::types::{Decision, Grant};
@@ -475,17 +475,18 @@ impl Client {
             .await
     }
 
-    /// Returns one page of the stored overrides of all policies; `None` asks for the first. This
+    /// Returns one page of the overrides that `filter` selects; `None` asks for the first. This
     /// requires an admin certificate. The timeout is at least 5 s.
     ///
     /// The pages are not a snapshot, but an override that exists throughout is listed exactly once.
     ///
     /// ```no_run
-    /// # use ratelimit_client::{Client, Error};
+    /// # use ratelimit_client::{Client, Error, OverrideFilter};
     /// # async fn example(admin: Client) -> Result<(), Error> {
+    /// let all = OverrideFilter::default();
     /// let mut cursor = None;
     /// loop {
-    ///     let page = admin.list_overrides(cursor).await?;
+    ///     let page = admin.list_overrides(&all, cursor).await?;
     ///     for entry in page.entries {
     ///         println!("{} {}: {:?}", entry.policy, entry.key, entry.value);
     ///     }
@@ -498,12 +499,35 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails if the page's slot is unavailable. It is safe to retry with the same cursor.
+    /// Fails if a slot is unavailable. It is safe to retry with the same cursor.
     pub async fn list_overrides(
         &self,
-        cursor: Option<OverrideCursor>,
-    ) -> Result<OverridePage, Error> {
-        api::list_overrides(self, cursor, self.options.timeout).await
+        filter: &OverrideFilter,
+        cursor: Option<Cursor>,
+    ) -> Result<Page<OverrideEntry>, Error> {
+        api::list_overrides(self, filter, cursor, self.options.timeout).await
+    }
+
+    /// Returns one page of the usage of a policy's keys. The policy must have `store_keys`.
+    /// Otherwise like [`Client::list_overrides`].
+    ///
+    /// ```no_run
+    /// # use ratelimit_client::{Client, Error, UsageFilter};
+    /// # async fn example(admin: Client) -> Result<(), Error> {
+    /// let nearly_full = UsageFilter::new("llm").min_share(0.8);
+    /// let first_page = admin.list_usage(&nearly_full, None).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the filter is invalid or the policy stores no keys. Rather than leave keys out, it
+    /// also fails while a slot is unavailable or quarantined.
+    pub async fn list_usage(
+        &self,
+        filter: &UsageFilter,
+        cursor: Option<Cursor>,
+    ) -> Result<Page<UsageEntry>, Error> {
+        api::list_usage(self, filter, cursor, self.options.timeout).await
     }
 
     /// Replaces the key's usage and ends its quarantine, for example to restore a monthly quota

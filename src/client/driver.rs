@@ -11,7 +11,7 @@ use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
 };
-use ratelimit_core::types::{Decision, KeyHash, Slot};
+use ratelimit_core::types::{Decision, Slot};
 use tokio::sync::oneshot;
 
 use super::conn::{
@@ -301,8 +301,8 @@ impl CallDriver {
                 self.command(RequestClass::Repeatable, slot, body, options)
                     .await
             }
-            RequestBody::ListOverrides { cursor } => {
-                let slot = Some(KeyHash(*cursor).slot());
+            RequestBody::List(request) => {
+                let slot = Some(request.slot());
                 self.command(RequestClass::Repeatable, slot, body, options)
                     .await
             }

@@ -8,6 +8,7 @@ mod atomic_file;
 mod cluster;
 mod commands;
 mod connect;
+mod csv;
 mod error;
 mod format;
 mod lines;
@@ -40,7 +41,7 @@ use crate::output::{Output, OutputFormat, StdoutError};
     max_term_width = 100
 )]
 struct Cli {
-    /// Output format: table, or json for scripts
+    /// Output format: table, json for scripts, or csv for `usage POLICY`
     #[arg(
         short,
         long,
@@ -61,7 +62,7 @@ struct Cli {
 enum Command {
     /// Check a key against a policy, or several keys atomically
     Check(commands::check::CheckArgs),
-    /// Show or set how much of each limit a key has used
+    /// Show or set how much of each limit a key has used, or list a policy's keys
     Usage(commands::usage::UsageArgs),
     /// Count an estimated cost and print a reservation token
     Reserve(commands::reservation::ReserveArgs),
@@ -126,6 +127,12 @@ pub fn main() -> ExitCode {
 }
 
 fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+    let has_csv = matches!(&command, Command::Usage(args) if args.is_list());
+    if output.is_csv() && !has_csv {
+        let message = "only `usage POLICY`, without a key, prints CSV";
+        return Err(CliError::message(Exit::Usage, message).hint("use `-o json`"));
+    }
+
     match command {
         Command::Check(args) => block_on(args.run(connector, output)),
         Command::Usage(args) => block_on(args.run(connector, output)),

@@ -1,4 +1,4 @@
-//! Prints results to stdout, as text or JSON, and messages to stderr.
+//! Prints results to stdout, as text, JSON or CSV, and messages to stderr.
 
 use std::io::{self, IsTerminal, Write as _};
 
@@ -8,6 +8,8 @@ use anstyle::{AnsiColor, Style};
 use comfy_table::{CellAlignment, Table, presets};
 use ratatui::crossterm::terminal;
 use serde::Serialize;
+
+use crate::csv;
 
 pub(crate) const GREEN: Style = AnsiColor::Green.on_default();
 pub(crate) const RED: Style = AnsiColor::Red.on_default();
@@ -28,6 +30,8 @@ pub(crate) enum OutputFormat {
     Table,
     /// One JSON object per line
     Json,
+    /// Comma-separated values
+    Csv,
 }
 
 /// The result of a command. Its serialized form is the JSON output, so scripts depend on the names
@@ -35,6 +39,11 @@ pub(crate) enum OutputFormat {
 pub(crate) trait Render: Serialize {
     /// Writes the human-readable form.
     fn render(&self, page: &mut Page);
+
+    /// Returns the header and the rows of the CSV form, if the command has one.
+    fn records(&self) -> Vec<Vec<String>> {
+        Vec::new()
+    }
 
     /// Returns the human-readable form without colors.
     fn to_plain_text(&self, width: Option<usize>) -> String {
@@ -70,6 +79,10 @@ impl Output {
         }
     }
 
+    pub(crate) fn is_csv(self) -> bool {
+        self.format == OutputFormat::Csv
+    }
+
     /// Returns whether the output is text on a terminal.
     pub(crate) fn is_interactive(self) -> bool {
         self.format == OutputFormat::Table && io::stdout().is_terminal()
@@ -100,6 +113,9 @@ impl Output {
     }
 
     fn format(self, value: &impl Render) -> Result<String, StdoutError> {
+        if self.is_csv() {
+            return Ok(value.records().iter().map(|row| csv::record(row)).collect());
+        }
         if self.format == OutputFormat::Json {
             let json = serde_json::to_string(value).map_err(|error| StdoutError(error.into()))?;
             return Ok(json + "\n");

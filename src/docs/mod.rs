@@ -34,6 +34,7 @@ pages! {
     migrating: "guides/migrating.md",
     other_languages: "guides/other-languages.md",
     overrides: "guides/overrides.md",
+    usage: "guides/usage.md",
     redis: "guides/redis.md",
     reverse_proxies: "guides/reverse-proxies.md",
     rust_client: "guides/rust-client.md",

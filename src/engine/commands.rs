@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use ratelimit_core::policy::{Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS};
-use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
 use ratelimit_core::protocol::error::{Outage, WireError};
-use ratelimit_core::types::{Slot, SlotTime, StateId};
+use ratelimit_core::types::{Slot, SlotTime};
 
 use super::decide::{Decider, OnEvicted};
 use super::quarantine::QuarantineManager;
@@ -15,16 +14,10 @@ use super::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::slot_to_real_ms;
 use crate::storage::store::StoreOp;
-use crate::table::{KeyQuery, LayerChange, LockedKey, UpdateError, overrides};
+use crate::table::{KeyQuery, LayerChange, LockedKey, UpdateError};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
-
-/// A page of overrides ends after this many slots, which bounds the time that it takes.
-const MAX_SLOTS_PER_PAGE: usize = 64;
-
-/// A page of overrides ends before this size, so that it fits in a frame.
-const MAX_PAGE_BYTES: usize = 48 << 10;
 
 /// Why a command was not executed. Nothing has changed.
 #[derive(Debug)]
@@ -38,6 +31,30 @@ pub(crate) enum NotExecuted {
 impl From<WireError> for NotExecuted {
     fn from(error: WireError) -> Self {
         Self::Rejected(error)
+    }
+}
+
+impl From<UpdateError> for NotExecuted {
+    fn from(error: UpdateError) -> Self {
+        Self::Rejected(match error {
+            UpdateError::NotLoaded { .. } | UpdateError::Full | UpdateError::NotServed => {
+                return Self::Deferred;
+            }
+            UpdateError::UntrustedClock => WireError::CountsUnavailable {
+                cause: Outage::UntrustedClock,
+                retry_ms: OUTAGE_RETRY_MS,
+            },
+            UpdateError::Quarantined { retry_after_ms } => WireError::CountsUnavailable {
+                cause: Outage::Quarantine,
+                retry_ms: slot_to_real_ms(retry_after_ms),
+            },
+            UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage => {
+                WireError::InvalidArgument {
+                    reason: error.to_string(),
+                }
+            }
+            UpdateError::UnknownReservation(_) => WireError::UnknownReservation,
+        })
     }
 }
 
@@ -134,24 +151,7 @@ impl CommandRunner {
                 let freed = self.states.try_free_capacity_for(query.id);
                 Ok(freed.map_err(|cause| self.decider.unavailable_error(cause))?)
             }
-            (UpdateError::NotLoaded { .. } | UpdateError::Full, OnEvicted::Defer)
-            | (UpdateError::NotServed, _) => Err(NotExecuted::Deferred),
-            (UpdateError::UntrustedClock, _) => {
-                Err(NotExecuted::Rejected(WireError::CountsUnavailable {
-                    cause: Outage::UntrustedClock,
-                    retry_ms: OUTAGE_RETRY_MS,
-                }))
-            }
-            (UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage, _) => {
-                let reason = error.to_string();
-                Err(WireError::InvalidArgument { reason }.into())
-            }
-            (UpdateError::Quarantined { retry_after_ms }, _) => {
-                let cause = Outage::Quarantine;
-                let retry_ms = slot_to_real_ms(retry_after_ms);
-                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
-            }
-            (UpdateError::UnknownReservation(_), _) => Err(WireError::UnknownReservation.into()),
+            _ => Err(error.into()),
         }
     }
 
@@ -265,75 +265,6 @@ impl CommandRunner {
             fails_open: false,
         });
         Ok((replaced, barrier))
-    }
-
-    /// Returns the [`ResponseBody::Overrides`] from `first` on, as far as this node serves their
-    /// slots.
-    pub(crate) fn list_overrides(
-        &self,
-        first: StateId,
-        on_evicted: OnEvicted,
-    ) -> Result<ResponseBody, NotExecuted> {
-        self.check_slot_available(first.slot())?;
-        // The scan is too slow for a worker thread, even without disk I/O.
-        if on_evicted == OnEvicted::Defer {
-            return Err(NotExecuted::Deferred);
-        }
-
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        let mut next = Some(first);
-        'slots: for _ in 0..MAX_SLOTS_PER_PAGE {
-            let Some(from) = next else { break };
-            if self.quorum.lacks_quorum(from.slot()) {
-                break;
-            }
-            // A response has one barrier, which confirms the page's first slot.
-            if from != first && self.states.table().replicated_slots.contains(from.slot()) {
-                break;
-            }
-
-            let listed =
-                overrides::list(self.states.table(), self.states.now(), from, &*self.states);
-            if self.states.damaged().contains(from.slot()) {
-                break;
-            }
-            let Some(listed) = listed.map_err(|_| WireError::StorageFailed)? else {
-                break;
-            };
-
-            // An incomplete export could replace the backup that the recovery needs.
-            if self
-                .states
-                .table()
-                .quarantines()
-                .has_lost_overrides(from.slot())
-            {
-                let reason = format!(
-                    "slot {} has lost its overrides, so the list would be incomplete; import them \
-                     again, then run `ratelimitctl cluster acknowledge-loss`",
-                    from.slot()
-                );
-                return Err(WireError::CommandRefused { reason }.into());
-            }
-
-            for (id, layers) in listed {
-                bytes += postcard::to_stdvec(&layers).map_or(0, |encoded| encoded.len());
-                if bytes > MAX_PAGE_BYTES || entries.len() + layers.len() > MAX_BATCH_SIZE {
-                    next = Some(id);
-                    break 'slots;
-                }
-                entries.extend(layers);
-            }
-            next = Slot::new(from.slot().number() + 1).map(StateId::first_in_slot);
-        }
-
-        if next == Some(first) {
-            // Not even the first slot could be listed here.
-            return Err(NotExecuted::Deferred);
-        }
-        let next = next.map(|id| id.0);
-        Ok(ResponseBody::Overrides { entries, next })
     }
 }
 

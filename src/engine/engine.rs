@@ -6,18 +6,20 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
 use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
-use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::{DurabilityLevel, Slot, SlotTime};
 
 use crate::algorithm::slot_to_real_ms;
-use crate::commands::CommandRunner;
+use crate::commands::{CommandRunner, NotExecuted};
 use crate::decide::{Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
 use crate::disk_space::DiskSpaceMonitor;
 use crate::error::EngineError;
 use crate::executor::Executor;
 use crate::hot_keys::HotKeyTracker;
 use crate::incomplete::{self, IncompleteSlots};
+use crate::listing::Listing;
 use crate::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
 use crate::policies::{self, ActivePolicy, PolicyCache, PolicyRegistry};
 use crate::quarantine::{self, QuarantineManager};
@@ -275,6 +277,16 @@ impl Engine {
             table: self.table(),
             counters: &self.counters,
             hot_keys: &self.hot_keys,
+        }
+    }
+
+    /// Returns one page of a listing, and a barrier for each replicated slot that it covers.
+    /// Returns `None` if the request's slot is not served here. Blocks.
+    pub fn list(&self, request: &ListRequest) -> Option<(ResponseBody, Vec<CommitBarrier>)> {
+        match Listing::new(self.states(), &self.commands, self.policies(), request).page() {
+            Ok(page) => Some(page),
+            Err(NotExecuted::Rejected(error)) => Some((ResponseBody::Failed(error), Vec::new())),
+            Err(NotExecuted::Deferred) => None,
         }
     }
 

@@ -6,7 +6,7 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
-use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
 use crate::algorithm::{LimitUsage, to_real_ms};
 use crate::commands::{CommandRunner, NotExecuted};
@@ -46,12 +46,9 @@ impl Executor<'_> {
         body: &RequestBody<'_>,
         on_evicted: OnEvicted,
     ) -> Option<PendingResponse> {
-        let slot = match body {
-            RequestBody::ListOverrides { cursor } => Some(StateId(*cursor).slot()),
-            _ => body
-                .command_target()
-                .map(|target| self.resolver.slot_of(target.key)),
-        };
+        let slot = body
+            .command_target()
+            .map(|target| self.resolver.slot_of(target.key));
         let Some(slot) = slot.filter(|&slot| self.table.replicated_slots.contains(slot)) else {
             return self.execute_unconfirmed(body, on_evicted);
         };
@@ -147,19 +144,11 @@ impl Executor<'_> {
             RequestBody::DeleteOverride { target, layer } => {
                 self.change_override(target, LayerChange::Lift(*layer), on_evicted)
             }
-            RequestBody::GetOverride { target } => {
-                self.overrides(target, on_evicted).map(|entries| {
-                    let page = ResponseBody::Overrides {
-                        entries,
-                        next: None,
-                    };
-                    (page, None)
-                })
-            }
-            RequestBody::ListOverrides { cursor } => self
-                .commands
-                .list_overrides(StateId(*cursor), on_evicted)
-                .map(|page| (page, None)),
+            RequestBody::GetOverride { target } => self
+                .overrides(target, on_evicted)
+                .map(|entries| (ResponseBody::Overrides { entries }, None)),
+            // Too slow for a worker thread, even without disk I/O. See `Engine::list`.
+            RequestBody::List(_) => Err(NotExecuted::Deferred),
             RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
@@ -375,20 +364,25 @@ impl Executor<'_> {
         if usage.is_blocked {
             return Ok(vec![WireUsage::default()]);
         }
-        let to_wire = |usage: LimitUsage| WireUsage {
+        Ok(usage.limits.into_iter().map(WireUsage::from).collect())
+    }
+
+    fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
+        self.commands
+            .check_slot_available(self.resolver.slot_of(target.key))
+    }
+}
+
+impl From<LimitUsage> for WireUsage {
+    fn from(usage: LimitUsage) -> Self {
+        Self {
             kind: usage.limit.kind(),
             limit: usage.limit.permits(),
             window_ms: usage.limit.window_ms(),
             used: usage.used,
             remaining: usage.limit.permits().saturating_sub(usage.used),
             reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
-        };
-        Ok(usage.limits.into_iter().map(to_wire).collect())
-    }
-
-    fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
-        self.commands
-            .check_slot_available(self.resolver.slot_of(target.key))
+        }
     }
 }
 

@@ -58,6 +58,7 @@ mod inline;
 mod key_budgets;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod limiter;
+mod listing;
 mod loader;
 pub mod maintenance;
 mod metrics;

@@ -7,10 +7,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ratelimit_core::api;
 use ratelimit_core::api::{
-    AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error, KeyBackend,
-    KeyCall, OverrideCursor, OverridePage, RateLimiter, ReserveCall, Usage, WaitCall,
+    AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
+    KeyBackend, KeyCall, OverrideFilter, Page, RateLimiter, ReserveCall, Usage, UsageEntry,
+    UsageFilter, WaitCall,
 };
-use ratelimit_core::policy::{KeyOverride, OverrideLayer, PolicySet};
+use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer, PolicySet};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
@@ -328,9 +329,24 @@ impl Limiter {
     /// If the storage has failed.
     pub async fn list_overrides(
         &self,
-        cursor: Option<OverrideCursor>,
-    ) -> Result<OverridePage, Error> {
-        api::list_overrides(self, cursor, NO_TIMEOUT).await
+        filter: &OverrideFilter,
+        cursor: Option<Cursor>,
+    ) -> Result<Page<OverrideEntry>, Error> {
+        api::list_overrides(self, filter, cursor, NO_TIMEOUT).await
+    }
+
+    /// Returns one page of the usage of a policy's keys, blocking its thread meanwhile. See
+    /// `Client::list_usage`.
+    ///
+    /// # Errors
+    /// If the filter is invalid, the policy has no `store_keys`, counts are quarantined, or the
+    /// storage has failed.
+    pub async fn list_usage(
+        &self,
+        filter: &UsageFilter,
+        cursor: Option<Cursor>,
+    ) -> Result<Page<UsageEntry>, Error> {
+        api::list_usage(self, filter, cursor, NO_TIMEOUT).await
     }
 
     /// Replaces the key's usage of each limit, and ends its quarantine. See
@@ -392,7 +408,11 @@ impl Limiter {
         &self,
         command: &RequestBody<'_>,
     ) -> Result<(ResponseBody, Option<CommitBarrier>), Error> {
-        let executed = self.engine.executor().execute(command, OnEvicted::Load);
+        let executed = match command {
+            // Without replicas, a listing has no barriers.
+            RequestBody::List(request) => self.engine.list(request).map(|(page, _)| (page, None)),
+            _ => self.engine.executor().execute(command, OnEvicted::Load),
+        };
         let (response, barrier) = executed.ok_or(WireError::Unavailable)?;
         Ok((response.into_result()?, barrier))
     }

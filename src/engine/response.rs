@@ -235,9 +235,10 @@ pub fn release_command_response(
         }
         // This refuses a check, and `Unavailable` would let its caller fail open.
         ResponseBody::Failed(WireError::TooManyReservations { .. }) => ResponseBody::Failed(error),
-        ResponseBody::Failed(_) | ResponseBody::Usage(_) | ResponseBody::Overrides { .. } => {
-            ResponseBody::Failed(unconfirmed(error))
-        }
+        ResponseBody::Failed(_)
+        | ResponseBody::Usage(_)
+        | ResponseBody::Overrides { .. }
+        | ResponseBody::Page { .. } => ResponseBody::Failed(unconfirmed(error)),
         _ => ResponseBody::Failed(error),
     }
 }

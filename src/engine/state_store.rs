@@ -1,5 +1,6 @@
 //! The node's key states: the in-memory table together with the store behind it.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,9 @@ use crate::table::codec::{Row, quarantine_row};
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::staging::MAX_CHUNK_BYTES;
 use crate::table::{ReloadOutcome, RowStore, Table, TableLoadError, checkpoint, load};
+
+/// The size of one read of a narrow range of rows: half a block of the store.
+const RANGE_READ_BYTES: usize = 2 << 10;
 
 /// Why a key's state cannot be used right now. Its counts are unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -194,6 +198,39 @@ impl StateStore {
         result
     }
 
+    fn read_rows(
+        &self,
+        slot: Slot,
+        after: Option<StateId>,
+        max_bytes: usize,
+    ) -> Result<Vec<Row>, StoreError> {
+        self.read_verified(
+            slot,
+            |store| store.slot_rows(slot, after, max_bytes),
+            |rows| {
+                rows.iter()
+                    .try_for_each(|(id, row)| damage::verify(*id, row))
+            },
+        )
+    }
+
+    /// Reads the rows in a narrow range of ids within one slot. Blocks.
+    pub(crate) fn rows_in(&self, ids: &RangeInclusive<StateId>) -> Result<Vec<Row>, StoreError> {
+        let first = *ids.start();
+        let slot = first.slot();
+        // A read starts after an id, or with `None` at the beginning of the slot.
+        let mut after = (first != StateId::first_in_slot(slot)).then(|| StateId(first.0 - 1));
+        let mut rows = Vec::new();
+        loop {
+            let page = self.read_rows(slot, after, RANGE_READ_BYTES)?;
+            after = page.last().map(|(id, _)| *id);
+            rows.extend(page.into_iter().filter(|(id, _)| ids.contains(id)));
+            if after.is_none_or(|last| last >= *ids.end()) {
+                return Ok(rows);
+            }
+        }
+    }
+
     /// Loads an evicted state into the table, or only frees capacity for it if the table is full.
     /// In an embedded limiter, a corrupt row quarantines its key. Blocks.
     ///
@@ -346,14 +383,7 @@ impl RowStore for StateStore {
     }
 
     fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
-        self.read_verified(
-            slot,
-            |store| store.slot_rows(slot, after, MAX_CHUNK_BYTES),
-            |rows| {
-                rows.iter()
-                    .try_for_each(|(id, row)| damage::verify(*id, row))
-            },
-        )
+        self.read_rows(slot, after, MAX_CHUNK_BYTES)
     }
 
     fn free_capacity_for(&self, id: StateId) {

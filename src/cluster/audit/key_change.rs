@@ -29,7 +29,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Lease { .. }
         | RequestBody::Usage { .. }
         | RequestBody::GetOverride { .. }
-        | RequestBody::ListOverrides { .. }
+        | RequestBody::List(_)
         | RequestBody::ReplicaRoutes { .. } => return None,
     })
 }

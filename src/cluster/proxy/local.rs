@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::{Slot, max_queue_wait};
 use ratelimit_engine::{
@@ -43,6 +44,8 @@ pub trait LocalLimiter: GrantTracker + Debug + 'static {
         on_evicted: OnEvicted,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)>;
 
+    fn list(&self, request: &ListRequest) -> Option<(ResponseBody, Vec<CommitBarrier>)>;
+
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult;
 
     /// Counts a request that has found no room in a queue.
@@ -76,6 +79,10 @@ impl LocalLimiter for Engine {
         on_evicted: OnEvicted,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
         self.executor().execute(body, on_evicted)
+    }
+
+    fn list(&self, request: &ListRequest) -> Option<(ResponseBody, Vec<CommitBarrier>)> {
+        Self::list(self, request)
     }
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {

@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::StateId;
 use ratelimit_engine::{CheckMode, OnEvicted, PendingDecision};
 
 pub use self::deferred::{
@@ -91,7 +90,7 @@ impl RequestRouter {
 
         // The engine has deferred the command, so it follows its slot through the retry loop.
         let slot = match (body, body.command_target()) {
-            (RequestBody::ListOverrides { cursor }, _) => StateId(*cursor).slot(),
+            (RequestBody::List(request), _) => request.slot(),
             (_, Some(target)) => self.limiter.slot_of(target.key),
             (_, None) => {
                 let reason = "the request is not a command".to_owned();

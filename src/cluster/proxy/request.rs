@@ -47,7 +47,7 @@ pub(super) trait Request: Clone + Send + Sync + 'static {
         on_evicted: OnEvicted,
     ) -> Vec<Option<Self::Pending>>;
 
-    fn barrier(pending: &Self::Pending) -> Option<CommitBarrier>;
+    fn barriers(pending: &Self::Pending) -> &[CommitBarrier];
 
     /// The result to send after the barrier was waited for.
     fn release(
@@ -129,8 +129,8 @@ impl Request for Checks {
         decisions
     }
 
-    fn barrier(pending: &PendingDecision) -> Option<CommitBarrier> {
-        pending.barrier
+    fn barriers(pending: &PendingDecision) -> &[CommitBarrier] {
+        pending.barrier.as_slice()
     }
 
     fn release(
@@ -165,13 +165,13 @@ impl Command {
 
 impl Request for Command {
     type Response = ResponseBody;
-    type Pending = (ResponseBody, Option<CommitBarrier>);
+    type Pending = (ResponseBody, Vec<CommitBarrier>);
 
     fn side_effect(&self) -> SideEffect {
         match self.body() {
             RequestBody::Usage { .. }
             | RequestBody::GetOverride { .. }
-            | RequestBody::ListOverrides { .. }
+            | RequestBody::List(_)
             | RequestBody::Peek(_)
             | RequestBody::ReplicaRoutes { .. } => SideEffect::None,
             RequestBody::Check(_)
@@ -211,18 +211,24 @@ impl Request for Command {
         limiter: &dyn LocalLimiter,
         on_evicted: OnEvicted,
     ) -> Vec<Option<Self::Pending>> {
-        vec![limiter.execute(&self.body(), on_evicted)]
+        vec![match self.body() {
+            RequestBody::List(request) if on_evicted == OnEvicted::Load => limiter.list(&request),
+            command => limiter
+                .execute(&command, on_evicted)
+                .map(|(response, barrier)| (response, Vec::from_iter(barrier))),
+        }]
     }
 
-    fn barrier((_, barrier): &Self::Pending) -> Option<CommitBarrier> {
-        *barrier
+    fn barriers((_, barriers): &Self::Pending) -> &[CommitBarrier] {
+        barriers
     }
 
     fn release(
-        (body, barrier): Self::Pending,
+        (body, barriers): Self::Pending,
         tracker: &dyn GrantTracker,
     ) -> Result<ResponseBody, WireError> {
-        release_command_response(body, barrier, tracker).into_result()
+        let release = |body, barrier| release_command_response(body, Some(barrier), tracker);
+        barriers.into_iter().fold(body, release).into_result()
     }
 
     fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<ResponseBody, WireError>> {

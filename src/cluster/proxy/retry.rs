@@ -546,7 +546,12 @@ impl RetryLoop {
             };
         }
 
-        let barriers: Vec<_> = executed.iter().flatten().filter_map(R::barrier).collect();
+        let barriers: Vec<_> = executed
+            .iter()
+            .flatten()
+            .flat_map(R::barriers)
+            .copied()
+            .collect();
         let durable = limiter.wait_durable(&barriers, None);
         tokio::time::timeout(job.remaining(), durable).await.ok();
 

@@ -16,6 +16,7 @@ mod error;
 mod handle;
 mod hints;
 mod key_call;
+mod listing;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 mod outcome;
 mod overrides;
@@ -44,10 +45,8 @@ pub use check::Check;
 pub use error::{ConnectError, Error};
 pub use hints::DenialHints;
 pub use key_call::KeyCall;
-pub use overrides::{
-    OverrideCursor, OverridePage, ParseCursorError, delete_override, get_override, list_overrides,
-    set_override, set_usage,
-};
+pub use listing::{Page, UsageEntry, list_overrides, list_usage, read_page};
+pub use overrides::{MIN_DISK_TIMEOUT, delete_override, get_override, set_override, set_usage};
 pub use rate_limiter::{CheckCall, CheckOptions, RateLimiter, WaitCall};
 pub use reservation::{
     DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError,
@@ -61,6 +60,7 @@ pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 pub use self::target::OwnedTarget;
 pub use self::token::TokenKey;
 pub use self::usage::read_usage;
+pub use crate::protocol::listing::{Cursor, OverrideFilter, ParseCursorError, UsageFilter};
 
 /// The default timeout of a call. It outlasts a failover, yet is short enough that callers do not
 /// pile up behind an unhealthy node.

@@ -88,6 +88,11 @@ impl LimitKind {
         Self::Concurrency,
     ];
 
+    /// The inverse of [`Self::as_str`].
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.as_str() == name)
+    }
+
     /// The name used in JSON and in metric labels.
     pub const fn as_str(self) -> &'static str {
         match self {

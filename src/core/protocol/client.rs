@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bounded;
 use super::error::WireError;
+use super::listing::{Cursor, ListEntry, ListRequest};
 use super::routes::ReplicaRoutes;
 use crate::policy::{KeyOverride, LimitKind, OverrideEntry, OverrideLayer, RawLimit};
 use crate::types::{Decision, Grant, SlotTime, Source};
@@ -122,11 +123,8 @@ pub enum RequestBody<'a> {
         #[serde(borrow)]
         target: PolicyKey<'a>,
     },
-    /// Lists the overrides of all policies. Returns [`ResponseBody::Overrides`].
-    ListOverrides {
-        /// 0, or the `next` of the previous page. Its top 12 bits are the slot whose owner answers.
-        cursor: u128,
-    },
+    /// Lists overrides or usage. Returns [`ResponseBody::Page`].
+    List(ListRequest),
     /// Replaces the usage of limits, and ends their quarantine. Returns
     /// [`ResponseBody::ReplacedUsage`] once the change is synced. It must not be resent, because a
     /// late copy would erase newer grants.
@@ -167,7 +165,7 @@ impl<'a> RequestBody<'a> {
             Self::SetOverride { .. }
                 | Self::DeleteOverride { .. }
                 | Self::GetOverride { .. }
-                | Self::ListOverrides { .. }
+                | Self::List(_)
                 | Self::SetUsage { .. }
         )
     }
@@ -195,10 +193,7 @@ impl<'a> RequestBody<'a> {
             | Self::GetOverride { target }
             | Self::SetUsage { target, .. } => Some(target),
             Self::Reserve { check, .. } | Self::Lease { check, .. } => Some(&check.target),
-            Self::Check(_)
-            | Self::Peek(_)
-            | Self::ReplicaRoutes { .. }
-            | Self::ListOverrides { .. } => None,
+            Self::Check(_) | Self::Peek(_) | Self::ReplicaRoutes { .. } | Self::List(_) => None,
         }
     }
 }
@@ -356,11 +351,8 @@ pub enum ResponseBody {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<EarlyDecision>,
     ),
     Overrides {
-        /// A page can be empty even if it is not the last.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         entries: Vec<OverrideEntry>,
-        /// The cursor of the next page, or `None` after the last.
-        next: Option<u128>,
     },
     Leased {
         decision: WireDecision,
@@ -374,6 +366,13 @@ pub enum ResponseBody {
     ReplacedOverride(Option<KeyOverride>),
     /// The usage of each limit before a `SetUsage`, in the policy's order.
     ReplacedUsage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<u64>),
+    Page {
+        /// A page can be empty even if it is not the last.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        entries: Vec<ListEntry>,
+        /// The cursor of the next page, or `None` after the last.
+        next: Option<Cursor>,
+    },
 }
 
 /// The result of one check of a request that has not finished.

@@ -20,6 +20,7 @@ pub mod client;
 pub mod error;
 pub mod frame;
 pub mod hello;
+pub mod listing;
 pub mod object;
 pub mod peer;
 #[warn(missing_docs, reason = "part of the public API")]

@@ -1,4 +1,4 @@
-//! Key hashes. Keys themselves are never stored.
+//! Key hashes. Counts are stored under these, and usually without their keys.
 
 use std::fmt;
 

@@ -157,6 +157,15 @@ impl Layers {
 
     // Storage
 
+    /// Whether `layer` holds anything, even if that has expired.
+    pub(crate) const fn stores(&self, layer: OverrideLayer) -> bool {
+        match layer {
+            OverrideLayer::Block => self.block.is_some(),
+            OverrideLayer::Temporary => self.temporary.is_some(),
+            OverrideLayer::Permanent => self.permanent.is_some(),
+        }
+    }
+
     pub(super) fn drop_expired(&mut self, now: SlotTime) {
         self.block = self.live_block(now);
         self.temporary.take_if(|stored| stored.expires_at <= now);

@@ -44,7 +44,7 @@ mod window_counts;
 
 pub(crate) use block::Block;
 pub use context::LimitContext;
-pub(crate) use context::{CalendarTime, WallClock, WallTime};
+pub(crate) use context::{CalendarTime, OpenReservations, WallClock, WallTime};
 pub(crate) use extended::ExtendedState;
 pub(crate) use key_name::KeyNameRef;
 pub use key_state::KeyState;

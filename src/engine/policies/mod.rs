@@ -57,7 +57,8 @@ impl ActivePolicy {
         let mut pins = LayoutPins::default();
         let mut resolve = |limits: &Limits| {
             let layout = WindowLayout::from_limits(limits);
-            let id = if is_inline && !layouts.has_room_for(&layout) {
+            // Only the extended form has room for a key's name.
+            let id = if policy.store_keys || (is_inline && !layouts.has_room_for(&layout)) {
                 None
             } else {
                 layouts.intern_pinned(layout, &mut pins).ok()

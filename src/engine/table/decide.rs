@@ -659,14 +659,28 @@ impl<'a> LockedKey<'a> {
         Ok((replaced, self.record_rewrite(index)))
     }
 
-    /// Applies `change`. A key that has layers stores its name, so that they can be listed.
     fn change_layers(&mut self, index: RecordIndex, change: impl FnOnce(&mut Layers)) {
         let now = self.now;
-        let name = self.query.name;
-        self.stripe.modify_extended(index, |state| {
-            state.change_layers(now, change);
-            state.set_name(state.stores_override().then(|| name.to_name()));
-        });
+        self.stripe
+            .modify_extended(index, |state| state.change_layers(now, change));
+        self.update_name(index);
+    }
+
+    /// Stores the key's name exactly if a listing needs it: if the key has layers, or its policy
+    /// has `store_keys`. Returns whether the state has changed.
+    #[inline]
+    fn update_name(&mut self, index: RecordIndex) -> bool {
+        let state = self.extended(Some(index));
+        let has_name = state.is_some_and(|state| state.name().is_some());
+        let needs_name =
+            self.query.policy.store_keys || state.is_some_and(ExtendedState::stores_override);
+        if has_name == needs_name {
+            return false;
+        }
+        let name = needs_name.then(|| self.query.name.to_name());
+        self.stripe
+            .modify_extended(index, |state| state.set_name(name));
+        true
     }
 
     // Reads
@@ -997,11 +1011,14 @@ impl<'a> LockedKey<'a> {
         !is_current && effective.limits().is_counted()
     }
 
-    /// Converts the record to the key's limits. Must precede any check of it.
+    /// Converts the record to the key's limits and to `store_keys`. Must precede any check of it.
     #[inline]
     fn adopt(&mut self, index: RecordIndex, effective: &EffectiveLimits<'_>) {
         if self.needs_conversion(index, effective) && !effective.lacks_wall_time() {
             self.convert(index, effective);
+        }
+        if self.update_name(index) {
+            self.record_rewrite(index);
         }
     }
 
@@ -1044,7 +1061,9 @@ impl<'a> LockedKey<'a> {
                 &effective.context,
             );
         }
-        self.stripe.insert(record, Reservations::new())
+        let index = self.stripe.insert(record, Reservations::new());
+        self.update_name(index);
+        index
     }
 
     // Commits

@@ -268,6 +268,7 @@ impl Evictor {
         if expires_at > stripe.slot_time(victim.slot()) {
             stripe.layouts().retain_for_evicted(record.layout);
             self.record_evicted(stripe, victim.slot(), expires_at);
+            stripe.index_as_evicted(victim);
             stripe.invalidate_pending_loads();
             self.evictions.fetch_add(1, Ordering::Relaxed);
         }

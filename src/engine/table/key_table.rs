@@ -16,7 +16,7 @@ use super::stripes::{STRIPE_COUNT, Stripes};
 use super::system_rows::SystemRows;
 use crate::algorithm::layout::LayoutRegistry;
 use crate::algorithm::reservation::ReservationRequest;
-use crate::algorithm::{LeaseTerms, WallClock};
+use crate::algorithm::{LeaseTerms, WallClock, WallTime};
 
 /// The table's size and activity since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,6 +83,11 @@ impl Table {
     pub(crate) fn set_wall_clock(&self, clock: Arc<dyn WallClock>) {
         let is_first = self.wall_clock.set(clock).is_ok();
         assert!(is_first, "the table already has a wall clock");
+    }
+
+    /// Returns `None` while the wall clock cannot be trusted.
+    pub(super) fn wall_time(&self) -> Option<WallTime> {
+        self.wall_clock.get()?.read()
     }
 
     pub(super) const fn node(&self) -> NodeId {

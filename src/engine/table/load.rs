@@ -115,6 +115,9 @@ impl LoadedState {
     fn leave_in_store(self, stripe: &mut Stripe, evictor: &Evictor) {
         stripe.layouts().retain_for_evicted(self.record.layout);
         evictor.record_evicted(stripe, self.record.id.slot(), self.expires_at);
+        if let Some(state) = self.record.state.extended() {
+            stripe.key_index_mut().mark_evicted(self.record.id, state);
+        }
     }
 }
 

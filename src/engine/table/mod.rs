@@ -6,7 +6,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`query`], [`decide`] | checks, peeks, reservations, refunds, resets and overrides of one key |
-//! | [`overrides`] | lists the overrides of a slot |
+//! | [`key_index`], [`slot_reader`] | finding and reading the keys of a listing |
 //! | [`commit`] | commit sequence numbers; collects changed keys into a commit record |
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
 //! | [`slots`], [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
@@ -43,11 +43,11 @@ mod decide;
 mod evictor;
 mod fuzzy_snapshot;
 mod key_budget;
+mod key_index;
 mod key_table;
 pub(crate) mod load;
 pub(crate) mod manifest;
 mod memory;
-pub(crate) mod overrides;
 pub(crate) mod positions;
 mod prefetch;
 mod quarantine_map;
@@ -56,6 +56,7 @@ mod query;
 mod record_map;
 mod row_store;
 pub(crate) mod slot_clocks;
+mod slot_reader;
 mod slot_states;
 mod slots;
 pub mod staging;
@@ -75,12 +76,14 @@ pub(crate) use decide::LockedKey;
 pub(crate) use evictor::TableCapacity;
 pub use fuzzy_snapshot::FuzzySnapshot;
 pub(crate) use key_budget::KeyBudget;
+pub(crate) use key_index::{IdRange, IndexQuery, Property};
 pub use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
 pub use query::CheckOutcome;
 pub(crate) use query::{KeyDetails, KeyQuery, KeyUpdate, LayerChange, UpdateError};
 pub(crate) use row_store::RowStore;
+pub(crate) use slot_reader::{KeyCopy, SlotReader};
 pub(crate) use slot_states::NotInstalled;
 
 pub(crate) use crate::algorithm::reservation::ReservationRequest;

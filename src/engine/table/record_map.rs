@@ -38,6 +38,8 @@ impl StateFlags {
     pub(super) const SHRUNK: Self = Self(1 << 4);
     /// Used since the evictor last looked at it (the second-chance bit).
     pub(super) const RECENT: Self = Self(1 << 5);
+    /// In the stripe's [key index](super::key_index).
+    pub(super) const INDEXED: Self = Self(1 << 6);
 
     /// Returns `true` if any of `flags` is set.
     pub(super) const fn intersects(self, flags: Self) -> bool {

@@ -1,12 +1,13 @@
 //! The data behind one stripe lock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use super::codec::{Row, decode_row, encode_row, is_live_at};
 use super::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
+use super::key_index::KeyIndex;
 use super::memory::TableMemory;
 use super::quarantine_map::QuarantineMap;
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
@@ -33,8 +34,7 @@ pub(super) struct Stripe {
     records: RecordMap,
     /// Has no empty entries.
     reservations: BTreeMap<StateId, Reservations>,
-    /// The records that store an override, which may have expired.
-    overridden: BTreeSet<StateId>,
+    key_index: KeyIndex,
     /// The keys flagged [`StateFlags::DIRTY`] since the last commit.
     dirty: Vec<DirtyKey>,
     /// The slots that get a group in the next commit even if nothing has changed in them.
@@ -74,7 +74,7 @@ impl Stripe {
             index,
             records: RecordMap::default(),
             reservations: BTreeMap::new(),
-            overridden: BTreeSet::new(),
+            key_index: KeyIndex::default(),
             dirty: Vec::new(),
             heartbeats: Vec::new(),
             unsaved: 0,
@@ -102,10 +102,12 @@ impl Stripe {
         self.reservations.get(&id).unwrap_or(&NO_RESERVATIONS)
     }
 
-    /// The ids of the records that store an override, from `first` to the end of its slot.
-    pub(super) fn overridden_from(&self, first: StateId) -> impl Iterator<Item = StateId> {
-        let ids = self.overridden.range(first..).copied();
-        ids.take_while(move |id| id.slot() == first.slot())
+    pub(super) const fn key_index(&self) -> &KeyIndex {
+        &self.key_index
+    }
+
+    pub(super) const fn key_index_mut(&mut self) -> &mut KeyIndex {
+        &mut self.key_index
     }
 
     pub(super) const fn slots(&self) -> &SlotStates {
@@ -196,7 +198,7 @@ impl Stripe {
         self.memory.track_heap(0, record.state.heap_bytes());
         self.put_reservations(record.id, reservations);
         let index = self.change_map(|records| records.insert(record));
-        self.track_override(index);
+        self.reindex(index);
         index
     }
 
@@ -205,7 +207,9 @@ impl Stripe {
             return;
         };
         self.take_reservations(id);
-        self.overridden.remove(&id);
+        if record.flags.intersects(StateFlags::INDEXED) {
+            self.key_index.update(id, None);
+        }
         self.memory.track_heap(record.state.heap_bytes(), 0);
         if record.flags.intersects(StateFlags::UNSAVED) {
             self.unsaved -= 1;
@@ -265,7 +269,7 @@ impl Stripe {
             Some(_) => LayoutId::EXTENDED,
             None => compact_layout,
         };
-        self.track_override(index);
+        self.reindex(index);
     }
 
     /// Gives a state the layout of a delta that is about to be applied to it.
@@ -461,7 +465,7 @@ impl Stripe {
                     *reservations = std::mem::take(&mut entry.state.reservations);
                 }
             });
-            self.track_override(index);
+            self.reindex(index);
         }
 
         self.modify(index, |state| {
@@ -553,6 +557,17 @@ impl Stripe {
         self.slots.has_evicted(slot, self.slot_time(slot))
     }
 
+    /// Keeps a record that is about to be evicted in the key index.
+    pub(super) fn index_as_evicted(&mut self, id: StateId) {
+        if let Some(state) = self
+            .records
+            .get(id)
+            .and_then(|record| record.state.extended())
+        {
+            self.key_index.mark_evicted(id, state);
+        }
+    }
+
     /// Invalidates the rows that have been read from the store but not loaded yet.
     pub(super) const fn invalidate_pending_loads(&mut self) {
         self.eviction_generation += 1;
@@ -594,19 +609,25 @@ impl Stripe {
         self.heartbeats.retain(|&other| other != slot);
         self.quarantine.remove_slot(slot);
         self.system_rows.retain(|id| id.slot() != slot);
+        self.key_index.clear_slot(slot);
         self.invalidate_pending_loads();
         let ids = self.records.iter().map(|record| record.id);
         ids.filter(|id| id.slot() == slot).collect()
     }
 
-    /// Must follow every change that can give a record an override, or take it away.
-    fn track_override(&mut self, index: RecordIndex) {
-        let record = &self.records[index];
-        let extended = record.state.extended();
-        if extended.is_some_and(ExtendedState::stores_override) {
-            self.overridden.insert(record.id);
-        } else {
-            self.overridden.remove(&record.id);
+    /// Must follow every change that can give a record a name or a layer.
+    #[inline]
+    fn reindex(&mut self, index: RecordIndex) {
+        let StateRecord {
+            id, state, flags, ..
+        } = &mut self.records[index];
+        let named = state.extended().filter(|state| state.name().is_some());
+        if named.is_some() {
+            flags.insert(StateFlags::INDEXED);
+            self.key_index.update(*id, named);
+        } else if flags.intersects(StateFlags::INDEXED) {
+            flags.remove(StateFlags::INDEXED);
+            self.key_index.update(*id, None);
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ratelimit_core::policy::{Durability, KeyOverride, Limits};
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody, WireSource};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::listing::{Cursor, ListFilter, ListRequest, OverrideFilter};
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{Epoch, Slot, SlotSet, StateId};
 
@@ -57,9 +58,11 @@ async fn every_reader_of_a_corrupt_row_marks_its_slot_as_damaged() {
     let readers: [fn(&Engine, Slot); 3] = [
         |engine, _| assert!(source_of(engine, "blocked").is_err()),
         |engine, slot| {
-            let cursor = StateId::first_in_slot(slot).0;
-            let list = RequestBody::ListOverrides { cursor };
-            assert!(engine.executor().execute(&list, OnEvicted::Load).is_none());
+            let request = ListRequest {
+                filter: ListFilter::Overrides(OverrideFilter::default()),
+                cursor: Some(Cursor::new(StateId::first_in_slot(slot), &SlotSet::EMPTY)),
+            };
+            assert!(engine.list(&request).is_none());
         },
         |engine, slot| {
             let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([slot]));

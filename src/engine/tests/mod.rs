@@ -5,6 +5,7 @@ mod eviction;
 mod follow;
 mod leases;
 mod limiter;
+mod listing;
 mod overrides;
 mod reservations;
 mod slots;

@@ -10,6 +10,7 @@ use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
 use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter};
 
 use crate::storage::memory::MemoryStore;
 use crate::test_util::{open_on, open_with, policies};
@@ -53,25 +54,16 @@ fn set(engine: &Engine, key: &str, value: Option<KeyOverride>) -> CommitBarrier 
     execute(engine, &request).unwrap().unwrap()
 }
 
-fn read(engine: &Engine, body: &RequestBody<'_>) -> (Vec<OverrideEntry>, Option<u128>) {
+fn read(engine: &Engine, body: &RequestBody<'_>) -> Vec<OverrideEntry> {
     match engine.executor().execute(body, OnEvicted::Load) {
-        Some((ResponseBody::Overrides { entries, next }, None)) => (entries, next),
+        Some((ResponseBody::Overrides { entries }, None)) => entries,
         other => panic!("{other:?}"),
     }
 }
 
 /// The keys of all overrides, sorted.
 fn list(engine: &Engine) -> Vec<String> {
-    let mut keys = Vec::new();
-    let mut next = Some(0);
-    while let Some(cursor) = next {
-        let entries;
-        (entries, next) = read(engine, &RequestBody::ListOverrides { cursor });
-        assert!(postcard::to_stdvec(&entries).unwrap().len() < 50 << 10);
-        keys.extend(entries.into_iter().map(|entry| entry.key));
-    }
-    keys.sort();
-    keys
+    super::listing::overrides(engine, None, None)
 }
 
 #[track_caller]
@@ -135,7 +127,7 @@ async fn an_invalid_override_is_rejected_and_changes_nothing() {
         let result = execute(&engine, &RequestBody::SetOverride { target, value });
         assert_invalid(result, expected);
     }
-    let (entries, _) = read(&engine, &RequestBody::GetOverride { target: TARGET });
+    let entries = read(&engine, &RequestBody::GetOverride { target: TARGET });
     assert_eq!(entries[0].value, own("7/s"));
 
     let policy = PolicyRef::Inline {
@@ -195,7 +187,10 @@ async fn pages_list_each_override_once_whether_or_not_it_is_in_memory() {
     for key in &keys {
         assert_eq!(engine.check_one("api", key, 1).decision.unwrap().limit, 9);
     }
-    let scan = RequestBody::ListOverrides { cursor: 0 };
+    let scan = RequestBody::List(ListRequest {
+        filter: ListFilter::Overrides(OverrideFilter::default()),
+        cursor: None,
+    });
     assert!(engine.executor().execute(&scan, OnEvicted::Defer).is_none());
 }
 

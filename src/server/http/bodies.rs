@@ -399,6 +399,30 @@ pub(crate) struct OverridesBody {
     pub(crate) next_cursor: Option<String>,
 }
 
+/// The response to `GET /v1/usage`.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "UsagePage")]
+pub(crate) struct UsagePageBody {
+    /// In no particular order.
+    pub(crate) keys: Vec<KeyUsageBody>,
+    /// `null` after the last page.
+    pub(crate) next_cursor: Option<String>,
+}
+
+/// How much of its limits a listed key has used.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "KeyUsage")]
+pub(crate) struct KeyUsageBody {
+    pub(crate) policy: String,
+    pub(crate) key: String,
+    /// The tier from which the key has its limits, or `null`.
+    pub(crate) tier: Option<String>,
+    /// The highest used/limit among the key's limits of the requested type. It can exceed 1.
+    pub(crate) share: f64,
+    /// One for each limit, even while a block lies on top of them.
+    pub(crate) limits: Vec<LimitUsage>,
+}
+
 /// RFC 9457 problem details.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Problem")]

@@ -45,7 +45,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use self::api::{RestApi, checks, keys, overrides, policies, reservations};
+use self::api::{RestApi, checks, keys, listings, overrides, policies, reservations};
 use self::cluster::ClusterMonitor;
 use self::connection::HyperServer;
 use self::expiry::ConnectionExpiry;
@@ -311,7 +311,8 @@ impl HttpFrontend {
             Route::new("/v1/reservations/{token}/renew", "POST", with_api(post(reservations::renew))),
             Route::new("/v1/keys/{policy}", "GET, PUT, DELETE", key.clone()),
             Route::new("/v1/keys/{policy}/{*key}", "GET, PUT, DELETE", key),
-            Route::new("/v1/overrides", "GET", with_api(get(overrides::list))),
+            Route::new("/v1/usage", "GET", with_api(get(listings::usage))),
+            Route::new("/v1/overrides", "GET", with_api(get(listings::overrides))),
             Route::new("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),
             Route::new("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
             Route::new("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),

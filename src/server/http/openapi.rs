@@ -7,12 +7,12 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
-use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer};
+use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideLayer};
 use ratelimit_core::types::MAX_KEY_BYTES;
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use super::api::{checks, keys, overrides, policies, reservations};
+use super::api::{checks, keys, listings, overrides, policies, reservations};
 use super::bodies::{DEFAULT_COST, DenialBody, ProblemBody};
 use super::problem::{PROBLEM_JSON, Problem};
 use super::request::{MAX_TIMEOUT, Param};
@@ -131,6 +131,7 @@ fn describe_operations() -> Document {
     checks::describe(&mut document);
     reservations::describe(&mut document);
     keys::describe(&mut document);
+    listings::describe(&mut document);
     overrides::describe(&mut document);
     policies::describe(&mut document);
     cluster::describe(&mut document);
@@ -294,12 +295,14 @@ fn query_parameter(param: Param, description: &str) -> Value {
         Param::InSync | Param::Canonical => {
             json!({"type": "integer", "format": "int32", "enum": [1]})
         }
-        Param::Cursor | Param::Policy => json!({"type": "string"}),
+        Param::Cursor | Param::Policy | Param::UsagePolicy => json!({"type": "string"}),
+        Param::MinShare => json!({"type": "number", "format": "double", "minimum": 0}),
+        Param::Type => json!({"type": "string", "enum": LimitKind::ALL}),
     };
     json!({
         "name": param.name(),
         "in": "query",
-        "required": false,
+        "required": param == Param::UsagePolicy,
         "schema": schema,
         "description": description,
     })
@@ -321,6 +324,9 @@ const fn param_description(param: Param) -> &'static str {
         Param::Layer => "Only this layer, even if another lies on top of it.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
         Param::Canonical => "Drop comments and use one spelling and order, for comparing versions.",
+        Param::UsagePolicy => "The policy whose keys to list. It must have store_keys.",
+        Param::MinShare => "List only keys whose share is at least this; 0.8 means 80 %.",
+        Param::Type => "List only keys with a limit of this type, and take their share from those.",
         Param::Cursor => "The next_cursor of the previous page. It is valid at any node.",
         Param::Policy => {
             "List only the overrides of this policy. Required if the token is limited to some \

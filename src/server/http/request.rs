@@ -8,7 +8,7 @@ use axum::body::{Body, HttpBody as _};
 use futures_util::StreamExt as _;
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
-use ratelimit_core::policy::{LimitError, Limits, OverrideLayer, RawLimit};
+use ratelimit_core::policy::{LimitError, LimitKind, Limits, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::object::Object;
 use tokio::time::timeout;
 
@@ -85,6 +85,10 @@ pub(super) enum Param {
     Layer,
     Cursor,
     Policy,
+    /// Like `Policy`, but required.
+    UsagePolicy,
+    MinShare,
+    Type,
 }
 
 impl Param {
@@ -98,13 +102,15 @@ impl Param {
             Self::Canonical => "canonical",
             Self::Layer => "layer",
             Self::Cursor => "cursor",
-            Self::Policy => "policy",
+            Self::Policy | Self::UsagePolicy => "policy",
+            Self::MinShare => "min_share",
+            Self::Type => "type",
         }
     }
 }
 
 /// A parsed query string.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct QueryParams<'a> {
     pub(super) key: Option<Cow<'a, str>>,
     pub(super) cost: Option<u64>,
@@ -115,6 +121,8 @@ pub(super) struct QueryParams<'a> {
     pub(super) layer: Option<OverrideLayer>,
     pub(super) cursor: Option<Cow<'a, str>>,
     pub(super) policy: Option<Cow<'a, str>>,
+    pub(super) min_share: Option<f64>,
+    pub(super) kind: Option<LimitKind>,
 }
 
 impl<'a> QueryParams<'a> {
@@ -150,7 +158,9 @@ impl<'a> QueryParams<'a> {
                     params.layer.replace(layer).is_some()
                 }
                 Param::Cursor => params.cursor.replace(value).is_some(),
-                Param::Policy => params.policy.replace(value).is_some(),
+                Param::Policy | Param::UsagePolicy => params.policy.replace(value).is_some(),
+                Param::MinShare => params.min_share.replace(parse_share(&value)?).is_some(),
+                Param::Type => params.kind.replace(parse_kind(&value)?).is_some(),
             };
             if is_duplicate {
                 return Err(bad_request(format!("duplicate parameter `{name}`")));
@@ -162,6 +172,18 @@ impl<'a> QueryParams<'a> {
     pub(super) fn inline_limits(&self) -> Result<Option<Vec<RawLimit>>, ApiError> {
         self.limit.as_deref().map(parse_inline_limits).transpose()
     }
+}
+
+fn parse_share(text: &str) -> Result<f64, ApiError> {
+    text.parse()
+        .map_err(|_| bad_request("`min_share` must be a number, such as 0.8 for 80 %"))
+}
+
+fn parse_kind(text: &str) -> Result<LimitKind, ApiError> {
+    LimitKind::from_name(text).ok_or_else(|| {
+        let names = LimitKind::ALL.map(LimitKind::as_str).join(", ");
+        bad_request(format!("`type` must be one of {names}"))
+    })
 }
 
 /// Parses the limits in `field`. An error names the entry that is wrong, if there are several.

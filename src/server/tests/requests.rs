@@ -9,6 +9,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::decode;
 use ratelimit_core::protocol::hello::ALPN_CLIENT;
+use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter};
 use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::Role;
 
@@ -269,7 +270,10 @@ async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admi
         },
         RequestBody::Reset { target: target() },
         RequestBody::GetOverride { target: target() },
-        RequestBody::ListOverrides { cursor: 0 },
+        RequestBody::List(ListRequest {
+            filter: ListFilter::Overrides(OverrideFilter::default()),
+            cursor: None,
+        }),
         RequestBody::SetUsage {
             target: target(),
             used: vec![Some(0)],

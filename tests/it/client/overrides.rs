@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{
-    Client, ClientBuilder, KeyOverride, LimitKind, Limits, Policy, Role, Source, WireError,
+    Client, ClientBuilder, KeyOverride, LimitKind, Limits, OverrideFilter, Policy, Role, Source,
+    WireError,
 };
 
 /// Starts a node whose policies `api` and `other` have these limits. Returns it and an admin.
@@ -111,7 +112,10 @@ async fn the_pages_list_each_override_of_each_policy_once() {
     }
     let mut cursor = None;
     loop {
-        let page = admin.list_overrides(cursor).await.unwrap();
+        let page = admin
+            .list_overrides(&OverrideFilter::default(), cursor)
+            .await
+            .unwrap();
         for entry in page.entries {
             assert!(entry.value.is_block());
             assert!(unlisted.remove(&(entry.policy, entry.key)));

@@ -14,6 +14,7 @@ mod init;
 mod key_flood;
 mod leases;
 mod limit_types;
+mod listing;
 mod membership_changes;
 mod node_removal;
 mod outages;

@@ -1,6 +1,7 @@
 """Reads the types, examples and test vectors out of the manual's QUIC pages."""
 
 import re
+import struct
 from pathlib import Path
 from typing import NamedTuple
 
@@ -56,6 +57,8 @@ def decode(kind, reader):
             return str(reader.read(1)[0])
         case ["u16" | "u32" | "u64" | "u128"]:
             return str(reader.varint())
+        case ["f64"]:
+            return str(struct.unpack("<d", reader.read(8))[0])
         case ["bool"]:
             return ["false", "true"][reader.varint()]
         case ["string"]:

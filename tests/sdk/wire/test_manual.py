@@ -31,6 +31,7 @@ def manual_type(rust_type):
         ">": ")",
         r"\b(String|str|Limits)\b": "string",
         "Ipv6Prefix": "u8",
+        "SlotSet": "list(u64)",
     }.items():
         rust_type = re.sub(pattern, replacement, rust_type)
     return rust_type
@@ -47,7 +48,7 @@ def rust_types(source):
 
 
 SOURCE = rust(
-    *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "routes")),
+    *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "listing", "routes")),
     "core/policy/key_override.rs",
     "client/transport/close.rs",
 )

@@ -19,7 +19,9 @@ use crate::protocol::frame::{
     FrameBuffer, FrameError, MAX_FRAME_BYTES, decode, encode, encode_within,
 };
 use crate::protocol::hello::{Hello, HelloResponse};
+use crate::protocol::listing::{Cursor, ListFilter, ListRequest, UsageFilter};
 use crate::types::{Decision, Grant, SlotTime, Source};
+use crate::types::{Slot, StateId};
 
 fn check(id: u64, keys: &[&'static str]) -> Request<'static> {
     Request {
@@ -289,9 +291,13 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
             },
         },
         10 => RequestBody::GetOverride { target },
-        11 => RequestBody::ListOverrides {
-            cursor: (u128::from(numbers.0) << 64) | u128::from(numbers.1),
-        },
+        11 => RequestBody::List(ListRequest {
+            filter: ListFilter::Usage(UsageFilter::new(&targets[0].0).min_share(0.5)),
+            cursor: Some(Cursor::new(
+                StateId(numbers.0.into()),
+                &Slot::all().collect(),
+            )),
+        }),
         12 => RequestBody::SetUsage {
             target,
             used: vec![numbers.1.checked_sub(numbers.0), None, Some(numbers.0)],

@@ -21,7 +21,11 @@ use crate::protocol::client::{
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
 use crate::protocol::hello::{Hello, HelloResponse, Welcome};
+use crate::protocol::listing::{
+    Cursor, ListEntry, ListFilter, ListRequest, OverrideFilter, UsageFilter, WireUsageEntry,
+};
 use crate::protocol::replicas::ReplicaLink;
+use crate::types::{Slot, StateId};
 
 /// Checks only the encoding, for messages that borrow from their bytes.
 fn assert_encoding(message: &impl Serialize, golden: &str) {
@@ -218,10 +222,6 @@ fn override_encodings_are_stable() {
             RequestBody::GetOverride { target: NAMED },
             "0c000000c801320c0003617069026b31",
         ),
-        (
-            RequestBody::ListOverrides { cursor: 300 },
-            "06000000c801320dac02",
-        ),
         (set_usage, "11000000c801320e0003617069026b31020001ac02"),
     ] {
         assert_request_encoding(body, golden);
@@ -232,16 +232,50 @@ fn override_encodings_are_stable() {
             key: "k1".to_owned(),
             value: KeyOverride::tier("pro").reset_day(15),
         }],
-        next: Some(300),
     };
     assert_golden(
         &Response { id: 200, body },
-        "19000000c801080103617069026b3101010370726f00010f000001ac02",
+        "16000000c801080103617069026b3101010370726f00010f0000",
     );
     let body = ResponseBody::ReplacedOverride(None);
     assert_golden(&Response { id: 200, body }, "04000000c8010a00");
     let body = ResponseBody::ReplacedUsage(vec![7, 300]);
     assert_golden(&Response { id: 200, body }, "07000000c8010b0207ac02");
+}
+
+#[test]
+fn listing_encodings_are_stable() {
+    let cursor = Some(Cursor::new(StateId(300), &Slot::all().take(2).collect()));
+    let list = |filter, cursor| RequestBody::List(ListRequest { filter, cursor });
+    let blocks = OverrideFilter {
+        policy: Some("api".to_owned()),
+        layer: Some(OverrideLayer::Block),
+    };
+    assert_request_encoding(
+        list(ListFilter::Overrides(blocks), None),
+        "0d000000c801320d000103617069010000",
+    );
+    let half_used = UsageFilter::new("api")
+        .min_share(0.5)
+        .kind(LimitKind::CalendarQuota);
+    assert_request_encoding(
+        list(ListFilter::Usage(half_used), cursor.clone()),
+        "18000000c801320d0103617069000000000000e03f010201ac020102",
+    );
+
+    let entry = WireUsageEntry {
+        key: "k1".to_owned(),
+        tier: Some("pro".to_owned()),
+        limits: Vec::new(),
+    };
+    let body = ResponseBody::Page {
+        entries: vec![ListEntry::Usage(entry)],
+        next: cursor,
+    };
+    assert_golden(
+        &Response { id: 200, body },
+        "13000000c8010c0101026b31010370726f0001ac020102",
+    );
 }
 
 #[test]
@@ -553,7 +587,7 @@ fn what_backup_files_store_has_a_stable_encoding() {
     assert_golden(&header, "1300000001020303030303030303030303030303030304");
 
     let part = SlotPart {
-        slot: crate::types::Slot::new(1).unwrap(),
+        slot: Slot::new(1).unwrap(),
         rows: vec![(2, vec![3])],
         next: Some(4),
         clock_ms: 5,

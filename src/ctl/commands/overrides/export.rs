@@ -4,6 +4,8 @@ use std::io::{self, BufWriter, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use ratelimit_core::api::OverrideFilter;
+use ratelimit_core::policy::OverrideLayer;
 use serde::Serialize;
 
 use super::{OverrideObject, retry};
@@ -28,6 +30,9 @@ struct Selection {
     /// Only the overrides of this policy
     #[arg(long, value_name = "NAME")]
     policy: Option<String>,
+    /// Only this layer: block, temporary or permanent
+    #[arg(long, value_name = "LAYER")]
+    layer: Option<OverrideLayer>,
 }
 
 impl Selection {
@@ -37,13 +42,17 @@ impl Selection {
         connector: &Connector,
         mut visit: impl FnMut(OverrideObject) -> Result<ControlFlow<()>, CliError>,
     ) -> Result<(), CliError> {
-        let is_selected = |policy: &str| self.policy.as_ref().is_none_or(|name| name == policy);
+        let filter = OverrideFilter {
+            policy: self.policy.clone(),
+            layer: self.layer,
+        };
         connector
             .with_admin_client(async |client| -> Result<(), CliError> {
                 let mut cursor = None;
                 loop {
-                    let page = retry(async || client.list_overrides(cursor).await).await?;
-                    for entry in page.entries.iter().filter(|it| is_selected(&it.policy)) {
+                    let page = retry(async || client.list_overrides(&filter, cursor.clone()).await)
+                        .await?;
+                    for entry in &page.entries {
                         let object = OverrideObject::new(&entry.policy, &entry.key, &entry.value);
                         if visit(object)?.is_break() {
                             return Ok(());

@@ -226,7 +226,7 @@ impl Render for DeleteOutput {
 
 /// Repeats an idempotent request while the cluster is unavailable, so that a failover does not end
 /// a long export or import.
-async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+pub(super) async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
     let is_brief_outage = |error: &Error| {
         let wait_ms = error.refusal().and_then(WireError::retry_after_ms);
         error.is_unavailable() && wait_ms.unwrap_or(0) <= millis(MAX_OUTAGE)

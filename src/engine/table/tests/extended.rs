@@ -8,14 +8,14 @@
 use std::time::Duration;
 
 use ratelimit_core::policy::{KeyOverride, MAX_LEASE_MS};
-use ratelimit_core::types::{Grant, NodeId, ReservationId, StateId};
+use ratelimit_core::types::{Grant, NodeId, ReservationId};
 
 use super::harness::{
     OWNER, SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, state_id,
 };
 use crate::table::{
     CheckOutcome, GroupOutcome, KeyUpdate, LayerChange, ReplicaApplier, ReservationRequest,
-    UpdateError, commit_record, overrides,
+    UpdateError, commit_record,
 };
 
 const KEY: u8 = 2;
@@ -616,36 +616,4 @@ fn a_hand_off_carries_extended_states_from_memory_and_from_the_store() {
         assert_eq!(usage(&mut new), BUSY_USAGE);
         assert_eq!(get(&mut new), get(&mut old));
     }
-}
-
-#[test]
-fn a_listing_prefers_memory_to_the_store() {
-    let mut node = new_node("5/hour");
-    for key in [2, 3, 4, 6, 8] {
-        try_set(&mut node, key, Some(own("1/s"))).unwrap();
-    }
-    let brief = own("1/s").expires_in(Duration::from_millis(1));
-    try_set(&mut node, 10, Some(brief)).unwrap();
-    node.check(12, 1);
-    node.commit();
-    node.checkpoint();
-    assert_eq!(node.table.evictor().evict_all(node.now), 7);
-    node.now = ms(1);
-    for (key, value) in [(4, None), (6, Some(own("2/s"))), (14, Some(own("3/s")))] {
-        try_set(&mut node, key, value).unwrap();
-    }
-
-    let expected = [(2, "1/s"), (6, "2/s"), (8, "1/s"), (14, "3/s")];
-    let expected = expected.map(|(key, text)| (state_id(key), own(text)));
-    for (first, skipped) in [(StateId::first_in_slot(SLOTS[0]), 0), (state_id(8), 2)] {
-        let listed = overrides::list(&node.table, node.now, first, &node.disk);
-        let listed = listed.unwrap().unwrap().into_iter();
-        let listed: Vec<_> = listed
-            .map(|(id, layers)| (id, layers[0].value.clone()))
-            .collect();
-        assert_eq!(listed, expected[skipped..]);
-    }
-    node.drop_slot(SLOTS[0]);
-    let listed = overrides::list(&node.table, node.now, state_id(2), &node.disk);
-    assert_eq!(listed, Ok(None));
 }

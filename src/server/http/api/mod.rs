@@ -2,6 +2,7 @@
 
 pub(super) mod checks;
 pub(super) mod keys;
+pub(super) mod listings;
 pub(super) mod overrides;
 pub(super) mod policies;
 pub(super) mod reservations;

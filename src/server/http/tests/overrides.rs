@@ -10,6 +10,7 @@ use super::*;
 
 const POLICIES: &str = r#"
 policy.api.limits = ["5/hour", "8/day"]
+policy.api.store_keys = true
 policy.api.tier.pro = ["50/hour", "900/calendar-month", "3 concurrent"]
 policy.plan = { limit = "5/calendar-month", tier.pro = "900/calendar-month" }
 policy.login = { limit = "1/hour", block_for = "2day" }
@@ -171,7 +172,7 @@ async fn invalid_override_is_explained_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn listing_joins_pages_and_filters_by_policy() {
+async fn listing_filters_by_policy_and_layer() {
     let node = TestNode::start(POLICIES);
     let policy = |n: u32| if n < 5 { "login" } else { "api" };
     let paths: BTreeSet<_> = (0..20).map(|n| format!("{}/{n}", policy(n))).collect();
@@ -180,22 +181,56 @@ async fn listing_joins_pages_and_filters_by_policy() {
         let body = json!({"limits": "blocked"});
         assert_eq!(node.put(&path, &body).await.status, 204);
     }
-    for (filter, prefix) in [("", ""), ("policy=login", "login/"), ("policy=log", "log/")] {
+    for (filter, prefix) in [
+        ("", ""),
+        ("policy=login", "login/"),
+        ("policy=log", "log/"),
+        ("layer=block", ""),
+        ("layer=permanent", "nothing/"),
+    ] {
         let mut listed = node.list(filter).await;
         listed.sort();
         let expected = paths.iter().filter(|path| path.starts_with(prefix));
         assert_eq!(listed, expected.cloned().collect::<Vec<_>>(), "{filter}");
     }
-    // The node's own pages have 64 of the 4,096 slots each.
     let page = node.send("GET /v1/overrides", &[ADMIN]).await.json();
     assert_eq!(page["overrides"].as_array().unwrap().len(), paths.len());
     assert_eq!(page.get("next_cursor"), Some(&Value::Null));
 
-    let last = format!("GET /v1/overrides?cursor={}", "f".repeat(32));
-    let page = node.send(&last, &[ADMIN]).await.json();
-    assert_eq!(page, json!({"overrides": [], "next_cursor": null}));
     let invalid = node.send("GET /v1/overrides?cursor=next", &[ADMIN]).await;
     assert_eq!(invalid.code(), "bad-request");
+}
+
+#[tokio::test]
+async fn usage_is_listed_by_share_and_type() {
+    let node = TestNode::start(POLICIES);
+    let get = async |query: &str| node.send(&format!("GET /v1/usage?{query}"), &[ADMIN]).await;
+    node.send("GET /v1/check/api?key=low&cost=3", &[]).await;
+    node.send("GET /v1/check/api?key=high&cost=4", &[]).await;
+    node.put("overrides/api/paying", &json!({"tier": "pro"}))
+        .await;
+
+    let mut page = get("policy=api&min_share=0.8").await.json();
+    let limits = page["keys"][0]["limits"].take();
+    assert_eq!([&limits[1]["used"], &limits[1]["limit"]], [4, 8]);
+    let high = json!({"policy": "api", "key": "high", "tier": null, "share": 0.8, "limits": null});
+    assert_eq!(page, json!({"keys": [high], "next_cursor": null}));
+
+    let page = get("policy=api&type=calendar_quota").await.json();
+    assert_eq!(page["keys"].as_array().unwrap().len(), 1);
+    assert_eq!(page["keys"][0]["tier"], "pro");
+
+    for (query, code) in [
+        ("", "bad-request"),
+        ("policy=api&type=monthly", "bad-request"),
+        ("policy=api&min_share=high", "bad-request"),
+        ("policy=api&min_share=NaN", "invalid-argument"),
+        ("policy=api&min_share=-1", "invalid-argument"),
+        ("policy=login", "invalid-argument"),
+        ("policy=other", "unknown-policy"),
+    ] {
+        assert_eq!(get(query).await.code(), code, "{query}");
+    }
 }
 
 #[tokio::test]
@@ -212,6 +247,7 @@ async fn only_an_admin_of_the_policy_may_use_these_endpoints() {
     for start in [
         "GET /v1/overrides",
         "GET /v1/overrides?policy=free",
+        "GET /v1/usage?policy=free",
         "GET /v1/overrides/free/k",
         "PUT /v1/overrides/free/k",
         "PUT /v1/overrides/free?key=k",

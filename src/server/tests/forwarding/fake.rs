@@ -20,6 +20,7 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
+use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::Slot;
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
@@ -223,6 +224,10 @@ impl LocalLimiter for FakeLimiter {
 
     fn record_overload(&self) {
         *self.overloads.lock() += 1;
+    }
+
+    fn list(&self, request: &ListRequest) -> Option<(ResponseBody, Vec<CommitBarrier>)> {
+        panic!("{request:?}")
     }
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {

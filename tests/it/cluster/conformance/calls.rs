@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use distributed_rate_limiter::policy::{Limits, OverrideLayer, OverrideLimits};
 use distributed_rate_limiter::{
-    AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, Reservation, WireError,
+    AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, OverrideFilter,
+    Reservation, WireError,
 };
 use serde_json::{Value, json};
 
@@ -86,14 +87,17 @@ fn override_json(policy: &str, key: &str, value: &KeyOverride) -> Value {
     })
 }
 
-async fn list_overrides(client: &Client, policy: Option<&str>) -> Result<Value, Error> {
-    let mut page = client.list_overrides(None).await?;
+async fn list_overrides(client: &Client, step: &Value) -> Result<Value, Error> {
+    let filter = OverrideFilter {
+        policy: step["policy"].as_str().map(str::to_owned),
+        layer: step["layer"].as_str().map(|name| name.parse().unwrap()),
+    };
+    let mut page = client.list_overrides(&filter, None).await?;
     let mut entries = page.entries;
     while page.next.is_some() {
-        page = client.list_overrides(page.next).await?;
+        page = client.list_overrides(&filter, page.next).await?;
         entries.extend(page.entries);
     }
-    entries.retain(|entry| policy.is_none_or(|policy| policy == entry.policy));
     entries.sort_by(|a, b| a.key.cmp(&b.key));
     let overrides = entries
         .iter()
@@ -179,7 +183,7 @@ pub(super) async fn run(
         "renew" => reservations[name()].renew().await?,
         "cancel" => reservations.remove(name()).unwrap().cancel().await?,
         "sleep" => tokio::time::sleep(Duration::from_millis(step["ms"].as_u64().unwrap())).await,
-        "list_overrides" => return list_overrides(client, step["policy"].as_str()).await,
+        "list_overrides" => return list_overrides(client, step).await,
         _ => return administer_key(client, step).await,
     }
     Ok(Value::Null)

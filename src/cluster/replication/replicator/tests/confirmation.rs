@@ -2,6 +2,7 @@
 
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter};
 use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig};
 use ratelimit_engine::test_util::{ReplicaPair, apply_frames};
 use ratelimit_engine::{CheckMode, OnEvicted, release_command_response};
@@ -23,6 +24,23 @@ fn isolated_owner() -> ReplicaPair {
     pair
 }
 
+fn all_overrides() -> ListRequest {
+    ListRequest {
+        filter: ListFilter::Overrides(OverrideFilter::default()),
+        cursor: None,
+    }
+}
+
+#[tokio::test]
+async fn a_page_is_sent_only_if_every_one_of_its_slots_is_confirmed() {
+    let pair = isolated_owner();
+    let (page, barriers) = pair.owner.list(&all_overrides()).unwrap();
+    pair.owner.committer().commit_all().await.unwrap();
+    assert!(barriers.iter().map(|barrier| barrier.slot).eq(Slot::all()));
+    let response = release_command_response(page, barriers.last().copied(), &*pair.owner);
+    assert_eq!(response, ResponseBody::Failed(WireError::Unavailable));
+}
+
 #[tokio::test]
 async fn an_isolated_owner_never_says_that_something_does_not_exist() {
     let pair = isolated_owner();
@@ -42,7 +60,6 @@ async fn an_isolated_owner_never_says_that_something_does_not_exist() {
             reservation: 1,
         },
         RequestBody::GetOverride { target: target() },
-        RequestBody::ListOverrides { cursor: 0 },
         RequestBody::Usage { target: target() },
     ];
     for command in commands {
@@ -85,11 +102,7 @@ async fn an_isolated_owner_denies_nothing_because_of_its_unacknowledged_grants()
 #[tokio::test]
 async fn a_replica_applies_the_empty_group_that_confirms_a_read() {
     let pair = isolated_owner();
-    let list = RequestBody::ListOverrides { cursor: 0 };
-    pair.owner
-        .executor()
-        .execute(&list, OnEvicted::Load)
-        .unwrap();
+    pair.owner.list(&all_overrides()).unwrap();
     let groups = pair.grant(0..0);
     let (rejected, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&groups]);
     appended.await.unwrap();

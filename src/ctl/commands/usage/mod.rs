@@ -1,4 +1,6 @@
-//! `usage`: shows or sets how much of each limit a key has used.
+//! `usage`: shows or sets how much of each limit a key has used, or lists a policy's keys.
+
+mod list;
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -20,9 +22,14 @@ Examples:
   ratelimitctl usage signup user-7 --limit 5/min -o json
   ratelimitctl usage llm team-3 --set 2000000/calendar-month=1200000
   ratelimitctl usage llm team-3 --set 1=0 --set 2=1200000
+  ratelimitctl usage llm --above 80% --type calendar_quota
+  ratelimitctl usage llm -o csv > usage.csv
 
 Counts nothing. Unlike `inspect`, it needs only a client certificate. With an admin certificate it
 also shows the key's override, and a block by the policy's `block_for`.
+
+Without KEY, lists the policy's keys, the fullest first. That requires an admin certificate, and
+`store_keys = true` in the policy.
 
 --set requires an admin certificate. It also ends the quarantine of the limits that you set; the
 key is available again once no limit is quarantined.";
@@ -32,13 +39,15 @@ key is available again once no limit is quarantined.";
 pub(crate) struct UsageArgs {
     /// Policy name
     policy: String,
-    /// Key to show
-    key: String,
+    /// Key to show; omit it to list keys
+    key: Option<String>,
     #[command(flatten)]
     inline: InlineLimits,
     /// First set the usage of a limit, named by its text or by its position from 1; may be repeated
     #[arg(long, value_name = "LIMIT=USED", conflicts_with = "limit")]
     set: Vec<Assignment>,
+    #[command(flatten)]
+    list: list::ListArgs,
 }
 
 /// The value of `--set`.
@@ -87,16 +96,30 @@ fn assign(assignments: &[Assignment], limits: &[&str]) -> Result<Vec<Option<u64>
 }
 
 impl UsageArgs {
+    pub(crate) const fn is_list(&self) -> bool {
+        self.key.is_none()
+    }
+
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let inline = self.inline.parse()?;
+        let Some(key) = &self.key else {
+            if inline.is_some() || !self.set.is_empty() {
+                return Err(CliError::message(
+                    Exit::Usage,
+                    "--limit and --set need a KEY",
+                ));
+            }
+            self.list.run(self.policy, connector, output).await?;
+            return Ok(Exit::Success);
+        };
         if !self.set.is_empty() {
-            self.set_usage(connector).await?;
+            self.set_usage(key, connector).await?;
         }
 
         let is_configured = inline.is_none();
         let usage = connector
             .with_client(REQUEST_TIMEOUT, async |client| {
-                let call = client.usage(&self.policy, &self.key);
+                let call = client.usage(&self.policy, key);
                 match inline {
                     Some(limits) => call.limits(limits).await,
                     None => call.await,
@@ -108,7 +131,7 @@ impl UsageArgs {
         // An inline policy has no overrides, and only an admin may read those of other policies.
         let mut exceptions = None;
         if is_configured && connector.admin_credentials().is_ok() {
-            match inspect_key(connector, &self.policy, &self.key).await {
+            match inspect_key(connector, &self.policy, key).await {
                 Ok(state) => exceptions = Some(KeyExceptions::new(&self.policy, &state)),
                 Err(error) => {
                     output::eprint_line(&format!("note: cannot read the key's override: {error}"));
@@ -120,8 +143,8 @@ impl UsageArgs {
         Ok(Exit::Success)
     }
 
-    async fn set_usage(&self, connector: &Connector) -> Result<(), CliError> {
-        let Self { policy, key, .. } = self;
+    async fn set_usage(&self, key: &str, connector: &Connector) -> Result<(), CliError> {
+        let policy = &self.policy;
         let state = inspect_key(connector, policy, key).await?;
         let limits: Vec<_> = state.limits.iter().map(|it| it.limit.as_str()).collect();
         let used = assign(&self.set, &limits)?;

@@ -1,0 +1,211 @@
+//! Reads the keys of one slot for a listing. It loads nothing into the table, so a listing does not
+//! evict the keys that checks need.
+
+use std::collections::BTreeMap;
+
+use ratelimit_core::policy::{Limit, Limits, Policy};
+use ratelimit_core::types::{Epoch, Slot, SlotTime, StateId};
+
+use super::Table;
+use super::codec::{decode_row, is_live_at};
+use super::key_index::{Candidates, IdRange, IndexQuery};
+use super::query::UpdateError;
+use crate::algorithm::{
+    CalendarTime, ExtendedState, KeyState, LimitContext, LimitUsage, OpenReservations, Quarantine,
+};
+
+/// A copy of a key's state.
+#[derive(Debug)]
+pub(crate) struct KeyCopy {
+    pub(crate) state: ExtendedState,
+    /// The slot time of the copy.
+    pub(crate) at: SlotTime,
+    open: OpenReservations,
+}
+
+/// Finds the keys of a slot that a query selects. What it returns is valid only if
+/// [`Self::confirm`] succeeds afterwards.
+#[derive(Debug)]
+pub(crate) struct SlotReader<'a> {
+    table: &'a Table,
+    query: &'a IndexQuery,
+    slot: Slot,
+    epoch: Epoch,
+    opened_at: SlotTime,
+    eviction_generation: u64,
+    /// The slot's own quarantine, and those of the selected policy's keys.
+    quarantines: Vec<Quarantine>,
+}
+
+impl<'a> SlotReader<'a> {
+    /// Returns `None` if the slot is not served.
+    pub(crate) fn open(
+        table: &'a Table,
+        query: &'a IndexQuery,
+        slot: Slot,
+        node_now: SlotTime,
+    ) -> Option<Self> {
+        let mut stripe = table.stripes().lock(slot);
+        let opened_at = stripe.served_time(slot, node_now)?;
+        let is_relevant = |id: StateId| {
+            id == StateId::first_in_slot(slot)
+                || (id.slot() == slot && query.policy_tag == Some(id.policy_tag()))
+        };
+        let quarantines = stripe
+            .quarantine()
+            .iter()
+            .filter_map(|(id, quarantine)| is_relevant(id).then_some(quarantine))
+            .collect();
+        Some(Self {
+            table,
+            query,
+            slot,
+            epoch: stripe.slots().position(slot).epoch,
+            opened_at,
+            eviction_generation: stripe.eviction_generation(),
+            quarantines,
+        })
+    }
+
+    /// Returns the commit that confirms that this node still owns the slot, if it has other
+    /// replicas. Fails if the slot has been frozen since the reader was opened.
+    pub(crate) fn confirm(self) -> Result<Option<u64>, UpdateError> {
+        self.table.commits().confirm_epoch(self.slot, self.epoch)
+    }
+
+    // Finding keys
+
+    /// Where the selected keys from `first` on are.
+    pub(crate) fn candidates(&self, first: StateId) -> BTreeMap<IdRange, Candidates> {
+        let stripe = self.table.stripes().lock(self.slot);
+        stripe.key_index().find(self.query, first)
+    }
+
+    /// Whether a stored row is live and selected. It may be older than its key's state in memory.
+    pub(crate) fn selects_row(&self, id: StateId, row: &[u8]) -> bool {
+        self.copy_row(id, row).is_some()
+    }
+
+    /// Records that no row of `range` was selected, which spares later listings the read.
+    pub(crate) fn forget_range(&self, range: IdRange) {
+        let mut stripe = self.table.stripes().lock(self.slot);
+        // Otherwise a key may have been evicted into the range since it was read.
+        if stripe.eviction_generation() == self.eviction_generation {
+            stripe
+                .key_index_mut()
+                .clear_evicted(self.query, self.slot, range);
+        }
+    }
+
+    /// Copies the key's current state, if that is live and selected.
+    ///
+    /// A row is current only if it is read after its key was found not to be in memory. So
+    /// `read_row` must not return one that was read earlier.
+    pub(crate) fn copy<E>(
+        &self,
+        id: StateId,
+        read_row: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
+    ) -> Result<Option<KeyCopy>, E> {
+        let stripe = self.table.stripes().lock(self.slot);
+        let Some(record) = stripe.records().get(id) else {
+            drop(stripe);
+            return Ok(read_row()?.and_then(|row| self.copy_row(id, &row)));
+        };
+
+        let at = stripe.slot_time(self.slot);
+        let is_live = stripe.expires_at(record) > at;
+        let selected = record
+            .state
+            .extended()
+            .filter(|state| is_live && self.query.selects(id, state));
+        Ok(selected.map(|state| KeyCopy {
+            state: state.clone(),
+            at,
+            open: stripe.reservations(id).summary(at),
+        }))
+    }
+
+    /// The store has verified the row, so it can be decoded.
+    fn copy_row(&self, id: StateId, row: &[u8]) -> Option<KeyCopy> {
+        let decoded = decode_row(id, row).ok()?;
+        let state = decoded
+            .extended
+            .filter(|state| self.query.selects(id, state))?;
+        let at = self.table.stripes().lock(self.slot).slot_time(self.slot);
+        is_live_at(row, at).then(|| KeyCopy {
+            state: *state,
+            at,
+            open: decoded.reservations.summary(at),
+        })
+    }
+
+    // Usage
+
+    /// Fails while counts that were lost may matter under any limit of `policy`. It does not
+    /// suffice to ask the keys, because a lost key has left no name.
+    pub(crate) fn require_complete(&self, policy: &Policy) -> Result<(), UpdateError> {
+        if self.quarantines.is_empty() {
+            return Ok(());
+        }
+        let mut context = LimitContext::from(self.opened_at);
+        context.calendar = self.table.wall_time().map(|wall| CalendarTime {
+            wall,
+            zone: &policy.timezone,
+            reset_day: 1,
+        });
+        let limits = policy.all_limits().flat_map(Limits::as_slice);
+        self.require_unquarantined(limits, policy, &context)
+    }
+
+    /// Returns the key's tier, and its usage of the limits that lie beneath any block. `name` is
+    /// the key itself.
+    pub(crate) fn usage(
+        &self,
+        key: &KeyCopy,
+        name: &str,
+        policy: &Policy,
+    ) -> Result<(Option<String>, Vec<LimitUsage>), UpdateError> {
+        let settings = key.state.layers().settings(policy, key.at);
+        let (tier, limits) = match (settings.tier, settings.limits) {
+            (Some((tier, limits)), _) => (Some(tier.clone()), limits),
+            (None, Some(limits)) => (None, limits),
+            (None, None) => (None, policy.limits_for(name)),
+        };
+        if !limits.is_counted() {
+            return Ok((tier, Vec::new()));
+        }
+
+        let mut context = LimitContext::from(key.at);
+        context.open = key.open;
+        if limits.needs_wall_time() {
+            context.calendar = Some(CalendarTime {
+                wall: self.table.wall_time().ok_or(UpdateError::UntrustedClock)?,
+                zone: settings.zone,
+                reset_day: settings.reset_day,
+            });
+        }
+        // The key's own limits, or its own month, can last longer than any of its policy.
+        self.require_unquarantined(limits.as_slice().iter(), policy, &context)?;
+
+        let state = KeyState::from(Box::new(key.state.clone()));
+        Ok((tier, state.usage(limits, &context)))
+    }
+
+    fn require_unquarantined<'l>(
+        &self,
+        limits: impl Iterator<Item = &'l Limit>,
+        policy: &Policy,
+        context: &LimitContext<'_>,
+    ) -> Result<(), UpdateError> {
+        let mut retry_after_ms = 0;
+        for &limit in limits {
+            for quarantine in &self.quarantines {
+                retry_after_ms = retry_after_ms.max(quarantine.left_for(limit, policy, context));
+            }
+        }
+        match retry_after_ms {
+            0 => Ok(()),
+            _ => Err(UpdateError::Quarantined { retry_after_ms }),
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Lists overrides and usage.
+
+use axum::body::Body;
+use http::StatusCode;
+use ratelimit_core::api::{self, Cursor, MIN_DISK_TIMEOUT, OverrideFilter, Page, UsageFilter};
+use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
+
+use super::{ApiRequest, ApiResult};
+use crate::http::bodies::{KeyUsageBody, LimitUsage, OverrideBody, OverridesBody, UsagePageBody};
+use crate::http::openapi::{OUTAGE, RestOperation as _};
+use crate::http::problem::{ApiError, Problem};
+use crate::http::request::{Param, QueryParams, bad_request};
+use crate::http::response::json;
+use crate::openapi::Document;
+
+const OVERRIDE_PARAMS: &[Param] = &[Param::Cursor, Param::Policy, Param::Layer, Param::TimeoutMs];
+const USAGE_PARAMS: &[Param] = &[
+    Param::Cursor,
+    Param::UsagePolicy,
+    Param::MinShare,
+    Param::Type,
+    Param::TimeoutMs,
+];
+
+/// A listing stops reading the owners' pages once it has this many entries.
+const TARGET_PAGE_SIZE: usize = 1000;
+
+/// `GET /v1/overrides`.
+pub(in crate::http) async fn overrides(request: ApiRequest) -> ApiResult {
+    let query = request.query(OVERRIDE_PARAMS)?;
+    let policy = query.policy.as_deref();
+    match policy {
+        Some(policy) => request.caller.may_administer(policy)?,
+        None => request.caller.may_administer_all()?,
+    }
+
+    let filter = OverrideFilter {
+        policy: policy.map(str::to_owned),
+        layer: query.layer,
+    };
+    let convert = |entry| match entry {
+        ListEntry::Override(entry) => Some(OverrideBody::from(entry)),
+        ListEntry::Usage(_) => None,
+    };
+    let page = join_pages(&request, &query, ListFilter::Overrides(filter), convert).await?;
+    let body = OverridesBody {
+        overrides: page.entries,
+        next_cursor: page.next.as_ref().map(Cursor::to_string),
+    };
+    Ok(json(StatusCode::OK, &body).map(Body::from))
+}
+
+/// `GET /v1/usage`.
+pub(in crate::http) async fn usage(request: ApiRequest) -> ApiResult {
+    let query = request.query(USAGE_PARAMS)?;
+    let Some(policy) = query.policy.as_deref() else {
+        return Err(bad_request(
+            "missing `policy`; name one that has store_keys = true",
+        ));
+    };
+    request.caller.may_administer(policy)?;
+
+    let filter = UsageFilter {
+        policy: policy.to_owned(),
+        min_share: query.min_share.unwrap_or(0.0),
+        kind: query.kind,
+    };
+    let convert = |entry| match entry {
+        ListEntry::Usage(entry) => Some(KeyUsageBody {
+            policy: policy.to_owned(),
+            key: entry.key,
+            tier: entry.tier,
+            share: filter.share(&entry.limits),
+            limits: entry.limits.into_iter().map(LimitUsage::from).collect(),
+        }),
+        ListEntry::Override(_) => None,
+    };
+    let page = join_pages(&request, &query, ListFilter::Usage(filter.clone()), convert).await?;
+    let body = UsagePageBody {
+        keys: page.entries,
+        next_cursor: page.next.as_ref().map(Cursor::to_string),
+    };
+    Ok(json(StatusCode::OK, &body).map(Body::from))
+}
+
+/// Joins as many of the owners' pages as it can in half of the timeout. The other half is left for
+/// the last of them to finish.
+async fn join_pages<T>(
+    request: &ApiRequest,
+    query: &QueryParams<'_>,
+    filter: ListFilter,
+    convert: impl Fn(ListEntry) -> Option<T> + Copy,
+) -> Result<Page<T>, ApiError> {
+    let cursor = query.cursor.as_deref().map(parse_cursor).transpose()?;
+    let dispatcher = &request.api.dispatcher;
+    let default_timeout = request.api.default_timeout.max(MIN_DISK_TIMEOUT);
+    let timeout = query.timeout.unwrap_or(default_timeout);
+    let deadline = dispatcher.now().plus(timeout);
+    let read = move |cursor| {
+        let filter = filter.clone();
+        let time_left = dispatcher.time_until(deadline);
+        api::read_page(
+            dispatcher,
+            ListRequest { filter, cursor },
+            time_left,
+            convert,
+        )
+    };
+
+    let mut joined = read(cursor).await?;
+    while joined.next.is_some()
+        && joined.entries.len() < TARGET_PAGE_SIZE
+        && dispatcher.time_until(deadline) > timeout / 2
+    {
+        // After an error, the caller's next request starts here, and reports it if it persists.
+        let Ok(page) = read(joined.next.clone()).await else {
+            break;
+        };
+        joined.entries.extend(page.entries);
+        joined.next = page.next;
+    }
+    Ok(joined)
+}
+
+fn parse_cursor(text: &str) -> Result<Cursor, ApiError> {
+    text.parse().map_err(|_| {
+        bad_request("invalid `cursor`; send the previous page's `next_cursor`, or none to start")
+    })
+}
+
+/// Adds this module's operations to the OpenAPI document.
+pub(in crate::http) fn describe(document: &mut Document) {
+    const PAGING: &str = "Repeat the request with next_cursor as cursor until that is null. A \
+        page can be empty even if it is not the last.";
+
+    document
+        .operation("get", "/v1/overrides", "listOverrides")
+        .summary("List the stored overrides, one page at a time")
+        .description(PAGING)
+        .admin_token()
+        .query(OVERRIDE_PARAMS)
+        .json_response::<OverridesBody>(200, "One page")
+        .problems(&[
+            Problem::BadRequest,
+            Problem::InvalidArgument,
+            Problem::CommandRefused,
+        ])
+        .problems(OUTAGE);
+
+    document
+        .operation("get", "/v1/usage", "listUsage")
+        .summary("List the usage of a policy's keys, one page at a time")
+        .description(PAGING)
+        .admin_token()
+        .query(USAGE_PARAMS)
+        .json_response::<UsagePageBody>(200, "One page")
+        .problems(&[
+            Problem::BadRequest,
+            Problem::InvalidArgument,
+            Problem::CommandRefused,
+            Problem::UnknownPolicy,
+        ])
+        .problems(OUTAGE);
+}
