@@ -5,6 +5,10 @@ use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES, OverrideEntry};
 use ratelimit_core::types::MAX_KEY_BYTES;
 use serde::{Deserialize, Serialize};
 
+/// About what a named key takes in its stripe's key index: two entries of 32 bytes, in B-tree nodes
+/// that are two thirds full.
+const INDEX_BYTES: usize = 96;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeyName {
     pub(crate) policy: String,
@@ -26,9 +30,9 @@ impl KeyName {
         self.policy.len() <= MAX_POLICY_NAME_BYTES && self.key.len() <= MAX_KEY_BYTES
     }
 
-    /// The approximate memory of the name, including this struct.
+    /// The approximate memory of the name, including this struct and the key's index entries.
     pub(super) fn heap_bytes(&self) -> usize {
-        size_of::<Self>() + self.policy.len() + self.key.len()
+        size_of::<Self>() + INDEX_BYTES + self.policy.len() + self.key.len()
     }
 }
 
