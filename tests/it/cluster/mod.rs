@@ -2,6 +2,7 @@
 
 mod activity;
 mod atomic;
+mod backup;
 mod chaos;
 mod conformance;
 mod convergence;
