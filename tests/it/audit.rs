@@ -204,7 +204,10 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
     let edited = test.sandbox.policies().with_extension("new");
     std::fs::write(&edited, POLICIES.replace("100/", "102/")).unwrap();
     std::fs::rename(edited, test.sandbox.policies()).unwrap();
-    test.node.log().wait_for("\"policy file\"").unwrap();
+    test.node
+        .log()
+        .wait_for(r#""actor":"policy file""#)
+        .unwrap();
 
     test.reset_over_redis_and_gubernator(CLIENT_TOKEN, "acme");
     test.node.stop();
@@ -238,6 +241,15 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
         let expected = (line["protocol"] != "local").then_some("127.0.0.1");
         assert_eq!(line["address"].as_str(), expected, "{line}");
     }
+
+    // The file can also be edited while the node is down.
+    std::fs::write(test.sandbox.policies(), POLICIES).unwrap();
+    let restarted = test.sandbox.start();
+    restarted.log().wait_for("ratelimit_audit").unwrap();
+    assert_eq!(
+        summaries(restarted.log(), "ratelimit_audit"),
+        ["policy file | local | policies.apply | 3 | 4 | ok"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

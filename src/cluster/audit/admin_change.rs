@@ -41,6 +41,12 @@ pub(crate) fn record_policy_file(old: u64, new: u64) {
     entry.with_old(old).with_new(new).succeed();
 }
 
+/// Records that this node has sent its policy file to be applied, and got no response.
+pub(crate) fn record_policy_file_in_doubt() {
+    let entry = AuditEntry::new(&Actor::policy_file(), "policies.apply");
+    entry.fail(&WireError::ResponseLost);
+}
+
 fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
     let entry = |action| AuditEntry::new(actor, action);
     Some(match request {

@@ -182,10 +182,12 @@ impl CatalogService {
     async fn apply_file(&self, stored_progress: &mut FileProgress) -> Result<(), RequestError> {
         let pending = self.file.lock().pending().cloned();
         if let Some(change) = pending {
-            let response = self
-                .ask_owner(&Request::SetPolicies(change.clone()))
-                .await?;
-            let (catalog, outcome) = self.adopt(response).await?;
+            let response = self.ask_owner(&Request::SetPolicies(change.clone())).await;
+            if matches!(response, Err(RequestError::Failed(WireError::ResponseLost))) {
+                // If the file has been applied, the next attempt finds no change to record.
+                admin_change::record_policy_file_in_doubt();
+            }
+            let (catalog, outcome) = self.adopt(response?).await?;
             self.file.lock().on_answered(&change);
             if outcome == Outcome::Changed {
                 log_applied_file(&catalog);
