@@ -18,7 +18,7 @@ use crate::support::{
 const POLICIES: &str = r#"
 allow_inline_limits = true
 [policy.api]
-limit = ["100/hour", "1000/day"]
+limits = ["100/hour", "1000/day"]
 tier.pro = ["200/hour", "2000/day"]
 [policy.monthly]
 limit = "1000/calendar-month"
@@ -175,7 +175,8 @@ async fn a_role_has_the_same_permissions_over_every_protocol() {
 
     let mut forged = decision.grant.unwrap();
     forged.at = forged.at.plus_ms(1 << 50);
-    client.check("monthly", "paid").cost(7).await.unwrap();
+    let paid = client.check("monthly", "paid").cost(7).await.unwrap();
+    assert!(paid.allowed);
     assert_eq!(client.refund("monthly", "paid", forged).await.unwrap(), 0);
 }
 
@@ -186,7 +187,7 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
     let operator = test.sandbox.admin(&test.node).await;
     let http = |start, body| test.http(ADMIN_TOKEN, start, body);
 
-    quic.check("api", "acme").cost(7).await.unwrap();
+    assert!(quic.check("api", "acme").cost(7).await.unwrap().allowed);
     http("PUT /v1/overrides/api/acme", r#"{"tier": "pro"}"#);
     http("PUT /v1/overrides/api/acme", r#"{"tier": "gold"}"#);
     http("PUT /v1/keys/api/acme", r#"{"used": [null, 500]}"#);
