@@ -51,7 +51,8 @@ type step struct {
 	Checks              []tableCheck
 	Costs               []uint64
 	Limits              []string
-	Tier                string
+	Tier, Timezone      string
+	Layer               ratelimit.OverrideLayer
 	Used                []*uint64
 	TTL                 millis `json:"ttl_ms"`
 	MaxHold             millis `json:"max_hold_ms"`
@@ -138,21 +139,24 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		return nil, client.SetUsage(ctx, s.Policy, s.Key, used...)
 	case "set_override":
 		return nil, client.SetOverride(ctx, ratelimit.Override{
-			Policy: s.Policy, Key: s.Key, Limits: s.Limits, Tier: s.Tier, ExpiresIn: expiresIn, ResetDay: s.ResetDay,
+			Policy: s.Policy, Key: s.Key, Limits: s.Limits, Tier: s.Tier,
+			ExpiresIn: expiresIn, ResetDay: s.ResetDay, Timezone: s.Timezone,
 		})
 	case "block":
 		return nil, client.Block(ctx, s.Policy, s.Key, expiresIn)
+	case "unblock":
+		return nil, client.Unblock(ctx, s.Policy, s.Key)
 	case "get_override":
-		override, ok, err := client.Override(ctx, s.Policy, s.Key)
+		override, ok, err := client.Override(ctx, s.Policy, s.Key, s.Layer)
 		if !ok {
 			return nil, err
 		}
 		return object{"override": overrideObject(override)}, err
 	case "delete_override":
-		return nil, client.DeleteOverride(ctx, s.Policy, s.Key)
+		return nil, client.DeleteOverride(ctx, s.Policy, s.Key, s.Layer)
 	case "list_overrides":
 		var overrides []any
-		for override, err := range client.Overrides(ctx, s.Policy) {
+		for override, err := range client.Overrides(ctx, ratelimit.OverrideFilter{Policy: s.Policy, Layer: s.Layer}) {
 			if err != nil {
 				return nil, err
 			}
@@ -169,12 +173,15 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 }
 
 func overrideObject(o ratelimit.Override) object {
-	fields := object{"policy": o.Policy, "key": o.Key, "expires": o.ExpiresIn > 0}
+	fields := object{"policy": o.Policy, "key": o.Key, "layer": o.Layer, "automatic": o.Automatic, "expires": o.ExpiresIn > 0}
 	if o.Limits != nil {
 		fields["limits"] = o.Limits
 	}
 	if o.Tier != "" {
 		fields["tier"] = o.Tier
+	}
+	if o.Timezone != "" {
+		fields["timezone"] = o.Timezone
 	}
 	if o.ResetDay != 0 {
 		fields["reset_day"] = o.ResetDay

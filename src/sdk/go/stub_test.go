@@ -156,7 +156,7 @@ func TestListingContinuesAfterAnEmptyPage(t *testing.T) {
 		return `{"overrides": [], "next_cursor": "second"}`
 	})
 	var got []Override
-	for override, err := range client.Overrides(t.Context(), "p") {
+	for override, err := range client.Overrides(t.Context(), OverrideFilter{Policy: "p"}) {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -164,6 +164,18 @@ func TestListingContinuesAfterAnEmptyPage(t *testing.T) {
 	}
 	if want := []Override{{Policy: "p", Key: "k", Tier: "pro", ExpiresIn: 2 * time.Second}}; !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestTemporaryOverrideWithoutExpiryDoesNotReplaceThePlan(t *testing.T) {
+	client := stubClient(t, func(*http.Request) string { return "" })
+	override := Override{Policy: "p", Key: "k", Tier: "trial", Layer: LayerTemporary}
+	if err := client.SetOverride(t.Context(), override); !errors.Is(err, ErrInvalidRequest) {
+		t.Errorf("without an expiry: got %v", err)
+	}
+	override.ExpiresIn = time.Hour
+	if err := client.SetOverride(t.Context(), override); err != nil {
+		t.Errorf("with an expiry: got %v", err)
 	}
 }
 

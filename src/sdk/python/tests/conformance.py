@@ -92,16 +92,17 @@ class Runner:
     def execute(self, step: Any) -> Any:
         client = self.client
         key = secrets.token_hex(8) if step.get("key") == "*" else step.get("key")
-        names = ("cost", "limit", "limits", "tier", "reset_day", "used", "expires_in")
-        options = keyword_arguments(step, *names)
+        override_fields = ("limits", "tier", "expires_in", "reset_day", "timezone", "layer")
+        options = keyword_arguments(step, "cost", "limit", "used", *override_fields)
         match step["op"]:
             case "usage":
                 return {"limits": self._direct_client.usage(step["policy"], key, **options)}
             case "get_override":
-                override = client.get_override(step["policy"], key)
+                override = client.get_override(step["policy"], key, **options)
                 return {"override": override and describe_override(override)}
             case "list_overrides":
-                overrides = sorted(client.list_overrides(step.get("policy")), key=lambda o: o.key)
+                listing = client.list_overrides(step.get("policy"), **options)
+                overrides = sorted(listing, key=lambda override: override.key)
                 return {"overrides": [describe_override(override) for override in overrides]}
             case "sleep":
                 time.sleep(step["ms"] / 1000)

@@ -9,6 +9,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from datetime import datetime, timedelta, timezone
 from http.client import HTTPConnection
 from typing import Any
 
@@ -296,6 +297,16 @@ def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: 
         with pytest.raises(drl.UnavailableError, match="may have been counted"):
             client.reset("tokens", key)
     assert len(requests) == 7
+
+
+def test_a_quota_resets_on_the_keys_own_day_in_its_own_zone(client: Client, key: str) -> None:
+    client.set_override("monthly", key, reset_day=15, timezone="Asia/Tokyo")
+    decision = client.check("monthly", key)
+    client.delete_override("monthly", key)
+
+    now_in_tokyo = datetime.now(timezone(timedelta(hours=9)))
+    shortly_after_reset = now_in_tokyo + timedelta(seconds=decision.reset_after, minutes=30)
+    assert (shortly_after_reset.day, shortly_after_reset.hour) == (15, 0)
 
 
 def test_policies_are_replaced_only_if_unchanged(client: Client, key: str) -> None:

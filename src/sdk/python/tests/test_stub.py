@@ -163,7 +163,13 @@ def test_a_concurrency_denial_has_no_window_and_is_not_cached(clock: Clock) -> N
 
 
 def test_a_listing_continues_after_an_empty_page(connect: Connect) -> None:
-    entry = {"policy": "p", "key": "k", "limits": ["5/min"], "expires_in_ms": 1500}
+    entry = {
+        "policy": "p",
+        "key": "k",
+        "layer": "temporary",
+        "limits": ["5/min"],
+        "expires_in_ms": 1500,
+    }
 
     def respond(request: bytes) -> object:
         if b"?policy=p&cursor=second&" in request:
@@ -172,7 +178,7 @@ def test_a_listing_continues_after_an_empty_page(connect: Connect) -> None:
 
     with listen(stub(respond)) as url:
         overrides = list(connect([url]).list_overrides("p"))
-    assert overrides == [drl.Override("p", "k", ("5/min",), expires_in=1.5)]
+    assert overrides == [drl.Override("p", "k", "temporary", ("5/min",), expires_in=1.5)]
 
 
 def test_requests_from_before_a_recovery_do_not_open_the_breaker() -> None:

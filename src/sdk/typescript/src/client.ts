@@ -30,6 +30,7 @@ import type {
   Decision,
   Override,
   OverrideEntry,
+  OverrideLayer,
   Usage,
 } from "./types.js";
 
@@ -39,9 +40,16 @@ export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
 export type BlockOptions = CallOptions & Pick<Override, "expiresInMs">;
 
+export interface LayerOptions extends CallOptions {
+  /** By default, the topmost layer that the key has. */
+  layer?: OverrideLayer;
+}
+
 export interface ListOptions extends CallOptions {
   /** Lists only the overrides of this policy. */
   policy?: string;
+  /** Lists only this layer. */
+  layer?: OverrideLayer;
 }
 
 export interface WaitOptions extends CheckOptions {
@@ -165,7 +173,12 @@ export class Client implements AsyncDisposable {
     await this.#changeKey({ method: "PUT", path: keyPath(policy, key), body }, signal);
   }
 
-  /** Replaces a key's override. The key keeps its usage. Needs an admin token. */
+  /**
+   * Replaces one layer of a key's overrides, and keeps its usage. Needs an admin token.
+   *
+   * With `expiresInMs` that is the temporary layer, and otherwise the permanent one.
+   * `limits: "blocked"` sets the block instead.
+   */
   async setOverride(
     policy: string,
     key: string,
@@ -176,21 +189,26 @@ export class Client implements AsyncDisposable {
     await this.#changeKey({ method: "PUT", path: overridePath(policy, key), body }, signal);
   }
 
-  /** Replaces a key's override with one that denies everything. Needs an admin token. */
+  /** Denies everything, on top of the key's other layers. Needs an admin token. */
   block(policy: string, key: string, { expiresInMs, signal }: BlockOptions = {}): Promise<void> {
     return this.setOverride(policy, key, { limits: "blocked", expiresInMs }, { signal });
   }
 
-  /** Returns a key's override, if it has one. Needs an admin token. */
+  /** Lifts only a key's block, including one set by `block_for`. Needs an admin token. */
+  unblock(policy: string, key: string, { signal }: CallOptions = {}): Promise<void> {
+    return this.deleteOverride(policy, key, { layer: "block", signal });
+  }
+
+  /** Returns a key's top layer, or `layer`, if it has one. Needs an admin token. */
   async getOverride(
     policy: string,
     key: string,
-    { signal }: CallOptions = {},
+    { layer, signal }: LayerOptions = {},
   ): Promise<OverrideEntry | undefined> {
     const decode = (response: HttpResponse) => decodeOverride(decodeBody(response, 200));
     try {
       return await this.#run(
-        { method: "GET", path: overridePath(policy, key) },
+        { method: "GET", path: overridePath(policy, key, layer) },
         { decode, signal },
       );
     } catch (error) {
@@ -199,15 +217,28 @@ export class Client implements AsyncDisposable {
     }
   }
 
-  /** Removes a key's override or block, if it has one. Needs an admin token. */
-  async deleteOverride(policy: string, key: string, { signal }: CallOptions = {}): Promise<void> {
-    await this.#changeKey({ method: "DELETE", path: overridePath(policy, key) }, signal);
+  /** Lifts a key's top layer, or `layer`, if it has one. Needs an admin token. */
+  async deleteOverride(
+    policy: string,
+    key: string,
+    { layer, signal }: LayerOptions = {},
+  ): Promise<void> {
+    await this.#changeKey({ method: "DELETE", path: overridePath(policy, key, layer) }, signal);
   }
 
-  /** Yields the overrides in no order. The timeout applies to each page. Needs an admin token. */
-  async *listOverrides({ policy, signal }: ListOptions = {}): AsyncGenerator<OverrideEntry, void> {
+  /**
+   * Yields each layer of each key, in no order. The timeout applies to each page. Needs an admin
+   * token.
+   */
+  async *listOverrides({
+    policy,
+    layer,
+    signal,
+  }: ListOptions = {}): AsyncGenerator<OverrideEntry, void> {
     const decode = (response: HttpResponse) => decodeOverridePage(decodeBody(response, 200));
-    const query = new URLSearchParams(policy === undefined ? {} : { policy });
+    const query = new URLSearchParams();
+    if (policy !== undefined) query.set("policy", policy);
+    if (layer !== undefined) query.set("layer", layer);
     for (;;) {
       const path = query.toString() ? `/v1/overrides?${query}` : "/v1/overrides";
       const { entries, next } = await this.#run({ method: "GET", path }, { decode, signal });
@@ -339,8 +370,10 @@ function keyPath(policy: string, key: string, limits: Check["limit"] = []): stri
   return `/v1/keys/${encodeURIComponent(policy)}?${query}`;
 }
 
-function overridePath(policy: string, key: string): string {
-  return `/v1/overrides/${encodeURIComponent(policy)}?${new URLSearchParams({ key })}`;
+function overridePath(policy: string, key: string, layer?: OverrideLayer): string {
+  const query = new URLSearchParams({ key });
+  if (layer !== undefined) query.set("layer", layer);
+  return `/v1/overrides/${encodeURIComponent(policy)}?${query}`;
 }
 
 function decodePolicies(response: HttpResponse): PolicyFile {

@@ -2,6 +2,7 @@ export type {
   BlockOptions,
   CheckOptions,
   KeyOptions,
+  LayerOptions,
   ListOptions,
   PolicyFile,
   WaitOptions,

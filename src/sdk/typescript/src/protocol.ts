@@ -19,6 +19,7 @@ import type {
   LimitType,
   Override,
   OverrideEntry,
+  OverrideLayer,
   Source,
   Usage,
 } from "./types.js";
@@ -185,10 +186,10 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
 }
 
 export function encodeOverride(policy: string, override: Override): string {
-  const { limits, tier, expiresInMs, resetDay } = override;
+  const { limits, tier, expiresInMs, resetDay, timezone } = override;
   if (expiresInMs !== undefined) requireWhole(expiresInMs, "expiresInMs", policy);
   if (resetDay !== undefined) requireWhole(resetDay, "resetDay", policy);
-  return encodeBody({ limits, tier, expires_in_ms: expiresInMs, reset_day: resetDay });
+  return encodeBody({ limits, tier, expires_in_ms: expiresInMs, reset_day: resetDay, timezone });
 }
 
 export function encodeUsage(policy: string, used: readonly (number | null)[]): string {
@@ -239,12 +240,19 @@ export function decodeOverride(body: Json): OverrideEntry {
   return {
     policy: field(body, "policy", "string"),
     key: field(body, "key", "string"),
-    ...(Array.isArray(body.limits)
-      ? { limits: body.limits.map(String) }
-      : { tier: field(body, "tier", "string") }),
+    layer: field(body, "layer", "string") as OverrideLayer,
+    automatic: body.automatic === true,
+    ...decodeOverrideLimits(body),
     ...("expires_in_ms" in body && { expiresInMs: field(body, "expires_in_ms", "number") }),
     ...("reset_day" in body && { resetDay: field(body, "reset_day", "number") }),
+    ...("timezone" in body && { timezone: field(body, "timezone", "string") }),
   };
+}
+
+function decodeOverrideLimits(body: Json) {
+  if (Array.isArray(body.limits)) return { limits: body.limits.map(String) };
+  if ("tier" in body) return { tier: field(body, "tier", "string") };
+  return {};
 }
 
 export function decodeOverridePage(body: Json): { entries: OverrideEntry[]; next: string | null } {

@@ -67,19 +67,34 @@ export interface Usage {
   readonly resetAfterMs: number;
 }
 
-/** Limits for one key, which take precedence over the policy file: its own, or those of a tier. */
+/** A key's layers from the top down. Each setting comes from the topmost layer that has it. */
+export type OverrideLayer = "block" | "temporary" | "permanent";
+
+/**
+ * Settings for one key, which take precedence over the policy file. It needs at least one of
+ * `limits` (or a `tier` in their place), `resetDay` and `timezone`.
+ */
 export type Override = (
-  | { limits: string | readonly string[]; tier?: never }
+  | { limits?: string | readonly string[]; tier?: never }
   | { tier: string; limits?: never }
 ) & {
-  /** The time until the override is removed. By default it stays until it is deleted. */
+  /** The time until the override is lifted. By default it stays until it is deleted. */
   expiresInMs?: number;
   /** The day, 1 to 31, on which the key's `calendar-month` quotas reset. */
   resetDay?: number;
+  /** The IANA time zone of the key's calendar quotas, such as `Asia/Tokyo`. */
+  timezone?: string;
 };
 
-/** A stored override. Its `expiresInMs` is the time that was left when it was read. */
-export type OverrideEntry = Override & { policy: string; key: string; limits?: readonly string[] };
+/** One stored layer. Its `expiresInMs` is the time that was left when it was read. */
+export type OverrideEntry = Override & {
+  policy: string;
+  key: string;
+  layer: OverrideLayer;
+  limits?: readonly string[];
+  /** Whether this is a block that the policy's `block_for` has set. */
+  automatic: boolean;
+};
 
 export interface CallOptions {
   /**

@@ -11,6 +11,7 @@ import {
   type Outcome,
   type Override,
   type OverrideEntry,
+  type OverrideLayer,
   RateLimiterError,
   type Reservation,
 } from "distributed-rate-limiter";
@@ -28,6 +29,8 @@ interface Step extends Check {
   tier?: string;
   expires_in_ms?: number;
   reset_day?: number;
+  timezone?: string;
+  layer?: OverrideLayer;
   used: (number | null)[];
   ms: number;
   expect?: unknown;
@@ -72,7 +75,7 @@ function operations(
   signal?: AbortSignal,
 ): Operations {
   const reservation = () => reservations.get(step.reservation) ?? assert.fail("no reservation");
-  const { policy, cost, limit, limits, tier, id, max_hold_ms: maxHoldMs } = step;
+  const { policy, cost, limit, limits, tier, timezone, layer, id, max_hold_ms: maxHoldMs } = step;
   const { ttl_ms: ttlMs, expires_in_ms: expiresInMs, reset_day: resetDay } = step;
   const key = step.key === "*" ? crypto.randomUUID() : step.key;
   return {
@@ -89,15 +92,22 @@ function operations(
     reset: () => client.reset(policy, key, step),
     set_usage: () => client.setUsage(policy, key, step.used),
     set_override: () =>
-      client.setOverride(policy, key, { limits, tier, expiresInMs, resetDay } as Override),
+      client.setOverride(policy, key, {
+        limits,
+        tier,
+        expiresInMs,
+        resetDay,
+        timezone,
+      } as Override),
     block: () => client.block(policy, key, { expiresInMs }),
+    unblock: () => client.unblock(policy, key),
     get_override: async () => ({
-      override: describeOverride(await client.getOverride(policy, key)),
+      override: describeOverride(await client.getOverride(policy, key, { layer })),
     }),
-    delete_override: () => client.deleteOverride(policy, key),
+    delete_override: () => client.deleteOverride(policy, key, { layer }),
     list_overrides: async () => {
       const entries = [];
-      for await (const entry of client.listOverrides({ policy })) entries.push(entry);
+      for await (const entry of client.listOverrides({ policy, layer })) entries.push(entry);
       return { overrides: entries.sort((a, b) => (a.key < b.key ? -1 : 1)).map(describeOverride) };
     },
     sleep: () => sleep(step.ms),

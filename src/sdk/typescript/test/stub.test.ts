@@ -128,7 +128,7 @@ test("a concurrency denial has no window, and is not cached", async (t) => {
 });
 
 test("a listing continues after an empty page", async (t) => {
-  const entry = { policy: "p", key: "k", limits: ["5/min"] };
+  const entry = { policy: "p", key: "k", layer: "temporary", limits: ["5/min"] };
   const { client } = stub(t, ({ search }) =>
     search.startsWith("?policy=p&cursor=second&")
       ? json(200, { overrides: [{ ...entry, expires_in_ms: 1500 }], next_cursor: null })
@@ -136,7 +136,7 @@ test("a listing continues after an empty page", async (t) => {
   );
   const entries = [];
   for await (const each of client.listOverrides({ policy: "p" })) entries.push(each);
-  assert.deepEqual(entries, [{ ...entry, expiresInMs: 1500 }]);
+  assert.deepEqual(entries, [{ ...entry, expiresInMs: 1500, automatic: false }]);
 });
 
 test("NaN is not sent as null, which would make a block permanent", async (t) => {

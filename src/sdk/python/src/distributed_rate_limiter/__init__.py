@@ -15,7 +15,16 @@ from ._middleware import AsyncLimiter, Limiter, Rule, Verdict
 from ._options import Options
 from ._report import Outcome
 from ._sync import Client, Reservation
-from ._types import AtomicDecision, Check, Decision, NamedLimit, Override, Policies, Usage
+from ._types import (
+    AtomicDecision,
+    Check,
+    Decision,
+    NamedLimit,
+    Override,
+    OverrideLayer,
+    Policies,
+    Usage,
+)
 
 __all__ = [
     "AsyncClient",
@@ -31,6 +40,7 @@ __all__ = [
     "Options",
     "Outcome",
     "Override",
+    "OverrideLayer",
     "Policies",
     "PoliciesChangedError",
     "ProtocolError",

@@ -10,7 +10,7 @@ from ._errors import InvalidRequestError
 from ._http import JSON, Request
 from ._operation import Operation
 from ._retry import Channel
-from ._types import InlineLimit, Override, Policies, Usage
+from ._types import InlineLimit, Override, OverrideLayer, Policies, Usage
 
 
 class Admin:
@@ -35,18 +35,21 @@ class Admin:
         tier: str | None,
         expires_in: float | None,
         reset_day: int | None,
+        timezone: str | None,
     ) -> Operation[None]:
-        fields = {
-            "limits": limits,
-            "tier": tier,
-            "expires_in_ms": None if expires_in is None else ceil(expires_in * 1000),
-            "reset_day": reset_day,
-        }
-        present = {name: value for name, value in fields.items() if value is not None}
-        return self._change("PUT", _override_target(policy, key), present)
+        fields = _present(
+            limits=limits,
+            tier=tier,
+            expires_in_ms=None if expires_in is None else ceil(expires_in * 1000),
+            reset_day=reset_day,
+            timezone=timezone,
+        )
+        return self._change("PUT", _override_target(policy, key, None), fields)
 
-    def get_override(self, policy: str, key: str) -> Operation[Override | None]:
-        request = Request("GET", _override_target(policy, key))
+    def get_override(
+        self, policy: str, key: str, layer: OverrideLayer | None
+    ) -> Operation[Override | None]:
+        request = Request("GET", _override_target(policy, key, layer))
         try:
             return (yield from self._channel.call(request, lambda r: parse_override(r.json)))
         except InvalidRequestError as error:
@@ -54,15 +57,16 @@ class Admin:
                 raise
             return None
 
-    def delete_override(self, policy: str, key: str) -> Operation[None]:
-        return self._change("DELETE", _override_target(policy, key))
+    def delete_override(
+        self, policy: str, key: str, layer: OverrideLayer | None
+    ) -> Operation[None]:
+        return self._change("DELETE", _override_target(policy, key, layer))
 
     def list_overrides(
-        self, policy: str | None, cursor: str | None
+        self, policy: str | None, layer: OverrideLayer | None, cursor: str | None
     ) -> Operation[tuple[list[Override], str | None]]:
         """Returns one page, which may be empty, and the cursor of the next if there is one."""
-        fields = {"policy": policy, "cursor": cursor}
-        query = urlencode({name: value for name, value in fields.items() if value is not None})
+        query = urlencode(_present(policy=policy, layer=layer, cursor=cursor))
         return self._channel.call(
             Request("GET", f"/v1/overrides?{query}" if query else "/v1/overrides"),
             lambda r: ([*map(parse_override, r.json["overrides"])], r.json["next_cursor"]),
@@ -98,5 +102,10 @@ def _key_target(policy: str, key: str, limit: InlineLimit) -> str:
     return f"/v1/keys/{quote(policy, safe='')}?{query}"
 
 
-def _override_target(policy: str, key: str) -> str:
-    return f"/v1/overrides/{quote(policy, safe='')}?{urlencode({'key': key})}"
+def _override_target(policy: str, key: str, layer: OverrideLayer | None) -> str:
+    query = urlencode(_present(key=key, layer=layer))
+    return f"/v1/overrides/{quote(policy, safe='')}?{query}"
+
+
+def _present(**fields: object) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value is not None}

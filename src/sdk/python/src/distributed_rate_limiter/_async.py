@@ -21,6 +21,7 @@ from ._types import (
     Decision,
     InlineLimit,
     Override,
+    OverrideLayer,
     Policies,
     Usage,
 )
@@ -113,27 +114,43 @@ class AsyncClient:
         tier: str | None = None,
         expires_in: float | None = None,
         reset_day: int | None = None,
+        timezone: str | None = None,
     ) -> None:
         """Like `Client.set_override`."""
-        await self._run(self._admin.set_override(policy, key, limits, tier, expires_in, reset_day))
+        await self._run(
+            self._admin.set_override(policy, key, limits, tier, expires_in, reset_day, timezone)
+        )
 
     async def block(self, policy: str, key: str, *, expires_in: float | None = None) -> None:
-        """Replaces the key's override with one that denies everything. Needs an admin token."""
+        """Denies everything, on top of the key's other layers. Needs an admin token."""
         await self.set_override(policy, key, limits="blocked", expires_in=expires_in)
 
-    async def get_override(self, policy: str, key: str) -> Override | None:
-        """Returns the key's override, if it has one. Needs an admin token."""
-        return await self._run(self._admin.get_override(policy, key))
+    async def unblock(self, policy: str, key: str) -> None:
+        """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""
+        await self.delete_override(policy, key, layer="block")
 
-    async def delete_override(self, policy: str, key: str) -> None:
-        """Removes the key's override or block, if it has one. Needs an admin token."""
-        await self._run(self._admin.delete_override(policy, key))
+    async def get_override(
+        self, policy: str, key: str, *, layer: OverrideLayer | None = None
+    ) -> Override | None:
+        """Returns the key's top layer, or `layer`, if it has one. Needs an admin token."""
+        return await self._run(self._admin.get_override(policy, key, layer))
 
-    async def list_overrides(self, policy: str | None = None) -> AsyncIterator[Override]:
-        """Yields the overrides of one policy or of all, in no order. Needs an admin token."""
+    async def delete_override(
+        self, policy: str, key: str, *, layer: OverrideLayer | None = None
+    ) -> None:
+        """Lifts the key's top layer, or `layer`, if it has one. Needs an admin token."""
+        await self._run(self._admin.delete_override(policy, key, layer))
+
+    async def list_overrides(
+        self, policy: str | None = None, *, layer: OverrideLayer | None = None
+    ) -> AsyncIterator[Override]:
+        """Yields each layer of each key, in no order. Needs an admin token.
+
+        `policy` and `layer` narrow the listing.
+        """
         cursor = None
         while True:
-            page, cursor = await self._run(self._admin.list_overrides(policy, cursor))
+            page, cursor = await self._run(self._admin.list_overrides(policy, layer, cursor))
             for override in page:
                 yield override
             if cursor is None:

@@ -195,12 +195,15 @@ def parse_usage(response: Response) -> list[Usage]:
 
 def parse_override(body: Any) -> Override:
     return Override(
-        body["policy"],
-        body["key"],
-        tuple(body["limits"]) if "limits" in body else None,
-        body.get("tier"),
-        body["expires_in_ms"] / 1000 if "expires_in_ms" in body else None,
-        body.get("reset_day"),
+        policy=body["policy"],
+        key=body["key"],
+        layer=body["layer"],
+        limits=tuple(body["limits"]) if "limits" in body else None,
+        tier=body.get("tier"),
+        expires_in=body["expires_in_ms"] / 1000 if "expires_in_ms" in body else None,
+        reset_day=body.get("reset_day"),
+        timezone=body.get("timezone"),
+        automatic=body.get("automatic", False),
     )
 
 

@@ -19,6 +19,7 @@ from ._types import (
     Decision,
     InlineLimit,
     Override,
+    OverrideLayer,
     Policies,
     Usage,
 )
@@ -119,31 +120,49 @@ class Client:
         tier: str | None = None,
         expires_in: float | None = None,
         reset_day: int | None = None,
+        timezone: str | None = None,
     ) -> None:
-        """Gives the key its own `limits`, or those of a `tier`. Needs an admin token.
+        """Replaces one layer of the key's overrides, and keeps its usage. Needs an admin token.
 
-        This replaces any earlier override, and the key keeps its usage. `expires_in` is in seconds.
-        `reset_day` is the day, 1 to 31, on which the key's calendar-month quotas reset.
+        With `expires_in`, in seconds, that is the temporary layer, and otherwise the permanent one.
+        `limits="blocked"` sets the block instead. Give at least one of these:
+
+        - `limits`, or a `tier` of the policy;
+        - `reset_day`, the day from 1 to 31 on which the key's calendar-month quotas reset;
+        - `timezone`, the IANA time zone of its calendar quotas, such as "Asia/Tokyo".
         """
-        self._run(self._admin.set_override(policy, key, limits, tier, expires_in, reset_day))
+        self._run(
+            self._admin.set_override(policy, key, limits, tier, expires_in, reset_day, timezone)
+        )
 
     def block(self, policy: str, key: str, *, expires_in: float | None = None) -> None:
-        """Replaces the key's override with one that denies everything. Needs an admin token."""
+        """Denies everything, on top of the key's other layers. Needs an admin token."""
         self.set_override(policy, key, limits="blocked", expires_in=expires_in)
 
-    def get_override(self, policy: str, key: str) -> Override | None:
-        """Returns the key's override, if it has one. Needs an admin token."""
-        return self._run(self._admin.get_override(policy, key))
+    def unblock(self, policy: str, key: str) -> None:
+        """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""
+        self.delete_override(policy, key, layer="block")
 
-    def delete_override(self, policy: str, key: str) -> None:
-        """Removes the key's override or block, if it has one. Needs an admin token."""
-        self._run(self._admin.delete_override(policy, key))
+    def get_override(
+        self, policy: str, key: str, *, layer: OverrideLayer | None = None
+    ) -> Override | None:
+        """Returns the key's top layer, or `layer`, if it has one. Needs an admin token."""
+        return self._run(self._admin.get_override(policy, key, layer))
 
-    def list_overrides(self, policy: str | None = None) -> Iterator[Override]:
-        """Yields the overrides of one policy or of all, in no order. Needs an admin token."""
+    def delete_override(self, policy: str, key: str, *, layer: OverrideLayer | None = None) -> None:
+        """Lifts the key's top layer, or `layer`, if it has one. Needs an admin token."""
+        self._run(self._admin.delete_override(policy, key, layer))
+
+    def list_overrides(
+        self, policy: str | None = None, *, layer: OverrideLayer | None = None
+    ) -> Iterator[Override]:
+        """Yields each layer of each key, in no order. Needs an admin token.
+
+        `policy` and `layer` narrow the listing.
+        """
         cursor = None
         while True:
-            page, cursor = self._run(self._admin.list_overrides(policy, cursor))
+            page, cursor = self._run(self._admin.list_overrides(policy, layer, cursor))
             yield from page
             if cursor is None:
                 return

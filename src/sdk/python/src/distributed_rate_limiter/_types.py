@@ -8,6 +8,8 @@ from typing import Literal, NamedTuple, TypeAlias
 Source: TypeAlias = Literal["owner", "proxied", "cached", "degraded", "unlimited", "blocked"]
 LimitType: TypeAlias = Literal["sliding_window", "token_bucket", "calendar_quota", "concurrency"]
 InlineLimit: TypeAlias = str | Sequence[str] | None
+OverrideLayer: TypeAlias = Literal["block", "temporary", "permanent"]
+"""A key's layers from the top down. Each setting comes from the topmost layer that has it."""
 
 # The largest integer in a structured header field (RFC 9651).
 _MAX_INTEGER = 999_999_999_999_999
@@ -107,15 +109,19 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Override:
-    """Limits that are stored with one key. It has either `limits` or a `tier`."""
+    """One layer of a key's overrides. A setting that is None is left to the layers below."""
 
     policy: str
     key: str
+    layer: OverrideLayer
     limits: tuple[str, ...] | None = None
     tier: str | None = None
     expires_in: float | None = None
     """The time that was left when it was read, if it expires."""
     reset_day: int | None = None
+    timezone: str | None = None
+    automatic: bool = False
+    """Whether this is a block that the policy's `block_for` has set."""
 
 
 @dataclass(frozen=True, slots=True)
