@@ -50,7 +50,7 @@ async fn cluster_with_rows_in_a_file(victim: usize) -> Option<Cluster> {
     cluster.wait_in_sync().await;
     eventually("the victim has written every row", || {
         let metrics = get(cluster.http(victim), "/metrics", &[]).body;
-        metrics.contains("\nratelimit_unsaved_keys 0\n")
+        metrics.contains("\nratelimit_unsaved_keys 0.0\n")
     });
 
     // A start moves the rows from the WAL to an SST file. The other nodes must not go on meanwhile,
