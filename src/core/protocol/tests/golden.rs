@@ -466,6 +466,11 @@ fn error_encodings_are_stable() {
             },
             "020000001601",
         ),
+        (WireError::PoliciesChanged { version: 5 }, "020000001705"),
+        (
+            WireError::CatalogUnavailable { reason: text() },
+            "0400000018027879",
+        ),
     ];
     for (error, golden) in cases {
         assert_golden(&error, golden);
