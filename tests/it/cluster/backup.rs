@@ -85,7 +85,8 @@ async fn set_quotas(admin: &Client) {
     let quota = KeyOverride::limits(limits).reset_day((today + 14) % 28 + 1);
     for key in customers() {
         until_available(async || admin.set_override("api", &key, quota.clone()).await).await;
-        until_available(async || admin.check("api", &key).await).await;
+        let decision = until_available(async || admin.check("api", &key).await).await;
+        assert!(decision.allowed);
     }
 }
 
