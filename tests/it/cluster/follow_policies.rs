@@ -48,7 +48,8 @@ async fn wait_active(cluster: &Cluster, policy: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_changed_file_is_applied_everywhere_and_a_stale_one_is_not() {
-    let mut cluster = Cluster::start(1, &file("alpha")).await;
+    // With three replicas, the policies can be changed while any one node is down.
+    let mut cluster = Cluster::start_replicated(1, 3, &file("alpha")).await;
     let first = wait_active(&cluster, "alpha").await;
     cluster.kill(0);
     write(&cluster, 0, &file("alpha"));
@@ -58,6 +59,7 @@ async fn a_changed_file_is_applied_everywhere_and_a_stale_one_is_not() {
         cluster.add();
     }
     cluster.wait_balanced().await;
+    cluster.wait_in_sync().await;
     assert_eq!(wait_active(&cluster, "alpha").await, first);
 
     // Node 0 sees two changes, while node 1 lags behind and node 2 is down.
