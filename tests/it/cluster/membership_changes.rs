@@ -103,6 +103,11 @@ async fn a_node_that_is_ready_knows_the_policies_that_were_applied_without_it() 
     apply_another(&cluster, "first");
     let late = cluster.add();
     is_ready_for(&cluster, late, "first").await;
+
+    // The policies have one replica here, which must not be on the node that is down.
+    cluster.wait_balanced().await;
+    let (code, printed) = cluster.ctl(late, &["node", "drain"]);
+    assert_eq!(code, Some(0), "{printed}");
     cluster.kill(late);
     apply_another(&cluster, "second");
     cluster.restart(late);
