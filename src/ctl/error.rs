@@ -146,6 +146,11 @@ impl From<ConnectError> for CliError {
             | ConnectError::InvalidSeed { .. }
             | ConnectError::InvalidOption { .. }
             | ConnectError::Tls { .. } => Exit::Usage,
+            // The node is full or is closing its port, so a later attempt may succeed.
+            ConnectError::Refused {
+                source: WireError::Overloaded { .. },
+                ..
+            } => Exit::Unreachable,
             ConnectError::CertificateRefused { .. }
             | ConnectError::CertificateExpired { .. }
             | ConnectError::VersionMismatch { .. }
@@ -154,5 +159,19 @@ impl From<ConnectError> for CliError {
             _ => Exit::Unreachable,
         };
         Self::new(exit, error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_accepts_no_connections_is_unreachable() {
+        let refused = ConnectError::Refused {
+            address: ([127, 0, 0, 1], 7400).into(),
+            source: WireError::Overloaded { retry_ms: 1000 },
+        };
+        assert!(CliError::from(refused).is_unreachable());
     }
 }
