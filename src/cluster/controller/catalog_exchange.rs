@@ -16,7 +16,7 @@ use crate::peer::frame::PeerFrame;
 /// Limit on the requests from peers that are answered at once.
 const MAX_REQUESTS: usize = 64;
 
-/// The tasks in progress. Must be used inside a `LocalSet`.
+/// The tasks in progress.
 #[derive(Debug)]
 pub(super) struct CatalogExchange {
     catalog: Arc<CatalogService>,
@@ -52,7 +52,7 @@ impl CatalogExchange {
         }
 
         let catalog = Arc::clone(&self.catalog);
-        self.fetches.spawn_local(async move {
+        self.fetches.spawn(async move {
             if let Err(error) = catalog.fetch(peer).await {
                 tracing::warn!(
                     %peer,
@@ -67,7 +67,7 @@ impl CatalogExchange {
     pub(super) fn on_request(&mut self, request: Vec<u8>, writer: ChunkWriter) {
         let catalog = Arc::clone(&self.catalog);
         let is_busy = self.requests.len() >= MAX_REQUESTS;
-        self.requests.spawn_local(async move {
+        self.requests.spawn(async move {
             let sent = if is_busy {
                 writer
                     .finish(&SnapshotChunk::Rejected(SnapshotRejection::Busy))
@@ -87,7 +87,7 @@ impl CatalogExchange {
         if self.reconciliation.is_empty() {
             let catalog = Arc::clone(&self.catalog);
             self.reconciliation
-                .spawn_local(async move { catalog.reconcile().await });
+                .spawn(async move { catalog.reconcile().await });
         }
     }
 
