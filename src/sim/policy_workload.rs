@@ -75,6 +75,24 @@ impl PolicyWriters {
         }
     }
 
+    /// Only the slot has these texts, so no node's copy can hide that the slot has lost rows.
+    async fn check_earlier_texts(&self, admin: &Admin) {
+        if self.history.is_none() {
+            return;
+        }
+        for entry in admin.policy_history().await.expect("the node is up") {
+            let version = entry.version;
+            match admin.policy_text(version).await {
+                Ok(Some(text)) => self.on_active(&ActivePolicies {
+                    version,
+                    hash: entry.hash,
+                    text,
+                }),
+                other => violation("C1", format!("the text of version {version} is {other:?}")),
+            }
+        }
+    }
+
     /// Stops the writers of a settled cluster. All nodes must then get the last committed version.
     pub(crate) fn finish(self: Rc<Self>, world: &mut World) {
         self.is_running.set(false);
@@ -89,6 +107,7 @@ impl PolicyWriters {
             let admin = Box::pin(builder.connect_admin())
                 .await
                 .expect("the nodes are up");
+            self.check_earlier_texts(&admin).await;
             if let Err(error) = self.edit(&admin).await {
                 violation("liveness", format!("cannot change the policies: {error}"));
             }
