@@ -249,9 +249,12 @@ impl Catalog {
         self.head.versions().map(describe).collect()
     }
 
-    /// Whether the active policies come from a backup.
+    /// Whether the active policies come from a backup, and only admins have changed them since, as
+    /// far as the history goes.
     pub(super) fn is_restored(&self) -> bool {
-        self.head.active.author == Author::Restore
+        let mut authors = self.head.versions().map(|entry| &entry.author);
+        let origin = authors.find(|author| !matches!(author, Author::Admin(_)));
+        origin == Some(&Author::Restore)
     }
 
     pub(super) const fn head(&self) -> &Head {

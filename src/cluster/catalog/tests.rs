@@ -186,6 +186,10 @@ fn restored_policies_stay_until_the_file_changes() {
     cluster.load(0, 2);
     cluster.restart(0, 2);
     cluster.assert_active(1);
+    cluster.apply(4);
+    cluster.reconcile(0);
+    cluster.restart(0, 2);
+    cluster.assert_active(4);
     cluster.restart(0, 3);
     cluster.assert_active(3);
 }
