@@ -227,6 +227,10 @@ async fn roll_back(
 ) -> Result<DiffOutput, CliError> {
     let active = admin.policy_file().await?;
     let previous = active.version.saturating_sub(1);
+    if version.is_none() && previous == 0 {
+        let message = "the policies have never changed, so there is no version to roll back to";
+        return Err(CliError::message(Exit::Rejected, message));
+    }
     let target = history::fetch(admin, version.unwrap_or(previous)).await?;
     let changes = diff::diff(&parse(&active)?, &parse(&target)?);
     let (_, diff) = replace(connector, admin, &active, &target.text, changes, yes).await?;
