@@ -82,7 +82,8 @@ def write_config(https, needs_token):
 
 def start_node(name, port, options):
     ratelimitctl("certs", "node", name, "--dir", f"{name}-certs", "--ca", "certs")
-    command = [BIN_DIR / "ratelimitd", "serve", "--config", "node.toml", "--log-level", "error"]
+    command = [BIN_DIR / "ratelimitd", "serve", "--config", "node.toml"]
+    command += ["--log-level", "error,ratelimit_audit=off"]
     command += ["--data-dir", name, "--certs", f"{name}-certs", "--workers", "1"]
     command += ["--listen", f"127.0.0.1:{port}", "--http", f"127.0.0.1:{port}", *options]
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
