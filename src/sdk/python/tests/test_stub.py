@@ -252,7 +252,11 @@ def test_a_response_that_arrived_while_the_loop_was_blocked_is_read() -> None:
         transport = AsyncTransport(asyncio.get_running_loop())
         endpoint = Endpoint("http://node", None, None)
         connection = await asyncio.open_connection(sock=ours)
-        with patch("asyncio.open_connection", return_value=connection):
+        with (
+            patch("asyncio.open_connection", return_value=connection),
+            patch("distributed_rate_limiter._async_transport.MIN_GRACE", TIMEOUT),
+            patch("distributed_rate_limiter._async_transport.MAX_GRACE", TIMEOUT),
+        ):
             transport.loop.call_soon(respond_and_block)
             deadline = time.monotonic() + 0.1
             return await transport.send(Attempt(endpoint, Request("GET", "/"), deadline))
