@@ -117,6 +117,10 @@ impl FileTracker {
         if previous == Some(file.hash) || reason == LoadReason::FirstStart {
             return;
         }
+        // The first start after a restore may have crashed before it stored the file's hash.
+        if reason == LoadReason::Restart && previous.is_none() && active.is_restored() {
+            return;
+        }
 
         // Even a file that equals the copy goes to the owner, since the copy may be out of date.
         let change = PolicyChange {

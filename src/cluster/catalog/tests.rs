@@ -195,6 +195,15 @@ fn restored_policies_stay_until_the_file_changes() {
 }
 
 #[test]
+fn restored_policies_survive_a_crash_during_the_first_start() {
+    let mut cluster = TestCluster::new(1, false);
+    cluster.catalog = Catalog::new(7, file(1), Author::Restore, 1);
+    cluster.nodes[0].copy = cluster.catalog.clone();
+    cluster.restart(0, 2);
+    cluster.assert_active(1);
+}
+
+#[test]
 fn a_cluster_only_reports_a_changed_file_even_when_it_shrinks() {
     let mut cluster = TestCluster::new(2, false);
     cluster.restart(0, 2);
