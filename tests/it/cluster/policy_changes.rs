@@ -44,6 +44,7 @@ async fn one_of_two_changes_with_the_same_tag_succeeds_and_is_kept() {
         token_file.path().display()
     );
     let mut cluster = Cluster::start_with(3, 3, &file(1), &settings).await;
+    cluster.wait_in_sync().await;
 
     let mut applied = Vec::new();
     for round in 1..=60 {
