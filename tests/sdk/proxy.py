@@ -12,6 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 
 HANG_TIMEOUT_S = 60
 MAY_HAVE_COUNTED = ("response-lost", "storage-failed", "deadline-exceeded")
+STATUSES = {"deadline-exceeded": 504, "queue-full": 409}
 TRANSPORT_FAULTS = ("hang", "drop", "gateway")
 
 
@@ -118,7 +119,7 @@ def problem_response(request, fault):
     problem = {
         "type": f"/openapi.json#/x-problems/{code}",
         "title": code,
-        "status": 504 if code == "deadline-exceeded" else 503,
+        "status": STATUSES.get(code, 503),
         "detail": "injected by the faulty proxy",
         "code": code,
         "may_have_counted": code in MAY_HAVE_COUNTED,
@@ -168,10 +169,24 @@ class Listener:
     async def _serve(self, reader, writer):
         self._writers.append(writer)
         with serving(writer):
-            while response := await self._respond(await Message.read(reader)):
+            while response := await self._respond_to_next(reader):
                 writer.write(response.encode())
                 if response.headers.get("connection") == "close":
                     return
+
+    async def _respond_to_next(self, reader):
+        request = await Message.read(reader)
+        if b"wait_ms" not in request.encode():
+            return await self._respond(request)
+
+        # The node must learn that a waiter has hung up.
+        response = asyncio.create_task(self._respond(request))
+        try:
+            while not (response.done() or reader.at_eof() or reader.exception()):
+                await asyncio.wait([response], timeout=0.01)
+            return response.result() if response.done() else None
+        finally:
+            response.cancel()
 
 
 class Proxy:
