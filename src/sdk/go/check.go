@@ -3,6 +3,7 @@ package ratelimit
 import (
 	"slices"
 	"time"
+	"unicode/utf8"
 )
 
 // A Check asks for permits from one key of one policy. Create it with [NewCheck].
@@ -30,16 +31,30 @@ func NewCheck(policy, key string, options ...CheckOption) Check {
 	return check
 }
 
+func (c Check) validateKey() error {
+	switch {
+	case c.key == "":
+		return invalid("key-empty", "the key for policy %q is empty", c.policy)
+	case len(c.key) > maxKeyBytes:
+		return invalid("key-too-long", "the key for policy %q has %d bytes, but at most %d are allowed; hash it",
+			c.policy, len(c.key), maxKeyBytes)
+	case !utf8.ValidString(c.key):
+		// JSON would replace the invalid bytes, and so merge different keys.
+		return invalid("key-not-utf8", "the key for policy %q is not UTF-8; encode it as hex", c.policy)
+	}
+	return nil
+}
+
 // A Source says who made a decision.
 type Source string
 
 const (
 	SourceOwner     Source = "owner"     // the node that owns the key
 	SourceProxied   Source = "proxied"   // the owner, reached through another node
-	SourceCached    Source = "cached"    // this client's cache of denials
+	SourceCached    Source = "cached"    // this client's cache of denials, or its own wait queue
 	SourceDegraded  Source = "degraded"  // a fallback, because the counts were unavailable
 	SourceUnlimited Source = "unlimited" // the policy or an override, which exempts the key
-	SourceBlocked   Source = "blocked"   // the policy or an override, which blocks the key
+	SourceBlocked   Source = "blocked"   // the policy, an override or a pause, which blocks the key
 )
 
 // A Decision answers one check. If the policy has several limits, it describes the one that decided.

@@ -14,24 +14,27 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"math/rand/v2"
 	"net/http"
 	"net/url"
 	"time"
 )
 
-// degradedRetryAfter is the retry time of a denial that is due to an outage.
-const degradedRetryAfter = time.Second
+// defaultRetryAfter is the retry time of a denial for which no node has given one.
+const defaultRetryAfter = time.Second
 
 // A Client talks to one cluster. It is safe for concurrent use, and should be shared so that
 // concurrent checks are sent together.
 type Client struct {
 	transport  *transport
 	denials    denialCache
+	waitQueues waitQueues
 	reporter   reporter
 	cleanups   cleanups
 	fallback   Fallback
 	background callOptions // of calls that nobody waits for
+
+	open         context.Context // ends when Close is called, whereas the transport outlasts the clean-up
+	startClosing context.CancelFunc
 }
 
 // New returns a client for the nodes at the given URLs or, if there are none, at those in
@@ -41,19 +44,24 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("ratelimit: %w", err)
 	}
+	open, startClosing := context.WithCancel(context.Background())
 	return &Client{
-		transport:  newTransport(cfg),
-		denials:    denialCache{capacity: cfg.cacheSize, entries: map[string]denial{}},
-		reporter:   reporter{logger: cfg.logger, onOutcome: cfg.onOutcome},
-		fallback:   cfg.fallback,
-		background: callOptions{ignoreBreakers: true, timeout: max(cfg.timeout, minBackgroundTimeout)},
+		transport:    newTransport(cfg),
+		denials:      denialCache{capacity: cfg.cacheSize, entries: map[string]denial{}},
+		waitQueues:   waitQueues{queues: map[queueID]*waitQueue{}},
+		reporter:     reporter{logger: cfg.logger, onOutcome: cfg.onOutcome},
+		fallback:     cfg.fallback,
+		background:   callOptions{ignoreBreakers: true, timeout: max(cfg.timeout, minBackgroundTimeout)},
+		open:         open,
+		startClosing: startClosing,
 	}, nil
 }
 
 // Close waits for reservations that are being settled or cancelled, for at most 10 s or the client's
 // timeout, whichever is longer. From then on, calls fail with [ErrClosed]. Reservations that are
-// still open expire after their time to live.
+// still open expire after their time to live. Waiters fail at once.
 func (c *Client) Close() {
+	c.startClosing()
 	c.cleanups.wait(c.background.timeout)
 	c.transport.close()
 	c.denials.clear()
@@ -119,7 +127,7 @@ func (c *Client) fallbackCovers(err error) bool {
 func degradedDecision(checks []Check, allowed bool) AtomicDecision {
 	result := AtomicDecision{Allowed: allowed}
 	if !allowed {
-		result.RetryAfter = degradedRetryAfter
+		result.RetryAfter = defaultRetryAfter
 	}
 	for _, check := range checks {
 		result.Decisions = append(result.Decisions, Decision{
@@ -130,27 +138,6 @@ func degradedDecision(checks []Check, allowed bool) AtomicDecision {
 		})
 	}
 	return result
-}
-
-// Wait repeats [Client.Check] until it is allowed, sleeping for the retry time plus jitter. It
-// returns a denial if the key is blocked, or as soon as no retry can succeed before the deadline
-// of ctx. Without a deadline it may wait indefinitely.
-func (c *Client) Wait(ctx context.Context, policy, key string, options ...CheckOption) (Decision, error) {
-	deadline, hasDeadline := ctx.Deadline()
-	decision, err := c.Check(ctx, policy, key, options...)
-	for err == nil && !decision.Allowed && decision.Source != SourceBlocked {
-		delay := decision.RetryAfter + rand.N(min(decision.RetryAfter/10, time.Second)+10*time.Millisecond)
-		if hasDeadline && delay >= time.Until(deadline) {
-			break
-		}
-		sleep(ctx, delay)
-		denied := decision
-		decision, err = c.Check(ctx, policy, key, options...)
-		if err != nil && ctx.Err() == context.DeadlineExceeded {
-			return denied, nil
-		}
-	}
-	return decision, err
 }
 
 // Usage returns how much of each of its limits a key has used, and counts nothing. To address

@@ -101,9 +101,7 @@ func TestWait(t *testing.T) {
 		check(t, err)
 		equal(t, "allowed", d.Allowed, true)
 	}
-	if requests := relay.count("POST"); requests > 5 {
-		t.Errorf("waiting took %d requests", requests)
-	}
+	equal(t, "requests", relay.count("POST"), 2)
 
 	for _, want := range []bool{true, false} {
 		d, err := client.Wait(ctx, "three", key, ratelimit.Cost(3))
@@ -119,6 +117,21 @@ func TestWait(t *testing.T) {
 	time.AfterFunc(100*time.Millisecond, cancel)
 	_, err = client.Wait(ctx, "three", key)
 	wantError(t, err, context.Canceled, "cancelled")
+}
+
+func TestPause(t *testing.T) {
+	client := newClient(t, cluster.Endpoints)
+	for _, key := range []string{"https://example.com/a b?c", "..", "pause"} {
+		pausedFor, err := client.Pause(t.Context(), "upstream", key, 5*time.Hour)
+		check(t, err)
+		equal(t, "the pause, capped at max_pause", pausedFor, time.Hour)
+		d, err := client.Check(t.Context(), "upstream", key)
+		check(t, err)
+		equal(t, "source", d.Source, ratelimit.SourceBlocked)
+	}
+
+	_, err := client.Pause(t.Context(), "three", newKey(), time.Second)
+	wantError(t, err, ratelimit.ErrUnauthorized, "max_pause")
 }
 
 func TestInvalidRequestsNeverFallBack(t *testing.T) {

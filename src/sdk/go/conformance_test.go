@@ -54,10 +54,12 @@ type step struct {
 	Tier, Timezone      string
 	Layer               ratelimit.OverrideLayer
 	Used                []*uint64
-	TTL                 millis `json:"ttl_ms"`
-	MaxHold             millis `json:"max_hold_ms"`
-	ExpiresIn           millis `json:"expires_in_ms"`
-	ResetDay            int    `json:"reset_day"`
+	TTL                 millis  `json:"ttl_ms"`
+	MaxHold             millis  `json:"max_hold_ms"`
+	MaxWait             *millis `json:"max_wait_ms"`
+	Duration            millis  `json:"duration_ms"`
+	ExpiresIn           millis  `json:"expires_in_ms"`
+	ResetDay            int     `json:"reset_day"`
 
 	// Control flow.
 	Start, Call string
@@ -97,6 +99,13 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 	case "check":
 		decision, err := client.Check(ctx, s.Policy, s.key(), s.options()...)
 		return decisionObject(decision), err
+	case "wait":
+		check := ratelimit.NewCheck(s.Policy, s.key(), s.options()...)
+		decision, err := ratelimit.WaitAtMost(client, ctx, check, s.MaxWait.duration())
+		return decisionObject(decision), err
+	case "pause":
+		_, err := client.Pause(ctx, s.Policy, s.Key, s.Duration.duration())
+		return nil, err
 	case "check_all":
 		result, err := client.CheckAll(ctx, checks...)
 		return resultObject(result), err
@@ -115,11 +124,16 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		if s.MaxHold > 0 {
 			options = append(options, ratelimit.MaxHold(s.MaxHold.duration()))
 		}
+		if s.MaxWait != nil {
+			options = append(options, ratelimit.MaxWait(s.MaxWait.duration()))
+		}
 		reservation, err := client.Reserve(ctx, checks, options...)
 		if err != nil {
 			return nil, err
 		}
-		reservations[s.As] = reservation
+		if s.As != "" {
+			reservations[s.As] = reservation
+		}
 		return resultObject(reservation.AtomicDecision), nil
 	case "settle":
 		return nil, reservations[s.Reservation].Settle(ctx, s.Costs...)

@@ -24,8 +24,8 @@ const (
 	maxResponseBytes = 16 << 20
 )
 
-// An endpoint makes single attempts at one URL. It never sees a caller's context, so only the node
-// and the network decide whether an attempt fails.
+// An endpoint makes single attempts at one URL. Only the node and the network decide whether an
+// attempt counts against its breaker, never a caller's context.
 type endpoint struct {
 	url      string
 	token    string
@@ -63,8 +63,47 @@ type response struct {
 
 // send makes one attempt. A denial is a response.
 func (e *endpoint) send(r request, deadline time.Time) (*response, *Error) {
+	ctx, cancel := context.WithDeadline(e.lifetime, deadline)
+	defer cancel()
+	return e.attempt(ctx, r, deadline)
+}
+
+// sendWaiter is like send, but the response may be later by the time that r has left to wait. The end
+// of caller closes the connection, which takes the waiter out of the node's queue.
+func (e *endpoint) sendWaiter(caller context.Context, r request, deadline time.Time) (*response, *Error) {
+	if err := caller.Err(); err != nil {
+		return nil, contextError(err, false)
+	}
+	wait := r.waitLeft()
+	r.body = withWait(r.body, wait)
+	ctx, cancel := context.WithDeadline(e.lifetime, deadline.Add(wait))
+	defer cancel()
+	stopWatching := context.AfterFunc(caller, cancel)
+	defer stopWatching()
+
+	// Connecting gets no extra time.
+	connecting := time.AfterFunc(time.Until(deadline), cancel)
+	defer connecting.Stop()
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { connecting.Stop() },
+	})
+
+	resp, failure := e.attempt(ctx, r, deadline)
+	switch {
+	case failure == nil:
+		return resp, nil
+	case caller.Err() != nil:
+		return nil, contextError(caller.Err(), failure.MayHaveCounted)
+	case !failure.wasNotSent:
+		failure.recordInBreaker = nil // a proxy may end a long request to a healthy node
+	}
+	return nil, failure
+}
+
+// attempt runs until ctx ends. The node's timeout follows from deadline.
+func (e *endpoint) attempt(ctx context.Context, r request, deadline time.Time) (*response, *Error) {
 	started := time.Now()
-	resp, failure := e.roundTrip(r, deadline)
+	resp, failure := e.roundTrip(ctx, r, deadline)
 	if failure == nil {
 		failure = resp.failure(r)
 	}
@@ -78,9 +117,7 @@ func (e *endpoint) send(r request, deadline time.Time) (*response, *Error) {
 	return resp, failure
 }
 
-func (e *endpoint) roundTrip(r request, deadline time.Time) (*response, *Error) {
-	ctx, cancel := context.WithDeadline(e.lifetime, deadline)
-	defer cancel()
+func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time) (*response, *Error) {
 	var isConnected atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GetConn: func(string) { isConnected.Store(false) },

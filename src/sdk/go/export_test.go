@@ -2,6 +2,9 @@
 
 package ratelimit
 
+// WaitAtMost is Wait without the deadline of a context, which a slow machine may miss.
+var WaitAtMost = (*Client).wait
+
 // PreferFirstEndpoint replaces the random choice of the first endpoint.
 func (c *Client) PreferFirstEndpoint() {
 	b := &c.transport.balancer

@@ -112,10 +112,10 @@ func IsCallerError(err error) bool {
 }
 
 // IsTemporary reports whether the same call may succeed later: err is an outage, or the nodes have
-// no room for a new key.
+// no room for a new key or another waiter.
 func IsTemporary(err error) bool {
 	var e *Error
-	isFull := errors.As(err, &e) && e.Code == "new-key-refused"
+	isFull := errors.As(err, &e) && (e.Code == "new-key-refused" || e.Code == "queue-full")
 	return isFull || errors.Is(err, ErrUnavailable)
 }
 
@@ -132,7 +132,7 @@ func writeError(w http.ResponseWriter, _ *http.Request, err error) {
 	switch {
 	case IsTemporary(err):
 		status = http.StatusServiceUnavailable
-		w.Header().Set("Retry-After", ceilSeconds(degradedRetryAfter))
+		w.Header().Set("Retry-After", ceilSeconds(defaultRetryAfter))
 	case IsCallerError(err):
 		status = http.StatusBadRequest
 	}

@@ -16,9 +16,10 @@ const warningInterval = time.Minute
 type Operation string
 
 const (
-	OperationCheck    Operation = "check"     // Check, and each check of Wait
+	OperationCheck    Operation = "check"     // Check
 	OperationCheckAll Operation = "check_all" // CheckAll, which the middleware uses
 	OperationReserve  Operation = "reserve"   // Reserve
+	OperationWait     Operation = "wait"      // Wait, and Reserve with MaxWait
 )
 
 // A Result says what a call returned.
@@ -37,7 +38,7 @@ type Outcome struct {
 	Result    Result
 	Degraded  bool          // the client's fallback or the policy's on_failure decided
 	Err       error         // the call's error, or the cause of a degraded decision
-	Duration  time.Duration // including retries
+	Duration  time.Duration // including retries; for OperationWait it is waiting time, not latency
 }
 
 // A reporter tells the application about outcomes, through its callback and its log.

@@ -17,6 +17,7 @@ type reserveConfig struct {
 	ttl     time.Duration
 	maxHold time.Duration
 	id      string
+	maxWait *time.Duration // nil unless the call is a waiter
 }
 
 // A ReserveOption changes a call of [Client.Reserve].
@@ -30,6 +31,13 @@ func TTL(ttl time.Duration) ReserveOption { return func(c *reserveConfig) { c.tt
 // permits forever. It must be positive, and is an hour by default.
 func MaxHold(maxHold time.Duration) ReserveOption {
 	return func(c *reserveConfig) { c.maxHold = maxHold }
+}
+
+// MaxWait makes a reservation of one key wait for its turn, as [Client.Wait] does, for at most
+// maxWait. With 0 or less it does not wait, but still does not overtake other waiters. The time to
+// live starts when the reservation is granted.
+func MaxWait(maxWait time.Duration) ReserveOption {
+	return func(c *reserveConfig) { c.maxWait = &maxWait }
 }
 
 // ID names a reservation: while it is open, reserving the same checks with the same ID returns it
@@ -71,9 +79,17 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 		option(&cfg)
 	}
 	r := &Reservation{client: c, checks: slices.Clone(checks)}
-	sent := time.Now()
-	result, err := c.decide(OperationReserve, checks, func() (AtomicDecision, error) {
+	operation := OperationReserve
+	if cfg.maxWait != nil {
+		operation = OperationWait
+	}
+	ttlStart := time.Now()
+	result, err := c.decide(operation, checks, func() (AtomicDecision, error) {
 		reply := c.reserve(ctx, r.checks, cfg)
+		if cfg.maxWait != nil {
+			// The grant was at the end of the wait. The margin of keepOpen has to cover its way back.
+			ttlStart = time.Now()
+		}
 		r.path = reply.path
 		return reply.result, reply.err
 	})
@@ -85,31 +101,38 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 	if r.path != "" {
 		r.renewalErrors = make(chan error, 1)
 		ctx, r.stopRenewing = context.WithTimeout(context.Background(), cfg.maxHold)
-		go r.keepOpen(ctx, sent, cfg.ttl.Truncate(time.Millisecond))
+		go r.keepOpen(ctx, ttlStart, cfg.ttl.Truncate(time.Millisecond))
 	}
 	return r, nil
 }
 
-type reserveReply struct {
+// A reply is the result of a call that is never batched: a reservation or a waiter.
+type reply struct {
 	result AtomicDecision
 	path   string // empty if nothing is known to be held
 	err    error
 }
 
 // reserve asks the nodes, and sees to it that a reservation is either returned or cancelled.
-func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig) reserveReply {
+func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig) reply {
 	req, err := cfg.request(checks)
 	if err != nil {
-		return reserveReply{err: err}
+		return reply{err: err}
 	}
 	if err := ctx.Err(); err != nil {
-		return reserveReply{err: contextError(err, false)}
+		return reply{err: contextError(err, false)}
 	}
 
 	// Without a buffer, both sides agree on whether the caller has received the reply.
-	replies := make(chan reserveReply)
+	replies := make(chan reply)
 	c.cleanups.start(func() {
-		reply := c.sendReserve(ctx, req, checks)
+		var reply reply
+		if cfg.maxWait != nil {
+			req.waitUntil = endOfWait(ctx, *cfg.maxWait)
+			reply = c.sendWaiter(ctx, req, checks[0])
+		} else {
+			reply = c.sendChecks(ctx, req, checks)
+		}
 		select {
 		case replies <- reply:
 			if reply.err == nil {
@@ -125,7 +148,7 @@ func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig)
 	case reply := <-replies:
 		return reply
 	case <-ctx.Done():
-		return reserveReply{err: contextError(ctx.Err(), true)}
+		return reply{err: contextError(ctx.Err(), true)}
 	}
 }
 
@@ -136,6 +159,9 @@ func (cfg reserveConfig) request(checks []Check) (request, error) {
 	if cfg.maxHold <= 0 {
 		return request{}, invalid("bad-request", "MaxHold must be positive, but is %v", cfg.maxHold)
 	}
+	if cfg.maxWait != nil && len(checks) > 1 {
+		return request{}, invalid("bad-request", "MaxWait needs a single check, but there are %d; reserve them one by one", len(checks))
+	}
 	id := cfg.id
 	if id == "" {
 		id = fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64()) // makes resending safe
@@ -144,28 +170,32 @@ func (cfg reserveConfig) request(checks []Check) (request, error) {
 	return request{method: http.MethodPost, path: "/v1/reservations", body: body}, err
 }
 
-func (c *Client) sendReserve(ctx context.Context, req request, checks []Check) reserveReply {
+func (c *Client) sendChecks(ctx context.Context, req request, checks []Check) reply {
 	resp, err := c.transport.send(ctx, req)
 	if err != nil {
-		return reserveReply{err: err}
+		return reply{err: err}
 	}
 	result, token, failure := decodeAtomicDecision(resp, len(checks))
 	if failure != nil {
-		return reserveReply{err: failure}
+		return reply{err: failure}
 	}
 	if token == "" {
-		return reserveReply{result: result}
+		return reply{result: result}
 	}
-	return reserveReply{result: result, path: "/v1/reservations/" + url.PathEscape(token)}
+	return reply{result: result, path: "/v1/reservations/" + url.PathEscape(token)}
 }
 
 // undoReserve cancels what req may have reserved. If that fails too, the time to live ends it.
-func (c *Client) undoReserve(req request, checks []Check, reply reserveReply) {
+func (c *Client) undoReserve(req request, checks []Check, reply reply) {
 	if mayHaveCounted(reply.err) && !errors.Is(reply.err, ErrProtocol) {
 		// Only the token can cancel a reservation, and the same ID yields the same token.
+		wasWaiter := req.isWaiter()
 		req.callOptions = c.background
+		if wasWaiter {
+			req.waitUntil = time.Now() // so that the repeat overtakes nobody, and starts no block
+		}
 		start := time.Now()
-		reply = c.sendReserve(context.Background(), req, checks)
+		reply = c.sendChecks(context.Background(), req, checks)
 		c.reporter.cleanupFinished(start, reply.err, checks)
 	}
 	if reply.path != "" {

@@ -11,6 +11,7 @@ const (
 	maxResends     = 2 // of a request that may have been counted
 	initialBackoff = 50 * time.Millisecond
 	maxBackoff     = time.Second
+	healthyWait    = time.Second // a waiter that fails after this long gets a new budget of retries
 )
 
 // retries is the history of one call's failures, and decides whether and when to try again:
@@ -26,13 +27,14 @@ const (
 type retries struct {
 	atMostOnce bool
 
-	failure      *Error // the one to report
-	requests     int
-	maybeCounted int         // requests that may have been counted
-	tried        []*endpoint // since the last backoff
-	recorded     []*endpoint // whose breakers have counted this call
-	backoff      time.Duration
-	notBefore    time.Time // the latest retry time that a node has given
+	failure        *Error // the one to report
+	mayHaveCounted bool   // by any request, even of an earlier budget
+	requests       int
+	maybeCounted   int         // requests that may have been counted
+	tried          []*endpoint // since the last backoff
+	recorded       []*endpoint // whose breakers have counted this call
+	backoff        time.Duration
+	notBefore      time.Time // the latest retry time that a node has given
 }
 
 // record notes that an attempt at e failed.
@@ -43,11 +45,12 @@ func (r *retries) record(e *endpoint, failure *Error) {
 	}
 	if failure.MayHaveCounted {
 		r.maybeCounted++
+		r.mayHaveCounted = true
 	}
 	if retryAt := time.Now().Add(failure.RetryAfter); retryAt.After(r.notBefore) {
 		r.notBefore = retryAt
 	}
-	if failure.isTransportFailure && !slices.Contains(r.recorded, e) {
+	if failure.recordInBreaker != nil && !slices.Contains(r.recorded, e) {
 		r.recorded = append(r.recorded, e)
 		failure.recordInBreaker()
 	}
@@ -58,6 +61,14 @@ func (r *retries) record(e *endpoint, failure *Error) {
 	if !wouldWeaken {
 		r.failure = failure
 	}
+}
+
+// renewBudget allows as many retries as a new call has.
+func (r *retries) renewBudget() {
+	r.requests = 0
+	r.maybeCounted = 0
+	r.tried = nil
+	r.backoff = 0
 }
 
 // delay returns how long to wait after the latest failure before trying next, or false to give up.
@@ -83,6 +94,6 @@ func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
 // result returns the error of the whole call.
 func (r *retries) result() *Error {
 	result := *r.failure // the calls of a batch share their failure
-	result.MayHaveCounted = r.maybeCounted > 0
+	result.MayHaveCounted = r.mayHaveCounted
 	return &result
 }

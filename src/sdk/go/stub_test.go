@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptrace"
 	"reflect"
 	"slices"
 	"strings"
@@ -23,6 +24,7 @@ const unknownReservation = `{"status": 404, "code": "unknown-reservation", "deta
 type stub func(*http.Request) string
 
 func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
+	httptrace.ContextClientTrace(r.Context()).GotConn(httptrace.GotConnInfo{})
 	status, body := http.StatusOK, s(r)
 	if err := r.Context().Err(); err != nil {
 		return nil, err

@@ -21,7 +21,13 @@ type callOptions struct {
 	atMostOnce     bool          // repeating the request could undo somebody else's later change
 	ignoreBreakers bool          // try even if all are open, to keep or release a reservation
 	timeout        time.Duration // 0 for the client's
+	waitUntil      time.Time     // the end of a waiter's wait, on top of which the timeout comes
 }
+
+func (o callOptions) isWaiter() bool { return !o.waitUntil.IsZero() }
+
+// waitLeft is 0 unless the call is a waiter with time left.
+func (o callOptions) waitLeft() time.Duration { return max(time.Until(o.waitUntil), 0) }
 
 func newTransport(cfg config) *transport {
 	t := &transport{timeout: cfg.timeout, balancer: balancer{rebalanceInterval: cfg.rebalanceInterval}}
@@ -54,7 +60,7 @@ func (t *transport) call(ctx context.Context, r request) (*response, error) {
 	return await(ctx, func() (*response, error) { return t.send(ctx, r) })
 }
 
-// send is like call, but the end of ctx only prevents further attempts.
+// send is like call, but the end of ctx only prevents further attempts, unless r is a waiter.
 func (t *transport) send(ctx context.Context, r request) (*response, error) {
 	// A node may close the connection on an oversized request, which would open the breaker.
 	if size := len(r.path) + len(r.query); size > maxURLBytes {
@@ -62,7 +68,11 @@ func (t *transport) send(ctx context.Context, r request) (*response, error) {
 	}
 	var resp *response
 	failure := t.retry(ctx, r.callOptions, func(e *endpoint, deadline time.Time) (failure *Error) {
-		resp, failure = e.send(r, deadline)
+		if r.isWaiter() {
+			resp, failure = e.sendWaiter(ctx, r, deadline)
+		} else {
+			resp, failure = e.send(r, deadline)
+		}
 		return failure
 	})
 	if failure != nil {
@@ -111,9 +121,17 @@ func (t *transport) retry(ctx context.Context, options callOptions, attempt func
 	history := retries{atMostOnce: options.atMostOnce}
 	e := t.balancer.first()
 	for {
+		started := time.Now()
 		failure := attempt(e, time.Now().Add(min(maxAttempt, time.Until(deadline))))
 		if failure == nil {
 			return nil
+		}
+		// A long wait may outlast many connections, for example behind a proxy that ends each
+		// request after a minute. Only failures in quick succession are an outage.
+		hasWaited := !failure.wasNotSent && time.Since(started) >= min(timeout/2, healthyWait)
+		if hasWaited && options.waitLeft() > 0 {
+			history.renewBudget()
+			deadline = time.Now().Add(timeout)
 		}
 		history.record(e, failure)
 		if failure.suggestsOtherEndpoint() {

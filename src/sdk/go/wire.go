@@ -2,8 +2,8 @@ package ratelimit
 
 import (
 	"encoding/json"
+	"fmt"
 	"time"
-	"unicode/utf8"
 )
 
 // The HTTP API's limits.
@@ -14,6 +14,7 @@ const (
 	maxBodyBytes   = 64 << 10
 	maxBatchBytes  = 1 << 20
 	maxBatchChecks = 1024
+	longestWait    = 24 * time.Hour
 )
 
 type milliseconds int64
@@ -39,15 +40,8 @@ func encodeChecks(checks []Check, ttl time.Duration, id string) ([]byte, error) 
 	}
 	wire := make([]wireCheck, len(checks))
 	for i, c := range checks {
-		switch {
-		case c.key == "":
-			return nil, invalid("key-empty", "the key for policy %q is empty", c.policy)
-		case len(c.key) > maxKeyBytes:
-			return nil, invalid("key-too-long", "the key for policy %q has %d bytes, but at most %d are allowed; hash it",
-				c.policy, len(c.key), maxKeyBytes)
-		case !utf8.ValidString(c.key):
-			// JSON would replace the invalid bytes, and so merge different keys.
-			return nil, invalid("key-not-utf8", "the key for policy %q is not UTF-8; encode it as hex", c.policy)
+		if err := c.validateKey(); err != nil {
+			return nil, err
 		}
 		wire[i] = wireCheck{c.policy, c.key, c.cost, c.limits}
 	}
@@ -60,6 +54,12 @@ func encodeChecks(checks []Check, ttl time.Duration, id string) ([]byte, error) 
 		return nil, invalid("body-too-large", "the request has %d bytes, but at most %d are allowed", len(body), maxBodyBytes)
 	}
 	return body, nil
+}
+
+// withWait returns a copy of a body from [encodeChecks] that has wait_ms.
+func withWait(body []byte, wait time.Duration) []byte {
+	unclosed := body[:len(body)-len("}")]
+	return fmt.Appendf(nil, `%s,"wait_ms":%d}`, unclosed, wait.Milliseconds())
 }
 
 type namedLimit struct {

@@ -38,6 +38,7 @@ func TestFunctions(t *testing.T) {
 	check(err)
 	defer limiter.Close()
 	check(generate(t.Context(), limiter, "customer"))
+	check(crawl(t.Context(), limiter, "example.com"))
 	check(administer(t.Context(), limiter))
 
 	checks := []ratelimit.Check{ratelimit.NewCheck("llm", "forgetful")}

@@ -1,0 +1,156 @@
+//go:build go1.25
+
+package ratelimit
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+const stubGrant = `{"allowed": true, "reservation": "token", "decisions": [{"allowed": true, "source": "owner", "limit": 7}]}`
+
+type waiterBody struct {
+	Checks []struct{ Cost int }
+	Wait   milliseconds `json:"wait_ms"`
+}
+
+func decodeWaiter(r *http.Request) (body waiterBody) {
+	json.NewDecoder(r.Body).Decode(&body)
+	return body
+}
+
+func TestWaitersAreSentInOrderAndFewAtATime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const waiters = 100
+		sent := make(chan int, waiters)
+		answers := make(chan string)
+		client := stubClient(t, func(r *http.Request) string {
+			sent <- decodeWaiter(r).Checks[0].Cost
+			return <-answers
+		})
+		for cost := range uint64(waiters) {
+			go client.Wait(t.Context(), "p", "k", Cost(cost))
+			synctest.Wait()
+		}
+		for want := range waiters {
+			if len(sent) != min(4, waiters-want) {
+				t.Errorf("%d waiters are in flight", len(sent))
+			}
+			if got := <-sent; got != want {
+				t.Errorf("waiter %d was sent in place of %d", got, want)
+			}
+			answers <- stubGrant
+			synctest.Wait()
+		}
+		if len(client.waitQueues.queues) > 0 {
+			t.Error("the empty queue was kept")
+		}
+	})
+}
+
+func TestTimeUpInTheLocalQueueIsADenial(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := stubClient(t, func(r *http.Request) string {
+			sleep(r.Context(), 40*time.Second)
+			return stubGrant
+		}, OnUnavailable(Allow))
+		for range 2 * maxWaitersInFlight {
+			go client.Wait(t.Context(), "p", "k")
+		}
+		synctest.Wait()
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		d, err := client.Wait(ctx, "p", "k")
+		if err != nil || d.Allowed || d.Limit != 7 || d.RetryAfter == 0 {
+			t.Errorf("got %+v, %v; want a denial with the key's limit", d, err)
+		}
+	})
+}
+
+// An impatientProxy answers every request with a 504 after a minute, until the wait fits in that time.
+type impatientProxy struct{ waits []float64 }
+
+func (p *impatientProxy) RoundTrip(r *http.Request) (*http.Response, error) {
+	wait := decodeWaiter(r).Wait.duration()
+	p.waits = append(p.waits, wait.Round(time.Minute).Minutes())
+	if wait < time.Minute {
+		return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(strings.NewReader(stubGrant))}, nil
+	}
+	time.Sleep(time.Minute)
+	return &http.Response{StatusCode: http.StatusGatewayTimeout, Body: http.NoBody}, nil
+}
+
+func TestLongWaitOutlastsManyConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		proxy := &impatientProxy{}
+		client := stubClient(t, nil, WithTimeout(3*time.Second))
+		client.transport.balancer.endpoints[0].http = proxy
+
+		ctx, cancel := context.WithTimeout(t.Context(), 7*time.Minute)
+		defer cancel()
+		d, err := client.Wait(ctx, "p", "k")
+		if !d.Allowed || !slices.Equal(proxy.waits, []float64{7, 6, 5, 4, 3, 2, 1}) {
+			t.Errorf("got %+v, %v after requests to wait for %v minutes", d, err, proxy.waits)
+		}
+	})
+}
+
+func TestTimeToLiveStartsAfterTheWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := stubClient(t, func(r *http.Request) string {
+			if r.URL.Path != "/v1/reservations" {
+				return ""
+			}
+			time.Sleep(10 * time.Minute)
+			return stubGrant
+		}, WithTimeout(time.Second))
+		r, err := client.Reserve(t.Context(), []Check{NewCheck("p", "k")}, MaxWait(time.Hour))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer r.Close()
+		select {
+		case err := <-r.RenewalErrors():
+			t.Error(err)
+		case <-time.After(5 * time.Minute):
+		}
+	})
+}
+
+func TestCloseEndsWaitersAndCancelsWhatTheyMayHold(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const waiters = 10
+		cancelled := make(chan struct{}, waiters)
+		client := stubClient(t, func(r *http.Request) string {
+			if r.Method == http.MethodDelete {
+				cancelled <- struct{}{}
+				return ""
+			}
+			sleep(r.Context(), decodeWaiter(r).Wait.duration())
+			return stubGrant
+		})
+		for range waiters {
+			go func() {
+				_, err := client.Reserve(t.Context(), []Check{NewCheck("p", "k")}, MaxWait(time.Minute))
+				if !errors.Is(err, ErrClosed) {
+					t.Errorf("got %v, want ErrClosed", err)
+				}
+			}()
+		}
+		synctest.Wait()
+		client.Close()
+		synctest.Wait()
+		if len(cancelled) < maxWaitersInFlight {
+			t.Errorf("only %d reservations were cancelled", len(cancelled))
+		}
+	})
+}
