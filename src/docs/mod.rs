@@ -22,6 +22,7 @@ pages! {
     policies: "concepts/policies.md",
     getting_started: "getting-started.md",
     addresses: "guides/addresses.md",
+    calling_an_api: "guides/calling-an-api.md",
     choosing_limits: "guides/choosing-limits.md",
     embedded: "guides/embedded.md",
     envoy: "guides/envoy.md",
