@@ -149,7 +149,12 @@ impl Executor<'_> {
                 .map(|entries| (ResponseBody::Overrides { entries }, None)),
             // Too slow for a worker thread, even without disk I/O. See `Engine::list`.
             RequestBody::List(_) => Err(NotExecuted::Deferred),
-            RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
+            RequestBody::Check(_)
+            | RequestBody::Peek(_)
+            | RequestBody::ReplicaRoutes { .. }
+            | RequestBody::Wait(_)
+            | RequestBody::Pause { .. }
+            | RequestBody::Abandon { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
             }

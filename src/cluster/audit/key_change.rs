@@ -27,6 +27,9 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Rollback { .. }
         | RequestBody::Renew { .. }
         | RequestBody::Lease { .. }
+        | RequestBody::Wait(_)
+        | RequestBody::Pause { .. }
+        | RequestBody::Abandon { .. }
         | RequestBody::Usage { .. }
         | RequestBody::GetOverride { .. }
         | RequestBody::List(_)

@@ -173,10 +173,13 @@ impl Request for Command {
             | RequestBody::GetOverride { .. }
             | RequestBody::List(_)
             | RequestBody::Peek(_)
+            | RequestBody::Abandon { .. }
             | RequestBody::ReplicaRoutes { .. } => SideEffect::None,
             RequestBody::Check(_)
             | RequestBody::Reserve { .. }
             | RequestBody::Lease { .. }
+            | RequestBody::Wait(_)
+            | RequestBody::Pause { .. }
             | RequestBody::Renew { .. }
             | RequestBody::Settle { .. }
             | RequestBody::Cancel { .. }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{CERT_EXPIRED_HINT, CertError};
-use crate::protocol::error::WireError;
+use crate::protocol::error::{QueueScope, WireError};
 use crate::types::KeyError;
 
 /// The reason why a call failed. A denial is not an error; see
@@ -46,6 +46,13 @@ pub enum Error {
     /// It is no outage if the cause is a [misconfiguration](ConnectError::is_misconfiguration).
     #[error("no node is reachable; the client keeps reconnecting")]
     Unreachable(#[source] Arc<ConnectError>),
+    /// There is no room for another waiter, and nothing was counted. This is no outage, so it never
+    /// fails open.
+    #[error("{}", WireError::QueueFull { scope: *scope })]
+    QueueFull {
+        /// Whose bound has been reached.
+        scope: QueueScope,
+    },
     /// The limiter rejected the request.
     #[error(transparent)]
     Refused(WireError),
@@ -90,6 +97,7 @@ impl Error {
             Self::InvalidKey(_)
             | Self::Overloaded
             | Self::Unreachable(_)
+            | Self::QueueFull { .. }
             | Self::MaxHoldReached(_) => false,
         }
     }
@@ -107,7 +115,7 @@ impl Error {
             | Self::Closed => true,
             Self::RollbackIncomplete { source, .. } => source.is_unavailable(),
             Self::Unreachable(cause) => !cause.is_misconfiguration(),
-            Self::InvalidKey(_) | Self::MaxHoldReached(_) => false,
+            Self::InvalidKey(_) | Self::QueueFull { .. } | Self::MaxHoldReached(_) => false,
             Self::Refused(error) => match error {
                 WireError::Overloaded { .. }
                 | WireError::DeadlineExceeded
@@ -126,6 +134,7 @@ impl Error {
                 | WireError::InvalidInlineLimit { .. }
                 | WireError::TooManyReservations { .. }
                 | WireError::NewKeyRefused { .. }
+                | WireError::QueueFull { .. }
                 | WireError::PoliciesChanged { .. }
                 | WireError::CatalogUnavailable { .. }
                 | WireError::UnknownReservation
@@ -176,6 +185,7 @@ impl From<WireError> for Error {
             WireError::KeyTooLong { bytes } => Self::InvalidKey(KeyError::TooLong {
                 bytes: bytes as usize,
             }),
+            WireError::QueueFull { scope } => Self::QueueFull { scope },
             other => Self::Refused(other),
         }
     }

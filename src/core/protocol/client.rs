@@ -17,13 +17,17 @@ use crate::types::{Decision, Grant, SlotTime, Source};
 /// The maximum number of checks in one request.
 pub const MAX_BATCH_SIZE: usize = 1024;
 
+/// The longest that a request may wait for its turn: one day.
+pub const MAX_WAIT_MS: u32 = 24 * 60 * 60 * 1000;
+
 /// A request frame. For speed, checks are encoded and decoded field by field instead (see
 /// [`super::batch`]), and tests compare those bytes with this struct's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request<'a> {
     /// Chosen by the client; unique among its pending requests on the stream.
     pub id: u64,
-    /// The time remaining until the client stops waiting for the response.
+    /// The time remaining until the client stops waiting for the response. A waiter's
+    /// [`wait_ms`](WaitRequest::wait_ms) comes on top.
     pub deadline_ms: u32,
     #[serde(borrow)]
     pub body: RequestBody<'a>,
@@ -151,6 +155,23 @@ pub enum RequestBody<'a> {
         /// `None` is the topmost layer that the key has.
         layer: Option<OverrideLayer>,
     },
+    /// A check or reservation that waits for its turn in the key's wait queue. Returns
+    /// [`ResponseBody::Decisions`] with one result for a check, and [`ResponseBody::Reserved`] for
+    /// a reservation.
+    Wait(#[serde(borrow)] WaitRequest<'a>),
+    /// Drops a waiter whose caller has gone.
+    Abandon {
+        /// The id of the `Wait` request on this stream.
+        request: u64,
+    },
+    /// Blocks a key for a while, without shortening a block that it has. Returns
+    /// [`ResponseBody::Paused`]. It may be resent.
+    Pause {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        /// At least 1. For a client, it is capped at the policy's `max_pause`.
+        duration_ms: u64,
+    },
 }
 
 impl<'a> RequestBody<'a> {
@@ -170,9 +191,12 @@ impl<'a> RequestBody<'a> {
         )
     }
 
-    /// The check that is part of a reservation or a lease.
+    /// The check that is part of a reservation, a lease or a waiter.
     pub const fn claimed_check(&self) -> Option<&CheckRequest<'a>> {
-        let (Self::Reserve { check, .. } | Self::Lease { check, .. }) = self else {
+        let (Self::Reserve { check, .. }
+        | Self::Lease { check, .. }
+        | Self::Wait(WaitRequest { check, .. })) = self
+        else {
             return None;
         };
         Some(check)
@@ -191,9 +215,15 @@ impl<'a> RequestBody<'a> {
             | Self::SetOverride { target, .. }
             | Self::DeleteOverride { target, .. }
             | Self::GetOverride { target }
+            | Self::Pause { target, .. }
             | Self::SetUsage { target, .. } => Some(target),
             Self::Reserve { check, .. } | Self::Lease { check, .. } => Some(&check.target),
-            Self::Check(_) | Self::Peek(_) | Self::ReplicaRoutes { .. } | Self::List(_) => None,
+            Self::Wait(wait) => Some(&wait.check.target),
+            Self::Check(_)
+            | Self::Peek(_)
+            | Self::ReplicaRoutes { .. }
+            | Self::List(_)
+            | Self::Abandon { .. } => None,
         }
     }
 }
@@ -214,6 +244,35 @@ impl<'a> CheckRequest<'a> {
         Self { target, cost }
     }
 }
+
+/// A waiter: a check or reservation that is granted in order of arrival.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitRequest<'a> {
+    #[serde(borrow)]
+    pub check: CheckRequest<'a>,
+    /// The reservation that the grant opens, if any.
+    pub reservation: Option<ReservationTerms>,
+    /// How long it may wait before it is denied, from 0 to [`MAX_WAIT_MS`].
+    pub wait_ms: u32,
+    pub caller: CallerId,
+}
+
+/// The fields of a [`RequestBody::Reserve`] other than its check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReservationTerms {
+    /// Measured from the grant.
+    pub ttl_ms: u64,
+    pub id: u64,
+    pub idempotency_key: Option<u64>,
+}
+
+/// The client host whose bound a waiter counts towards.
+///
+/// Clients send 0, and the node that they reach overwrites it. It is believed only from peers.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct CallerId(pub u64);
 
 /// A key under a policy, which together identify one set of counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -372,6 +431,10 @@ pub enum ResponseBody {
         entries: Vec<ListEntry>,
         /// The cursor of the next page, or `None` after the last.
         next: Option<Cursor>,
+    },
+    Paused {
+        /// How long this request's pause lasts. The key may be blocked for longer.
+        duration_ms: u64,
     },
 }
 

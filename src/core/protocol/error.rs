@@ -160,6 +160,26 @@ pub enum WireError {
         /// What is wrong, and what to do about it.
         reason: String,
     },
+    /// There is no room for another waiter. This is no outage, so `on_failure` does not apply.
+    #[error("{scope} has too many waiters; let fewer requests wait at a time")]
+    QueueFull {
+        /// Whose bound has been reached.
+        scope: QueueScope,
+    },
+}
+
+/// The bound behind [`WireError::QueueFull`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum QueueScope {
+    /// The waiters for one key under one policy.
+    #[error("the key")]
+    Key,
+    /// The waiters from one client host.
+    #[error("this caller")]
+    Caller,
+    /// All waiters at one node.
+    #[error("the node")]
+    Node,
 }
 
 /// The cause of [`WireError::NewKeyRefused`].

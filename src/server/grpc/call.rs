@@ -207,7 +207,8 @@ pub(super) fn to_status(error: &WireError) -> Status {
         | WireError::CommandRefused { .. } => Code::FailedPrecondition,
         WireError::Overloaded { .. }
         | WireError::TooManyReservations { .. }
-        | WireError::NewKeyRefused { .. } => Code::ResourceExhausted,
+        | WireError::NewKeyRefused { .. }
+        | WireError::QueueFull { .. } => Code::ResourceExhausted,
         WireError::Unavailable
         | WireError::NotOwner { .. }
         | WireError::CatalogUnavailable { .. }

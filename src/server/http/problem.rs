@@ -95,6 +95,7 @@ problems! {
     TooManyReservations => ("too-many-reservations", CONFLICT, "Too many open reservations"),
     // Not 507, because proxies and clients that fail open do so on a 5xx.
     NewKeyRefused => ("new-key-refused", CONFLICT, "No room for a new key"),
+    QueueFull => ("queue-full", CONFLICT, "Too many waiters"),
     InvalidPolicies => ("invalid-policies", UNPROCESSABLE_ENTITY, "Invalid policy file"),
     PoliciesChanged => ("policies-changed", PRECONDITION_FAILED, "The policies have changed"),
     IfMatchRequired => ("if-match-required", PRECONDITION_REQUIRED, "If-Match required"),
@@ -157,6 +158,7 @@ impl From<&WireError> for Problem {
             WireError::UnknownReservation => Self::UnknownReservation,
             WireError::TooManyReservations { .. } => Self::TooManyReservations,
             WireError::NewKeyRefused { .. } => Self::NewKeyRefused,
+            WireError::QueueFull { .. } => Self::QueueFull,
             WireError::Overloaded { .. } => Self::Overloaded,
             WireError::DeadlineExceeded => Self::DeadlineExceeded,
             WireError::StorageFailed => Self::StorageFailed,

@@ -110,6 +110,7 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::TooManyReservations { .. }
         | WireError::PoliciesChanged { .. }
         | WireError::NewKeyRefused { .. }
+        | WireError::QueueFull { .. }
         | WireError::UnknownReservation
         | WireError::ReservationRequired
         | WireError::BatchTooLarge { .. }

@@ -259,6 +259,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::ReservationRequired => "RESERVATIONREQUIRED",
         WireError::Overloaded { .. } => "OVERLOADED",
         WireError::NewKeyRefused { .. } => "NEWKEYREFUSED",
+        WireError::QueueFull { .. } => "QUEUEFULL",
         WireError::DeadlineExceeded => "TIMEOUT",
         // Redis clients know nothing about owners, and can simply retry.
         WireError::Unavailable

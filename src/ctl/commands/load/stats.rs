@@ -72,6 +72,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::InlineLimitsDisabled => "inline_limits_disabled",
             WireError::InvalidInlineLimit { .. } => "invalid_inline_limit",
             WireError::NewKeyRefused { .. } => "new_key_refused",
+            WireError::QueueFull { .. } => "queue_full",
             WireError::TooManyReservations { .. } => "too_many_reservations",
             WireError::UnknownReservation => "unknown_reservation",
             WireError::BatchTooLarge { .. } => "batch_too_large",
