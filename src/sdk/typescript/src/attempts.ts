@@ -14,6 +14,8 @@ const MAX_REQUESTS = 5;
 const MAX_RESENDS = 2;
 const INITIAL_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
+/** A request that a node has held for this long was waiting, rather than failing. */
+const HEALTHY_WAIT_MS = 1000;
 
 /** An outage, or a failed TLS handshake: another node's certificate may be in order. */
 export type Failure = UnavailableError | UnauthorizedError;
@@ -25,21 +27,38 @@ export function isRetryable(error: unknown): error is Failure {
 
 /** The failed attempts of one call or batch. Endpoints are identified by their URLs. */
 export class Attempts {
-  /** A `performance.now()` time. */
-  readonly deadline: number;
+  readonly #timeoutMs: number;
+  readonly #waitEndsAt: number | undefined;
+  #deadline: number;
+  #mayHaveCounted = false;
   #failures: { url: URL; error: Failure }[] = [];
   #backoffMs = INITIAL_BACKOFF_MS;
   /** The index in `#failures` of the first attempt since the last pause. */
   #roundStart = 0;
 
-  constructor(deadline: number) {
-    this.deadline = deadline;
+  /** Both are `performance.now()` times. Only a waiter has the second. */
+  constructor(deadline: number, waitEndsAt?: number) {
+    this.#deadline = deadline;
+    this.#timeoutMs = deadline - performance.now();
+    this.#waitEndsAt = waitEndsAt;
+  }
+
+  /** When to stop trying. The time that a waiter spends at a node comes on top. */
+  get deadline(): number {
+    return this.#deadline;
+  }
+
+  /** The time that a waiter has left, or `undefined` for any other call. */
+  get waitMs(): number | undefined {
+    if (this.#waitEndsAt === undefined) return undefined;
+    return Math.max(0, Math.round(this.#waitEndsAt - performance.now()));
   }
 
   /** Returns a copy, for those calls of a batch that are retried apart from the others. */
   fork(): Attempts {
     const copy = new Attempts(this.deadline);
     copy.#failures = [...this.#failures];
+    copy.#mayHaveCounted = this.#mayHaveCounted;
     copy.#backoffMs = this.#backoffMs;
     copy.#roundStart = this.#roundStart;
     return copy;
@@ -47,6 +66,21 @@ export class Attempts {
 
   record(url: URL, error: Failure): void {
     this.#failures.push({ url, error });
+    this.#mayHaveCounted ||= error.mayHaveCounted;
+  }
+
+  /**
+   * Renews the retries and the timeout if the request had waited a while before `error`. A long wait
+   * may outlast many connections, for example behind a proxy that ends each after a minute.
+   */
+  renewAfterWait(sentAt: number, error: Failure): void {
+    if (this.#waitEndsAt === undefined || !wasSent(error)) return;
+    const waitedUntil = Math.min(performance.now(), this.#waitEndsAt);
+    if (waitedUntil - sentAt < Math.min(HEALTHY_WAIT_MS, this.#timeoutMs / 2)) return;
+    this.#deadline = waitedUntil + this.#timeoutMs;
+    this.#failures = [];
+    this.#backoffMs = INITIAL_BACKOFF_MS;
+    this.#roundStart = 0;
   }
 
   get lastUrl(): URL | undefined {
@@ -54,7 +88,7 @@ export class Attempts {
   }
 
   get mayHaveCounted(): boolean {
-    return this.#failures.some(({ error }) => error.mayHaveCounted);
+    return this.#mayHaveCounted;
   }
 
   hasTried(url: URL): boolean {

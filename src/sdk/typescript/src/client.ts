@@ -5,15 +5,18 @@ import { Endpoints, type Operation } from "./endpoints.js";
 import { closedError, InvalidRequestError, ProtocolError, UnavailableError } from "./errors.js";
 import { type ClientOptions, resolveOptions } from "./options.js";
 import {
+  decodeAtomicDecision,
   decodeBody,
   decodeOverride,
   decodeOverridePage,
   decodeUsage,
   encodeBody,
   encodeOverride,
+  encodePause,
   encodeUsage,
   expectNoContent,
   expectStatus,
+  field,
   normalizeChecks,
   validatePath,
 } from "./protocol.js";
@@ -21,7 +24,6 @@ import { type Outcome, Reporter } from "./reporter.js";
 import { Reservation, type ReserveOptions } from "./reservation.js";
 import { Reserver } from "./reserver.js";
 import { resetCount } from "./resets.js";
-import { sleep } from "./timers.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
 import type {
   AtomicDecision,
@@ -33,6 +35,7 @@ import type {
   OverrideLayer,
   Usage,
 } from "./types.js";
+import { MAX_WAIT_MS, WaitQueues } from "./wait-queues.js";
 
 const DEGRADED_RETRY_AFTER_MS = 1000;
 
@@ -53,7 +56,10 @@ export interface ListOptions extends CallOptions {
 }
 
 export interface WaitOptions extends CheckOptions {
-  /** The longest time to wait for permits. By default there is no limit. */
+  /**
+   * The longest time to wait: by default and at most a day. The client's `timeoutMs` comes on top.
+   * With 0 the call does not wait, but still overtakes no other waiter.
+   */
   maxWaitMs?: number;
 }
 
@@ -71,6 +77,7 @@ export class Client implements AsyncDisposable {
   readonly #denials: DenialCache;
   readonly #reserver: Reserver;
   readonly #reporter: Reporter;
+  readonly #waitQueues = new WaitQueues();
   readonly #timeoutMs: number;
   readonly #onUnavailable: ClientOptions["onUnavailable"];
   #resetCount = resetCount();
@@ -111,18 +118,44 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Repeats a check until it is allowed. Returns the denial at once if the key is blocked, or if
-   * the retry time lies beyond `maxWaitMs`.
+   * Like `check`, but waits for its turn in the key's wait queue, which all clients share. Checks
+   * that do not wait may pass the queue. Aborting the signal leaves it.
+   *
+   * Returns a denial when `maxWaitMs` is up, or as soon as the node knows that it is too short.
+   *
+   * @throws {InvalidRequestError} With the code `queue-full`, whatever `onUnavailable` says.
    */
   async wait(policy: string, key: string, options: WaitOptions = {}): Promise<Decision> {
-    const deadline = performance.now() + (options.maxWaitMs ?? Number.POSITIVE_INFINITY);
-    for (;;) {
-      const decision = await this.check(policy, key, options);
-      const { allowed, source, retryAfterMs } = decision;
-      const slackMs = deadline - performance.now() - retryAfterMs;
-      if (allowed || source === "blocked" || slackMs < 0) return decision;
-      const maxJitterMs = Math.min(10 + retryAfterMs / 10, 1000, slackMs);
-      await sleep(retryAfterMs + Math.random() * maxJitterMs, options.signal);
+    const { cost, limit, maxWaitMs = MAX_WAIT_MS, signal } = options;
+    const checks = [{ policy, key, cost, limit }];
+    const wait = () => this.#wait(checks, maxWaitMs, signal);
+    const result = await this.#decide("wait", checks, signal, wait);
+    return result.decisions[0] as Decision;
+  }
+
+  /**
+   * Denies a key to all clients for `durationMs`, which must be positive. Call it when the API that
+   * the key stands for answers 429. Waiters keep their places, and a longer pause or block stays.
+   *
+   * Returns the milliseconds that this pause lasts: without an admin token, at most the policy's
+   * `max_pause`.
+   *
+   * @throws {UnauthorizedError} If the policy has no `max_pause`, and the token is not an admin's.
+   */
+  async pause(
+    policy: string,
+    key: string,
+    durationMs: number,
+    { signal }: CallOptions = {},
+  ): Promise<number> {
+    const path = `/v1/keys/${encodeURIComponent(policy)}/pause?${new URLSearchParams({ key })}`;
+    const body = encodePause(policy, durationMs);
+    const decode = (response: HttpResponse) =>
+      field(decodeBody(response, 200), "paused_for_ms", "number");
+    try {
+      return await this.#run({ method: "POST", path, body }, { decode, signal });
+    } finally {
+      this.#denials.invalidate([{ policy, key }]);
     }
   }
 
@@ -143,8 +176,9 @@ export class Client implements AsyncDisposable {
 
   /** Reserves all of up to 16 checks, or none if any is denied. */
   async reserveAll(checks: readonly Check[], options: ReserveOptions = {}): Promise<Reservation> {
-    const reserve = () => this.#reserver.reserve(normalizeChecks(checks), options);
-    const result = await this.#decide("reserve", checks, options.signal, reserve);
+    const operation = options.maxWaitMs === undefined ? "reserve" : "wait";
+    const reserve = () => this.#reserve(checks, options);
+    const result = await this.#decide(operation, checks, options.signal, reserve);
     return result instanceof Reservation ? result : new Reservation(result);
   }
 
@@ -266,10 +300,11 @@ export class Client implements AsyncDisposable {
 
   /**
    * Waits up to ten seconds for reservations that are being settled or cancelled, and closes the
-   * connections. Further calls fail. Idle connections do not keep a process alive.
+   * connections. Waiters and further calls fail. Idle connections do not keep a process alive.
    */
   async close(): Promise<void> {
     this.#isClosed = true;
+    this.#waitQueues.close();
     await this.#reserver.close();
     this.#endpoints.close();
   }
@@ -318,6 +353,29 @@ export class Client implements AsyncDisposable {
     const result = await this.#batcher.submit(body, checks.length, signal);
     this.#denials.add(body, result, now);
     return result;
+  }
+
+  #wait(
+    checks: readonly Check[],
+    maxWaitMs: number,
+    signal?: AbortSignal,
+  ): Promise<AtomicDecision> {
+    const body = encodeBody({ checks: normalizeChecks(checks) });
+    const request = (): HttpRequest => ({ method: "POST", path: "/v1/check", body });
+    const decode = (response: HttpResponse) => decodeAtomicDecision(decodeBody(response, 200), 1);
+    return this.#waitQueues.run(checks, maxWaitMs, signal, (waitEndsAt, signal) => {
+      this.#endpoints.requireReachable();
+      const attempts = new Attempts(performance.now() + this.#timeoutMs, waitEndsAt);
+      return this.#endpoints.run({ request, decode, signal }, attempts);
+    });
+  }
+
+  #reserve(checks: readonly Check[], options: ReserveOptions): Promise<AtomicDecision> {
+    const normalized = normalizeChecks(checks);
+    if (options.maxWaitMs === undefined) return this.#reserver.reserve(normalized, options);
+    return this.#waitQueues.run(checks, options.maxWaitMs, options.signal, (waitEndsAt, signal) =>
+      this.#reserver.reserve(normalized, { ...options, signal }, waitEndsAt),
+    );
   }
 
   async #run<T>(request: HttpRequest, operation: Omit<Operation<T>, "request">): Promise<T> {

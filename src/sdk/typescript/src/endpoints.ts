@@ -83,7 +83,7 @@ export class Endpoints {
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
       const hasSpare = candidates.some((each) => each !== endpoint && !attempts.hasTried(each.url));
       const timeoutMs = hasSpare && !atMostOnce ? remainingMs / 2 : remainingMs;
-      const request = operation.request();
+      const request = { ...operation.request(), waitMs: attempts.waitMs };
       isReadOnly = request.method === "GET";
       try {
         const response = await this.#send(url, withTimeout(request, timeoutMs), timeoutMs, signal);
@@ -95,6 +95,7 @@ export class Endpoints {
         signal?.throwIfAborted();
         this.#noteFailure(endpoint, sentAt, error, attempts);
         if (!isRetryable(error)) throw error;
+        attempts.renewAfterWait(sentAt, error);
         attempts.record(url, error);
       }
     }
@@ -141,6 +142,9 @@ export class Endpoints {
     if (!(error instanceof TransportError)) {
       // Something responded. An open breaker would turn a rejected certificate into an outage.
       endpoint.breaker.close();
+    } else if (error.wasSent && attempts.waitMs !== undefined) {
+      // Proxies cut long requests to healthy nodes too, so only probes can tell.
+      endpoint.breaker.suspect();
     } else if (!error.failsClosed && !attempts.hasTried(endpoint.url)) {
       this.#lastFailure = error;
       endpoint.breaker.recordFailure(sentAt);
@@ -174,9 +178,10 @@ export class Endpoints {
   }
 }
 
-/** Tells the node to respond before an attempt of `timeoutMs` ends. */
+/** Tells the node to respond before an attempt of `timeoutMs` ends, after any wait. */
 function withTimeout(request: HttpRequest, timeoutMs: number): HttpRequest {
   const nodeTimeoutMs = Math.min(Math.ceil(timeoutMs * NODE_TIME_SHARE), MAX_NODE_TIMEOUT_MS);
   const separator = request.path.includes("?") ? "&" : "?";
-  return { ...request, path: `${request.path}${separator}timeout_ms=${nodeTimeoutMs}` };
+  const wait = request.waitMs === undefined ? "" : `&wait_ms=${request.waitMs}`;
+  return { ...request, path: `${request.path}${separator}timeout_ms=${nodeTimeoutMs}${wait}` };
 }

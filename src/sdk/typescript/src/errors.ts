@@ -76,7 +76,8 @@ export class TransportError extends UnavailableError {
 /**
  * The request cannot succeed as it is: for example, its policy is unknown or its key too long. The
  * code `reservation-required` means that the key has a concurrency limit, and `invalid-argument`
- * that an override, a usage or a time to live does not suit the policy.
+ * that an override, a usage or a time to live does not suit the policy. `queue-full` means that
+ * there are too many waiters at the moment.
  */
 export class InvalidRequestError extends RateLimiterError {
   override name = "InvalidRequestError";

@@ -1,5 +1,5 @@
 import { ProtocolError } from "./errors.js";
-import { timeoutWithGrace } from "./timers.js";
+import { MAX_DELAY_MS, timeoutWithGrace } from "./timers.js";
 import { connectionError, type TlsOptions, type Transport, timeoutError } from "./transport.js";
 
 // `fetch` has no standard way to say that a request was never sent. These are the error codes of
@@ -12,10 +12,11 @@ export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Tra
     throw new TypeError("the tls option does not apply to fetch; configure TLS in fetch itself");
   }
   return {
-    async send(url, { method, path, headers, body }, timeoutMs, signal) {
+    async send(url, { method, path, headers, body, waitMs = 0 }, timeoutMs, signal) {
+      const totalMs = Math.min(timeoutMs + waitMs, MAX_DELAY_MS);
       const controller = new AbortController();
       const abort = () => controller.abort();
-      const cancelTimeout = timeoutWithGrace(timeoutMs, abort);
+      const cancelTimeout = timeoutWithGrace(totalMs, abort);
       signal?.addEventListener("abort", abort);
       try {
         const init = { method, headers, body, signal: controller.signal };
@@ -24,7 +25,7 @@ export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Tra
         const retryAfter = response.headers.get("retry-after") ?? undefined;
         return { status: response.status, etag, retryAfter, body: await response.text() };
       } catch (error) {
-        if (controller.signal.aborted) throw timeoutError(timeoutMs, true);
+        if (controller.signal.aborted) throw timeoutError(totalMs, true);
         const cause = ((error as Error).cause ?? error) as Error & { code?: string };
         if (cause.name === "HTTPParserError") {
           throw new ProtocolError(`${url.origin} does not speak HTTP`, { cause });

@@ -16,7 +16,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
   const plainAgent = new http.Agent(POOL);
   const secureAgent = new https.Agent({ ...POOL, ca, cert, key });
   return {
-    send: (url, { method, path, headers, body, isProbe }, timeoutMs, signal) =>
+    send: (url, { method, path, headers, body, waitMs = 0, isProbe }, timeoutMs, signal) =>
       new Promise((resolve, reject) => {
         const isSecure = url.protocol === "https:";
         const request = (isSecure ? https : http).request({
@@ -41,10 +41,15 @@ export function createTransport(tls: TlsOptions = {}): Transport {
           });
         }
         const expire = () => {
-          reject(timeoutError(timeoutMs, wasSent));
+          reject(timeoutError(wasSent ? timeoutMs + waitMs : timeoutMs, wasSent));
           request.destroy();
         };
-        const cancelTimeout = timeoutWithGrace(timeoutMs, expire, { keepsAlive: !isProbe });
+        // A waiter gets no more time to connect than any other request.
+        const waitOrExpire = () => {
+          if (wasSent && waitMs > 0) cancelTimeout = timeoutWithGrace(waitMs, expire);
+          else expire();
+        };
+        let cancelTimeout = timeoutWithGrace(timeoutMs, waitOrExpire, { keepsAlive: !isProbe });
         if (isProbe) request.once("socket", (socket) => socket.unref());
         const fail = (cause: NodeJS.ErrnoException) => {
           cancelTimeout();

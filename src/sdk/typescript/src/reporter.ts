@@ -11,9 +11,10 @@ export interface Logger {
   info(message: string): void;
 }
 
-/** How a check, an atomic check or a reservation ended. */
+/** How a check, an atomic check, a wait or a reservation ended. */
 export interface Outcome {
-  readonly operation: "check" | "check_all" | "reserve";
+  /** `wait` includes reservations with `maxWaitMs`. Its duration is waiting time, not latency. */
+  readonly operation: "check" | "check_all" | "reserve" | "wait";
   /** The policy of each check, in order. */
   readonly policies: readonly string[];
   readonly result: "allowed" | "denied" | "error";

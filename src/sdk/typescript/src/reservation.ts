@@ -22,6 +22,11 @@ export interface ReserveOptions extends CallOptions {
    * reservation expires. Defaults to an hour; may be `Infinity`.
    */
   maxHoldMs?: number;
+  /**
+   * Makes a reservation of one key wait for its turn, as `Client.wait` does, for at most this long.
+   * The time to live starts when it is granted.
+   */
+  maxWaitMs?: number;
 }
 
 /** The requests that apply to an open reservation. */
@@ -29,8 +34,8 @@ export interface ReservationHandle {
   readonly estimates: readonly number[];
   readonly ttlMs: number;
   readonly maxHoldMs: number;
-  /** The `performance.now()` from before the reservation was requested. */
-  readonly sentAt: number;
+  /** The `performance.now()` from which the first time to live is counted. */
+  readonly openedAt: number;
   readonly autoRenew: boolean;
   settle(costs: readonly number[]): Promise<void>;
   cancel(): Promise<void>;
@@ -68,9 +73,9 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     this.retryAfterMs = result.retryAfterMs;
     this.decisions = result.decisions;
     this.#handle = handle;
-    this.#confirmedAt = handle?.sentAt ?? 0;
+    this.#confirmedAt = handle?.openedAt ?? 0;
     if (handle?.autoRenew) {
-      this.#scheduleRenewal(handle, handle.sentAt);
+      this.#scheduleRenewal(handle, handle.openedAt);
       this.#watchDeadline();
     }
   }
@@ -163,9 +168,9 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
 
   #watchDeadline(): void {
     if (!this.#handle || this.#ended.signal.aborted || this.#lost.signal.aborted) return;
-    const { ttlMs, maxHoldMs, sentAt, autoRenew } = this.#handle;
+    const { ttlMs, maxHoldMs, openedAt, autoRenew } = this.#handle;
     const expiry = this.#confirmedAt + ttlMs * TTL_SHARE;
-    const deadline = autoRenew ? Math.min(expiry, sentAt + maxHoldMs) : expiry;
+    const deadline = autoRenew ? Math.min(expiry, openedAt + maxHoldMs) : expiry;
     if (performance.now() < deadline) {
       clearTimeout(this.#deadlineTimer);
       this.#deadlineTimer = backgroundTimer(deadline, () => this.#watchDeadline());

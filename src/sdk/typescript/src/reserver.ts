@@ -22,6 +22,13 @@ const DEFAULT_MAX_HOLD_MS = 3_600_000;
 /** The deadline of a request that no caller waits for, and the longest that `close` waits. */
 const CLEAN_UP_TIMEOUT_MS = 10_000;
 
+interface ReserveRequest {
+  checks: Check[];
+  body: string;
+  /** For a waiter, the `performance.now()` at which its time is up. */
+  waitEndsAt: number | undefined;
+}
+
 interface Reserved {
   decision: AtomicDecision;
   /** The path of the reservation, if one was opened. */
@@ -44,25 +51,31 @@ export class Reserver {
     this.#timeoutMs = timeoutMs;
   }
 
-  async reserve(checks: (Check & { cost: number })[], options: ReserveOptions) {
+  async reserve(
+    checks: (Check & { cost: number })[],
+    options: ReserveOptions,
+    waitEndsAt?: number,
+  ) {
     const { ttlMs = DEFAULT_TTL_MS, maxHoldMs = DEFAULT_MAX_HOLD_MS } = options;
     const { id, autoRenew = true, signal } = options;
     requirePositive(maxHoldMs, "maxHoldMs");
     const body = encodeBody({ checks, ttl_ms: ttlMs, id: id ?? crypto.randomUUID() });
+    const request = { checks, body, waitEndsAt };
     this.#endpoints.requireReachable();
 
     // An application that chose the id may repeat the call, and expects the reservation to be open.
     const sentAt = performance.now();
     const { decision, path } = await (id === undefined
-      ? this.#track(this.#openOrUndo(checks, body, signal))
-      : this.#open(checks, body, this.#timeoutMs, signal));
+      ? this.#track(this.#openOrUndo(request, signal))
+      : this.#open(request, this.#timeoutMs, signal));
     if (path === undefined) return new Reservation(decision);
 
     return new Reservation(decision, {
       estimates: checks.map((check) => check.cost),
       ttlMs,
       maxHoldMs,
-      sentAt,
+      // A waiter was granted just now. The margin of the time to live covers the response's way.
+      openedAt: waitEndsAt === undefined ? sentAt : performance.now(),
       autoRenew,
       settle: (costs) => {
         const body = JSON.stringify({ costs });
@@ -83,32 +96,46 @@ export class Reserver {
     }
   }
 
-  #open(checks: Check[], body: string, timeoutMs: number, signal?: AbortSignal): Promise<Reserved> {
+  #open(
+    { checks, body, waitEndsAt }: ReserveRequest,
+    timeoutMs: number,
+    signal?: AbortSignal,
+  ): Promise<Reserved> {
     const request = (): HttpRequest => ({ method: "POST", path: "/v1/reservations", body });
     const decode = (response: HttpResponse) => decodeReserved(response, checks.length);
-    const attempts = new Attempts(performance.now() + timeoutMs);
+    const attempts = new Attempts(performance.now() + timeoutMs, waitEndsAt);
     return this.#endpoints.run({ request, decode, signal }, attempts);
   }
 
-  /** The signal ends only the wait, because cancelling a reservation needs the response. */
-  async #openOrUndo(checks: Check[], body: string, signal?: AbortSignal): Promise<Reserved> {
-    const opening = this.#open(checks, body, this.#timeoutMs);
+  async #openOrUndo(request: ReserveRequest, signal?: AbortSignal): Promise<Reserved> {
+    // Cancelling a reservation needs the response, so the request outlives its caller. Only a waiter
+    // hangs up, to leave the node's queue.
+    const hangUp = request.waitEndsAt === undefined ? undefined : signal;
+    const opening = this.#open(request, this.#timeoutMs, hangUp);
     try {
       const reserved = await abortable(opening, signal);
       if (this.#isClosed) throw closedError(true);
       return reserved;
     } catch (error) {
-      this.#inBackground(this.#undo(checks, body, opening));
+      this.#inBackground(this.#undo(request, opening, hangUp));
       throw error;
     }
   }
 
   /** Cancels a reservation that its caller never received. If this fails too, it expires. */
-  async #undo(checks: Check[], body: string, opening: Promise<Reserved>): Promise<void> {
+  async #undo(
+    request: ReserveRequest,
+    opening: Promise<Reserved>,
+    hangUp?: AbortSignal,
+  ): Promise<void> {
+    const { checks, body } = request;
     const reserved = await opening.catch((error) => {
-      if (!(error instanceof UnavailableError && error.mayHaveCounted)) return undefined;
-      // The same id returns the reservation whose response was lost, if there is one.
-      return this.#open(checks, body, CLEAN_UP_TIMEOUT_MS);
+      const isResponseLost = error instanceof UnavailableError && error.mayHaveCounted;
+      if (!isResponseLost && !hangUp?.aborted) return undefined;
+      // The same id returns the reservation whose response was lost, if there is one. A waiter is
+      // repeated as one with no time left, so that it overtakes nobody and starts no block.
+      const waitEndsAt = request.waitEndsAt === undefined ? undefined : performance.now();
+      return this.#open({ checks, body, waitEndsAt }, CLEAN_UP_TIMEOUT_MS);
     });
     const path = reserved?.path;
     if (path) await this.#release(checks, { method: "DELETE", path }, CLEAN_UP_TIMEOUT_MS);

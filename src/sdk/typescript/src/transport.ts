@@ -29,6 +29,8 @@ export interface HttpRequest {
   path: string;
   headers?: Record<string, string>;
   body?: string;
+  /** How long the node may hold the request, on top of the timeout. */
+  waitMs?: number;
   /** A probe must not keep the process alive. */
   isProbe?: boolean;
 }

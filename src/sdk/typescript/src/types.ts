@@ -13,7 +13,7 @@ export interface Check {
  * What made a decision:
  *
  * - `owner`, `proxied`: the node that counts the key.
- * - `cached`: a recent denial of the same request.
+ * - `cached`: a recent denial of the same request, or a wait that ended in this client's queue.
  * - `degraded`: a fallback during an outage, either `onUnavailable` or the policy's `on_failure`.
  * - `unlimited`, `blocked`: the policy, without counting.
  */

@@ -268,6 +268,24 @@ test("wait returns once allowed, blocked, out of time or cancelled", async () =>
   await assert.rejects(client.wait("three", "waiter", { signal }), { name: "TimeoutError" });
 });
 
+test("a waiter outlasts the client's timeout", async (t) => {
+  const { url } = await silentServer(t);
+  // On a busy machine, connecting can take longer than the timeout.
+  await until(() => {
+    const impatient = connect(url, { timeoutMs: 100 });
+    const signal = AbortSignal.timeout(1000);
+    return impatient.wait("api", "a", { signal }).then(
+      () => false,
+      (error) => error === signal.reason,
+    );
+  });
+});
+
+test("pause takes any key, and returns its duration", async () => {
+  assert.equal(await client.pause("upstream", "..", 599_999.5), 600_000);
+  assert.equal((await client.check("upstream", "..")).source, "blocked");
+});
+
 test("invalid requests are errors, even if outages are allowed", async () => {
   const lenient = connect(node, { onUnavailable: "allow" });
   const name = InvalidRequestError.name;

@@ -37,6 +37,8 @@ interface Step extends Check {
   error?: string | true;
   may_have_counted?: boolean;
   max_hold_ms?: number;
+  max_wait_ms?: number;
+  duration_ms: number;
   start?: string;
   call: string;
   times: number;
@@ -77,12 +79,16 @@ function operations(
   const reservation = () => reservations.get(step.reservation) ?? assert.fail("no reservation");
   const { policy, cost, limit, limits, tier, timezone, layer, id, max_hold_ms: maxHoldMs } = step;
   const { ttl_ms: ttlMs, expires_in_ms: expiresInMs, reset_day: resetDay } = step;
+  const maxWaitMs = step.max_wait_ms;
   const key = step.key === "*" ? crypto.randomUUID() : step.key;
   return {
     check: () => client.check(policy, key, { cost, limit, signal }),
+    wait: () => client.wait(policy, key, { cost, maxWaitMs, signal }),
+    pause: () => client.pause(policy, key, step.duration_ms),
     check_all: () => client.checkAll(step.checks, { signal }),
     reserve: async () => {
-      const reserved = await client.reserveAll(step.checks, { id, ttlMs, maxHoldMs, signal });
+      const options = { id, ttlMs, maxHoldMs, maxWaitMs, signal };
+      const reserved = await client.reserveAll(step.checks, options);
       reservations.set(step.as, reserved);
       return reserved;
     },
@@ -199,7 +205,7 @@ class Runner implements AsyncDisposable {
       abandon: async () => {
         const { op, result, controller } = call();
         controller.abort();
-        if (op === "check" || op === "reserve") await result.catch(() => {});
+        if (["check", "wait", "reserve"].includes(op)) await result.catch(() => {});
       },
       reopen: async () => {
         await this.#client.close();

@@ -11,6 +11,7 @@ import {
   UnavailableError,
   UnknownReservationError,
 } from "distributed-rate-limiter";
+import { times } from "./support.js";
 
 /** Returns a client whose requests go to `respond`, and a clock that moves only when told to. */
 function stub(
@@ -322,4 +323,90 @@ test("a response that arrived while the event loop was blocked is read", async (
   freezeUntil(5000);
   t.mock.timers.tick(1000);
   assert.equal((await decision).source, "owner");
+});
+
+/** Responds after `ms`, unless the request is aborted. */
+function delayed(ms: number, response: Response, signal: AbortSignal): Promise<Response> {
+  return new Promise((resolve, reject) => {
+    setTimeout(resolve, ms, response);
+    signal.addEventListener("abort", () => reject(signal.reason));
+  });
+}
+
+const waitMsOf = (url: URL) => Number(url.searchParams.get("wait_ms"));
+
+test("waiters are sent in order, four at a time, until their time is up", async (t) => {
+  const costs: number[] = [];
+  const waits: number[] = [];
+  const operations = new Set<string>();
+  const respond = (url: URL, body: string, signal: AbortSignal) => {
+    costs.push(JSON.parse(body).checks[0].cost);
+    waits.push(waitMsOf(url));
+    return delayed(2000, json(200, result(true)), signal);
+  };
+  const { client, advanceTo } = stub(t, respond, {
+    timeoutMs: 1500,
+    onUnavailable: "allow",
+    onOutcome: ({ operation }) => operations.add(operation),
+  });
+  const granted = times(8, (cost) => client.wait("p", "k", { cost, maxWaitMs: 3000 }));
+  const late = client.wait("p", "k", { maxWaitMs: 3000 });
+  await advanceTo(4000);
+
+  assert.deepEqual(costs, [0, 1, 2, 3, 4, 5, 6, 7]);
+  assert.deepEqual(waits, [3000, 3000, 3000, 3000, 1000, 1000, 1000, 1000]);
+  assert.ok((await granted).every(({ source }) => source === "owner"));
+  const { allowed, limit, retryAfterMs } = await late;
+  assert.deepEqual([allowed, limit, retryAfterMs], [false, 2, 1000]);
+  assert.deepEqual([...operations], ["wait"]);
+});
+
+test("waiters outlast a proxy that cuts long requests, and leave the breaker closed", async (t) => {
+  const respond = (url: URL, _body: string, signal: AbortSignal) =>
+    waitMsOf(url) < 5000 ? json(200, result(true)) : delayed(5000, json(504, {}), signal);
+  const { client, advanceTo } = stub(t, respond, { timeoutMs: 3000 });
+  const waiters = times(4, () => client.wait("p", "k", { maxWaitMs: 60_000 }));
+  await advanceTo(5000);
+  assert.ok((await client.check("p", "k")).allowed);
+  await advanceTo(60_000);
+  assert.ok((await waiters).every(({ allowed }) => allowed));
+});
+
+test("a waiter's time to live starts at its grant", async (t) => {
+  const { client, sentAt, advanceTo } = stub(t, (_url, _body, signal) =>
+    delayed(60_000, reserved(), signal),
+  );
+  const reserving = client.reserve("p", "k", { ttlMs: 30_000, maxWaitMs: Infinity });
+  await advanceTo(70_000);
+  assert.ok(!(await reserving).signal.aborted);
+  assert.deepEqual(sentAt, [0, 70_000]);
+});
+
+test("closing ends waiters, and cancels what those in flight may hold", async (t) => {
+  const waits: (string | null)[] = [];
+  let cancelled = 0;
+  const { client, advanceTo } = stub(t, (url, _body, signal) => {
+    if (url.pathname === "/v1/reservations/token") {
+      cancelled++;
+      return new Response(null, { status: 204 });
+    }
+    waits.push(url.searchParams.get("wait_ms"));
+    return waitMsOf(url) === 0 ? reserved() : delayed(9000, reserved(), signal);
+  });
+  const rejections = times(10, (index) => {
+    const expected = { code: "closed", mayHaveCounted: index < 4 };
+    return assert.rejects(client.reserve("p", "k", { maxWaitMs: 9000 }), expected);
+  });
+  await advanceTo(1000);
+  await client.close();
+  await rejections;
+  assert.deepEqual(waits, ["9000", "9000", "9000", "9000", "0", "0", "0", "0"]);
+  assert.equal(cancelled, 4);
+});
+
+test("a wait that cannot be honoured is refused", async (t) => {
+  const { client } = stub(t, reserved);
+  const checks = ["a", "b"].map((key) => ({ policy: "p", key }));
+  await assert.rejects(client.reserveAll(checks, { maxWaitMs: 0 }), /needs a single check/);
+  await assert.rejects(client.wait("p", "k", { maxWaitMs: Number.NaN }), RangeError);
 });
