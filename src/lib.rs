@@ -62,9 +62,9 @@ pub use ratelimit_client::{
     ConnectError, Credentials, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT,
     Decision, Denied, Error, Grant, KeyCall, KeyError, KeyOverride, KeyRefusal, Limit, LimitKind,
     Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage, OverrideEntry, OverrideFilter,
-    OverrideLayer, OverrideLimits, Page, ParseCursorError, ParseLayerError, RateLimiter,
-    Reservation, ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage, UsageEntry,
-    UsageFilter, WaitCall, WireError, transport,
+    OverrideLayer, OverrideLimits, Page, ParseCursorError, ParseLayerError, QueueScope,
+    RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage,
+    UsageEntry, UsageFilter, WaitCall, WireError, transport,
 };
 pub use ratelimit_core::policy::{self, Policy, PolicySet};
 pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};

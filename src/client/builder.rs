@@ -185,9 +185,9 @@ impl ClientBuilder {
     /// not affect them. A reset, an override or a change of usage through this client ends the
     /// key's lease at once.
     ///
-    /// Leases apply to [`Client::check`] and [`Client::wait`] under configured policies whose
-    /// limits are all sliding windows of more than 64 permits, for up to 1,024 keys at a time. They
-    /// need `CLOCK_BOOTTIME`, so the option has no effect on systems other than Linux.
+    /// Leases apply to [`Client::check`] under configured policies whose limits are all sliding
+    /// windows of more than 64 permits, for up to 1,024 keys at a time. They need `CLOCK_BOOTTIME`,
+    /// so the option has no effect on systems other than Linux.
     ///
     /// After a `fork`, leases stay with the parent. The child needs a client of its own.
     pub const fn leases(mut self, enabled: bool) -> Self {

@@ -23,8 +23,8 @@ use crate::options::{CallOptions, OnUnavailable, RetryPolicy};
 /// Clones are cheap and share a few long-lived connections, which are re-established in the
 /// background when lost. Concurrent calls are coalesced into shared frames, so thousands of
 /// concurrent callers are fine; while a node is busy, a call may be held back for up to 5 ms for
-/// that purpose. Every call ends within its timeout, with a decision or with an [`Error`] that says
-/// whether it may have been counted.
+/// that purpose. Every call ends within its timeout, plus any time that it asks to wait, with a
+/// decision or with an [`Error`] that says whether it may have been counted.
 ///
 /// The client learns the slot map from a seed and follows its changes. It connects to a node when
 /// one of that node's keys is first used. While an owner is unreachable, requests go through
@@ -138,11 +138,13 @@ impl Client {
         RateLimiter::peek(self, policy, key)
     }
 
-    /// Repeats a [`Client::check`] until it is allowed, sleeping for each denial's `retry_after`.
+    /// Like [`Client::check`], but waits for its turn in a queue at the key's owner.
     ///
-    /// Waiting callers are not queued, so they are not served in order. The result is a denial only
-    /// if the key is blocked or [`WaitCall::max_wait`] is set. The timeout applies to each check
-    /// separately.
+    /// The waiters of all clients are granted in order of arrival, whatever their costs. A failover
+    /// or a lost connection may change that order. Checks that do not wait may pass the queue.
+    ///
+    /// The result is a denial when [`WaitCall::max_wait`] has passed, or as soon as it is known not
+    /// to be enough. The client's timeout comes on top. Waiting starts no `block_for` block.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -154,11 +156,29 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The call fails as soon as one check fails, except that it waits out
-    /// [`CountsUnavailable`](ratelimit_core::protocol::error::WireError::CountsUnavailable) like a
-    /// denial.
+    /// Those of [`Client::check`], and [`Error::QueueFull`]. While a node is reachable, it keeps
+    /// the waiter through an outage of the key's counts.
     pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
         RateLimiter::wait(self, policy, key)
+    }
+
+    /// Blocks `key` for all callers, as when the API that it protects has answered 429. Returns how
+    /// long this pause lasts: for a client certificate, at most the policy's `max_pause`.
+    ///
+    /// Waiters keep their places. A pause never shortens a block or another pause, so it is safe to
+    /// repeat. `duration` is rounded up to a millisecond. The timeout is at least 5 s.
+    ///
+    /// # Errors
+    /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused) if
+    /// the policy has no `max_pause`, unless the certificate is an admin's. It also fails if
+    /// `duration` is zero, or the key's owner is unavailable. [`OnUnavailable`] does not apply.
+    pub async fn pause(
+        &self,
+        policy: &str,
+        key: &str,
+        duration: Duration,
+    ) -> Result<Duration, Error> {
+        api::pause(self, policy, key, duration, self.options.timeout).await
     }
 
     /// Decides many independent checks, and returns their results in the same order.
@@ -609,6 +629,14 @@ impl RateLimiter for Client {
         let options = self.options_with(overrides.timeout.unwrap_or(self.options.timeout));
 
         // Separate futures keep that of a check small.
+        if let Some(max_wait) = overrides.max_wait {
+            return Box::pin(async move {
+                overrides.validate()?;
+                let timer = self.driver.reporter().start_timer();
+                let result = api::wait(self, &check, max_wait, options.timeout).await;
+                self.finish(Operation::Wait, &check, result, timer)
+            });
+        }
         if overrides.peek {
             return Box::pin(async move {
                 let timer = self.driver.reporter().start_timer();

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use ratelimit_core::api::{Check, DenialHints, Error, coop_yield};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitRequest, WireDecision,
 };
 use ratelimit_core::types::{Decision, Slot};
 use tokio::sync::oneshot;
@@ -295,6 +295,7 @@ impl CallDriver {
                 }
                 Ok(response)
             }
+            RequestBody::Wait(waiter) => self.wait(waiter, slot, options).await,
             RequestBody::Usage { .. }
             | RequestBody::Renew { .. }
             | RequestBody::GetOverride { .. } => {
@@ -306,26 +307,66 @@ impl CallDriver {
                 self.command(RequestClass::Repeatable, slot, body, options)
                     .await
             }
-            // The others may return permits or raise a limit.
+            // The others may return permits or change a limit.
             _ => {
                 let class = match body {
                     RequestBody::Settle { .. }
                     | RequestBody::Cancel { .. }
-                    | RequestBody::Rollback { .. } => RequestClass::Close,
+                    | RequestBody::Rollback { .. }
+                    | RequestBody::Pause { .. } => RequestClass::Close,
                     _ => RequestClass::Refund,
                 };
                 let revocation = match body {
                     RequestBody::Reset { .. } | RequestBody::SetUsage { .. } => {
                         Some(Revocation::Forfeit)
                     }
-                    RequestBody::SetOverride { .. } | RequestBody::DeleteOverride { .. } => {
-                        Some(Revocation::Refund)
-                    }
+                    RequestBody::SetOverride { .. }
+                    | RequestBody::DeleteOverride { .. }
+                    | RequestBody::Pause { .. } => Some(Revocation::Refund),
                     _ => None,
                 };
                 let _invalidation =
                     route.map(|route| KeyInvalidation::begin(self, route.denial_id, revocation));
                 self.command(class, slot, body, options).await
+            }
+        }
+    }
+
+    /// Sends a waiter until it is decided, each time with the time that it has left.
+    ///
+    /// It bypasses the leases, which would let it overtake. It also bypasses the denial cache: a
+    /// waiter can be denied while a check is granted, and the other way round.
+    async fn wait(
+        &self,
+        waiter: &WaitRequest<'_>,
+        slot: Option<Slot>,
+        options: CallOptions,
+    ) -> Result<ResponseBody, Error> {
+        let started_at = self.now();
+        let waits_until = started_at + Duration::from_millis(waiter.wait_ms.into());
+        let mut retry = RetryState::new(check_class(options), slot, started_at, options.timeout);
+        loop {
+            let sent_at = self.now().min(waits_until);
+            let time_left = waits_until.saturating_sub(sent_at);
+            let attempt = WaitRequest::new(waiter.check.clone(), waiter.reservation, time_left);
+            let request = EncodedRequest::command(&RequestBody::Wait(attempt))?;
+
+            // The connection adds the time left. Even a resend gets the whole timeout on top, or
+            // the denial at the end of its wait could come too late, and look like an outage.
+            let params = SendParams {
+                deadline: sent_at.saturating_add(options.timeout),
+                ..*retry.params()
+            };
+            let enqueued = self.router.enqueue(Payload::Request(&request), &params);
+            let failure = match outcome_of(enqueued).await.and_then(waiter_response) {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+
+            retry.restart_after_waiting(&failure, sent_at..self.now().min(waits_until));
+            let delay = self.on_failure(&mut retry, failure, rand::random())?;
+            if !delay.is_zero() {
+                self.router.context().tasks.sleep(delay).await;
             }
         }
     }
@@ -591,6 +632,19 @@ async fn outcome_of(enqueued: Result<PendingResponse, Error>) -> AttemptResult {
             Err(CallFailure::NoConnection(error))
         }
     }
+}
+
+/// Treats an error in place of a waiter's decision as a failure of its request.
+fn waiter_response(reply: Reply) -> Result<ResponseBody, CallFailure> {
+    let Reply::Body(response) = reply else {
+        return Err(CallFailure::Fatal(Error::UnexpectedResponse));
+    };
+    if let ResponseBody::Decisions(results) = &response
+        && let [Err(error)] = results.as_slice()
+    {
+        return Err(CallFailure::Refused(error.clone()));
+    }
+    Ok(response)
 }
 
 const fn check_class(options: CallOptions) -> RequestClass {

@@ -94,7 +94,7 @@ pub use ratelimit_core::protocol::admin::{
     NodeState, NodeStatus, PolicyActivity, PolicySummary, PolicyVersion, RingNode, RingStatus,
     StorageHealth,
 };
-pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, WireError};
+pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::replicas::{
     ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
 };

@@ -19,7 +19,7 @@ use super::conn::MAX_RECONNECT_DELAY;
 ///
 /// These are always errors: an invalid request or unknown policy, a rejected or expired
 /// certificate, a new key for which there is no room, [`Error::Overloaded`] in the client itself,
-/// [`Error::UnexpectedResponse`] and [`Error::Closed`].
+/// [`Error::QueueFull`], [`Error::UnexpectedResponse`] and [`Error::Closed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum OnUnavailable {
     /// Return the error. This is the default.
@@ -60,7 +60,8 @@ impl OnUnavailable {
 ///
 /// Under either policy, a request that certainly had no effect is retried within its timeout: one
 /// that was never sent, was redirected to another owner, or was rejected by a node that was
-/// overloaded or unavailable. No call sends more than five requests.
+/// overloaded or unavailable. No call sends more than five requests, except that a waiter starts
+/// afresh after a request that has waited for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum RetryPolicy {
     /// Resend, so that a check may be counted several times. This is the default.

@@ -12,7 +12,11 @@
 //! A call sends at most five requests, of which at most two follow one that may have been counted.
 //! Nothing is retried after the deadline. Resending a check can charge its key twice, which is
 //! safe. Resending a refund could let the key exceed its limit, so refunds are not repeatable.
+//!
+//! A waiter may outlast many restarts, so it [starts afresh](RetryState::restart_after_waiting)
+//! whenever a request fails that has waited for a while.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use ratelimit_core::api::Error;
@@ -34,6 +38,9 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
+/// A waiter's request that fails after this long, or after half the timeout, has been in a queue.
+const MIN_QUEUED_TIME: Duration = Duration::from_secs(1);
+
 /// How a request may be retried and shed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestClass {
@@ -43,7 +50,7 @@ pub(crate) enum RequestClass {
     AtMostOnce,
     /// Like `AtMostOnce`, and not shed when the owner's connections are full.
     Refund,
-    /// Closes a reservation. Not shed either, but repeatable, since the owner applies it only once.
+    /// Closes a reservation or pauses a key. Not shed either, but a repeat does no harm.
     Close,
 }
 
@@ -98,6 +105,23 @@ impl RetryState {
     pub(crate) const fn without_fail_fast(mut self) -> Self {
         self.params.fail_fast = false;
         self
+    }
+
+    /// Renews the attempts and the timeout of a waiter, if the request that has ended in `failure`
+    /// had `waited` for a while. One that fails at once, or reaches no node, ends as a check does.
+    pub(crate) fn restart_after_waiting(&mut self, failure: &CallFailure, waited: Range<Duration>) {
+        let was_connected = matches!(
+            failure,
+            CallFailure::NotSent | CallFailure::ConnectionLost { .. } | CallFailure::Refused(_)
+        );
+        let waiting_time = waited.end.saturating_sub(waited.start);
+        if was_connected && waiting_time > MIN_QUEUED_TIME.min(self.timeout / 2) {
+            *self = Self {
+                may_have_counted: self.may_have_counted,
+                counting_failure: self.counting_failure.take(),
+                ..Self::new(self.class, self.params.slot, waited.end, self.timeout)
+            };
+        }
     }
 
     /// Returns the parameters of the next attempt.
@@ -308,6 +332,27 @@ mod tests {
             refuse(&mut state, WireError::ResponseLost).unwrap();
             assert!(lose(&mut state.clone(), START).is_err());
             assert!(refuse(&mut state, WireError::ResponseLost).is_err());
+        }
+    }
+
+    #[test]
+    fn only_a_request_that_has_waited_renews_the_attempts_and_the_timeout() {
+        let hour = Duration::from_secs(3600);
+        let shutdown = CallFailure::Refused(WireError::Unavailable);
+        let unreachable = CallFailure::Unreachable(crate::ConnectError::Unresponsive.into());
+        for (failure, waited, expected) in [
+            (&shutdown, hour, 20),
+            (&shutdown, MS, 4),
+            (&unreachable, hour, 0),
+        ] {
+            let mut state = call(RequestClass::Repeatable);
+            let retries = (0..20).take_while(|&attempt| {
+                let sent_at = START + waited * attempt;
+                let now = sent_at + waited;
+                state.restart_after_waiting(failure, sent_at..now);
+                state.on_failure(failure.clone(), now, 0.0).is_ok()
+            });
+            assert_eq!(retries.count(), expected, "{failure:?} after {waited:?}");
         }
     }
 

@@ -13,3 +13,4 @@ mod failover;
 pub(crate) mod fake_node;
 mod reservations;
 mod routing;
+mod waiting;

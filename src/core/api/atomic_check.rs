@@ -30,7 +30,9 @@ use super::hints::DenialHints;
 use super::outcome::AtomicOutcome;
 use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
-use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision};
+use crate::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitRequest, WireDecision,
+};
 use crate::protocol::error::WireError;
 
 /// The maximum number of checks in a `check_all` or a `reserve_all`.
@@ -114,18 +116,52 @@ pub async fn reserve_atomic<E: BackendError>(
         })
     });
     let (call, atomic) = task.await;
-    if atomic.is_allowed() {
-        // A part that failed open may have been reserved, but the handle will not close it.
-        let in_doubt = atomic
-            .parts
-            .iter()
-            .filter(|part| part.counted == Counted::Maybe);
-        for rollback in in_doubt.filter_map(|part| call.rollback_task(part)) {
-            backend.spawn_cleanup(Box::pin(rollback.map(drop)));
-        }
+    call.finish_reservation(atomic)
+}
+
+/// Like [`reserve_atomic`] for exactly one check, which waits up to `max_wait` for its turn. The
+/// `timeout` comes on top.
+///
+/// If the future is dropped, the waiter leaves the queue, and is rolled back in case it has just
+/// been granted.
+pub async fn reserve_waiting<E: BackendError>(
+    backend: SharedBackend<E>,
+    checks: &[CheckRequest<'_>],
+    ttl: Duration,
+    id: Option<&str>,
+    max_wait: Duration,
+    timeout: Duration,
+) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
+    if checks.len() != 1 {
+        let reason = "only a reservation of one key can wait; reserve the keys one after another";
+        let error = WireError::InvalidArgument {
+            reason: reason.to_owned(),
+        };
+        let rejected = AtomicOutcome::rejected(checks.len().max(1), 0, error.into());
+        return (rejected, None);
     }
-    let outcome = atomic.outcome();
-    (outcome, atomic.is_allowed().then(|| atomic.into_handle()))
+
+    let mut atomic = match AtomicCheck::new(checks) {
+        Ok(atomic) => atomic.into_reservation(ttl, id),
+        Err(rejected) => return (rejected, None),
+    };
+    let call = AtomicCall::new(&backend, timeout);
+    let part = &mut atomic.parts[0];
+
+    // The rollback is never polled here, so it runs only if this future is dropped.
+    part.counted = Counted::Maybe;
+    let rollback = call
+        .rollback_task(part)
+        .map(|task| FinishOnDrop::new(&backend, task));
+    call.reserve(part, Some(max_wait), timeout).await;
+    if let Some(rollback) = rollback {
+        rollback.discard();
+    }
+
+    if !atomic.is_allowed() {
+        call.roll_back(atomic.parts.iter_mut().collect()).await;
+    }
+    call.finish_reservation(atomic)
 }
 
 /// Fails if an atomic check has more than [`MAX_ATOMIC_CHECKS`] checks.
@@ -256,7 +292,7 @@ impl<E: BackendError> AtomicCall<E> {
         }
         let mut requests = Vec::new();
         for part in parts {
-            requests.push(self.reserve(part, timeout));
+            requests.push(self.reserve(part, None, timeout));
         }
         join_all(requests).await;
     }
@@ -279,15 +315,20 @@ impl<E: BackendError> AtomicCall<E> {
         }
     }
 
-    async fn reserve(&self, part: &mut Part<E>, timeout: Duration) {
+    async fn reserve(&self, part: &mut Part<E>, max_wait: Option<Duration>, timeout: Duration) {
         let request = part
             .reservation
             .expect("a call only checks or only reserves");
-        let body = RequestBody::Reserve {
-            check: part.request(),
-            ttl_ms: request.ttl_ms,
-            id: request.id,
-            idempotency_key: request.idempotency_key,
+        let body = match max_wait {
+            Some(max_wait) => {
+                RequestBody::Wait(WaitRequest::new(part.request(), Some(request), max_wait))
+            }
+            None => RequestBody::Reserve {
+                check: part.request(),
+                ttl_ms: request.ttl_ms,
+                id: request.id,
+                idempotency_key: request.idempotency_key,
+            },
         };
 
         let result = match self.backend.execute(&body, timeout).await {
@@ -306,6 +347,25 @@ impl<E: BackendError> AtomicCall<E> {
             Err(error) => Counted::after(error),
         };
         self.record(part, result.map(|(decision, _)| decision));
+    }
+
+    /// Returns the outcome of a decided reservation, and its handle if it was allowed.
+    fn finish_reservation(
+        &self,
+        atomic: AtomicCheck<E>,
+    ) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
+        if atomic.is_allowed() {
+            // A part that failed open may have been reserved, but the handle will not close it.
+            let in_doubt = atomic
+                .parts
+                .iter()
+                .filter(|part| part.counted == Counted::Maybe);
+            for rollback in in_doubt.filter_map(|part| self.rollback_task(part)) {
+                self.backend.spawn_cleanup(Box::pin(rollback.map(drop)));
+            }
+        }
+        let outcome = atomic.outcome();
+        (outcome, atomic.is_allowed().then(|| atomic.into_handle()))
     }
 
     /// Stores the result of a part, and updates its key's denial hint.
@@ -446,7 +506,7 @@ impl<E: BackendError> AtomicCheck<E> {
             SipHasher13::new().hash(&request)
         });
         for (index, part) in (0..).zip(&mut self.parts) {
-            part.reservation = Some(PartReservation {
+            part.reservation = Some(ReservationTerms {
                 id: rand::random(),
                 idempotency_key: idempotency_key.map(|key| key.wrapping_add(index)),
                 ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
@@ -528,7 +588,7 @@ struct Part<E> {
     target: OwnedTarget,
     cost: u64,
     /// `None` for a plain check.
-    reservation: Option<PartReservation>,
+    reservation: Option<ReservationTerms>,
     /// Whether the key had a denial hint when the attempt began.
     is_hinted: bool,
     /// `None` until the current attempt has decided the part.
@@ -536,13 +596,6 @@ struct Part<E> {
     /// The error of the last request, even if `result` has a degraded decision in its place.
     error: Option<E>,
     counted: Counted,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct PartReservation {
-    id: u64,
-    idempotency_key: Option<u64>,
-    ttl_ms: u64,
 }
 
 impl<E> Part<E> {

@@ -10,7 +10,7 @@ use crate::types::Decision;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
-    /// A `check`, or one check of a `check_batch` or a `wait`.
+    /// A `check`, or one check of a `check_batch`.
     Check,
     /// A `peek`.
     Peek,
@@ -18,6 +18,8 @@ pub enum Operation {
     CheckAll,
     /// A `reserve` or a `reserve_all`.
     Reserve,
+    /// A `wait`, or a reservation with `max_wait`. Its duration is waiting time, not latency.
+    Wait,
 }
 
 /// What the caller got.

@@ -30,6 +30,7 @@ mod tests;
 #[expect(missing_docs, reason = "internal")]
 mod token;
 mod usage;
+mod waiting;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -54,12 +55,13 @@ pub use reservation::{
 use tokio::time::Instant;
 pub use usage::Usage;
 
-pub use self::atomic_check::{check_atomic_batch, reserve_atomic};
+pub use self::atomic_check::{check_atomic_batch, reserve_atomic, reserve_waiting};
 pub use self::handle::ReservationHandle;
 pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 pub use self::target::OwnedTarget;
 pub use self::token::TokenKey;
 pub use self::usage::read_usage;
+pub use self::waiting::{pause, wait};
 pub use crate::protocol::listing::{Cursor, OverrideFilter, ParseCursorError, UsageFilter};
 
 /// The default timeout of a call. It outlasts a failover, yet is short enough that callers do not

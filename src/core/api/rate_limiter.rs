@@ -4,25 +4,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::BoxFuture;
 use super::atomic_decision::AtomicDecision;
 use super::check::Check;
 use super::error::Error;
 use super::usage::Usage;
-use super::{BoxFuture, Stopwatch};
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
-use crate::types::{Decision, Grant, Source};
-
-/// The shortest pause of a [`WaitCall`], so that a denial without a retry time cannot make it spin.
-const MIN_WAIT: Duration = Duration::from_millis(1);
-
-/// The most that a [`WaitCall`] adds to a retry time.
-const MAX_JITTER: Duration = Duration::from_secs(1);
+use crate::types::{Decision, Grant};
 
 /// A rate limiter: a `Client`, an embedded `Limiter`, or your own mock.
 ///
-/// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations are
-/// not part of it; test code that uses them against an in-memory `Limiter`.
+/// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations and
+/// pauses are not part of it; test code that uses them against an in-memory `Limiter`.
 ///
 /// ```
 /// use std::time::Duration;
@@ -136,15 +130,13 @@ pub trait RateLimiter: Send + Sync {
         call
     }
 
-    /// Waits until a check is allowed. See `Client::wait`.
+    /// Waits in order until a check is allowed. See `Client::wait`.
     fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a>
     where
         Self: Sized,
     {
-        WaitCall {
-            call: self.check(policy, key),
-            max_wait: Duration::MAX,
-        }
+        let call = self.check(policy, key);
+        WaitCall { call }.max_wait(Duration::MAX)
     }
 }
 
@@ -205,6 +197,21 @@ pub struct CheckOptions {
     pub peek: bool,
     /// Overrides the client's timeout. The embedded `Limiter` has no timeout and ignores it.
     pub timeout: Option<Duration>,
+    /// Makes the check a waiter, which waits at most this long for its turn. A peek cannot wait. A
+    /// mock may ignore this, and decide at once.
+    pub max_wait: Option<Duration>,
+}
+
+impl CheckOptions {
+    /// Fails if the options contradict each other.
+    #[doc(hidden)]
+    pub fn validate(&self) -> Result<(), Error> {
+        if self.peek && self.max_wait.is_some() {
+            let reason = "a peek cannot wait; leave out max_wait".to_owned();
+            return Err(WireError::InvalidArgument { reason }.into());
+        }
+        Ok(())
+    }
 }
 
 /// A check or peek that runs when awaited.
@@ -260,20 +267,15 @@ impl fmt::Debug for CheckCall<'_> {
     }
 }
 
-/// A check that, when awaited, is repeated after each denial until it is allowed. The denial of a
-/// [blocked](Source::Blocked) key is returned at once, because waiting cannot help.
+/// A check that, when awaited, waits for its turn in the key's wait queue. See `Client::wait`.
 ///
-/// Each pause is the retry time plus a random jitter of up to a tenth of it, and at most a second,
-/// so that the callers that wait for one key do not all retry at once. A pause is not cut short if
-/// the key's limit is raised meanwhile.
-///
-/// It must be awaited in a tokio runtime with the time driver enabled. It is cancel safe in the
-/// same way as a [`CheckCall`].
+/// # Cancel safety
+/// Dropping the future takes the waiter out of the queue. If it has just been granted, its cost
+/// stays counted.
 #[derive(Debug, Clone)]
 #[must_use = "the check does nothing unless awaited"]
 pub struct WaitCall<'a> {
     call: CheckCall<'a>,
-    max_wait: Duration,
 }
 
 impl WaitCall<'_> {
@@ -289,10 +291,10 @@ impl WaitCall<'_> {
         self
     }
 
-    /// Limits the total wait, which is unlimited by default. A denial whose retry time falls after
-    /// this limit is returned immediately.
+    /// Limits the wait. The default, and the most, is one day. With zero, the check is granted only
+    /// if it fits now and nobody is waiting.
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
-        self.max_wait = max_wait;
+        self.call.options.max_wait = Some(max_wait);
         self
     }
 }
@@ -302,32 +304,8 @@ impl<'a> IntoFuture for WaitCall<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            let clock = Stopwatch::start();
-            loop {
-                let result = self.call.clone().await;
-                let delay = match &result {
-                    Ok(decision) if decision.source == Source::Blocked => return result,
-                    Ok(decision) if !decision.allowed => decision.retry_after,
-                    Err(Error::Refused(WireError::CountsUnavailable { retry_ms, .. })) => {
-                        Duration::from_millis(*retry_ms)
-                    }
-                    _ => return result,
-                };
-                let delay = delay.max(MIN_WAIT);
-                let time_left = self.max_wait.saturating_sub(clock.now());
-                if delay > time_left {
-                    return result;
-                }
-                tokio::time::sleep(with_jitter(delay, rand::random()).min(time_left)).await;
-            }
-        })
+        self.call.into_future()
     }
-}
-
-/// Lengthens a retry time. `random` is from 0 to 1.
-fn with_jitter(delay: Duration, random: f64) -> Duration {
-    delay.saturating_add((delay / 10).min(MAX_JITTER).mul_f64(random))
 }
 
 #[cfg(test)]
@@ -394,47 +372,18 @@ mod tests {
         let peek = CheckOptions {
             peek: true,
             timeout: Some(second),
+            max_wait: None,
         };
         let expected = [(3, plain), (1, peek), (4, plain), (5, plain)];
         assert_eq!(*mock.calls.lock(), expected);
     }
 
     #[tokio::test]
-    async fn wait_sleeps_through_denials_until_allowed() {
-        let mock = Mock::new(vec![Ok(BRIEFLY_DENIED), Ok(BRIEFLY_DENIED), Ok(ALLOWED)]);
-        let clock = Stopwatch::start();
-        assert_eq!(mock.wait("api", "a").await.unwrap(), ALLOWED);
-        assert!(clock.now() >= 2 * BRIEFLY_DENIED.retry_after);
-    }
-
-    #[test]
-    fn jitter_adds_at_most_a_tenth_and_at_most_a_second() {
-        for (delay_ms, random, expected_ms) in
-            [(5000, 0.0, 5000), (5000, 1.0, 5500), (60_000, 1.0, 61_000)]
-        {
-            let pause = with_jitter(Duration::from_millis(delay_ms), random);
-            assert_eq!(pause.as_millis(), expected_ms);
-        }
-    }
-
-    #[tokio::test]
-    async fn wait_sleeps_through_an_outage_that_ends_in_time() {
-        let outage = |retry_ms| {
-            let cause = crate::protocol::error::Outage::NoQuorum;
-            Err(WireError::CountsUnavailable { cause, retry_ms }.into())
-        };
-        let mock = Mock::new(vec![outage(1), Ok(ALLOWED), outage(3_600_000)]);
-        let wait = mock.wait("api", "a").max_wait(Duration::from_secs(60));
-        assert_eq!(wait.clone().await.unwrap(), ALLOWED);
-        assert!(wait.await.unwrap_err().is_counting_failure());
-    }
-
-    #[tokio::test]
-    async fn wait_stops_at_an_error_or_a_denial_beyond_max_wait() {
-        let denied = Decision::deny(10, Duration::from_secs(3600));
-        let mock = Mock::new(vec![Ok(denied), Ok(BRIEFLY_DENIED), Err(Error::Overloaded)]);
-        let wait = mock.wait("api", "a").max_wait(Duration::from_secs(60));
-        assert_eq!(wait.clone().await.unwrap(), denied);
-        assert!(matches!(wait.await, Err(Error::Overloaded)));
+    async fn a_mock_decides_a_waiter_once() {
+        let mock = Mock::new(vec![Ok(BRIEFLY_DENIED)]);
+        let minute = Duration::from_secs(60);
+        let decision = mock.wait("api", "a").max_wait(minute).await.unwrap();
+        assert_eq!(decision, BRIEFLY_DENIED);
+        assert_eq!(mock.calls.lock()[0].1.max_wait, Some(minute));
     }
 }

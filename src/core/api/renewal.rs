@@ -23,6 +23,11 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// each rounded to a millisecond, and each can err against the holder.
 const ROUNDING_MARGIN: Duration = Duration::from_millis(3);
 
+/// Returns how often a reservation is renewed.
+pub(super) fn renewal_interval(ttl: Duration) -> Duration {
+    ttl.min(MAX_RESERVATION_TTL) / 3
+}
+
 /// A task that renews a reservation. It ends when this is dropped.
 pub(super) struct Renewal {
     failure: watch::Receiver<Option<Error>>,
@@ -47,6 +52,7 @@ impl Renewal {
             return Self { failure };
         }
 
+        let since_grant = Stopwatch::start();
         let (sender, failure) = watch::channel(None);
         // Weak, so that a sleeping task does not keep a dropped limiter's files open.
         let weak = Arc::downgrade(backend);
@@ -54,7 +60,7 @@ impl Renewal {
             tokio::select! {
                 biased;
                 () = sender.closed() => {}
-                () = sleep(max_hold.saturating_sub(since_request.now())) => {
+                () = sleep(max_hold.saturating_sub(since_grant.now())) => {
                     sender.send_replace(Some(Error::MaxHoldReached(max_hold)));
                 }
                 error = renew_until_failure(weak, handle, validity, timeout) => {
@@ -94,7 +100,7 @@ impl Validity {
     }
 
     fn until_renewal(&self) -> Duration {
-        (self.ttl / 3).saturating_sub(self.age.now())
+        renewal_interval(self.ttl).saturating_sub(self.age.now())
     }
 
     const fn timeout_error(&self) -> Error {
@@ -193,6 +199,10 @@ mod tests {
                     decision: WireDecision::from(&Decision::allow(1, 0)),
                     reservation: Some(*id),
                 }),
+                (None, RequestBody::Wait(waiter)) => Ok(ResponseBody::Reserved {
+                    decision: WireDecision::from(&Decision::allow(1, 0)),
+                    reservation: waiter.reservation.map(|terms| terms.id),
+                }),
                 (None, _) => Ok(ResponseBody::Done),
             };
             Box::pin(sleep(SECOND * seconds).map(|()| response))
@@ -203,8 +213,8 @@ mod tests {
         }
     }
 
-    /// Makes a reservation, which gets the first of `replies`.
-    async fn reserve(replies: &[Reply]) -> (Arc<ScriptedOwner>, Reservation) {
+    /// Returns a call that will get the first of `replies`.
+    fn scripted_call(replies: &[Reply]) -> (Arc<ScriptedOwner>, ReserveCall<'static>) {
         let owner = Arc::new(ScriptedOwner {
             replies: Mutex::new(replies.iter().cloned().collect()),
             clock: Stopwatch::start(),
@@ -213,7 +223,12 @@ mod tests {
         });
         let backend = Arc::<ScriptedOwner>::clone(&owner);
         let call = ReserveCall::one(backend, Duration::MAX, Check::new("api", "user"));
-        (owner, call.ttl(TTL).await.unwrap().reservation.unwrap())
+        (owner, call.ttl(TTL))
+    }
+
+    async fn reserve(replies: &[Reply]) -> (Arc<ScriptedOwner>, Reservation) {
+        let (owner, call) = scripted_call(replies);
+        (owner, call.await.unwrap().reservation.unwrap())
     }
 
     /// Asserts that the renewal fails just before `deadline_s`, and returns its error.
@@ -252,6 +267,19 @@ mod tests {
         let replies = [(0, None), outage, (0, None)];
         let error = assert_lost_at(95, &replies, &[0, 20, 35, 55]).await;
         assert!(matches!(error, Error::Timeout { .. }), "the outage ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_uses_up_neither_the_time_to_live_nor_max_hold() {
+        for (waited_s, requests) in [(10, [0, 20].as_slice()), (300, &[0, 300, 320])] {
+            let (owner, call) = scripted_call(&[(waited_s, None), (0, None), (0, None)]);
+            let call = call.max_wait(Duration::MAX).max_hold(25 * SECOND);
+            let reservation = call.await.unwrap().reservation.unwrap();
+            let error = reservation.renewal_failed().await;
+            assert!(matches!(error, Error::MaxHoldReached(hold) if hold == 25 * SECOND));
+            assert_eq!(owner.clock.now().as_secs(), u64::from(waited_s) + 25);
+            assert_eq!(*owner.requests.lock(), requests);
+        }
     }
 
     #[tokio::test(start_paused = true)]

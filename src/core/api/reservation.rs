@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::future::FutureExt;
 use tokio::task::coop::unconstrained;
 
-use super::atomic_check::reserve_atomic;
+use super::atomic_check::{reserve_atomic, reserve_waiting};
 use super::atomic_decision::{AtomicDecision, decide_and_report, to_requests};
 use super::backend::{KeyBackend, SharedBackend, cleanup_backend};
 use super::call_outcome::Operation;
 use super::check::Check;
 use super::error::Error;
 use super::handle::ReservationHandle;
-use super::renewal::Renewal;
+use super::renewal::{Renewal, renewal_interval};
 use super::{BoxFuture, Stopwatch};
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
@@ -32,7 +32,7 @@ pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(3600);
 ///
 /// # Cancel safety
 /// If the future is dropped after its first poll, the request completes in the background and any
-/// permits that it reserved are refunded.
+/// permits that it reserved are refunded. One that [waits](Self::max_wait) leaves the queue.
 #[derive(Clone)]
 #[must_use = "nothing is reserved unless this is awaited"]
 pub struct ReserveCall<'a, D = Decision> {
@@ -41,6 +41,7 @@ pub struct ReserveCall<'a, D = Decision> {
     checks: Vec<Check<'a>>,
     ttl: Duration,
     max_hold: Duration,
+    max_wait: Option<Duration>,
     id: Option<&'a str>,
     to_decision: fn(AtomicDecision) -> D,
 }
@@ -72,6 +73,7 @@ impl<'a, D> ReserveCall<'a, D> {
             checks,
             ttl: DEFAULT_RESERVATION_TTL,
             max_hold: DEFAULT_MAX_HOLD,
+            max_wait: None,
             id: None,
             to_decision,
         }
@@ -94,6 +96,16 @@ impl<'a, D> ReserveCall<'a, D> {
         self
     }
 
+    /// Waits up to `max_wait`, and at most a day, for the reservation's turn in the key's wait
+    /// queue, as `Client::wait` does. The time to live and `max_hold` start at the grant.
+    ///
+    /// Only a reservation of one key can wait. Any other fails with
+    /// [`WireError::InvalidArgument`].
+    pub const fn max_wait(mut self, max_wait: Duration) -> Self {
+        self.max_wait = Some(max_wait);
+        self
+    }
+
     /// Makes the request idempotent. While a reservation with the same id and the same checks is
     /// open, the call returns that reservation and counts nothing more. Use an id that is unique to
     /// the work, such as that of a job.
@@ -103,6 +115,36 @@ impl<'a, D> ReserveCall<'a, D> {
     pub const fn id(mut self, id: &'a str) -> Self {
         self.id = Some(id);
         self
+    }
+
+    /// Starts renewing a reservation that has been granted.
+    async fn hold(&self, handle: ReservationHandle, mut since_request: Stopwatch) -> Reservation {
+        let mut reservation =
+            Reservation::from_handle(Arc::clone(&self.backend), self.timeout, handle);
+        // With an id, a retry may hold the same reservation, so it must stay open.
+        let closes_on_drop = self.id.is_none();
+
+        // A response that arrives after five minutes does not tell whether the grant is new or was
+        // held up on its way. A renewal gives the time to live a known start.
+        if self.max_wait.is_some() && since_request.now() >= renewal_interval(self.ttl) {
+            reservation.on_drop = closes_on_drop.then_some(Completion::Cancel);
+            let since_renewal = Stopwatch::start();
+            if reservation.renew().await.is_ok() {
+                since_request = since_renewal;
+            }
+        }
+
+        let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
+        reservation.on_drop = closes_on_drop.then(estimates);
+        reservation.renewal = Some(Renewal::start(
+            &self.backend,
+            reservation.handle.clone(),
+            self.ttl,
+            self.max_hold,
+            since_request,
+            self.timeout,
+        ));
+        reservation
     }
 }
 
@@ -117,33 +159,36 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
             let reserve = async {
                 let requests = to_requests(&self.checks)?;
                 let backend = Arc::clone(&self.backend);
-                let (outcome, reserved) =
-                    reserve_atomic(backend, &requests, self.ttl, self.id, self.timeout).await;
+                let (outcome, reserved) = match self.max_wait {
+                    Some(max_wait) => {
+                        reserve_waiting(
+                            backend,
+                            &requests,
+                            self.ttl,
+                            self.id,
+                            max_wait,
+                            self.timeout,
+                        )
+                        .await
+                    }
+                    None => {
+                        reserve_atomic(backend, &requests, self.ttl, self.id, self.timeout).await
+                    }
+                };
                 handle = reserved;
                 Ok(outcome)
             };
+            let operation = match self.max_wait {
+                Some(_) => Operation::Wait,
+                None => Operation::Reserve,
+            };
             let decision =
-                decide_and_report(&self.backend, Operation::Reserve, &self.checks, reserve).await?;
+                decide_and_report(&self.backend, operation, &self.checks, reserve).await?;
 
-            let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
-            let reservation = handle.map(|handle| {
-                let renewal = Renewal::start(
-                    &self.backend,
-                    handle.clone(),
-                    self.ttl,
-                    self.max_hold,
-                    since_request,
-                    self.timeout,
-                );
-                Reservation {
-                    backend: Arc::clone(&self.backend),
-                    timeout: self.timeout,
-                    renewal: Some(renewal),
-                    handle,
-                    // With an id, a retry may hold the same reservation, so it must stay open.
-                    on_drop: self.id.is_none().then(estimates),
-                }
-            });
+            let reservation = match handle {
+                Some(handle) => Some(self.hold(handle, since_request).await),
+                None => None,
+            };
             Ok(Reserved {
                 decision: (self.to_decision)(decision),
                 reservation,

@@ -257,6 +257,23 @@ pub struct WaitRequest<'a> {
     pub caller: CallerId,
 }
 
+impl<'a> WaitRequest<'a> {
+    /// A client's waiter. `max_wait` is rounded up, and capped at [`MAX_WAIT_MS`].
+    pub fn new(
+        check: CheckRequest<'a>,
+        reservation: Option<ReservationTerms>,
+        max_wait: Duration,
+    ) -> Self {
+        let wait_ms = u32::try_from(ceil_millis(max_wait)).unwrap_or(u32::MAX);
+        Self {
+            check,
+            reservation,
+            wait_ms: wait_ms.min(MAX_WAIT_MS),
+            caller: CallerId::default(),
+        }
+    }
+}
+
 /// The fields of a [`RequestBody::Reserve`] other than its check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationTerms {
@@ -563,7 +580,7 @@ impl From<&Decision> for WireDecision {
 }
 
 /// Rounds up, so that a client that waits this long has waited long enough.
-fn ceil_millis(duration: Duration) -> u64 {
+pub(crate) fn ceil_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

@@ -120,6 +120,7 @@ pub(super) const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::CountsUnavailable { .. }) => "counts-unavailable",
         Error::Refused(WireError::ResponseLost) => "response-lost",
         Error::Refused(WireError::StorageFailed) => "storage-failed",
+        Error::QueueFull { .. } => "queue-full",
         _ => "unexpected",
     }
 }
@@ -139,6 +140,12 @@ pub(super) async fn run(
             if let Some(limits) = inline_limits(step) {
                 call = call.limits(limits);
             }
+            return Ok(decision_json(&call.cost(check.permits()).await?));
+        }
+        "wait" => {
+            let check = to_check(step);
+            let max_wait = Duration::from_millis(step["max_wait_ms"].as_u64().unwrap());
+            let call = client.wait(check.policy(), check.key()).max_wait(max_wait);
             return Ok(decision_json(&call.cost(check.permits()).await?));
         }
         "check_all" => return Ok(atomic_json(&client.check_all(checks()).await?)),
@@ -168,6 +175,9 @@ pub(super) async fn run(
             }
             if let Some(max_hold_ms) = step["max_hold_ms"].as_u64() {
                 call = call.max_hold(Duration::from_millis(max_hold_ms));
+            }
+            if let Some(max_wait_ms) = step["max_wait_ms"].as_u64() {
+                call = call.max_wait(Duration::from_millis(max_wait_ms));
             }
             let reserved = call.await?;
             if let Some(name) = step["as"].as_str() {
@@ -202,6 +212,10 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
         }
         "set_override" | "block" => {
             client.set_override(policy, key, to_override(step)).await?;
+        }
+        "pause" => {
+            let duration = Duration::from_millis(step["duration_ms"].as_u64().unwrap());
+            client.pause(policy, key, duration).await?;
         }
         "unblock" => {
             client.unblock(policy, key).await?;

@@ -83,6 +83,7 @@ fn outcome_json(outcome: &Outcome<'_>) -> Value {
         Operation::Check => "check",
         Operation::CheckAll => "check_all",
         Operation::Reserve => "reserve",
+        Operation::Wait => "wait",
         _ => "other",
     };
     let result = match outcome.result() {

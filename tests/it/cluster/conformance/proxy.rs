@@ -11,7 +11,7 @@ use ratelimit_client::transport::endpoint::{
 };
 use ratelimit_client::transport::tls::ClientAuth;
 use ratelimit_client::transport::with_ping_replies;
-use ratelimit_client::{CertificateAuthority, Credentials, Outage, Role, WireError};
+use ratelimit_client::{CertificateAuthority, Credentials, Outage, QueueScope, Role, WireError};
 use ratelimit_core::protocol::client::{Request, RequestBody, Response, ResponseBody};
 use ratelimit_core::protocol::frame::{self, FrameBuffer};
 use ratelimit_core::protocol::hello::ALPN_CLIENT;
@@ -160,16 +160,24 @@ impl Listener {
         }
     }
 
-    /// Relays one request at a time.
+    /// Relays one request at a time, except that a waiter without a fault holds up no other.
     async fn relay_calls(&self, client: &mut FrameStream, node: &mut FrameStream) -> Option<()> {
         // Once a request hangs, the next `fault` step ends the connection.
         let mut hanging = JoinSet::new();
         loop {
             let body = tokio::select! {
                 body = client.read() => body?,
+                response = node.read() => {
+                    client.write(&response?).await?;
+                    continue;
+                }
                 Some(_) = hanging.join_next() => return None,
             };
             let request: Request<'_> = frame::decode(&body).unwrap();
+            if let RequestBody::Abandon { .. } = request.body {
+                node.write(&body).await?;
+                continue;
+            }
             let mut faults = self.state.fault.subscribe();
             let step = faults.borrow().clone();
             let fault = self.record(&request.body, &step);
@@ -180,13 +188,17 @@ impl Listener {
                     hanging.spawn(async move { faults.changed().await });
                     continue;
                 }
+                "none" if matches!(request.body, RequestBody::Wait(_)) => {
+                    node.write(&body).await?;
+                    continue;
+                }
                 "answer" => Response {
                     id: request.id,
                     body: ResponseBody::Failed(to_error(&step)),
                 },
                 _ => {
                     node.write(&body).await?;
-                    node.read_final_response().await?
+                    node.read_final_response(request.id, client).await?
                 }
             };
             match fault {
@@ -203,7 +215,8 @@ impl Listener {
     /// Records a request, and returns the fault that `step` has for it.
     fn record<'a>(&self, body: &RequestBody<'_>, step: &'a Value) -> &'a str {
         let kind = match body {
-            RequestBody::Check(_) => "check",
+            RequestBody::Wait(waiter) if waiter.reservation.is_some() => "reserve",
+            RequestBody::Check(_) | RequestBody::Wait(_) => "check",
             RequestBody::Reserve { .. } => "reserve",
             RequestBody::Settle { .. } => "settle",
             RequestBody::Renew { .. } => "renew",
@@ -256,6 +269,9 @@ fn to_error(step: &Value) -> WireError {
             cause: Outage::NoQuorum,
             retry_ms,
         },
+        "queue-full" => WireError::QueueFull {
+            scope: QueueScope::Key,
+        },
         "unavailable" => WireError::Unavailable,
         "deadline-exceeded" => WireError::DeadlineExceeded,
         "response-lost" => WireError::ResponseLost,
@@ -290,10 +306,14 @@ impl FrameStream {
         }
     }
 
-    async fn read_final_response(&mut self) -> Option<Response> {
+    /// Reads the final response to request `id`. Responses to waiters go straight to `client`.
+    async fn read_final_response(&mut self, id: u64, client: &mut Self) -> Option<Response> {
         loop {
-            let response: Response = frame::decode(&self.read().await?).unwrap();
-            if !matches!(response.body, ResponseBody::EarlyDecisions(_)) {
+            let body = self.read().await?;
+            let response: Response = frame::decode(&body).unwrap();
+            if response.id != id {
+                client.write(&body).await?;
+            } else if !matches!(response.body, ResponseBody::EarlyDecisions(_)) {
                 return Some(response);
             }
         }

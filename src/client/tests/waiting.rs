@@ -1,0 +1,70 @@
+//! Waiters are resent with the time that they have left, and cleaned up when they are dropped.
+
+use std::time::Duration;
+
+use ratelimit_core::protocol::client::{MAX_WAIT_MS, RequestBody, ResponseBody, WaitRequest};
+use ratelimit_core::protocol::error::WireError;
+
+use super::fake_node::{FakeNode, Frame, decided, granted};
+
+fn waiter(frame: &Frame) -> WaitRequest<'_> {
+    match frame.request().body {
+        RequestBody::Wait(waiter) => waiter,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_waiter_is_resent_with_the_time_that_it_has_left() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let script = async {
+        let mut previous_ms = MAX_WAIT_MS + 1;
+        for response in [
+            ResponseBody::Failed(WireError::Unavailable),
+            ResponseBody::Decisions(vec![Err(WireError::Unavailable)]),
+            decided(granted(7)),
+        ] {
+            let frame = stream.frame().await;
+            let wait_ms = waiter(&frame).wait_ms;
+            assert!((1..previous_ms).contains(&wait_ms), "{wait_ms}");
+            previous_ms = wait_ms;
+            stream.respond(frame.request().id, response).await;
+        }
+    };
+    let call = async { client.wait("api", "user").await.unwrap() };
+    let (decision, ()) = tokio::join!(call, script);
+    assert_eq!(decision.remaining, 7);
+}
+
+#[tokio::test]
+async fn a_dropped_waiting_reservation_is_rolled_back_without_waiting_for_its_turn() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let call = client.reserve("api", "user", 10).max_wait(Duration::MAX);
+    let request = tokio::select! {
+        result = call => panic!("{result:?}"),
+        request = stream.frame() => request,
+    };
+
+    let rolled_back = loop {
+        match stream.frame().await.request().body {
+            RequestBody::Abandon { .. } => {}
+            RequestBody::Rollback { reservation, .. } => break reservation,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(rolled_back, waiter(&request).reservation.unwrap().id);
+}
+
+#[tokio::test]
+async fn several_keys_cannot_wait() {
+    let node = FakeNode::start();
+    let (client, _stream) = node.connected(node.client()).await;
+    let call = client.reserve_all([("api", "a"), ("api", "b")]);
+    let error = call.max_wait(Duration::ZERO).await.unwrap_err();
+    assert!(matches!(
+        error.refusal(),
+        Some(WireError::InvalidArgument { .. })
+    ));
+}
