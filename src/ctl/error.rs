@@ -118,7 +118,7 @@ impl From<Error> for CliError {
             Error::InvalidKey(_) => Exit::Usage,
             _ if error.is_counting_failure() => Exit::Unreachable,
             Error::Refused(WireError::CatalogUnavailable { .. }) => Exit::Unreachable,
-            Error::Refused(_) => Exit::Rejected,
+            Error::Refused(_) | Error::QueueFull { .. } => Exit::Rejected,
             Error::Timeout { .. } | Error::ConnectionLost | Error::Unreachable(_) => {
                 Exit::Unreachable
             }

@@ -72,6 +72,8 @@ enum Command {
     Renew(commands::reservation::TokenArgs),
     /// Refund a reservation
     Cancel(commands::reservation::TokenArgs),
+    /// Hold back all callers of a key for a while
+    Pause(commands::pause::PauseArgs),
     /// Show a key's owner and replicas, and its counts, overrides and reservations
     Inspect(commands::inspect::InspectArgs),
     /// Set, list, export or import the overrides of individual keys
@@ -140,6 +142,7 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
         Command::Settle(args) => block_on(args.run(connector, output)),
         Command::Renew(args) => block_on(args.renew(connector, output)),
         Command::Cancel(args) => block_on(args.cancel(connector, output)),
+        Command::Pause(args) => block_on(args.run(connector, output)),
         Command::Inspect(args) => block_on(args.run(connector, output)),
         Command::Override(args) => block_on(args.run(connector, output)),
         Command::Block(args) => block_on(args.run(connector, output)),

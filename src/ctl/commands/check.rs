@@ -1,8 +1,11 @@
 //! `check`: requests a decision, as an application would.
 
+use std::time::Duration;
+
 use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, RateLimiter};
 use ratelimit_core::policy::{Limits, MAX_LIMITS};
 use ratelimit_core::types::{Decision, Source};
+use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};
@@ -18,6 +21,7 @@ Examples:
   ratelimitctl check signup user-7 --limit 5/min
   ratelimitctl check user user-7 address 192.0.2.1
   if ratelimitctl check api nightly; then run-backup; fi
+  ratelimitctl check crawler example.com --wait 1min && curl https://example.com
 
 An allowed check consumes permits unless you pass --peek. Several keys are counted together or not
 at all. A key with a concurrency limit needs `reserve` instead.
@@ -30,7 +34,7 @@ pub(crate) struct CheckArgs {
     #[command(flatten)]
     checks: CheckList,
     /// Show the decision for one key without consuming permits
-    #[arg(long)]
+    #[arg(long, conflicts_with = "wait")]
     peek: bool,
 }
 
@@ -40,6 +44,7 @@ impl CheckArgs {
         let decision: AtomicDecision = if let [check] = checks.as_slice() {
             let mut options = CheckOptions::default();
             options.peek = self.peek;
+            options.max_wait = self.checks.wait;
             let decision = connector
                 .with_client(REQUEST_TIMEOUT, async |client| {
                     client.decide(check.clone(), options).await
@@ -78,6 +83,9 @@ pub(super) struct CheckList {
     /// Number of permits to request, for all keys or one per key; 0 consumes nothing
     #[arg(long, default_value = "1", value_name = "N,…", value_delimiter = ',')]
     cost: Vec<u64>,
+    /// Wait up to this long, in order of arrival, for the permits of one key; capped at a day
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(super) wait: Option<Duration>,
     #[command(flatten)]
     inline: InlineLimits,
 }
@@ -96,6 +104,9 @@ impl CheckList {
             return invalid(format!(
                 "--cost needs one value, or one per key, but has {costs}"
             ));
+        }
+        if self.wait.is_some() && count > 1 {
+            return invalid("--wait takes only one policy and key".to_owned());
         }
         let inline = self.inline.parse()?;
         if inline.is_some() && count > 1 {

@@ -11,6 +11,7 @@ pub(crate) mod inspect;
 pub(crate) mod load;
 pub(crate) mod node;
 pub(crate) mod overrides;
+pub(crate) mod pause;
 pub(crate) mod policy;
 pub(crate) mod replay;
 pub(crate) mod reservation;

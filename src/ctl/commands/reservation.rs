@@ -15,6 +15,7 @@ const RESERVE_HELP: &str = "\
 Examples:
   token=$(ratelimitctl reserve tokens team-3 --cost 4000) && ratelimitctl settle \"$token\" 2750
   ratelimitctl reserve requests user-7 tokens team-3 --cost 1,4000 --ttl 10min --id job-17
+  ratelimitctl reserve deployments production --wait 1hour
 
 Prints a token for `settle`, `renew` and `cancel`, which the HTTP API accepts too. A reservation
 that expires stays counted in full. Exits with 0 if allowed and 1 if denied.";
@@ -43,6 +44,9 @@ impl ReserveArgs {
                 let mut call = client.reserve_all(checks.clone()).ttl(ttl);
                 if let Some(id) = &self.id {
                     call = call.id(id);
+                }
+                if let Some(max_wait) = self.checks.wait {
+                    call = call.max_wait(max_wait);
                 }
                 let reserved = call.await?;
                 let token = reserved

@@ -443,12 +443,35 @@ fn check_counts_several_keys_together_or_not_at_all() {
         &["check", "address", "a", "--cost", "1,1"],
         &["check", "address", "a", "address", "b", "--peek"],
         &["check", "address", "a", "address", "b", "--limit", "1/s"],
+        &["check", "address", "a", "address", "b", "--wait", "1s"],
+        &["check", "address", "a", "--peek", "--wait", "1s"],
     ] {
         assert_eq!(server.ctl(invalid).status.code(), Some(2), "{invalid:?}");
     }
     let usage = server.json(&["usage", "address", "a"]);
     let remaining = [0, 1].map(|index| &usage["limits"][index]["remaining"]);
     assert_eq!(remaining, [5, 16]);
+}
+
+#[test]
+fn a_script_waits_out_a_pause_unless_that_is_hopeless() {
+    let server = InProcessNode::start(&[("api", &["100/hour"])]);
+    for command in ["check", "reserve"] {
+        let key = command;
+        let wait = || {
+            server
+                .ctl(&[command, "api", key, "--wait", "1min"])
+                .status
+                .code()
+        };
+
+        server.json(&["pause", "api", key, "500ms"]);
+        assert_eq!(wait(), Some(0));
+
+        let paused = server.json(&["pause", "api", key, "1h"]);
+        assert_eq!(paused["paused_for_ms"], 3_600_000);
+        assert_eq!(wait(), Some(1));
+    }
 }
 
 #[test]
