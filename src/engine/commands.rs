@@ -53,6 +53,7 @@ impl From<UpdateError> for NotExecuted {
                     reason: error.to_string(),
                 }
             }
+            UpdateError::NewKeyRefused(cause) => WireError::NewKeyRefused { cause },
             UpdateError::UnknownReservation(_) => WireError::UnknownReservation,
         })
     }

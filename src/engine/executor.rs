@@ -1,6 +1,6 @@
 //! Executes commands: every request about a key that is not a plain check or peek.
 
-use ratelimit_core::policy::{Limits, MAX_RESERVATION_TTL, OverrideEntry, Policy};
+use ratelimit_core::policy::{Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, Policy};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
 };
@@ -144,6 +144,10 @@ impl Executor<'_> {
             RequestBody::DeleteOverride { target, layer } => {
                 self.change_override(target, LayerChange::Lift(*layer), on_evicted)
             }
+            RequestBody::Pause {
+                target,
+                duration_ms,
+            } => self.pause(target, *duration_ms, on_evicted),
             RequestBody::GetOverride { target } => self
                 .overrides(target, on_evicted)
                 .map(|entries| (ResponseBody::Overrides { entries }, None)),
@@ -153,7 +157,6 @@ impl Executor<'_> {
             | RequestBody::Peek(_)
             | RequestBody::ReplicaRoutes { .. }
             | RequestBody::Wait(_)
-            | RequestBody::Pause { .. }
             | RequestBody::Abandon { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
@@ -332,6 +335,27 @@ impl Executor<'_> {
         Ok((ResponseBody::ReplacedOverride(replaced), barrier))
     }
 
+    /// See [`RequestBody::Pause`]. The node that knows the caller's role has applied `max_pause`.
+    fn pause(
+        &self,
+        target: &PolicyKey<'_>,
+        duration_ms: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        self.check_available(target)?;
+        let duration_ms = validate_pause(&target.policy, duration_ms)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let commit_seq = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.pause(duration_ms))?;
+        let barrier = commit_seq.map(|seq| CommitBarrier {
+            fails_open: false,
+            ..policy.barrier(seq, query.id.slot())
+        });
+        Ok((ResponseBody::Paused { duration_ms }, barrier))
+    }
+
     /// See [`RequestBody::GetOverride`].
     fn overrides(
         &self,
@@ -400,6 +424,18 @@ fn configured_name<'a>(policy: &PolicyRef<'a>) -> Result<&'a str, WireError> {
         });
     };
     Ok(name)
+}
+
+/// Returns how long a pause lasts: at most [`MAX_WINDOW_MS`], so that it always ends.
+fn validate_pause(policy: &PolicyRef<'_>, duration_ms: u64) -> Result<u64, WireError> {
+    let reason = match (policy, duration_ms) {
+        (PolicyRef::Inline { .. }, _) => "an inline key cannot be paused; use a configured policy",
+        (PolicyRef::Named(_), 0) => "a pause must last at least 1 ms",
+        (PolicyRef::Named(_), _) => return Ok(duration_ms.min(MAX_WINDOW_MS)),
+    };
+    Err(WireError::InvalidArgument {
+        reason: reason.to_owned(),
+    })
 }
 
 /// Returns the time to live that a reservation gets. Clients know that it is capped at

@@ -239,7 +239,7 @@ impl<'a> Listing<'a> {
         match &self.request.filter {
             ListFilter::Overrides(filter) => {
                 for entry in key.state.override_entries(key.at) {
-                    if self.selects_override(filter, &entry) {
+                    if self.selects_override(filter, key, &entry) {
                         page.push(ListEntry::Override(entry));
                     }
                 }
@@ -261,11 +261,15 @@ impl<'a> Listing<'a> {
         Ok(())
     }
 
-    fn selects_override(&self, filter: &OverrideFilter, entry: &OverrideEntry) -> bool {
-        // Removing `block_for` from a policy lifts the blocks that it has imposed.
-        let has_block_for = || {
+    fn selects_override(
+        &self,
+        filter: &OverrideFilter,
+        key: &KeyCopy,
+        entry: &OverrideEntry,
+    ) -> bool {
+        let keeps_automatic = || {
             let policy = self.policies.named(&entry.policy);
-            policy.is_ok_and(|active| active.policy.block_for.is_some())
+            policy.is_ok_and(|active| key.state.layers().keeps_automatic_block(&active.policy))
         };
         filter
             .policy
@@ -274,6 +278,6 @@ impl<'a> Listing<'a> {
             && filter
                 .layer
                 .is_none_or(|layer| layer == entry.value.layer())
-            && (!entry.value.automatic || has_block_for())
+            && (!entry.value.automatic || keeps_automatic())
     }
 }

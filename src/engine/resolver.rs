@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
 
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::{Durability, Limits, PolicySet};
@@ -95,6 +96,11 @@ impl Resolver {
             return Err(WireError::CostAboveLimit { cost, limit });
         }
         Ok(limits.clone())
+    }
+
+    /// Returns the longest pause that `policy` allows a client, if it allows any.
+    pub fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
+        Ok(self.find_policy(policy)?.policy.max_pause)
     }
 
     pub(crate) fn find_policy(

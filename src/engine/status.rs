@@ -73,6 +73,7 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         tiers: policy.tiers.keys().cloned().collect(),
         timezone: policy.timezone.to_string(),
         block_for_ms: policy.block_for.and_then(to_ms),
+        max_pause_ms: policy.max_pause.and_then(to_ms),
         max_ttl_ms: policy.max_ttl.and_then(to_ms),
         store_keys: policy.store_keys,
     }

@@ -11,7 +11,7 @@ use ratelimit_core::policy::Limits;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_engine::{CheckMode, GrantTracker, PendingDecision};
@@ -55,6 +55,9 @@ pub(crate) trait Backend: Debug + Send + Sync + 'static {
     /// Returns the limits that apply to `check`, or the error that deciding it would give whatever
     /// the counts are. Works for the keys of any node, and counts nothing.
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError>;
+
+    /// Returns the longest pause that `policy` allows a client, if it allows any.
+    fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError>;
 
     /// Returns the rules that map Envoy descriptors to policies.
     fn descriptor_rules(&self) -> Arc<DescriptorRules>;

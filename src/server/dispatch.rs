@@ -363,7 +363,10 @@ impl Dispatcher {
         timeout: Duration,
     ) -> BoxedTask<ResponseBody> {
         let entry = key_change::begin(actor, body);
-        let pending = self.backend().command(body, timeout, Hop::Client);
+        let pending = match self.apply_max_pause(actor, body) {
+            Ok(body) => self.backend().command(&body, timeout, Hop::Client),
+            Err(error) => CommandResponse::Ready(ResponseBody::Failed(error), None),
+        };
         let dispatcher = self.clone();
         let task = tokio::spawn(async move {
             let response = dispatcher
@@ -378,6 +381,34 @@ impl Dispatcher {
             let lost = ResponseBody::Failed(WireError::ResponseLost);
             task.await.unwrap_or(lost)
         })
+    }
+
+    /// Returns `change` as `actor` may make it: a client's pause is cut to the policy's
+    /// `max_pause`. Refusing a longer one would leave the key unpaused.
+    fn apply_max_pause<'a>(
+        &self,
+        actor: &Actor,
+        change: &RequestBody<'a>,
+    ) -> Result<RequestBody<'a>, WireError> {
+        let mut change = change.clone();
+        if let RequestBody::Pause {
+            target,
+            duration_ms,
+        } = &mut change
+            && !actor.is_admin()
+        {
+            let Some(max_pause) = self.backend().max_pause(&target.policy)? else {
+                let reason = format!(
+                    "policy `{}` does not let clients pause its keys; set its `max_pause` in \
+                     limits.toml, or pause as an admin",
+                    target.policy.name()
+                );
+                return Err(WireError::CommandRefused { reason });
+            };
+            let max_ms = u64::try_from(max_pause.as_millis()).unwrap_or(u64::MAX);
+            *duration_ms = max_ms.min(*duration_ms);
+        }
+        Ok(change)
     }
 
     /// Waits for the commit of an executed command, or runs a deferred one.

@@ -60,6 +60,7 @@ async fn each_admin_request_uses_its_own_stream() {
             tiers: Vec::new(),
             timezone: "UTC".to_owned(),
             block_for_ms: None,
+            max_pause_ms: None,
             max_ttl_ms: None,
             store_keys: false,
         })

@@ -18,6 +18,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         RequestBody::SetUsage { .. } => "usage.set",
         RequestBody::SetOverride { .. } => "override.set",
         RequestBody::DeleteOverride { .. } => "override.delete",
+        RequestBody::Pause { .. } => "key.pause",
         RequestBody::Check(_)
         | RequestBody::Peek(_)
         | RequestBody::Refund { .. }
@@ -28,7 +29,6 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Renew { .. }
         | RequestBody::Lease { .. }
         | RequestBody::Wait(_)
-        | RequestBody::Pause { .. }
         | RequestBody::Abandon { .. }
         | RequestBody::Usage { .. }
         | RequestBody::GetOverride { .. }
@@ -50,6 +50,7 @@ pub fn begin(actor: &Actor, request: &RequestBody<'_>) -> Option<AuditEntry> {
             entry.with_layer(Some(value.layer())).with_new(value)
         }
         RequestBody::DeleteOverride { layer, .. } => entry.with_layer(*layer).with_new(NO_OVERRIDE),
+        RequestBody::Pause { duration_ms, .. } => entry.with_new(format!("{duration_ms}ms")),
         _ => entry,
     })
 }

@@ -88,8 +88,8 @@ pub struct KeyOverride {
     pub reset_day: Option<u8>,
     /// The IANA name of the zone in which the periods of the key's calendar quotas start.
     pub timezone: Option<String>,
-    /// Whether this is a block that the policy's `block_for` has imposed. Such a block can be read
-    /// and lifted, but not set.
+    /// Whether this is a block that the policy's `block_for` or a pause has imposed. Such a block
+    /// can be read and lifted, but not set.
     pub automatic: bool,
 }
 
@@ -173,7 +173,7 @@ impl KeyOverride {
             );
         }
         if self.automatic {
-            return Err("only `block_for` imposes automatic blocks; remove `automatic`".to_owned());
+            return Err("only `block_for` and pauses are automatic; remove `automatic`".to_owned());
         }
         if self.expires_in_ms == Some(0) {
             return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());

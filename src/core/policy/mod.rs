@@ -124,6 +124,9 @@ pub struct Policy {
     pub timezone: TimeZone,
     /// If set, a denial blocks its key for this long. Further denials do not extend the block.
     pub block_for: Option<Duration>,
+    /// If set, clients may pause a key, for at most this long at a time. Admins need no such
+    /// permission.
+    pub max_pause: Option<Duration>,
     /// If set, reservations with a longer time to live are rejected. This bounds how long a
     /// concurrency limit is quarantined after a loss of counts; the default is
     /// [`MAX_RESERVATION_TTL`].
@@ -150,6 +153,7 @@ impl Policy {
             tiers: BTreeMap::new(),
             timezone: TimeZone::UTC,
             block_for: None,
+            max_pause: None,
             max_ttl: None,
             max_keys: None,
             store_keys: false,

@@ -586,6 +586,8 @@ pub struct PolicySummary {
     pub timezone: String,
     /// How long a denial blocks its key.
     pub block_for_ms: Option<u64>,
+    /// The longest pause by a client, if clients may pause keys.
+    pub max_pause_ms: Option<u64>,
     /// The longest time to live of a reservation, if the policy sets one.
     pub max_ttl_ms: Option<u64>,
     /// Whether the policy stores its keys, so that their usage can be listed.

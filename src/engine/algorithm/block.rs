@@ -1,7 +1,7 @@
-//! A key's block: an admin's, or the automatic one that a policy's `block_for` imposes on a key
-//! that has exceeded a limit.
+//! A key's block: an admin's, or an automatic one. That is either a pause, or what a policy's
+//! `block_for` imposes on a key that has exceeded a limit.
 //!
-//! # Voiding an automatic block
+//! # Voiding a `block_for` block
 //!
 //! An atomic check counts its permits first, and rolls them back if another of its keys is
 //! denied. The owner cannot know which permits will stay, so a block remembers by how much the
@@ -34,6 +34,7 @@ enum Cause {
         /// Earlier grants had lapsed by the time of the denial, and had no part in it.
         counted_since: SlotTime,
     },
+    Pause,
 }
 
 impl Block {
@@ -79,8 +80,27 @@ impl Block {
         })
     }
 
+    /// Returns the block of a key that is paused `until` then, and has the block `current`.
+    ///
+    /// It lasts as long as the longer of the two, and is no easier to end than either: an admin's
+    /// block still survives a reset, and no rollback voids a pause.
+    pub(super) fn after_pause(current: Option<Self>, until: SlotTime) -> Self {
+        let cause = match current.map(|block| block.cause) {
+            Some(Cause::Admin) => Cause::Admin,
+            Some(Cause::Denial { .. } | Cause::Pause) | None => Cause::Pause,
+        };
+        Self {
+            until: current.map_or(until, |block| block.until.max(until)),
+            cause,
+        }
+    }
+
     pub(super) const fn is_automatic(&self) -> bool {
-        matches!(self.cause, Cause::Denial { .. })
+        !matches!(self.cause, Cause::Admin)
+    }
+
+    pub(super) const fn is_pause(&self) -> bool {
+        matches!(self.cause, Cause::Pause)
     }
 
     /// Takes a `grant` that was rolled back out of the cause of an automatic block, and ends the

@@ -188,7 +188,7 @@ impl KeyState {
         }
     }
 
-    /// Clears all counts, and any block that `block_for` has imposed. Other layers are kept.
+    /// Clears all counts, and any automatic block. Other layers are kept.
     pub fn reset(&mut self) {
         match &mut self.0 {
             Repr::Windows(counts) => *counts = WindowCounts::new(),

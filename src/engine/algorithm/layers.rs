@@ -88,6 +88,13 @@ impl Layers {
         block.map_or(0, |block| block.until.ms_since(now))
     }
 
+    /// The time left of a pause, or 0.
+    #[inline]
+    pub(crate) fn pause_ms(&self, now: SlotTime) -> u64 {
+        let pause = self.block.filter(Block::is_pause);
+        pause.map_or(0, |pause| pause.until.ms_since(now))
+    }
+
     /// The time until the layer that gives the key its limits expires, if it does.
     pub(crate) fn limits_expire_in_ms(&self, now: SlotTime) -> Option<u64> {
         if self.is_blocked_by_admin(now) {
@@ -142,6 +149,22 @@ impl Layers {
     /// Starts an automatic block, unless the key is blocked already.
     pub(crate) fn impose(&mut self, block: Block, now: SlotTime) {
         self.block = self.live_block(now).or(Some(block));
+    }
+
+    /// See [`Block::after_pause`].
+    pub(crate) fn pause(&mut self, duration_ms: u64, policy: &Policy, now: SlotTime) {
+        // A pause must not revive a block that was lifted by removing `block_for`.
+        if !self.keeps_automatic_block(policy) {
+            self.lift_automatic_block();
+        }
+        let until = now.plus_ms(duration_ms);
+        self.block = Some(Block::after_pause(self.live_block(now), until));
+    }
+
+    /// Whether an automatic block of this key applies under `policy`. Removing `block_for` lifts
+    /// the blocks that it has imposed, but no pause.
+    pub(crate) fn keeps_automatic_block(&self, policy: &Policy) -> bool {
+        policy.block_for.is_some() || self.block.is_some_and(|block| block.is_pause())
     }
 
     pub(super) fn lift_automatic_block(&mut self) {

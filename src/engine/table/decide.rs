@@ -152,6 +152,7 @@ impl<'a> LockedKey<'a> {
             };
         }
         let index = self.prepare_to_count(found, &effective)?;
+        self.require_not_paused(found)?;
         Ok(self.check_record(index, effective.limits(), effective.context))
     }
 
@@ -196,6 +197,7 @@ impl<'a> LockedKey<'a> {
         let mut verdict = state
             .peek(effective.limits(), self.query.cost, effective.context)
             .map_err(CheckOutcome::CostAboveLimit)?;
+        self.require_not_paused(found)?;
         let blocked_ms = self.blocked_ms(found);
         if blocked_ms > 0 {
             verdict = verdict.blocked_for(blocked_ms);
@@ -270,6 +272,7 @@ impl<'a> LockedKey<'a> {
             let outcome = self.repeat_grant(index, &effective, entry.grant);
             return Ok((outcome, Some(entry.id)));
         }
+        self.require_not_paused(found)?;
 
         // With a concurrency limit, a full list means that the limit is reached: a denial, not an
         // error.
@@ -623,18 +626,7 @@ impl<'a> LockedKey<'a> {
     ) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
-
-        // Writing the state would overwrite the key's quarantine row, and so end the quarantine.
-        if self.stripe.quarantine().contains(self.query.id) {
-            let limits = effective.limits().as_slice();
-            let retry_after_ms = self
-                .quarantine_left(found, limits, &effective.context)
-                .key_ms;
-            if retry_after_ms > 0 {
-                return Err(UpdateError::Quarantined { retry_after_ms });
-            }
-            self.stripe.quarantine_mut().remove(self.query.id);
-        }
+        self.require_writable(found, &effective)?;
 
         let index = match found {
             Some(index) => index,
@@ -657,6 +649,55 @@ impl<'a> LockedKey<'a> {
         self.adopt(index, &self.limits_beneath_block(self.layers(Some(index))));
         let replaced = before.into_iter().find(|old| Some(old.layer()) == layer);
         Ok((replaced, self.record_rewrite(index)))
+    }
+
+    /// Blocks the key for at least `duration_ms`. Returns the commit to wait for, if the change is
+    /// journaled.
+    pub(crate) fn pause(&mut self, duration_ms: u64) -> Result<Option<u64>, UpdateError> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        self.require_writable(found, &effective)?;
+
+        let policy = self.query.policy;
+        let index = if let Some(index) = found {
+            self.adopt(index, &effective);
+            index
+        } else {
+            // Clients can pause, so a new key is admitted like that of a check.
+            if !self
+                .evictor
+                .ensure_capacity(&mut self.stripe, self.query.id)
+            {
+                return Err(UpdateError::Full);
+            }
+            let admitted = self.query.budget.admit(policy.max_keys);
+            admitted.map_err(UpdateError::NewKeyRefused)?;
+            self.insert(&effective)
+        };
+
+        let now = self.now;
+        self.change_layers(index, |layers| layers.pause(duration_ms, policy, now));
+        Ok(self.record_rewrite(index))
+    }
+
+    /// Fails during the key's own quarantine. Writing its state would overwrite its quarantine row,
+    /// and so end the quarantine.
+    fn require_writable(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<(), UpdateError> {
+        if self.stripe.quarantine().contains(self.query.id) {
+            let limits = effective.limits().as_slice();
+            let retry_after_ms = self
+                .quarantine_left(found, limits, &effective.context)
+                .key_ms;
+            if retry_after_ms > 0 {
+                return Err(UpdateError::Quarantined { retry_after_ms });
+            }
+            self.stripe.quarantine_mut().remove(self.query.id);
+        }
+        Ok(())
     }
 
     fn change_layers(&mut self, index: RecordIndex, change: impl FnOnce(&mut Layers)) {
@@ -693,10 +734,11 @@ impl<'a> LockedKey<'a> {
 
     /// The overrides that are in force, from the top layer down.
     pub(crate) fn overrides(&self) -> Result<Vec<KeyOverride>, UpdateError> {
-        let has_block_for = self.query.policy.block_for.is_some();
-        let stored = self.layers(self.find()?).all(self.now);
-        Ok(stored
-            .filter(|value| has_block_for || !value.automatic)
+        let layers = self.layers(self.find()?);
+        let keeps_automatic = layers.keeps_automatic_block(self.query.policy);
+        Ok(layers
+            .all(self.now)
+            .filter(|value| keeps_automatic || !value.automatic)
             .collect())
     }
 
@@ -875,6 +917,7 @@ impl<'a> LockedKey<'a> {
         }
         if *effective.limits() == Limits::UNLIMITED {
             // An automatic block lies on top of `unlimited` too.
+            self.require_not_paused(found)?;
             let blocked_ms = self.blocked_ms(found);
             if blocked_ms > 0 {
                 let expires_in_ms = Some(blocked_ms);
@@ -897,6 +940,20 @@ impl<'a> LockedKey<'a> {
 
         let expires_in_ms = self.layers(found).limits_expire_in_ms(self.now);
         Err(CheckOutcome::Blocked { expires_in_ms })
+    }
+
+    /// Fails with the outcome of a paused key.
+    #[inline]
+    fn require_not_paused(&mut self, found: Option<RecordIndex>) -> Result<(), CheckOutcome> {
+        let pause_ms = self.layers(found).pause_ms(self.now);
+        if let Some(index) = found
+            && pause_ms > 0
+        {
+            self.stripe.mark_recent(index);
+            let expires_in_ms = Some(pause_ms);
+            return Err(CheckOutcome::Blocked { expires_in_ms });
+        }
+        Ok(())
     }
 
     /// Fails if the key is quarantined, or has a calendar quota and the wall clock is not trusted.

@@ -137,6 +137,9 @@ pub(crate) enum UpdateError {
     /// See [`CheckOutcome::Full`].
     #[error("the table is full")]
     Full,
+    /// See [`CheckOutcome::NewKeyRefused`].
+    #[error("there is no room for a new key")]
+    NewKeyRefused(KeyRefusal),
     #[error(
         "the key has {limits} limits with a usage; send one value or null for each, in their order"
     )]

@@ -178,6 +178,24 @@ pub(crate) struct SetUsageBody {
     pub(crate) used: Vec<Option<u64>>,
 }
 
+/// The body of `POST /v1/keys/{policy}/{key}/pause`.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Pause", example = json!({"duration_ms": 2000}))]
+pub(crate) struct PauseBody {
+    /// It is cut to the policy's `max_pause` for a client, and to 366 days for an admin.
+    #[schemars(range(min = 1))]
+    pub(crate) duration_ms: u64,
+}
+
+/// The response to a pause.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Paused")]
+pub(crate) struct PausedBody {
+    /// How long this pause lasts. An earlier pause or block may last longer.
+    pub(crate) paused_for_ms: u64,
+}
+
 /// The body of `PUT /v1/overrides/{policy}/{key}`. It needs `limits` or `tier`, `reset_day` or
 /// `timezone`. What it leaves out comes from the layers beneath it.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -363,7 +381,7 @@ pub(crate) struct OverrideBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     timezone: Option<String>,
-    /// Present, and true, for a block that the policy's `block_for` has imposed.
+    /// Present, and true, for a block that the policy's `block_for` or a pause has imposed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     automatic: bool,
 }

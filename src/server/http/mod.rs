@@ -294,7 +294,7 @@ impl HttpFrontend {
         let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
 
         let with_api = |methods: MethodRouter<Arc<RestApi>>| methods.with_state(Arc::clone(api));
-        let key = with_api(get(keys::usage).put(keys::set_usage).delete(keys::reset));
+        let key = get(keys::usage).put(keys::set_usage).delete(keys::reset);
         let key_override = with_api(
             get(overrides::get)
                 .put(overrides::put)
@@ -309,8 +309,8 @@ impl HttpFrontend {
             Route::new("/v1/reservations/{token}", "DELETE", with_api(delete(reservations::cancel))),
             Route::new("/v1/reservations/{token}/settle", "POST", with_api(post(reservations::settle))),
             Route::new("/v1/reservations/{token}/renew", "POST", with_api(post(reservations::renew))),
-            Route::new("/v1/keys/{policy}", "GET, PUT, DELETE", key.clone()),
-            Route::new("/v1/keys/{policy}/{*key}", "GET, PUT, DELETE", key),
+            Route::new("/v1/keys/{policy}", "GET, PUT, DELETE", with_api(key.clone())),
+            Route::new("/v1/keys/{policy}/{*key}", "GET, PUT, DELETE", with_api(key.post(keys::pause))),
             Route::new("/v1/usage", "GET", with_api(get(listings::usage))),
             Route::new("/v1/overrides", "GET", with_api(get(listings::overrides))),
             Route::new("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),

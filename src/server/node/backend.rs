@@ -13,7 +13,7 @@ use ratelimit_core::policy::Limits;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::types::SLOT_COUNT;
@@ -83,6 +83,10 @@ impl Backend for NodeBackend {
 
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
         self.engine.resolver().validate(check)
+    }
+
+    fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
+        self.engine.resolver().max_pause(policy)
     }
 
     fn ipv6_prefix(&self) -> Ipv6Prefix {

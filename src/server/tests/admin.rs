@@ -33,6 +33,7 @@ fn policy_summary(name: String) -> PolicySummary {
         tiers: Vec::new(),
         timezone: "UTC".to_owned(),
         block_for_ms: None,
+        max_pause_ms: None,
         max_ttl_ms: None,
         store_keys: false,
     }

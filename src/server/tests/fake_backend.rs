@@ -331,6 +331,10 @@ impl Backend for FakeBackend {
         }
     }
 
+    fn max_pause(&self, _: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
+        Ok(None)
+    }
+
     fn ipv6_prefix(&self) -> Ipv6Prefix {
         Ipv6Prefix::default()
     }

@@ -248,7 +248,7 @@ fn policies_and_status_describe_the_node() {
     let expected = json!({
         "name": "api", "limits": ["10/min", "1000/hour"], "on_failure": "deny",
         "durability": "process", "shadow": false, "overrides": 0, "tiers": [], "timezone": "UTC",
-        "block_for_ms": null, "max_ttl_ms": null, "store_keys": false,
+        "block_for_ms": null, "max_pause_ms": null, "max_ttl_ms": null, "store_keys": false,
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);

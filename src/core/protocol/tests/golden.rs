@@ -546,6 +546,7 @@ fn admin_response_encodings_are_stable() {
         tiers: vec!["p".to_owned()],
         timezone: "UTC".to_owned(),
         block_for_ms: Some(2),
+        max_pause_ms: None,
         max_ttl_ms: None,
         store_keys: false,
     };
@@ -556,7 +557,7 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::Policies(vec![summary]),
-            "2900000001010361706901073130302f6d696e0464656e790770726f6365737300010101700355544301020000",
+            "2a00000001010361706901073130302f6d696e0464656e790770726f636573730001010170035554430102000000",
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),

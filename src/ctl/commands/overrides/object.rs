@@ -105,7 +105,7 @@ impl OverrideObject {
     pub(super) fn describe_limits(&self) -> String {
         match &self.tier {
             Some(tier) => format!("tier {}", escape(tier)),
-            None if self.automatic => "blocked after a denial".to_owned(),
+            None if self.automatic => "paused, or blocked after a denial".to_owned(),
             None => self.limits.iter().map(LimitList::to_text).collect(),
         }
     }

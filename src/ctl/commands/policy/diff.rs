@@ -185,7 +185,11 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
     if policy.timezone != TimeZone::UTC {
         details.push(format!("timezone {}", policy.timezone));
     }
-    for (name, value) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
+    for (name, value) in [
+        ("block_for", policy.block_for),
+        ("max_pause", policy.max_pause),
+        ("max_ttl", policy.max_ttl),
+    ] {
         if let Some(value) = value {
             details.push(format!("{name} {}", format_duration(value)));
         }
@@ -250,6 +254,7 @@ fn diff_policy_settings(old: &Policy, new: &Policy) -> Vec<String> {
         diff_value("shadow", describe_shadow(old), describe_shadow(new)),
         diff_value("timezone", &old.timezone, &new.timezone),
         diff_duration("block_for", old.block_for, new.block_for),
+        diff_duration("max_pause", old.max_pause, new.max_pause),
         diff_duration("max_ttl", old.max_ttl, new.max_ttl),
         diff_value("max_keys", &max_keys(old), &max_keys(new)),
         diff_value("store_keys", &old.store_keys, &new.store_keys)

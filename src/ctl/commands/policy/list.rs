@@ -69,6 +69,9 @@ fn notes(policy: &PolicySummary) -> String {
             .block_for_ms
             .map(|ms| format!("block_for {}", duration(ms))),
         policy
+            .max_pause_ms
+            .map(|ms| format!("max_pause {}", duration(ms))),
+        policy
             .max_ttl_ms
             .map(|ms| format!("max_ttl {}", duration(ms))),
         policy.store_keys.then(|| "store_keys".to_owned()),

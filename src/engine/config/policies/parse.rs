@@ -49,6 +49,7 @@ const POLICY_KEYS: &[&str] = &[
     "shadow",
     "timezone",
     "block_for",
+    "max_pause",
     "max_ttl",
     "max_keys",
     "store_keys",
@@ -183,6 +184,7 @@ impl<'a> PolicyParser<'a> {
             .and_then(|field| self.timezone(&field));
         let mut duration = |key, max| table.get(key)?.duration(&mut self.reporter, max);
         let block_for = duration("block_for", MAX_BLOCK_FOR);
+        let max_pause = duration("max_pause", MAX_BLOCK_FOR);
         let max_ttl = duration("max_ttl", MAX_RESERVATION_TTL);
         let max_keys = table
             .get("max_keys")
@@ -202,6 +204,7 @@ impl<'a> PolicyParser<'a> {
         policy.shadow = shadow;
         policy.timezone = timezone.unwrap_or_default();
         policy.block_for = block_for;
+        policy.max_pause = max_pause;
         policy.max_ttl = max_ttl;
         policy.max_keys = max_keys.map(|max| max as u64);
         policy.store_keys = store_keys;

@@ -10,8 +10,8 @@ use super::pattern::KeyPattern;
 use crate::config::units::format_duration;
 
 /// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
-/// except those of `timezone`, `block_for`, `max_ttl`, `max_keys` and `store_keys`, which most
-/// policies lack.
+/// except those of `timezone`, `block_for`, `max_pause`, `max_ttl`, `max_keys` and `store_keys`,
+/// which most policies lack.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
 }
@@ -52,7 +52,11 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     if policy.timezone != TimeZone::UTC {
         writeln!(f, "timezone = {}", quote(&policy.timezone))?;
     }
-    for (key, duration) in [("block_for", policy.block_for), ("max_ttl", policy.max_ttl)] {
+    for (key, duration) in [
+        ("block_for", policy.block_for),
+        ("max_pause", policy.max_pause),
+        ("max_ttl", policy.max_ttl),
+    ] {
         if let Some(duration) = duration {
             writeln!(f, "{key} = {}", quote(format_duration(duration)))?;
         }

@@ -150,7 +150,7 @@ fn reports_syntax_errors_and_unknown_keys() {
     assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nmax_policies = 3\non-failure = \"deny\"\ncolour = 1", &[
         "3:1: error: unknown key `max_policies` in [policy.a] | `max_policies` belongs at the top level",
         "4:1: error: unknown key `on-failure` in [policy.a] | did you mean `on_failure`?",
-        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, timezone, block_for, max_ttl, max_keys, store_keys, tier, override",
+        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, timezone, block_for, max_pause, max_ttl, max_keys, store_keys, tier, override",
     ]);
 }
 
@@ -557,7 +557,8 @@ prop_compose! {
         shadow: bool,
         tiers in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_limits(), 0..3),
         zone in select(vec!["UTC", "Etc/UTC", "Europe/Berlin", "Etc/GMT+5"]),
-        (block_for, max_ttl, max_keys, store_keys) in (
+        (block_for, max_pause, max_ttl, max_keys, store_keys) in (
+            prop::option::of(any_duration(MAX_WINDOW_MS)),
             prop::option::of(any_duration(MAX_WINDOW_MS)),
             prop::option::of(any_duration(86_400_000)),
             prop::option::of(1..=4_000_000_000_u64),
@@ -567,7 +568,7 @@ prop_compose! {
         let timezone = zone.parse().unwrap();
         Policy {
             limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers, timezone,
-            block_for, max_ttl, max_keys, store_keys,
+            block_for, max_pause, max_ttl, max_keys, store_keys,
         }
     }
 }

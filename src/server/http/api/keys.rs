@@ -1,16 +1,18 @@
-//! Reads, sets or resets the counts of one key.
+//! Reads, sets or resets the counts of one key, or pauses it.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::body::Body;
 use http::StatusCode;
+use http::header::ALLOW;
 use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
-use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
 
 use super::{ApiRequest, ApiResult, policy_ref};
 use crate::auth::{AccessError, Caller};
-use crate::http::bodies::{LimitUsage, SetUsageBody, UsageBody};
+use crate::http::bodies::{LimitUsage, PauseBody, PausedBody, SetUsageBody, UsageBody};
 use crate::http::openapi::{INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, decode_path};
@@ -18,6 +20,8 @@ use crate::http::response::json;
 use crate::openapi::{Document, Operation};
 
 const PATH: &str = "/v1/keys/";
+/// Follows the key, or the policy if the key is in the query.
+const PAUSE_SUFFIX: &str = "/pause";
 const PARAMS: &[Param] = &[Param::Limit, Param::TimeoutMs];
 
 /// A request to `PREFIX/{policy}/{key}`, or to `PREFIX/{policy}?key=…`.
@@ -33,15 +37,15 @@ pub(super) struct KeyRequest<'a> {
 }
 
 impl<'a> KeyRequest<'a> {
-    /// Applies `authorize` to the policy before it looks at the rest of the request. `params` are
-    /// the query parameters that are allowed besides `key`.
+    /// Applies `authorize` to the policy before it looks at the rest of the request. `path` starts at
+    /// the policy, and `params` are the query parameters that are allowed besides `key`.
     pub(super) fn parse(
         request: &'a ApiRequest,
-        prefix: &str,
+        path: &'a str,
         params: &[Param],
         authorize: fn(&Caller, &str) -> Result<(), AccessError>,
     ) -> Result<Self, ApiError> {
-        let mut segments = request.path_after(prefix).splitn(2, '/');
+        let mut segments = path.splitn(2, '/');
         let policy = decode_path(segments.next().unwrap_or_default())?;
         authorize(&request.caller, &policy)?;
         let (key, query) = if let Some(key) = segments.next() {
@@ -74,7 +78,12 @@ impl<'a> KeyRequest<'a> {
 
 /// `GET /v1/keys/{policy}/{key}`.
 pub(in crate::http) async fn usage(request: ApiRequest) -> ApiResult {
-    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_check)?;
+    let key = KeyRequest::parse(
+        &request,
+        request.path_after(PATH),
+        PARAMS,
+        Caller::may_check,
+    )?;
     let dispatcher = &request.api.dispatcher;
     let usage = dispatcher.usage(key.target(), key.timeout).await?;
     let limits = usage.into_iter().map(LimitUsage::from).collect();
@@ -86,7 +95,12 @@ pub(in crate::http) async fn set_usage(
     request: ApiRequest,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_administer)?;
+    let key = KeyRequest::parse(
+        &request,
+        request.path_after(PATH),
+        PARAMS,
+        Caller::may_administer,
+    )?;
     let SetUsageBody { used } = request.parse_body(body).await?;
     // Only the owner knows the key's limits, but a long list would not fit in a request to it.
     if used.len() > MAX_LIMITS {
@@ -102,7 +116,12 @@ pub(in crate::http) async fn set_usage(
 
 /// `DELETE /v1/keys/{policy}/{key}`.
 pub(in crate::http) async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(&request, PATH, PARAMS, Caller::may_check)?;
+    let key = KeyRequest::parse(
+        &request,
+        request.path_after(PATH),
+        PARAMS,
+        Caller::may_check,
+    )?;
     let reset = RequestBody::Reset {
         target: key.target(),
     };
@@ -112,6 +131,36 @@ pub(in crate::http) async fn reset(request: ApiRequest) -> Result<StatusCode, Ap
     request.change(&reset, key.timeout).await
 }
 
+/// `POST /v1/keys/{policy}/{key}/pause`.
+///
+/// A key may contain slashes, so the router cannot match the suffix, and sends every `POST` here.
+pub(in crate::http) async fn pause(request: ApiRequest, body: Body) -> ApiResult {
+    let Some(path) = request.path_after(PATH).strip_suffix(PAUSE_SUFFIX) else {
+        return Err(Problem::MethodNotAllowed
+            .with_detail("POST is not allowed here; to pause the key, append /pause")
+            .with_header(ALLOW, "GET, PUT, DELETE"));
+    };
+    let key = KeyRequest::parse(&request, path, &[Param::TimeoutMs], Caller::may_check)?;
+    let PauseBody { duration_ms } = request.parse_body(body).await?;
+    let command = RequestBody::Pause {
+        target: key.target(),
+        duration_ms,
+    };
+
+    let dispatcher = &request.api.dispatcher;
+    let actor = request.actor();
+    let paused_for_ms = match dispatcher.change(&actor, &command, key.timeout).await {
+        ResponseBody::Paused { duration_ms } => duration_ms,
+        // The policy has no `max_pause`.
+        ResponseBody::Failed(WireError::CommandRefused { reason }) => {
+            return Err(Problem::Forbidden.with_detail(reason));
+        }
+        ResponseBody::Failed(error) => return Err(error.into()),
+        _ => return Err(Problem::Internal.with_detail("unexpected response from the owner")),
+    };
+    Ok(json(StatusCode::OK, &PausedBody { paused_for_ms }).map(Body::from))
+}
+
 /// Adds this module's operations to the OpenAPI document.
 pub(in crate::http) fn describe(document: &mut Document) {
     for location in [KeyLocation::Path, KeyLocation::Query] {
@@ -119,7 +168,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .operation(
                 document,
                 "get",
-                PATH,
+                "/v1/keys/{policy}/{key}",
                 "usage",
                 "Read a key's usage of each of its limits, without counting",
             )
@@ -133,7 +182,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .operation(
                 document,
                 "put",
-                PATH,
+                "/v1/keys/{policy}/{key}",
                 "setUsage",
                 "Replace a key's usage, and end its quarantine",
             )
@@ -148,7 +197,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .operation(
                 document,
                 "delete",
-                PATH,
+                "/v1/keys/{policy}/{key}",
                 "reset",
                 "Reset all counts of a key (without `limit`, this needs an admin token)",
             )
@@ -158,6 +207,26 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .problems(INVALID_CHECK)
             .problems(OUTAGE)
             .problems(&[Problem::CommandRefused]);
+
+        location
+            .operation(
+                document,
+                "post",
+                "/v1/keys/{policy}/{key}/pause",
+                "pause",
+                "Deny all checks of a key for a while",
+            )
+            .description(
+                "A client may do this if the policy has max_pause. Waiters keep their places, and \
+                 a longer block is not shortened.",
+            )
+            .client_token()
+            .query(&[Param::TimeoutMs])
+            .json_body::<PauseBody>()
+            .json_response::<PausedBody>(200, "The key is paused")
+            .problems(INVALID_CHECK)
+            .problems(OUTAGE)
+            .problems(&[Problem::NewKeyRefused]);
     }
 }
 
@@ -169,19 +238,18 @@ pub(super) enum KeyLocation {
 }
 
 impl KeyLocation {
-    /// Adds an operation below `prefix`, with the parameters `policy` and `key`.
+    /// Adds an operation whose `path` has the parameters `{policy}` and `{key}`.
     pub(super) fn operation<'a>(
         self,
         document: &'a mut Document,
         method: &str,
-        prefix: &str,
+        path: &str,
         id: &str,
         summary: &str,
     ) -> Operation<'a> {
         match self {
             Self::Path => {
-                let path = format!("{prefix}{{policy}}/{{key}}");
-                let mut operation = document.operation(method, &path, id);
+                let mut operation = document.operation(method, path, id);
                 operation
                     .summary(summary)
                     .policy_in_path()
@@ -194,7 +262,7 @@ impl KeyLocation {
                 );
                 key["required"] = true.into();
 
-                let path = format!("{prefix}{{policy}}");
+                let path = path.replace("/{key}", "");
                 let mut operation = document.operation(method, &path, &format!("{id}ByQuery"));
                 operation
                     .summary(&format!("{summary}; the key is in the query"))

@@ -67,7 +67,12 @@ pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
 }
 
 fn parse_key<'a>(request: &'a ApiRequest, params: &[Param]) -> Result<KeyRequest<'a>, ApiError> {
-    KeyRequest::parse(request, PATH, params, Caller::may_administer)
+    KeyRequest::parse(
+        request,
+        request.path_after(PATH),
+        params,
+        Caller::may_administer,
+    )
 }
 
 /// Validates the form of an override. The key's owner validates what depends on the policy, such as
@@ -122,7 +127,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .operation(
                 document,
                 "get",
-                PATH,
+                "/v1/overrides/{policy}/{key}",
                 "getOverride",
                 "Read a key's top layer, or the one named",
             )
@@ -137,7 +142,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .operation(
                 document,
                 "put",
-                PATH,
+                "/v1/overrides/{policy}/{key}",
                 "setOverride",
                 "Replace one layer of a key",
             )
@@ -157,7 +162,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .operation(
                 document,
                 "delete",
-                PATH,
+                "/v1/overrides/{policy}/{key}",
                 "deleteOverride",
                 "Lift a key's top layer, or the one named",
             )

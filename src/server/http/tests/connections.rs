@@ -212,6 +212,7 @@ fn inflate_cluster_view(server: &TestServer) {
         tiers: Vec::new(),
         timezone: String::new(),
         block_for_ms: None,
+        max_pause_ms: None,
         max_ttl_ms: None,
         store_keys: false,
     });

@@ -13,6 +13,7 @@ mod metrics;
 mod node;
 mod openapi;
 mod overrides;
+mod pauses;
 mod pipelining;
 mod policies;
 mod reservations;

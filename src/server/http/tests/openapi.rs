@@ -50,7 +50,12 @@ async fn document_lists_exactly_the_routes_and_methods() {
         ("/v1/GetRateLimits", "POST"),
         ("/v1/HealthCheck", "GET, HEAD"),
     ];
-    let known = known.chain(gateways);
+    // These share the route of a key.
+    let pauses = [
+        ("/v1/keys/{policy}/{key}/pause", "POST"),
+        ("/v1/keys/{policy}/pause", "POST"),
+    ];
+    let known = known.chain(gateways).chain(pauses);
     let known = known.flat_map(|(path, methods)| {
         let methods = methods.split(", ");
         methods.map(|method| (method.to_owned(), path.replace('*', "")))
