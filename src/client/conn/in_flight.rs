@@ -7,19 +7,19 @@ use std::time::Duration;
 use ratelimit_core::api::Error;
 use ratelimit_core::protocol::client::{EarlyDecision, ResponseBody};
 
-use super::waiters::{CallFailure, Reply, WaiterId, WaiterSlab};
+use super::calls::{CallFailure, CallId, CallSlab, Reply};
 
 /// The minimum time for which an unanswered request is remembered, even if its callers time out
 /// sooner. The liveness probe only runs while a request is outstanding, and needs one second.
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 
-/// The waiters that a response completes.
+/// The calls that a response completes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Recipients {
-    /// One waiter for each check of a coalesced frame, in order.
-    PerCheck(Vec<WaiterId>),
-    /// One waiter for the whole response.
-    Single(WaiterId),
+    /// One call for each check of a coalesced frame, in order.
+    PerCheck(Vec<CallId>),
+    /// One call for the whole response.
+    Single(CallId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,13 +37,8 @@ impl SentRequest {
     }
 
     /// Completes the recipients with `body` and collects their wakers.
-    pub(super) fn deliver(
-        self,
-        body: ResponseBody,
-        waiters: &mut WaiterSlab,
-        wakers: &mut Vec<Waker>,
-    ) {
-        let mut complete = |id, outcome| wakers.extend(waiters.complete(id, outcome));
+    pub(super) fn deliver(self, body: ResponseBody, calls: &mut CallSlab, wakers: &mut Vec<Waker>) {
+        let mut complete = |id, outcome| wakers.extend(calls.complete(id, outcome));
         match (self.recipients, body) {
             (Recipients::Single(id), ResponseBody::Failed(error)) => {
                 complete(id, Err(CallFailure::Refused(error)));
@@ -130,7 +125,7 @@ impl InFlight {
         &mut self,
         id: u64,
         decisions: Vec<EarlyDecision>,
-        waiters: &mut WaiterSlab,
+        calls: &mut CallSlab,
         wakers: &mut Vec<Waker>,
     ) {
         let Some(request) = self.requests.get_mut(&id) else {
@@ -145,9 +140,9 @@ impl InFlight {
             return;
         };
         for EarlyDecision { index, result } in decisions {
-            if let Some(&waiter) = ids.get(index as usize) {
+            if let Some(&call) = ids.get(index as usize) {
                 let outcome = result.map(Reply::Decision).map_err(CallFailure::Refused);
-                wakers.extend(waiters.complete(waiter, outcome));
+                wakers.extend(calls.complete(call, outcome));
             }
         }
     }
@@ -216,7 +211,7 @@ mod tests {
 
     fn sent(checks: usize, sent_at_ms: u32, deadline_ms: u32) -> SentRequest {
         SentRequest {
-            recipients: Recipients::Single(WaiterId::default()),
+            recipients: Recipients::Single(CallId::default()),
             checks,
             sent_at: MS * sent_at_ms,
             deadline: MS * deadline_ms,

@@ -1,13 +1,14 @@
 //! One connection to a node, shared by many callers. Both the client and the node-to-node
 //! `PeerClient` are built on it.
 //!
-//! A caller registers in the [`waiters`] slab and appends its encoded request to the
+//! A caller registers in the [`calls`] slab and appends its encoded request to the
 //! [`send_queue`], both under the [`multiplexer`]'s lock. The writer task in [`stream`] sends
 //! everything queued in one write and records it as [`in_flight`]; the reader task completes the
-//! waiters. There is no task or channel per call.
+//! calls. There is no task or channel per call.
 //!
 //! A [`ManagedConnection`] runs these tasks, detects a dead node and reconnects with a [`Dialer`].
 
+mod calls;
 mod dial;
 mod in_flight;
 mod managed;
@@ -15,8 +16,8 @@ mod multiplexer;
 mod request;
 mod send_queue;
 mod stream;
-mod waiters;
 
+pub(crate) use calls::{AttemptResult, CallFailure, Reply};
 pub(crate) use dial::{Dialer, EstablishedSession, NodeConnection};
 pub use dial::{Handshake, Seed};
 pub(crate) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};
@@ -26,4 +27,3 @@ pub(crate) use request::{MAX_CHECK_BYTES, encode_check};
 pub(crate) use send_queue::{Destination, Envelope};
 pub use send_queue::{deadline_slack, response_margin};
 pub(crate) use stream::{FanOut, StreamError, read_frame};
-pub(crate) use waiters::{AttemptResult, CallFailure, Reply};

@@ -18,10 +18,10 @@ use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::calls::{AttemptResult, CallFailure, CallId, CallSlab};
 use super::in_flight::{FlushPolicy, InFlight};
 use super::request::EncodedRequest;
 use super::send_queue::{Envelope, SendQueue};
-use super::waiters::{AttemptResult, CallFailure, WaiterId, WaiterSlab};
 
 /// The size at which the writer stops adding frames to a write.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
@@ -124,7 +124,7 @@ struct MultiplexerState {
     has_responded: bool,
     /// The requests that have timed out since the node last responded, recovered or reconnected.
     timeouts: u8,
-    waiters: WaiterSlab,
+    calls: CallSlab,
     queue: SendQueue,
     in_flight: InFlight,
     /// The number of calls cancelled since the queue was last purged.
@@ -146,7 +146,7 @@ impl Multiplexer {
                 last_heard: Duration::ZERO,
                 has_responded: false,
                 timeouts: 0,
-                waiters: WaiterSlab::new(max_pending),
+                calls: CallSlab::new(max_pending),
                 queue: SendQueue::default(),
                 in_flight: InFlight::default(),
                 cancelled: 0,
@@ -181,13 +181,13 @@ impl Multiplexer {
 
     /// Returns whether no caller is waiting.
     pub(super) fn is_idle(&self) -> bool {
-        !self.state.lock().waiters.any_waiting()
+        !self.state.lock().calls.any_pending()
     }
 
     /// Returns whether any request is unanswered, even if its caller has given up.
     pub(super) fn awaits_response(&self) -> bool {
         let state = self.state.lock();
-        !state.in_flight.is_empty() || state.waiters.any_waiting()
+        !state.in_flight.is_empty() || state.calls.any_pending()
     }
 
     /// Queues a request for the writer.
@@ -200,11 +200,11 @@ impl Multiplexer {
         let deadline = envelope.deadline;
         let mut state = self.state.lock();
         state.check_accepting(filter)?;
-        let waiter = state.waiters.insert(deadline).ok_or(EnqueueError::Full)?;
+        let call = state.calls.insert(deadline).ok_or(EnqueueError::Full)?;
         match payload {
-            Payload::Check(check) => state.queue.push_check(check, waiter, envelope),
+            Payload::Check(check) => state.queue.push_check(check, call, envelope),
             Payload::Request(request) => {
-                state.queue.push_request(request.clone(), waiter, deadline);
+                state.queue.push_request(request.clone(), call, deadline);
             }
         }
 
@@ -222,17 +222,17 @@ impl Multiplexer {
 
         Ok(PendingResponse {
             multiplexer: Arc::clone(self),
-            waiter: Some(waiter),
+            call: Some(call),
         })
     }
 
-    fn cancel(&self, waiter: WaiterId) {
+    fn cancel(&self, call: CallId) {
         let mut state = self.state.lock();
-        state.waiters.remove(waiter);
+        state.calls.remove(call);
         // Purging only once cancelled calls outnumber live ones bounds the queue's memory at an
         // amortized constant cost.
         state.cancelled += 1;
-        if state.cancelled > state.waiters.len() {
+        if state.cancelled > state.calls.len() {
             state.purge_queue();
         }
     }
@@ -254,7 +254,7 @@ impl Multiplexer {
         let state = &mut *self.state.lock();
         while out.len() < MAX_WRITE_BYTES && state.can_send() {
             let id = state.in_flight.next_id();
-            let mark_sent = |waiter| state.waiters.mark_sent(waiter);
+            let mark_sent = |call| state.calls.mark_sent(call);
             if let Some(sent) = state.queue.pop_frame(now, id, out, mark_sent) {
                 state.in_flight.insert(sent);
             }
@@ -262,7 +262,7 @@ impl Multiplexer {
         state.in_flight.flush_policy()
     }
 
-    /// Drains `responses` and completes their waiters. `wakers` is an empty scratch buffer.
+    /// Drains `responses` and completes their calls. `wakers` is an empty scratch buffer.
     pub(super) fn deliver(
         &self,
         now: Duration,
@@ -275,12 +275,12 @@ impl Multiplexer {
         state.has_responded |= !responses.is_empty();
         for response in responses.drain(..) {
             let MultiplexerState {
-                in_flight, waiters, ..
+                in_flight, calls, ..
             } = &mut *state;
             if let ResponseBody::EarlyDecisions(decisions) = response.body {
-                in_flight.deliver_early(response.id, decisions, waiters, wakers);
+                in_flight.deliver_early(response.id, decisions, calls, wakers);
             } else if let Some(sent) = in_flight.remove(response.id, now) {
-                sent.deliver(response.body, waiters, wakers);
+                sent.deliver(response.body, calls, wakers);
             }
         }
 
@@ -364,7 +364,7 @@ impl Multiplexer {
                 node: state.node,
                 last_heard: state.last_heard,
             };
-            state.waiters.fail_sent(&lost, wakers);
+            state.calls.fail_sent(&lost, wakers);
             state.fail_queued(queued_failure, wakers);
         });
     }
@@ -406,7 +406,7 @@ impl Multiplexer {
     fn expire(&self, now: Duration) -> Option<Duration> {
         let mut next_scan = None;
         self.update(|state, wakers| {
-            let next_deadline = state.waiters.expire(now, wakers);
+            let next_deadline = state.calls.expire(now, wakers);
             let next_expiry = state.in_flight.expire(now);
             state.purge_queue();
             next_scan = next_deadline.into_iter().chain(next_expiry).min();
@@ -466,11 +466,11 @@ impl MultiplexerState {
     /// Drops the queued frames that no caller is waiting for.
     fn purge_queue(&mut self) {
         self.cancelled = 0;
-        self.queue.retain(|waiter| self.waiters.is_queued(waiter));
+        self.queue.retain(|call| self.calls.is_queued(call));
     }
 
     fn fail_queued(&mut self, failure: &CallFailure, wakers: &mut Vec<Waker>) {
-        self.waiters.fail_queued(failure, wakers);
+        self.calls.fail_queued(failure, wakers);
         self.queue.clear();
     }
 }
@@ -485,17 +485,17 @@ fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
 pub(crate) struct PendingResponse {
     multiplexer: Arc<Multiplexer>,
     /// `None` once resolved.
-    waiter: Option<WaiterId>,
+    call: Option<CallId>,
 }
 
 impl PendingResponse {
     /// Cancels the request if it is still queued. Otherwise it has been sent, and is returned.
     pub(crate) fn withdraw(self) -> Option<Self> {
-        let waiter = self.waiter?;
+        let call = self.call?;
         let mut state = self.multiplexer.state.lock();
-        let is_queued = state.waiters.is_queued(waiter);
+        let is_queued = state.calls.is_queued(call);
         if is_queued {
-            state.waiters.remove(waiter);
+            state.calls.remove(call);
         }
         drop(state);
         (!is_queued).then_some(self)
@@ -512,24 +512,24 @@ impl Future for PendingResponse {
     type Output = AttemptResult;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AttemptResult> {
-        let Some(waiter) = self.waiter else {
+        let Some(call) = self.call else {
             unreachable!("polled after completion");
         };
         let mut state = self.multiplexer.state.lock();
-        let outcome = ready!(state.waiters.poll(waiter, cx.waker()));
+        let outcome = ready!(state.calls.poll(call, cx.waker()));
         if let Err(CallFailure::TimedOut { .. }) = outcome {
             state.timeouts = state.timeouts.saturating_add(1);
         }
         drop(state);
-        self.waiter = None;
+        self.call = None;
         Poll::Ready(outcome)
     }
 }
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        if let Some(waiter) = self.waiter {
-            self.multiplexer.cancel(waiter);
+        if let Some(call) = self.call {
+            self.multiplexer.cancel(call);
         }
     }
 }

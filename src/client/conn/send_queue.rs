@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::batch::{CheckKind, encode_checks};
 
+use super::calls::CallId;
 use super::in_flight::{Recipients, SentRequest};
 use super::request::{EncodedRequest, MAX_BATCH_BYTES};
-use super::waiters::WaiterId;
 
 /// The maximum number of checks coalesced into one frame.
 ///
@@ -66,7 +66,7 @@ enum QueuedFrame {
     Coalesced(CoalescedBatch),
     Single {
         request: EncodedRequest,
-        waiter: WaiterId,
+        call: CallId,
         deadline: Duration,
     },
 }
@@ -80,19 +80,19 @@ pub(super) struct SendQueue {
 impl SendQueue {
     /// Adds an encoded check to a compatible frame. It never overtakes a request added with
     /// [`SendQueue::push_request`], so a check issued after a refund sees that refund.
-    pub(super) fn push_check(&mut self, check: &[u8], waiter: WaiterId, envelope: Envelope) {
+    pub(super) fn push_check(&mut self, check: &[u8], call: CallId, envelope: Envelope) {
         for frame in self.frames.iter_mut().rev().take(MAX_OPEN_FRAMES) {
             let QueuedFrame::Coalesced(batch) = frame else {
                 break;
             };
             if batch.accepts(check, envelope) {
-                batch.push(check, waiter, envelope.deadline);
+                batch.push(check, call, envelope.deadline);
                 return;
             }
         }
         let mut batch = self.spare.pop().unwrap_or_default();
         batch.reset(envelope);
-        batch.push(check, waiter, envelope.deadline);
+        batch.push(check, call, envelope.deadline);
         self.frames.push_back(QueuedFrame::Coalesced(batch));
     }
 
@@ -100,12 +100,12 @@ impl SendQueue {
     pub(super) fn push_request(
         &mut self,
         request: EncodedRequest,
-        waiter: WaiterId,
+        call: CallId,
         deadline: Duration,
     ) {
         self.frames.push_back(QueuedFrame::Single {
             request,
-            waiter,
+            call,
             deadline,
         });
     }
@@ -134,36 +134,36 @@ impl SendQueue {
         now: Duration,
         id: u64,
         out: &mut Vec<u8>,
-        mut should_send: impl FnMut(WaiterId) -> bool,
+        mut should_send: impl FnMut(CallId) -> bool,
     ) -> Option<SentRequest> {
         match self.frames.pop_front()? {
             QueuedFrame::Single {
                 request,
-                waiter,
+                call,
                 deadline,
             } => {
-                if !should_send(waiter) {
+                if !should_send(call) {
                     return None;
                 }
                 write_frame(out, id, remaining_ms(deadline, now), |out| {
                     out.extend_from_slice(request.body());
                 });
                 Some(SentRequest {
-                    recipients: Recipients::Single(waiter),
+                    recipients: Recipients::Single(call),
                     checks: request.checks(),
                     sent_at: now,
                     deadline,
                 })
             }
             QueuedFrame::Coalesced(mut batch) => {
-                let waiters = batch.compact(should_send);
-                let checks = waiters.len();
+                let calls = batch.compact(should_send);
+                let checks = calls.len();
                 let sent = (checks > 0).then(|| {
                     write_frame(out, id, remaining_ms(batch.deadline, now), |out| {
                         encode_checks(CheckKind::Check, checks, &batch.bytes, out);
                     });
                     SentRequest {
-                        recipients: Recipients::PerCheck(waiters),
+                        recipients: Recipients::PerCheck(calls),
                         checks,
                         sent_at: now,
                         deadline: batch.deadline,
@@ -177,11 +177,11 @@ impl SendQueue {
         }
     }
 
-    /// Drops the frames that have no waiter for which `is_live` is true.
-    pub(super) fn retain(&mut self, is_live: impl Fn(WaiterId) -> bool) {
+    /// Drops the frames that have no call for which `is_live` is true.
+    pub(super) fn retain(&mut self, is_live: impl Fn(CallId) -> bool) {
         self.frames.retain(|frame| match frame {
             QueuedFrame::Coalesced(batch) => batch.members.iter().any(|(id, _)| is_live(*id)),
-            QueuedFrame::Single { waiter, .. } => is_live(*waiter),
+            QueuedFrame::Single { call, .. } => is_live(*call),
         });
     }
 
@@ -195,8 +195,8 @@ impl SendQueue {
 struct CoalescedBatch {
     /// The encoded checks, concatenated.
     bytes: Vec<u8>,
-    /// The waiter of each check, and the offset in `bytes` at which the check ends.
-    members: Vec<(WaiterId, usize)>,
+    /// The call of each check, and the offset in `bytes` at which the check ends.
+    members: Vec<(CallId, usize)>,
     destination: Destination,
     first_deadline: Duration,
     /// How far other deadlines may differ from `first_deadline`.
@@ -223,25 +223,25 @@ impl CoalescedBatch {
             && self.first_deadline.abs_diff(envelope.deadline) <= self.slack
     }
 
-    fn push(&mut self, check: &[u8], waiter: WaiterId, deadline: Duration) {
+    fn push(&mut self, check: &[u8], call: CallId, deadline: Duration) {
         self.bytes.extend_from_slice(check);
-        self.members.push((waiter, self.bytes.len()));
+        self.members.push((call, self.bytes.len()));
         self.deadline = self.deadline.max(deadline);
     }
 
-    /// Removes the bytes of the checks for which `keep` is false, and returns the other waiters.
-    fn compact(&mut self, mut keep: impl FnMut(WaiterId) -> bool) -> Vec<WaiterId> {
+    /// Removes the bytes of the checks for which `keep` is false, and returns the other calls.
+    fn compact(&mut self, mut keep: impl FnMut(CallId) -> bool) -> Vec<CallId> {
         let mut kept = Vec::with_capacity(self.members.len());
         let mut start = 0;
         let mut kept_bytes = 0;
-        for &(waiter, end) in &self.members {
-            if keep(waiter) {
+        for &(call, end) in &self.members {
+            if keep(call) {
                 // Close the gap that the removed checks have left.
                 if kept_bytes != start {
                     self.bytes.copy_within(start..end, kept_bytes);
                 }
                 kept_bytes += end - start;
-                kept.push(waiter);
+                kept.push(call);
             }
             start = end;
         }
@@ -281,8 +281,8 @@ mod tests {
     use ratelimit_core::protocol::frame;
     use ratelimit_core::protocol::frame::FrameBuffer;
 
+    use super::super::calls::CallSlab;
     use super::super::request::{MAX_CHECK_BYTES, encode_check};
-    use super::super::waiters::WaiterSlab;
     use super::*;
 
     const NOW: Duration = Duration::from_millis(100);
@@ -295,35 +295,35 @@ mod tests {
 
     struct Fixture {
         queue: SendQueue,
-        waiters: WaiterSlab,
+        calls: CallSlab,
     }
 
     impl Fixture {
         fn new() -> Self {
             Self {
                 queue: SendQueue::default(),
-                waiters: WaiterSlab::new(usize::MAX),
+                calls: CallSlab::new(usize::MAX),
             }
         }
 
-        fn push_check(&mut self, key: &str, cost: u64, envelope: Envelope) -> WaiterId {
-            let waiter = self.waiters.insert(envelope.deadline).unwrap();
+        fn push_check(&mut self, key: &str, cost: u64, envelope: Envelope) -> CallId {
+            let call = self.calls.insert(envelope.deadline).unwrap();
             let mut buffer = [0; MAX_CHECK_BYTES];
             let check = encode_check(&CheckRequest::named("api", key, cost), &mut buffer);
-            self.queue.push_check(check.unwrap(), waiter, envelope);
-            waiter
+            self.queue.push_check(check.unwrap(), call, envelope);
+            call
         }
 
         fn push_request(&mut self, request: EncodedRequest) {
-            let waiter = self.waiters.insert(DEADLINE).unwrap();
-            self.queue.push_request(request, waiter, DEADLINE);
+            let call = self.calls.insert(DEADLINE).unwrap();
+            self.queue.push_request(request, call, DEADLINE);
         }
 
         fn pop_all(&mut self) -> (FrameBuffer, Vec<SentRequest>) {
             let mut out = Vec::new();
             let mut sent = Vec::new();
             while self.queue.next_frame_checks().is_some() {
-                let should_send = |waiter| self.waiters.mark_sent(waiter);
+                let should_send = |call| self.calls.mark_sent(call);
                 sent.extend(self.queue.pop_frame(NOW, 1, &mut out, should_send));
             }
             let mut frames = FrameBuffer::default();
@@ -467,11 +467,11 @@ mod tests {
             let mut fixture = Fixture::new();
             let mut expected = Vec::new();
             for (key, cost, cancelled) in checks {
-                let waiter = fixture.push_check(&key, cost, ENVELOPE);
+                let call = fixture.push_check(&key, cost, ENVELOPE);
                 if cancelled {
-                    fixture.waiters.remove(waiter);
+                    fixture.calls.remove(call);
                 } else {
-                    expected.push((waiter, key, cost));
+                    expected.push((call, key, cost));
                 }
             }
             let (mut frames, sent) = fixture.pop_all();
@@ -479,11 +479,11 @@ mod tests {
             for sent in sent {
                 let request: Request<'_> = frame::decode(frames.take().unwrap().unwrap()).unwrap();
                 let RequestBody::Check(checks) = request.body else { panic!("{request:?}") };
-                let Recipients::PerCheck(waiters) = sent.recipients else { panic!("{sent:?}") };
+                let Recipients::PerCheck(calls) = sent.recipients else { panic!("{sent:?}") };
                 prop_assert_eq!(checks.len(), sent.checks);
-                prop_assert_eq!(checks.len(), waiters.len());
-                for (check, waiter) in checks.into_iter().zip(waiters) {
-                    actual.push((waiter, check.target.key.to_owned(), check.cost));
+                prop_assert_eq!(checks.len(), calls.len());
+                for (check, call) in checks.into_iter().zip(calls) {
+                    actual.push((call, check.target.key.to_owned(), check.cost));
                 }
             }
             prop_assert_eq!(actual, expected);

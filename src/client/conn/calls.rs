@@ -1,6 +1,6 @@
 //! The callers that are waiting for a response on one connection.
 //!
-//! Waiter ids are generational, so a late response cannot reach a caller that reuses the slot.
+//! Call ids are generational, so a late response cannot reach a caller that reuses the slot.
 //! Methods return wakers instead of calling them, so that waking happens outside the lock.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use ratelimit_core::types::NodeId;
 use slotmap::SlotMap;
 
 slotmap::new_key_type! {
-    pub(super) struct WaiterId;
+    pub(super) struct CallId;
 }
 
 /// The result of sending a request once.
@@ -68,33 +68,33 @@ impl CallFailure {
 }
 
 #[derive(Debug)]
-enum WaiterStage {
+enum CallStage {
     Queued,
     Sent,
     Completed(AttemptResult),
 }
 
 #[derive(Debug)]
-struct Waiter {
+struct Call {
     deadline: Duration,
-    stage: WaiterStage,
+    stage: CallStage,
     waker: Option<Waker>,
 }
 
-impl Waiter {
-    const fn is_waiting(&self) -> bool {
-        matches!(self.stage, WaiterStage::Queued | WaiterStage::Sent)
+impl Call {
+    const fn is_pending(&self) -> bool {
+        matches!(self.stage, CallStage::Queued | CallStage::Sent)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct WaiterSlab {
-    slab: SlotMap<WaiterId, Waiter>,
+pub(super) struct CallSlab {
+    slab: SlotMap<CallId, Call>,
     capacity: usize,
 }
 
-impl WaiterSlab {
-    /// Creates a slab for at most `capacity` waiters. Memory is allocated on demand.
+impl CallSlab {
+    /// Creates a slab for at most `capacity` calls. Memory is allocated on demand.
     pub(super) fn new(capacity: usize) -> Self {
         Self {
             slab: SlotMap::with_key(),
@@ -107,104 +107,104 @@ impl WaiterSlab {
     }
 
     /// Returns whether any request is still queued or awaiting its response.
-    pub(super) fn any_waiting(&self) -> bool {
-        self.slab.values().any(Waiter::is_waiting)
+    pub(super) fn any_pending(&self) -> bool {
+        self.slab.values().any(Call::is_pending)
     }
 
-    pub(super) fn is_queued(&self, id: WaiterId) -> bool {
-        let waiter = self.slab.get(id);
-        waiter.is_some_and(|waiter| matches!(waiter.stage, WaiterStage::Queued))
+    pub(super) fn is_queued(&self, id: CallId) -> bool {
+        let call = self.slab.get(id);
+        call.is_some_and(|call| matches!(call.stage, CallStage::Queued))
     }
 
     /// Registers the caller of a queued request, or returns `None` if the slab is full.
-    pub(super) fn insert(&mut self, deadline: Duration) -> Option<WaiterId> {
+    pub(super) fn insert(&mut self, deadline: Duration) -> Option<CallId> {
         (self.slab.len() < self.capacity).then(|| {
-            self.slab.insert(Waiter {
+            self.slab.insert(Call {
                 deadline,
-                stage: WaiterStage::Queued,
+                stage: CallStage::Queued,
                 waker: None,
             })
         })
     }
 
-    /// Removes a waiter whose caller has gone away.
-    pub(super) fn remove(&mut self, id: WaiterId) {
+    /// Removes a call whose caller has gone away.
+    pub(super) fn remove(&mut self, id: CallId) {
         self.slab.remove(id);
     }
 
     /// Marks the request as sent. Returns `false` if it must not be sent, because the caller has
     /// gone away or has already been given an outcome.
-    pub(super) fn mark_sent(&mut self, id: WaiterId) -> bool {
+    pub(super) fn mark_sent(&mut self, id: CallId) -> bool {
         match self.slab.get_mut(id) {
-            Some(waiter) if matches!(waiter.stage, WaiterStage::Queued) => {
-                waiter.stage = WaiterStage::Sent;
+            Some(call) if matches!(call.stage, CallStage::Queued) => {
+                call.stage = CallStage::Sent;
                 true
             }
             _ => false,
         }
     }
 
-    /// Stores the outcome, unless the waiter is gone or already has one.
-    pub(super) fn complete(&mut self, id: WaiterId, outcome: AttemptResult) -> Option<Waker> {
-        let waiter = self.slab.get_mut(id).filter(|waiter| waiter.is_waiting())?;
-        waiter.stage = WaiterStage::Completed(outcome);
-        waiter.waker.take()
+    /// Stores the outcome, unless the call is gone or already has one.
+    pub(super) fn complete(&mut self, id: CallId, outcome: AttemptResult) -> Option<Waker> {
+        let call = self.slab.get_mut(id).filter(|call| call.is_pending())?;
+        call.stage = CallStage::Completed(outcome);
+        call.waker.take()
     }
 
     /// Takes the outcome and frees the slot, or registers `waker` if there is no outcome yet.
     ///
     /// # Panics
     /// If the outcome has already been taken.
-    pub(super) fn poll(&mut self, id: WaiterId, waker: &Waker) -> Poll<AttemptResult> {
-        let waiter = &mut self.slab[id];
-        if waiter.is_waiting() {
-            match &mut waiter.waker {
+    pub(super) fn poll(&mut self, id: CallId, waker: &Waker) -> Poll<AttemptResult> {
+        let call = &mut self.slab[id];
+        if call.is_pending() {
+            match &mut call.waker {
                 Some(registered) => registered.clone_from(waker),
-                None => waiter.waker = Some(waker.clone()),
+                None => call.waker = Some(waker.clone()),
             }
             return Poll::Pending;
         }
-        match self.slab.remove(id).map(|waiter| waiter.stage) {
-            Some(WaiterStage::Completed(outcome)) => Poll::Ready(outcome),
-            _ => unreachable!("the waiter exists and is not waiting"),
+        match self.slab.remove(id).map(|call| call.stage) {
+            Some(CallStage::Completed(outcome)) => Poll::Ready(outcome),
+            _ => unreachable!("the call exists and is not waiting"),
         }
     }
 
-    /// Times out the waiters whose deadline has passed, and returns the next deadline.
+    /// Times out the calls whose deadline has passed, and returns the next deadline.
     pub(super) fn expire(&mut self, now: Duration, wakers: &mut Vec<Waker>) -> Option<Duration> {
-        self.fail_where(wakers, |waiter| {
-            let sent = matches!(waiter.stage, WaiterStage::Sent);
-            (waiter.deadline <= now).then_some(CallFailure::TimedOut { sent })
+        self.fail_where(wakers, |call| {
+            let sent = matches!(call.stage, CallStage::Sent);
+            (call.deadline <= now).then_some(CallFailure::TimedOut { sent })
         });
-        let waiting = self.slab.values().filter(|waiter| waiter.is_waiting());
-        waiting.map(|waiter| waiter.deadline).min()
+        let waiting = self.slab.values().filter(|call| call.is_pending());
+        waiting.map(|call| call.deadline).min()
     }
 
     /// Fails every request that has not been sent yet.
     pub(super) fn fail_queued(&mut self, failure: &CallFailure, wakers: &mut Vec<Waker>) {
-        self.fail_where(wakers, |waiter| {
-            matches!(waiter.stage, WaiterStage::Queued).then(|| failure.clone())
+        self.fail_where(wakers, |call| {
+            matches!(call.stage, CallStage::Queued).then(|| failure.clone())
         });
     }
 
     /// Fails every request that is awaiting its response.
     pub(super) fn fail_sent(&mut self, failure: &CallFailure, wakers: &mut Vec<Waker>) {
-        self.fail_where(wakers, |waiter| {
-            matches!(waiter.stage, WaiterStage::Sent).then(|| failure.clone())
+        self.fail_where(wakers, |call| {
+            matches!(call.stage, CallStage::Sent).then(|| failure.clone())
         });
     }
 
     fn fail_where(
         &mut self,
         wakers: &mut Vec<Waker>,
-        failure_of: impl Fn(&Waiter) -> Option<CallFailure>,
+        failure_of: impl Fn(&Call) -> Option<CallFailure>,
     ) {
-        for waiter in self.slab.values_mut() {
-            if waiter.is_waiting()
-                && let Some(failure) = failure_of(waiter)
+        for call in self.slab.values_mut() {
+            if call.is_pending()
+                && let Some(failure) = failure_of(call)
             {
-                waiter.stage = WaiterStage::Completed(Err(failure));
-                wakers.extend(waiter.waker.take());
+                call.stage = CallStage::Completed(Err(failure));
+                wakers.extend(call.waker.take());
             }
         }
     }
@@ -236,80 +236,80 @@ mod tests {
         }
     }
 
-    fn outcome(waiters: &mut WaiterSlab, id: WaiterId) -> Option<AttemptResult> {
-        match waiters.poll(id, Waker::noop()) {
+    fn outcome(calls: &mut CallSlab, id: CallId) -> Option<AttemptResult> {
+        match calls.poll(id, Waker::noop()) {
             Poll::Ready(outcome) => Some(outcome),
             Poll::Pending => None,
         }
     }
 
-    fn failure(waiters: &mut WaiterSlab, id: WaiterId) -> CallFailure {
-        outcome(waiters, id).unwrap().unwrap_err()
+    fn failure(calls: &mut CallSlab, id: CallId) -> CallFailure {
+        outcome(calls, id).unwrap().unwrap_err()
     }
 
     #[test]
     fn a_response_wakes_the_caller_once_and_frees_the_slot() {
         let counter = Arc::new(WakeCounter::default());
-        let mut waiters = WaiterSlab::new(1);
-        let id = waiters.insert(SOON).unwrap();
-        assert!(waiters.poll(id, &Arc::clone(&counter).into()).is_pending());
-        assert!(waiters.mark_sent(id));
-        waiters.complete(id, DONE).unwrap().wake();
-        assert!(waiters.complete(id, Err(LOST)).is_none());
+        let mut calls = CallSlab::new(1);
+        let id = calls.insert(SOON).unwrap();
+        assert!(calls.poll(id, &Arc::clone(&counter).into()).is_pending());
+        assert!(calls.mark_sent(id));
+        calls.complete(id, DONE).unwrap().wake();
+        assert!(calls.complete(id, Err(LOST)).is_none());
         assert_eq!(counter.0.load(Ordering::Relaxed), 1);
-        assert!(outcome(&mut waiters, id).unwrap().is_ok());
-        assert!(waiters.insert(SOON).is_some());
+        assert!(outcome(&mut calls, id).unwrap().is_ok());
+        assert!(calls.insert(SOON).is_some());
     }
 
     #[test]
     fn a_full_slab_rejects_callers_until_one_is_removed() {
-        let mut waiters = WaiterSlab::new(2);
-        let first = waiters.insert(SOON).unwrap();
-        waiters.insert(SOON).unwrap();
-        assert!(waiters.insert(SOON).is_none());
-        waiters.remove(first);
-        waiters.remove(first);
-        assert!(waiters.insert(SOON).is_some());
-        assert!(waiters.insert(SOON).is_none());
+        let mut calls = CallSlab::new(2);
+        let first = calls.insert(SOON).unwrap();
+        calls.insert(SOON).unwrap();
+        assert!(calls.insert(SOON).is_none());
+        calls.remove(first);
+        calls.remove(first);
+        assert!(calls.insert(SOON).is_some());
+        assert!(calls.insert(SOON).is_none());
     }
 
     #[test]
     fn a_late_response_does_not_reach_the_next_user_of_the_slot() {
-        let mut waiters = WaiterSlab::new(1);
-        let removed = waiters.insert(SOON).unwrap();
-        waiters.mark_sent(removed);
-        waiters.remove(removed);
-        let current = waiters.insert(SOON).unwrap();
-        assert!(waiters.complete(removed, DONE).is_none());
-        assert!(!waiters.mark_sent(removed));
-        assert!(outcome(&mut waiters, current).is_none());
+        let mut calls = CallSlab::new(1);
+        let removed = calls.insert(SOON).unwrap();
+        calls.mark_sent(removed);
+        calls.remove(removed);
+        let current = calls.insert(SOON).unwrap();
+        assert!(calls.complete(removed, DONE).is_none());
+        assert!(!calls.mark_sent(removed));
+        assert!(outcome(&mut calls, current).is_none());
     }
 
     #[test]
     fn a_timeout_reports_whether_the_request_was_sent() {
-        let mut waiters = WaiterSlab::new(4);
-        let [queued, sent, later] = [SOON, SOON, LATER].map(|at| waiters.insert(at).unwrap());
-        waiters.mark_sent(sent);
-        assert_eq!(waiters.expire(SOON, &mut Vec::new()), Some(LATER));
+        let mut calls = CallSlab::new(4);
+        let [queued, sent, later] = [SOON, SOON, LATER].map(|at| calls.insert(at).unwrap());
+        calls.mark_sent(sent);
+        assert_eq!(calls.expire(SOON, &mut Vec::new()), Some(LATER));
         for (id, expected) in [(queued, false), (sent, true)] {
-            let failure = failure(&mut waiters, id);
+            let failure = failure(&mut calls, id);
             assert!(matches!(failure, CallFailure::TimedOut { sent } if sent == expected));
         }
-        assert!(outcome(&mut waiters, later).is_none());
-        assert_eq!(waiters.expire(LATER, &mut Vec::new()), None);
+        assert!(outcome(&mut calls, later).is_none());
+        assert_eq!(calls.expire(LATER, &mut Vec::new()), None);
     }
 
     #[test]
     fn sent_and_queued_requests_fail_separately() {
-        let mut waiters = WaiterSlab::new(2);
-        let [queued, sent] = [(); 2].map(|()| waiters.insert(SOON).unwrap());
-        waiters.mark_sent(sent);
-        waiters.fail_sent(&LOST, &mut Vec::new());
-        let lost = failure(&mut waiters, sent);
+        let mut calls = CallSlab::new(2);
+        let [queued, sent] = [(); 2].map(|()| calls.insert(SOON).unwrap());
+        calls.mark_sent(sent);
+        calls.fail_sent(&LOST, &mut Vec::new());
+        let lost = failure(&mut calls, sent);
         assert!(matches!(lost, CallFailure::ConnectionLost { .. }));
-        assert!(outcome(&mut waiters, queued).is_none());
-        waiters.fail_queued(&CallFailure::NotSent, &mut Vec::new());
-        let unsent = failure(&mut waiters, queued);
+        assert!(outcome(&mut calls, queued).is_none());
+        calls.fail_queued(&CallFailure::NotSent, &mut Vec::new());
+        let unsent = failure(&mut calls, queued);
         assert!(matches!(unsent, CallFailure::NotSent));
     }
 
@@ -334,30 +334,30 @@ mod tests {
     }
 
     proptest! {
-        /// The model records `(id, present, completed)` for every waiter ever inserted.
+        /// The model records `(id, present, completed)` for every call ever inserted.
         #[test]
         fn callers_get_their_own_outcome_and_the_capacity_holds(steps in steps()) {
             const CAPACITY: usize = 5;
-            let mut waiters = WaiterSlab::new(CAPACITY);
-            let mut model: Vec<(WaiterId, bool, bool)> = Vec::new();
+            let mut calls = CallSlab::new(CAPACITY);
+            let mut model: Vec<(CallId, bool, bool)> = Vec::new();
             for step in steps {
                 match step {
                     Step::Insert => {
                         let present = model.iter().filter(|(_, present, _)| *present).count();
-                        let inserted = waiters.insert(SOON);
+                        let inserted = calls.insert(SOON);
                         prop_assert_eq!(inserted.is_some(), present < CAPACITY);
                         model.extend(inserted.map(|id| (id, true, false)));
                     }
                     Step::Send(n) => if let Some((id, present, completed)) = model.get(n) {
-                        prop_assert!(!waiters.mark_sent(*id) || (*present && !*completed));
+                        prop_assert!(!calls.mark_sent(*id) || (*present && !*completed));
                     },
                     Step::Complete(n) => if let Some((id, present, completed)) = model.get_mut(n) {
                         let body = ResponseBody::Refunded { permits: n as u64 };
-                        waiters.complete(*id, Ok(Reply::Body(body)));
+                        calls.complete(*id, Ok(Reply::Body(body)));
                         *completed |= *present;
                     },
                     Step::Poll(n) => if let Some((id, present @ true, completed)) = model.get_mut(n) {
-                        let outcome = outcome(&mut waiters, *id);
+                        let outcome = outcome(&mut calls, *id);
                         prop_assert_eq!(outcome.is_some(), *completed);
                         if let Some(outcome) = outcome {
                             let own = ResponseBody::Refunded { permits: n as u64 };
@@ -366,7 +366,7 @@ mod tests {
                         }
                     },
                     Step::Remove(n) => if let Some((id, present, _)) = model.get_mut(n) {
-                        waiters.remove(*id);
+                        calls.remove(*id);
                         *present = false;
                     },
                 }
