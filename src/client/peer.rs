@@ -154,6 +154,8 @@ impl PeerClient {
     /// Once `moved` resolves, the request is withdrawn if it has not been sent. A sent request gets
     /// a short grace period, unless the peer is unresponsive. Cancel safe: dropping the future
     /// withdraws an unsent request. `load` is the caller's, as for [`PeerBacklog::try_acquire`].
+    ///
+    /// A waiter needs no room in the backlog, and its wait comes on top of `timeout`.
     pub async fn request(
         &self,
         request: &EncodedRequest,
@@ -161,10 +163,10 @@ impl PeerClient {
         timeout: Duration,
         moved: impl Future<Output = ()>,
     ) -> Result<ResponseBody, ForwardError> {
-        let _permit = self
-            .backlog
-            .try_acquire(request.checks(), load)
-            .ok_or_else(|| self.queue_full())?;
+        let permit = self.backlog.try_acquire(request.checks(), load);
+        if permit.is_none() && request.wait().is_none() {
+            return Err(self.queue_full());
+        }
         let now = self.clock.now();
         let envelope = Envelope {
             destination: Destination::Owner,

@@ -77,6 +77,8 @@ enum CallStage {
 #[derive(Debug)]
 struct Call {
     deadline: Duration,
+    /// Set for a waiter. It extends the deadline once the request is sent.
+    wait: Option<Duration>,
     stage: CallStage,
     waker: Option<Waker>,
 }
@@ -91,6 +93,8 @@ impl Call {
 pub(super) struct CallSlab {
     slab: SlotMap<CallId, Call>,
     capacity: usize,
+    /// The calls in `slab` that are waiters, and so do not count towards `capacity`.
+    waiters: usize,
 }
 
 impl CallSlab {
@@ -99,6 +103,7 @@ impl CallSlab {
         Self {
             slab: SlotMap::with_key(),
             capacity,
+            waiters: 0,
         }
     }
 
@@ -111,6 +116,13 @@ impl CallSlab {
         self.slab.values().any(Call::is_pending)
     }
 
+    /// Like [`CallSlab::any_pending`], but ignores waiters.
+    pub(super) fn any_pending_except_waiters(&self) -> bool {
+        self.slab
+            .values()
+            .any(|call| call.is_pending() && call.wait.is_none())
+    }
+
     pub(super) fn is_queued(&self, id: CallId) -> bool {
         let call = self.slab.get(id);
         call.is_some_and(|call| matches!(call.stage, CallStage::Queued))
@@ -118,18 +130,37 @@ impl CallSlab {
 
     /// Registers the caller of a queued request, or returns `None` if the slab is full.
     pub(super) fn insert(&mut self, deadline: Duration) -> Option<CallId> {
-        (self.slab.len() < self.capacity).then(|| {
+        (self.slab.len() - self.waiters < self.capacity).then(|| {
             self.slab.insert(Call {
                 deadline,
+                wait: None,
                 stage: CallStage::Queued,
                 waker: None,
             })
         })
     }
 
+    /// Registers the caller of a queued waiter, which must be sent by `deadline` and answered
+    /// `wait` after that.
+    pub(super) fn insert_waiter(&mut self, deadline: Duration, wait: Duration) -> CallId {
+        self.waiters += 1;
+        self.slab.insert(Call {
+            deadline,
+            wait: Some(wait),
+            stage: CallStage::Queued,
+            waker: None,
+        })
+    }
+
     /// Removes a call whose caller has gone away.
     pub(super) fn remove(&mut self, id: CallId) {
-        self.slab.remove(id);
+        self.take(id);
+    }
+
+    fn take(&mut self, id: CallId) -> Option<Call> {
+        let call = self.slab.remove(id)?;
+        self.waiters -= usize::from(call.wait.is_some());
+        Some(call)
     }
 
     /// Marks the request as sent. Returns `false` if it must not be sent, because the caller has
@@ -138,6 +169,9 @@ impl CallSlab {
         match self.slab.get_mut(id) {
             Some(call) if matches!(call.stage, CallStage::Queued) => {
                 call.stage = CallStage::Sent;
+                if let Some(wait) = call.wait {
+                    call.deadline = call.deadline.saturating_add(wait);
+                }
                 true
             }
             _ => false,
@@ -164,7 +198,7 @@ impl CallSlab {
             }
             return Poll::Pending;
         }
-        match self.slab.remove(id).map(|call| call.stage) {
+        match self.take(id).map(|call| call.stage) {
             Some(CallStage::Completed(outcome)) => Poll::Ready(outcome),
             _ => unreachable!("the call exists and is not waiting"),
         }

@@ -20,6 +20,8 @@ pub(super) enum Recipients {
     PerCheck(Vec<CallId>),
     /// One call for the whole response.
     Single(CallId),
+    /// The same, for a request that waits for its turn.
+    Waiter(CallId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,10 +42,12 @@ impl SentRequest {
     pub(super) fn deliver(self, body: ResponseBody, calls: &mut CallSlab, wakers: &mut Vec<Waker>) {
         let mut complete = |id, outcome| wakers.extend(calls.complete(id, outcome));
         match (self.recipients, body) {
-            (Recipients::Single(id), ResponseBody::Failed(error)) => {
+            (Recipients::Single(id) | Recipients::Waiter(id), ResponseBody::Failed(error)) => {
                 complete(id, Err(CallFailure::Refused(error)));
             }
-            (Recipients::Single(id), body) => complete(id, Ok(Reply::Body(body))),
+            (Recipients::Single(id) | Recipients::Waiter(id), body) => {
+                complete(id, Ok(Reply::Body(body)))
+            }
             (Recipients::PerCheck(ids), ResponseBody::Decisions(results))
                 if ids.len() == results.len() =>
             {
@@ -87,6 +91,11 @@ pub(super) struct InFlight {
     requests: BTreeMap<u64, SentRequest>,
     /// The sum of [`SentRequest::checks`] over `requests`.
     checks: usize,
+    /// Kept apart from `requests`, because they say nothing about the node's load or latency. They
+    /// stay until they are answered or abandoned.
+    waiters: BTreeMap<u64, SentRequest>,
+    /// The request id of each of the `waiters`.
+    waiter_ids: BTreeMap<CallId, u64>,
     last_id: u64,
     latency: LatencyEstimator,
 }
@@ -96,24 +105,53 @@ impl InFlight {
         self.last_id + 1
     }
 
+    /// Uses up an id for a request whose response is to be ignored.
+    pub(super) const fn take_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
     pub(super) const fn checks(&self) -> usize {
         self.checks
     }
 
+    /// Returns whether nothing is outstanding, apart from waiters.
     pub(super) fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }
 
     /// Records a request that was sent with [`InFlight::next_id`].
     pub(super) fn insert(&mut self, request: SentRequest) {
-        self.last_id += 1;
-        self.checks += request.checks;
-        self.requests.insert(self.last_id, request);
+        let id = self.take_id();
+        if let Recipients::Waiter(call) = request.recipients {
+            self.waiter_ids.insert(call, id);
+            self.waiters.insert(id, request);
+        } else {
+            self.checks += request.checks;
+            self.requests.insert(id, request);
+        }
+    }
+
+    /// Forgets `call` and returns its request id, if it is an outstanding waiter.
+    pub(super) fn abandon(&mut self, call: CallId) -> Option<u64> {
+        let id = self.waiter_ids.remove(&call)?;
+        self.waiters.remove(&id);
+        Some(id)
+    }
+
+    fn remove_waiter(&mut self, id: u64) -> Option<SentRequest> {
+        let waiter = self.waiters.remove(&id)?;
+        if let Recipients::Waiter(call) = waiter.recipients {
+            self.waiter_ids.remove(&call);
+        }
+        Some(waiter)
     }
 
     /// Removes the request whose response arrived at `now`.
     pub(super) fn remove(&mut self, id: u64, now: Duration) -> Option<SentRequest> {
-        let request = self.requests.remove(&id)?;
+        let Some(request) = self.requests.remove(&id) else {
+            return self.remove_waiter(id);
+        };
         self.latency.record(now.saturating_sub(request.sent_at));
         self.checks -= request.checks;
         Some(request)

@@ -6,6 +6,9 @@
 //! everything queued in one write and records it as [`in_flight`]; the reader task completes the
 //! calls. There is no task or channel per call.
 //!
+//! A waiter (`RequestBody::Wait`) may go unanswered for hours, so it takes none of the capacity of
+//! other calls: the node bounds its waiters. If its caller goes away, the node is told to drop it.
+//!
 //! A [`ManagedConnection`] runs these tasks, detects a dead node and reconnects with a [`Dialer`].
 
 mod calls;

@@ -13,7 +13,8 @@ use std::time::Duration;
 use crossbeam::atomic::AtomicCell;
 use parking_lot::Mutex;
 use ratelimit_core::api::{ConnectError, Error, Stopwatch};
-use ratelimit_core::protocol::client::{Response, ResponseBody};
+use ratelimit_core::protocol::client::{Request, RequestBody, Response, ResponseBody};
+use ratelimit_core::protocol::frame;
 use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -102,6 +103,15 @@ pub(crate) enum Payload<'a> {
     Request(&'a EncodedRequest),
 }
 
+impl Payload<'_> {
+    const fn wait(self) -> Option<Duration> {
+        match self {
+            Self::Check(_) => None,
+            Self::Request(request) => request.wait(),
+        }
+    }
+}
+
 /// Multiplexes the requests of many callers onto one stream.
 pub(crate) struct Multiplexer {
     state: Mutex<MultiplexerState>,
@@ -127,6 +137,8 @@ struct MultiplexerState {
     calls: CallSlab,
     queue: SendQueue,
     in_flight: InFlight,
+    /// The request ids of the waiters that the node has yet to be told to drop.
+    abandoned: Vec<u64>,
     /// The number of calls cancelled since the queue was last purged.
     cancelled: usize,
     writer: Option<Waker>,
@@ -149,6 +161,7 @@ impl Multiplexer {
                 calls: CallSlab::new(max_pending),
                 queue: SendQueue::default(),
                 in_flight: InFlight::default(),
+                abandoned: Vec::new(),
                 cancelled: 0,
                 writer: None,
                 flush_policy: FlushPolicy::Immediate,
@@ -179,9 +192,15 @@ impl Multiplexer {
             && self.state.lock().timeouts >= TIMEOUTS_TO_OPEN_BREAKER
     }
 
-    /// Returns whether no caller is waiting.
+    /// Returns whether no call is pending. A draining connection disregards its waiters, which
+    /// could keep it open for hours.
     pub(super) fn is_idle(&self) -> bool {
-        !self.state.lock().calls.any_pending()
+        let state = self.state.lock();
+        if state.draining {
+            !state.calls.any_pending_except_waiters()
+        } else {
+            !state.calls.any_pending()
+        }
     }
 
     /// Returns whether any request is unanswered, even if its caller has given up.
@@ -200,7 +219,10 @@ impl Multiplexer {
         let deadline = envelope.deadline;
         let mut state = self.state.lock();
         state.check_accepting(filter)?;
-        let call = state.calls.insert(deadline).ok_or(EnqueueError::Full)?;
+        let call = match payload.wait() {
+            Some(wait) => state.calls.insert_waiter(deadline, wait),
+            None => state.calls.insert(deadline).ok_or(EnqueueError::Full)?,
+        };
         match payload {
             Payload::Check(check) => state.queue.push_check(check, call, envelope),
             Payload::Request(request) => {
@@ -235,6 +257,13 @@ impl Multiplexer {
         if state.cancelled > state.calls.len() {
             state.purge_queue();
         }
+
+        if let Some(request) = state.in_flight.abandon(call) {
+            state.abandoned.push(request);
+            let writer = state.take_ready_writer();
+            drop(state);
+            wake_all(writer);
+        }
     }
 
     /// Resolves when the writer has something to send under `policy`.
@@ -252,6 +281,16 @@ impl Multiplexer {
     /// the next write.
     pub(super) fn take_frames(&self, now: Duration, out: &mut Vec<u8>) -> FlushPolicy {
         let state = &mut *self.state.lock();
+        // These go first, so that a waiter is not granted after the rollback that follows it.
+        for request in state.abandoned.drain(..) {
+            let abandon = Request {
+                id: state.in_flight.take_id(),
+                deadline_ms: u32::MAX,
+                body: RequestBody::Abandon { request },
+            };
+            frame::encode(&abandon, out).expect("a few integers fit a frame");
+        }
+
         while out.len() < MAX_WRITE_BYTES && state.can_send() {
             let id = state.in_flight.next_id();
             let mark_sent = |call| state.calls.mark_sent(call);
@@ -360,6 +399,7 @@ impl Multiplexer {
             state.link = link;
             state.writer = None;
             state.in_flight.clear();
+            state.abandoned.clear();
             let lost = CallFailure::ConnectionLost {
                 node: state.node,
                 last_heard: state.last_heard,
@@ -452,7 +492,7 @@ impl MultiplexerState {
         let is_worthwhile = self.flush_policy != FlushPolicy::FullFrame
             || self.in_flight.is_empty()
             || self.queue.has_full_frame();
-        is_worthwhile && self.can_send()
+        (is_worthwhile && self.can_send()) || !self.abandoned.is_empty()
     }
 
     fn take_ready_writer(&mut self) -> Option<Waker> {
@@ -480,7 +520,7 @@ fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
 }
 
 /// Resolves to the outcome of an enqueued request. Dropping it cancels the request if it has not
-/// been sent yet, and discards the response otherwise.
+/// been sent yet, and discards the response otherwise. A waiter is also taken out of its queue.
 #[derive(Debug)]
 pub(crate) struct PendingResponse {
     multiplexer: Arc<Multiplexer>,
@@ -518,7 +558,11 @@ impl Future for PendingResponse {
         let mut state = self.multiplexer.state.lock();
         let outcome = ready!(state.calls.poll(call, cx.waker()));
         if let Err(CallFailure::TimedOut { .. }) = outcome {
-            state.timeouts = state.timeouts.saturating_add(1);
+            // A waiter's time is up at the node as well, so the node need not be told.
+            let was_waiter = state.in_flight.abandon(call).is_some();
+            if !was_waiter {
+                state.timeouts = state.timeouts.saturating_add(1);
+            }
         }
         drop(state);
         self.call = None;
@@ -537,6 +581,8 @@ impl Drop for PendingResponse {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use futures_util::FutureExt;
+    use ratelimit_core::protocol::client::{CheckRequest, WaitRequest};
     use ratelimit_core::protocol::error::WireError;
 
     use super::super::send_queue::{Destination, MAX_COALESCED_CHECKS};
@@ -622,6 +668,66 @@ mod tests {
         mux.set_connected(NodeId(1), 100);
         mux.set_disconnected();
         assert!(!mux.is_breaker_open(), "the count starts again");
+    }
+
+    const WAIT: Duration = Duration::from_secs(3600);
+
+    fn enqueue_waiter(mux: &Arc<Multiplexer>) -> PendingResponse {
+        let waiter = WaitRequest::new(CheckRequest::named("api", "k", 1), None, WAIT);
+        let request = EncodedRequest::command(&RequestBody::Wait(waiter)).unwrap();
+        enqueue(mux, Payload::Request(&request))
+    }
+
+    /// Returns a connection with room for one call, on which three waiters have been sent.
+    fn with_sent_waiters() -> (Arc<Multiplexer>, [PendingResponse; 3]) {
+        let mux = multiplexer(1);
+        mux.set_connected(NodeId(1), 1);
+        let waiters = [(); 3].map(|()| enqueue_waiter(&mux));
+        mux.take_frames(NOW, &mut Vec::new());
+        (mux, waiters)
+    }
+
+    #[test]
+    fn waiters_hold_up_neither_a_check_nor_a_drain() {
+        let (mux, _waiters) = with_sent_waiters();
+        let check = enqueue(&mux, CHECK);
+        assert!(is_writable(&mux, FlushPolicy::FullFrame));
+        mux.start_draining();
+        assert!(!mux.is_idle());
+        drop(check);
+        assert!(mux.is_idle());
+    }
+
+    #[test]
+    fn only_a_sent_waiter_outlasts_the_timeout_and_it_never_opens_the_breaker() {
+        let (mux, waiters) = with_sent_waiters();
+        let unsent = enqueue_waiter(&mux);
+        assert_eq!(mux.expire(DEADLINE), Some(DEADLINE + WAIT));
+        unsent.now_or_never().unwrap().unwrap_err();
+
+        mux.set_unresponsive(true);
+        mux.expire(DEADLINE + WAIT);
+        for waiter in waiters {
+            waiter.now_or_never().unwrap().unwrap_err();
+        }
+        assert!(!mux.is_breaker_open());
+    }
+
+    #[test]
+    fn a_dropped_waiter_is_abandoned_on_its_own_stream_only() {
+        let (mux, [first, second, third]) = with_sent_waiters();
+        drop(second);
+        assert!(is_writable(&mux, FlushPolicy::FullFrame));
+        let mut out = Vec::new();
+        mux.take_frames(NOW, &mut out);
+        let sent: Request<'_> = frame::decode(&out[size_of::<u32>()..]).unwrap();
+        assert_eq!(sent.body, RequestBody::Abandon { request: 2 });
+
+        drop(first);
+        mux.set_disconnected();
+        mux.set_connected(NodeId(1), 1);
+        drop(third);
+        assert!(!is_writable(&mux, FlushPolicy::Immediate));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Requests in wire form. A request is encoded once, however often it is sent.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use ratelimit_core::api::Error;
 use ratelimit_core::protocol::batch::{CheckKind, encode_checks};
@@ -37,6 +39,7 @@ fn malformed(error: &postcard::Error) -> Error {
 pub struct EncodedRequest {
     body: Bytes,
     checks: usize,
+    wait: Option<Duration>,
 }
 
 impl EncodedRequest {
@@ -45,6 +48,10 @@ impl EncodedRequest {
     /// # Errors
     /// Fails if the request does not fit a frame.
     pub fn command(body: &RequestBody<'_>) -> Result<Self, Error> {
+        let wait = match body {
+            RequestBody::Wait(waiter) => Some(Duration::from_millis(waiter.wait_ms.into())),
+            _ => None,
+        };
         let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
         // The node would close the stream, and with it the requests of other callers.
         if body.len() > MAX_BATCH_BYTES {
@@ -53,13 +60,18 @@ impl EncodedRequest {
         }
         Ok(Self {
             body: body.into(),
-            checks: 1,
+            checks: usize::from(wait.is_none()),
+            wait,
         })
     }
 
     #[cfg(test)]
     pub(super) const fn from_parts(body: Bytes, checks: usize) -> Self {
-        Self { body, checks }
+        Self {
+            body,
+            checks,
+            wait: None,
+        }
     }
 
     /// Returns the encoded bytes.
@@ -67,9 +79,15 @@ impl EncodedRequest {
         &self.body
     }
 
-    /// Returns how much the request counts against the node's in-flight limit; at least 1.
+    /// Returns how much the request counts against the node's in-flight limit: 0 for a waiter, and
+    /// otherwise at least 1.
     pub const fn checks(&self) -> usize {
         self.checks
+    }
+
+    /// Returns how long the request may wait for its turn, if it is a waiter.
+    pub const fn wait(&self) -> Option<Duration> {
+        self.wait
     }
 }
 
@@ -118,6 +136,7 @@ impl EncodedChecks {
         EncodedRequest {
             body: body.into(),
             checks: self.count.max(1),
+            wait: None,
         }
     }
 }

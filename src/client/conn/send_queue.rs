@@ -148,8 +148,12 @@ impl SendQueue {
                 write_frame(out, id, remaining_ms(deadline, now), |out| {
                     out.extend_from_slice(request.body());
                 });
+                let recipients = match request.wait() {
+                    Some(_) => Recipients::Waiter(call),
+                    None => Recipients::Single(call),
+                };
                 Some(SentRequest {
-                    recipients: Recipients::Single(call),
+                    recipients,
                     checks: request.checks(),
                     sent_at: now,
                     deadline,

@@ -366,7 +366,7 @@ impl Forwarder {
         let result = client.request(encoded, request.load, timeout, moved).await;
         if let Ok(_) | Err(ForwardError::InDoubt) = result {
             self.proxied
-                .fetch_add(encoded.checks() as u64, Ordering::Relaxed);
+                .fetch_add(encoded.checks().max(1) as u64, Ordering::Relaxed);
         }
         result
     }
