@@ -56,6 +56,13 @@ impl CheckOutcome {
         }
     }
 
+    pub(crate) fn of_waiter(response: &ResponseBody) -> Self {
+        match response {
+            ResponseBody::Decisions(results) => results.first().map_or(Self::Invalid, Self::of),
+            _ => Self::of_reservation(response),
+        }
+    }
+
     const fn of_decision(decision: &WireDecision) -> Self {
         match decision.source {
             WireSource::Degraded => Self::Unavailable,
@@ -100,7 +107,7 @@ impl CheckPolicies {
         policies
     }
 
-    /// Reservations and leases are the only commands that count as a check.
+    /// Reservations, leases and waiters are the only commands that count as a check.
     pub(crate) fn of_command(command: &RequestBody<'_>) -> Self {
         Self::of(command.claimed_check().map_or(&[], std::slice::from_ref))
     }

@@ -1,12 +1,14 @@
 //! The [`Dispatcher`], through which every frontend reaches the backend.
 
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use ratelimit_cluster::audit::{Actor, key_change};
@@ -19,7 +21,7 @@ use ratelimit_core::api::{
 };
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage,
+    CallerId, CheckRequest, PolicyKey, RequestBody, ResponseBody, WaitRequest, WireUsage,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::VERSIONS;
@@ -29,17 +31,20 @@ use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, PendingDecision, release_command_response,
 };
 use smallvec::SmallVec;
+use tokio::sync::watch;
 use tokio::task::yield_now;
 
 use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::backend::Backend;
-use super::per_host::ConnectionPermit;
+use super::per_host::{ConnectionPermit, caller_of};
 
 /// Selects a latency histogram.
 ///
 /// QUIC records one sample per request, from the arrival of its frame until its response is ready;
-/// long polls are excluded. The others record one sample per call of [`Dispatcher::decide`].
+/// long polls and waiters are excluded. The others record one sample per call of
+/// [`Dispatcher::decide`].
+///
 /// Rejected requests are never recorded, because their low latency would hide an overload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Frontend {
@@ -64,6 +69,8 @@ const FRONTEND_COUNT: usize = Frontend::Resp as usize + 1;
 pub(crate) struct Dispatcher {
     inner: Arc<DispatcherInner>,
     frontend: Frontend,
+    /// Whose bound a waiter counts towards.
+    caller: CallerId,
 }
 
 #[derive(Debug)]
@@ -78,6 +85,8 @@ struct DispatcherInner {
     connection_count_lock: Mutex<()>,
     denial_hints: DenialHints,
     token_key: OnceLock<TokenKey>,
+    /// Set when the node shuts down.
+    waiters_dismissed: watch::Sender<bool>,
 }
 
 impl Dispatcher {
@@ -95,18 +104,28 @@ impl Dispatcher {
             connection_count_lock: Mutex::default(),
             denial_hints: DenialHints::default(),
             token_key: OnceLock::new(),
+            waiters_dismissed: watch::Sender::new(false),
         });
         Self {
             inner,
             frontend: Frontend::Quic,
+            caller: CallerId::default(),
         }
     }
 
     /// Returns a clone that records latencies for `frontend`.
     pub(crate) fn for_frontend(&self, frontend: Frontend) -> Self {
         Self {
-            inner: Arc::clone(&self.inner),
             frontend,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone whose waiters count towards the bound of the host with this `address`.
+    pub(crate) fn for_caller(&self, address: IpAddr) -> Self {
+        Self {
+            caller: caller_of(address),
+            ..self.clone()
         }
     }
 
@@ -315,6 +334,11 @@ impl Dispatcher {
         if key_change::is_audited(body) {
             return ResponseBody::Failed(role_refused(Role::Admin));
         }
+        if let RequestBody::Wait(waiter) = body {
+            return self
+                .start_waiter(waiter.clone(), timeout, Hop::Client)
+                .await;
+        }
         let call = self.activity().start_call(CheckPolicies::of_command(body));
         let Some(timeout) = self
             .wait_for_room(Admission::has_capacity, 1, timeout)
@@ -332,6 +356,60 @@ impl Dispatcher {
             call.finish([outcome], self.now().since(started));
         }
         response
+    }
+
+    /// Returns the task that answers `waiter`, within its wait plus `timeout`. Dropping the task
+    /// takes the waiter out of its queue.
+    ///
+    /// Waiters have their own bounds, so they bypass admission control. No latency is recorded, and
+    /// no outcome if the caller gives up: neither says anything about the node's health.
+    pub(crate) fn start_waiter(
+        &self,
+        mut waiter: WaitRequest<'_>,
+        timeout: Duration,
+        hop: Hop,
+    ) -> BoxedTask<ResponseBody> {
+        // The node that the client is connected to names the caller and counts the outcome.
+        let mut policies = CheckPolicies::default();
+        if hop == Hop::Client {
+            waiter.caller = self.caller;
+            policies = CheckPolicies::of(std::slice::from_ref(&waiter.check));
+        }
+        let pending = self
+            .backend()
+            .command(&RequestBody::Wait(waiter), timeout, hop);
+
+        let dispatcher = self.clone();
+        Box::pin(async move {
+            let response = match pending {
+                CommandResponse::Ready(body, barrier) => {
+                    dispatcher.release_command(body, barrier, timeout).await
+                }
+                CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
+                    dispatcher.unless_dismissed(task).await
+                }
+            };
+            let outcome = CheckOutcome::of_waiter(&response);
+            dispatcher.activity().stripe().record(&policies, [outcome]);
+            response
+        })
+    }
+
+    async fn unless_dismissed(&self, waiter: BoxedTask<ResponseBody>) -> ResponseBody {
+        let mut dismissed = self.inner.waiters_dismissed.subscribe();
+        let dismissed = pin!(dismissed.wait_for(|dismissed| *dismissed));
+        // Not `tokio::select!`, which polls no branch once the task has used up its budget. A later
+        // waiter of the same stream could then reach the queue first.
+        match select(dismissed, waiter).await {
+            Either::Left(_) => ResponseBody::Failed(WireError::Unavailable),
+            Either::Right((response, _)) => response,
+        }
+    }
+
+    /// Answers all present and future waiters with `Unavailable`, so that they go to another node
+    /// instead of delaying the shutdown.
+    pub(crate) fn dismiss_waiters(&self) {
+        self.inner.waiters_dismissed.send_replace(true);
     }
 
     /// Changes a key on behalf of `actor`, and records that in the audit log. Resolves once the

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use ratelimit_core::protocol::client::CallerId;
 use tokio::sync::oneshot;
 
 /// Identifies a host by its IPv4 address or its IPv6 /64, since one host may use any address in its
@@ -19,6 +20,15 @@ fn host_of(address: IpAddr) -> IpAddr {
             let network_mask = u128::MAX << 64;
             Ipv6Addr::from_bits(address.to_bits() & network_mask).into()
         }
+    }
+}
+
+/// Returns the id under which all nodes count the waiters of the host with this `address`.
+pub(crate) fn caller_of(address: IpAddr) -> CallerId {
+    // The two kinds do not collide, because no routable IPv6 network starts with 32 zeros.
+    match host_of(address) {
+        IpAddr::V4(address) => CallerId(address.to_bits().into()),
+        IpAddr::V6(network) => CallerId((network.to_bits() >> 64) as u64),
     }
 }
 

@@ -80,10 +80,11 @@ impl Server {
     }
 
     /// Stops accepting connections and requests. Requests that were already read have `drain` to
-    /// complete.
+    /// complete, except for waiters, which are sent away at once.
     ///
     /// A later call can only shorten the drain, and its timeout counts from that call.
     pub(crate) fn shutdown(&self, drain: Duration) {
+        self.dispatcher.dismiss_waiters();
         self.shutdown.send_if_modified(|current| {
             let is_shorter = current.is_none_or(|current| drain < current);
             if is_shorter {

@@ -165,6 +165,13 @@ impl RequestBatch {
         };
 
         let id = request.id;
+        if let BatchedBody::Command(RequestBody::Abandon { request: waiter }) = request.body {
+            // Never refused, since it only frees resources.
+            pending.waiters().abandon(waiter);
+            encode_response(id, ResponseBody::Done, output);
+            return Ok(());
+        }
+
         let mut policies = match &request.body {
             // The node that the client is connected to counts the request.
             _ if self.hop != Hop::Client => CheckPolicies::default(),
@@ -232,6 +239,11 @@ impl RequestBatch {
         if timeout_ms == 0 {
             return Err(WireError::DeadlineExceeded);
         }
+        let timeout = Duration::from_millis(timeout_ms);
+        if let BatchedBody::Command(RequestBody::Wait(_)) = request.body {
+            // The wait queues have their own bounds.
+            return Ok(timeout);
+        }
 
         let admission = self.dispatcher.admission();
         // The higher a caller's load, the sooner a busy node refuses it. A peer's stream carries
@@ -244,7 +256,7 @@ impl RequestBatch {
         if in_flight >= admission.limits().max_in_flight || !admission.has_capacity(load) {
             return Err(self.dispatcher.reject_overloaded());
         }
-        Ok(Duration::from_millis(timeout_ms))
+        Ok(timeout)
     }
 
     /// Adds an admitted request to the batch, or to `pending` if it is a command that cannot
@@ -260,6 +272,10 @@ impl RequestBatch {
         let body = match request.body {
             BatchedBody::Check(range) => AdmittedBody::Checks(CheckMode::Consume, range),
             BatchedBody::Peek(range) => AdmittedBody::Checks(CheckMode::Peek, range),
+            BatchedBody::Command(RequestBody::Wait(waiter)) => {
+                let task = self.dispatcher.start_waiter(waiter, timeout, self.hop);
+                return pending.waiters().push(id, task);
+            }
             // A change that another node passes on is in that node's audit log.
             BatchedBody::Command(command)
                 if self.hop == Hop::Client && key_change::is_audited(&command) =>

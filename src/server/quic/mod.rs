@@ -8,7 +8,7 @@
 //!    checks as one batch.
 //! 3. Responses that need no fsync wait for a single commit and are sent in a single write.
 //! 4. Responses that need an fsync, another node or a disk read move to [`pending`], and the stream
-//!    keeps reading.
+//!    keeps reading. So do [`waiters`].
 //!
 //! Requests on one stream may be executed and answered in any order. Within a batch, commands run
 //! before checks. A client that needs ordering must wait for each response.
@@ -18,6 +18,7 @@ mod framing;
 mod pending;
 mod stream;
 mod uninitialized;
+mod waiters;
 
 use std::net::SocketAddr;
 use std::pin::pin;

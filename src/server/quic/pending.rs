@@ -22,6 +22,7 @@ use ratelimit_engine::{CommitBarrier, PendingDecision};
 use tokio::time::{sleep, timeout};
 
 use super::framing::{encode_decisions, encode_error, encode_response};
+use super::waiters::StreamWaiters;
 use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::admission::Permit;
 use crate::dispatch::{Dispatcher, poll_once};
@@ -47,6 +48,7 @@ pub(super) struct PendingResponses {
     tasks: FuturesUnordered<BoxedTask<Completion>>,
     /// Kept apart from `tasks` because they are cancelled, not awaited, when the stream ends.
     long_polls: FuturesUnordered<BoxedTask<Completion>>,
+    waiters: StreamWaiters,
     /// Grants that no task waits for yet.
     unwatched: Vec<(DecisionIndex, CommitBarrier)>,
     /// Requests with results to send early. Unless this is empty, a timer is among the `tasks`.
@@ -125,6 +127,7 @@ pub(super) enum Completion {
         interval: Duration,
     },
     Command(RequestKey, ResponseBody),
+    Waiter(Response),
     /// The results that are ready have waited for [`MAX_COUPLING`].
     SendEarly,
 }
@@ -138,6 +141,7 @@ impl PendingResponses {
             in_flight: 0,
             tasks: FuturesUnordered::new(),
             long_polls: FuturesUnordered::new(),
+            waiters: StreamWaiters::default(),
             unwatched: Vec::new(),
             partly_ready: Vec::new(),
         }
@@ -148,7 +152,11 @@ impl PendingResponses {
         self.in_flight
     }
 
-    /// Whether nothing is pending, apart from long polls.
+    pub(super) const fn waiters(&mut self) -> &mut StreamWaiters {
+        &mut self.waiters
+    }
+
+    /// Whether nothing is pending, apart from long polls and waiters.
     pub(super) fn is_idle(&self) -> bool {
         self.tasks.is_empty()
     }
@@ -319,7 +327,7 @@ impl PendingResponses {
                     return Poll::Ready(event);
                 }
             }
-            Poll::Pending
+            self.waiters.poll_response(cx).map(Completion::Waiter)
         })
         .await
     }
@@ -358,6 +366,7 @@ impl PendingResponses {
                 self.record_response(&request, [CheckOutcome::of_reservation(&body)]);
                 encode_response(request.id, body, output);
             }
+            Completion::Waiter(response) => encode_response(response.id, response.body, output),
             Completion::SendEarly => self.encode_early(output),
         }
         if self.tasks.is_empty() {
@@ -406,8 +415,11 @@ impl PendingResponses {
         }
     }
 
-    /// Fails all long polls with `Unavailable`, so that the stream can end.
-    pub(super) fn cancel_long_polls(&mut self, output: &mut Vec<u8>) {
+    /// Fails all long polls and waiters with `Unavailable`, so that the stream can end.
+    pub(super) fn cancel_long_requests(&mut self, output: &mut Vec<u8>) {
+        for id in self.waiters.cancel_all() {
+            encode_error(id, WireError::Unavailable, output);
+        }
         self.long_polls.clear();
         for key in self.keys_where(|request| request.is_long_poll) {
             encode_error(self.remove(key).id, WireError::Unavailable, output);

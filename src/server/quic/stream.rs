@@ -89,6 +89,7 @@ impl RequestStream {
         recv: RecvStream,
         input: FrameBuffer,
     ) -> Self {
+        let dispatcher = dispatcher.for_caller(connection.remote_address().ip());
         Self {
             batch: RequestBatch::new(dispatcher.clone(), hop, Actor::of_connection(&connection)),
             pending: PendingResponses::new(&dispatcher),
@@ -248,9 +249,9 @@ impl RequestStream {
         self.flush().await
     }
 
-    /// Cancels long polls, then waits for all other pending responses and writes them.
+    /// Cancels long polls and waiters, then waits for all other pending responses and writes them.
     async fn drain_pending(&mut self) -> Result<(), StreamEnd> {
-        self.pending.cancel_long_polls(&mut self.output);
+        self.pending.cancel_long_requests(&mut self.output);
         self.flush().await?;
         while !self.pending.is_idle() {
             let completion = self.pending.next().await;
