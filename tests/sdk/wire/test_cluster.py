@@ -104,8 +104,9 @@ async def test_each_example_request_gets_the_documented_response(client):
     ]:
         assert await send(name) == '(200,Failed(RoleRefused("admin")))', name
     assert await send("Settle") == "(200,Failed(UnknownReservation))"
+    assert (await send("Pause")).startswith("(200,Failed(CommandRefused(")
     for name in [
-        *("Peek", "Usage", "ReplicaRoutes", "Refund"),
+        *("Peek", "Usage", "ReplicaRoutes", "Refund", "Wait", "Abandon"),
         *("Reserve", "Renew", "Settle", "Reserve", "Cancel", "Reserve", "Rollback"),
     ]:
         assert re.match(rf"\(200,{responses[name]}\b", await send(name)), name

@@ -31,6 +31,7 @@ def manual_type(rust_type):
         ">": ")",
         r"\b(String|str|Limits)\b": "string",
         "Ipv6Prefix": "u8",
+        "CallerId": "u64",
         "SlotSet": "list(u64)",
     }.items():
         rust_type = re.sub(pattern, replacement, rust_type)

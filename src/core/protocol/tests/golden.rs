@@ -15,10 +15,10 @@ use crate::protocol::admin::{
 };
 use crate::protocol::backup::{BackupHeader, BackupPage, BackupPolicies, SlotPart};
 use crate::protocol::client::{
-    CheckRequest, EarlyDecision, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
-    ResponseBody, WireDecision, WireSource, WireUsage,
+    CallerId, CheckRequest, EarlyDecision, Namespace, PolicyKey, PolicyRef, Request, RequestBody,
+    ReservationTerms, Response, ResponseBody, WaitRequest, WireDecision, WireSource, WireUsage,
 };
-use crate::protocol::error::WireError;
+use crate::protocol::error::{QueueScope, WireError};
 use crate::protocol::frame::encode;
 use crate::protocol::hello::{Hello, HelloResponse, Welcome};
 use crate::protocol::listing::{
@@ -304,6 +304,44 @@ fn lease_encodings_are_stable() {
         &Response { id: 200, body },
         "14000000c80109010064e0d40363e0d40307000001014d05",
     );
+}
+
+#[test]
+fn wait_and_pause_encodings_are_stable() {
+    let check = CheckRequest::named("api", "k1", 7);
+    let waiter = WaitRequest::new(check, None, Duration::from_secs(1));
+    let forwarded_reservation = WaitRequest {
+        reservation: Some(ReservationTerms {
+            ttl_ms: 500,
+            id: 9,
+            idempotency_key: Some(4),
+        }),
+        caller: CallerId(5),
+        ..waiter.clone()
+    };
+    let pause = RequestBody::Pause {
+        target: NAMED,
+        duration_ms: 1000,
+    };
+    for (body, golden) in [
+        (
+            RequestBody::Wait(waiter),
+            "11000000c80132110003617069026b310700e80700",
+        ),
+        (
+            RequestBody::Wait(forwarded_reservation),
+            "16000000c80132110003617069026b310701f403090104e80705",
+        ),
+        (RequestBody::Abandon { request: 9 }, "05000000c801321209"),
+        (pause, "0e000000c80132130003617069026b31e807"),
+    ] {
+        assert_request_encoding(body, golden);
+    }
+
+    let body = ResponseBody::Paused { duration_ms: 1000 };
+    assert_golden(&Response { id: 200, body }, "05000000c8010de807");
+    let scope = QueueScope::Caller;
+    assert_golden(&WireError::QueueFull { scope }, "020000001901");
 }
 
 #[test]
