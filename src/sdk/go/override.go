@@ -36,7 +36,7 @@ type Override struct {
 	Timezone    string        // the IANA time zone of calendar quotas, such as "Asia/Tokyo"
 
 	Layer     OverrideLayer // follows from Limits and ExpiresIn, so it need not be set
-	Automatic bool          // whether the policy's block_for has set this block; ignored when setting
+	Automatic bool          // whether block_for or a pause has set this block; ignored when setting
 }
 
 func (o Override) impliedLayer() OverrideLayer {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
 	"time"
 )
 
@@ -102,11 +101,10 @@ func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Du
 	}
 	defer c.denials.invalidate([]Check{check})
 
-	response, err := c.transport.call(ctx, request{
-		method: http.MethodPost,
-		path:   "/v1/keys/" + url.PathEscape(policy) + "/" + url.PathEscape(key) + "/pause",
-		body:   fmt.Appendf(nil, `{"duration_ms":%d}`, max(duration.Milliseconds(), 1)),
-	})
+	req := keyRequest(http.MethodPost, policy, key, nil)
+	req.path += "/pause"
+	req.body = fmt.Appendf(nil, `{"duration_ms":%d}`, max(duration.Milliseconds(), 1))
+	response, err := c.transport.call(ctx, req)
 	if err != nil {
 		return 0, err
 	}
