@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS};
 use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideEntry, OverrideLayer, OverrideLimits};
-use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, WireDecision, WireUsage};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, MAX_WAIT_MS, WireDecision, WireUsage};
 use ratelimit_core::protocol::object::objects;
 use ratelimit_core::types::{MAX_KEY_BYTES, Source};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -91,6 +91,9 @@ pub(crate) struct SingleCheckBody<'a> {
     /// Limits such as 100/min, 10/s burst 50, 1000/calendar-day (in UTC) or 8 concurrent that
     /// replace a configured policy. They need `allow_inline_limits`.
     pub(crate) limit: Option<LimitField>,
+    /// How long to wait for a turn in the key's wait queue.
+    #[schemars(range(max = MAX_WAIT_MS))]
+    pub(crate) wait_ms: Option<u64>,
 }
 
 /// One element of `checks`.
@@ -118,6 +121,10 @@ pub(crate) struct ChecksBody<'a> {
     #[serde(borrow, deserialize_with = "objects")]
     #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
+    /// How long to wait for a turn in the key's wait queue. It needs a single check, and is
+    /// refused in a batch.
+    #[schemars(range(max = MAX_WAIT_MS))]
+    pub(crate) wait_ms: Option<u64>,
 }
 
 fn example_checks() -> Value {
@@ -155,6 +162,9 @@ pub(crate) struct ReserveBody<'a> {
     /// checks returns it again and counts nothing more.
     #[schemars(length(min = 1, max = MAX_ID_BYTES))]
     pub(crate) id: Option<String>,
+    /// How long to wait for a turn in the key's wait queue. It needs a single check.
+    #[schemars(range(max = MAX_WAIT_MS))]
+    pub(crate) wait_ms: Option<u64>,
 }
 
 /// The body of `POST /v1/reservations/{token}/settle`.

@@ -35,6 +35,7 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep;
 
 use super::expiry::ConnectionExpiry;
+use super::hang_up::{ReadAhead, WaitingFlag};
 use super::problem::HttpCounters;
 use super::request::{HttpLimits, MAX_HEAD_BYTES, MAX_HEADERS};
 use crate::admission::Admission;
@@ -110,8 +111,9 @@ impl HyperServer {
             Arc::clone(&handler).handle(request, BusyGuard::new(&handler.activity))
         });
 
+        let read_ahead = ReadAhead::new(reader);
         let reader = BudgetedReader {
-            inner: reader,
+            inner: read_ahead.clone(),
             activity: Arc::clone(&activity),
         };
 
@@ -141,6 +143,11 @@ impl HyperServer {
                         if !activity.charge_unread(self.dispatcher.admission(), peer.ip()) =>
                     {
                         Poll::Ready(Err("too many unread responses".into()))
+                    }
+                    Poll::Pending
+                        if activity.waiting.is_set() && read_ahead.poll_closed(cx).is_ready() =>
+                    {
+                        Poll::Ready(Err("a waiter has hung up".into()))
                     }
                     poll => poll,
                 }
@@ -233,7 +240,13 @@ impl RequestHandler {
         }
         request.extensions_mut().insert(RemoteAddress(self.remote));
         let version = request.version();
+        if version != Version::HTTP_2 {
+            request
+                .extensions_mut()
+                .insert(self.activity.waiting.clone());
+        }
         let mut response = self.route(request).await?;
+        self.activity.waiting.clear();
         if self.expiry.has_passed() {
             if version == Version::HTTP_2 {
                 self.activity.expired.notify_one();
@@ -284,6 +297,7 @@ struct Activity {
     cancelled: AtomicUsize,
     /// Notified by an HTTP/2 request that finds the connection past its maximum age.
     expired: Notify,
+    waiting: WaitingFlag,
     bytes_this_poll: AtomicUsize,
     next_chunk_id: AtomicU64,
     /// Response chunks that hyper has not sent yet, oldest first.

@@ -170,15 +170,20 @@ impl FastPath {
             let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
             match SimpleRequest::parse(&input[consumed..], &mut headers) {
                 Some(Status::Complete(request)) => {
-                    consumed += request.length;
-                    if request.close {
-                        next = Next::Close;
-                    }
                     let response = match self.authorize(&request, remote) {
+                        // Only hyper's path notices that a waiter hangs up.
+                        Ok(check) if check.is_waiter() => {
+                            next = Next::HandOver;
+                            break;
+                        }
                         Ok(check) => Pipelined::Pending(Box::pin(check.decide(&self.api))),
                         Err(error) => Pipelined::Ready(error.into_http()),
                     };
                     pipeline.push(response, request.method);
+                    consumed += request.length;
+                    if request.close {
+                        next = Next::Close;
+                    }
                 }
                 Some(Status::Partial) => break,
                 None => next = Next::HandOver,

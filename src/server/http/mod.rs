@@ -12,6 +12,7 @@ mod connection;
 mod console;
 mod expiry;
 pub(crate) mod fast_path;
+mod hang_up;
 mod health;
 mod key_source;
 mod metrics;

@@ -8,6 +8,7 @@ use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideLayer};
+use ratelimit_core::protocol::client::MAX_WAIT_MS;
 use ratelimit_core::types::MAX_KEY_BYTES;
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
@@ -291,6 +292,12 @@ fn query_parameter(param: Param, description: &str) -> Value {
             "minimum": 1,
             "maximum": MAX_TIMEOUT.as_millis(),
         }),
+        Param::WaitMs => json!({
+            "type": "integer",
+            "format": "int64",
+            "minimum": 0,
+            "maximum": MAX_WAIT_MS,
+        }),
         Param::Layer => json!({"type": "string", "enum": OverrideLayer::ALL}),
         Param::InSync | Param::Canonical => {
             json!({"type": "integer", "format": "int32", "enum": [1]})
@@ -321,6 +328,10 @@ const fn param_description(param: Param) -> &'static str {
              for counts that no configured policy shares."
         }
         Param::TimeoutMs => "How long to wait for the decision, in milliseconds.",
+        Param::WaitMs => {
+            "How long to wait for a turn in the key's wait queue, in milliseconds. It needs a \
+             single check. The timeout comes on top."
+        }
         Param::Layer => "Only this layer, even if another lies on top of it.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
         Param::Canonical => "Drop comments and use one spelling and order, for comparing versions.",

@@ -80,6 +80,7 @@ pub(super) enum Param {
     Cost,
     Limit,
     TimeoutMs,
+    WaitMs,
     InSync,
     Canonical,
     Layer,
@@ -98,6 +99,7 @@ impl Param {
             Self::Cost => "cost",
             Self::Limit => "limit",
             Self::TimeoutMs => "timeout_ms",
+            Self::WaitMs => "wait_ms",
             Self::InSync => "in_sync",
             Self::Canonical => "canonical",
             Self::Layer => "layer",
@@ -116,6 +118,7 @@ pub(super) struct QueryParams<'a> {
     pub(super) cost: Option<u64>,
     pub(super) limit: Option<Vec<Cow<'a, str>>>,
     pub(super) timeout: Option<Duration>,
+    pub(super) wait_ms: Option<u64>,
     pub(super) in_sync: bool,
     pub(super) canonical: bool,
     pub(super) layer: Option<OverrideLayer>,
@@ -146,6 +149,7 @@ impl<'a> QueryParams<'a> {
                     false
                 }
                 Param::TimeoutMs => params.timeout.replace(parse_timeout(&value)?).is_some(),
+                Param::WaitMs => params.wait_ms.replace(parse_u64(&name, &value)?).is_some(),
                 Param::InSync if value == "1" => std::mem::replace(&mut params.in_sync, true),
                 Param::Canonical if value == "1" => std::mem::replace(&mut params.canonical, true),
                 Param::InSync | Param::Canonical => {

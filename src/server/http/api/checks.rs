@@ -11,6 +11,7 @@ use ratelimit_core::policy::{Limits, RawLimit};
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_engine::CheckMode;
 
+use super::waiter::Waiter;
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Caller;
 use crate::http::bodies::{
@@ -29,6 +30,9 @@ use crate::http::request::{
 use crate::http::response::{AtomicView, DecisionView, json};
 use crate::openapi::Document;
 
+/// The query parameters of an atomic check or a reservation.
+pub(super) const ATOMIC_PARAMS: &[Param] = &[Param::TimeoutMs, Param::WaitMs];
+
 /// An authorized request to `/v1/check/{policy}`. It owns its data, so that the fast path can reuse
 /// its buffer while the check is pending.
 #[derive(Debug)]
@@ -38,14 +42,20 @@ pub(in crate::http) struct SingleCheck {
     cost: u64,
     inline: Option<Vec<RawLimit>>,
     timeout: Duration,
+    wait_ms: Option<u64>,
 }
 
 impl SingleCheck {
     /// The path up to the policy.
     pub(in crate::http) const PATH: &str = "/v1/check/";
 
-    pub(in crate::http) const PARAMS: &[Param] =
-        &[Param::Key, Param::Cost, Param::Limit, Param::TimeoutMs];
+    pub(in crate::http) const PARAMS: &[Param] = &[
+        Param::Key,
+        Param::Cost,
+        Param::Limit,
+        Param::TimeoutMs,
+        Param::WaitMs,
+    ];
 
     /// `policy` is percent-encoded. If `params` has no key, it comes from `headers` or `remote`.
     pub(in crate::http) fn new(
@@ -70,9 +80,29 @@ impl SingleCheck {
             cost: params.cost.unwrap_or(DEFAULT_COST),
             inline,
             timeout,
+            wait_ms: params.wait_ms,
         })
     }
 
+    pub(in crate::http) const fn is_waiter(&self) -> bool {
+        self.wait_ms.is_some()
+    }
+
+    fn into_waiter(self, request: &ApiRequest, wait_ms: u64) -> Result<Waiter, ApiError> {
+        let target = PolicyKey {
+            policy: policy_ref(&self.policy, self.inline),
+            key: &self.key,
+        };
+        let cost = self.cost;
+        Waiter::new(
+            request,
+            &[CheckRequest { target, cost }],
+            wait_ms,
+            self.timeout,
+        )
+    }
+
+    /// Decides a check that is no waiter.
     pub(in crate::http) async fn decide(self, api: &RestApi) -> BufferedResponse {
         let target = PolicyKey {
             policy: policy_ref(&self.policy, self.inline),
@@ -114,11 +144,17 @@ pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Bo
     let mut params = request.query(SingleCheck::PARAMS)?;
     if !body.bytes().is_empty() {
         require_json(&request.headers)?;
-        let SingleCheckBody { key, cost, limit } = parse_json(body.bytes())?;
+        let SingleCheckBody {
+            key,
+            cost,
+            limit,
+            wait_ms,
+        } = parse_json(body.bytes())?;
         let limit = limit.map(|limit| limit.as_slice().iter().cloned().map(Cow::Owned).collect());
         params.key = query_or_body("key", params.key, key.map(|key| key.0))?;
         params.cost = query_or_body("cost", params.cost, cost)?;
         params.limit = query_or_body("limit", params.limit, limit)?;
+        params.wait_ms = query_or_body("wait_ms", params.wait_ms, wait_ms)?;
     }
 
     let policy = request.path_after(SingleCheck::PATH);
@@ -130,11 +166,20 @@ pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Bo
         &request.headers,
         request.remote,
     )?;
+    if let Some(wait_ms) = check.wait_ms {
+        let waiter = check.into_waiter(&request, wait_ms)?;
+        drop((request, body));
+        return Box::pin(waiter.check()).await;
+    }
     Ok(check.decide(api).await.map(Body::from))
 }
 
 /// Returns the value of a parameter that may be in the query or in the body, but not in both.
-fn query_or_body<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Option<T>, ApiError> {
+pub(super) fn query_or_body<T>(
+    name: &str,
+    query: Option<T>,
+    body: Option<T>,
+) -> Result<Option<T>, ApiError> {
     if query.is_some() && body.is_some() {
         return Err(bad_request(format!(
             "`{name}` is in both the query and the body"
@@ -146,10 +191,20 @@ fn query_or_body<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Opt
 /// `POST /v1/check`.
 pub(in crate::http) async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
     let api = &request.api;
-    let timeout = request.timeout()?;
+    let query = request.query(ATOMIC_PARAMS)?;
+    let timeout = api.timeout(&query);
     let body = request.read_json(body).await?;
-    let ChecksBody { mut checks } = parse_json(body.bytes())?;
+    let ChecksBody {
+        mut checks,
+        wait_ms,
+    } = parse_json(body.bytes())?;
     let (checks, limits) = validate_all(&request, &mut checks)?;
+    if let Some(wait_ms) = query_or_body("wait_ms", query.wait_ms, wait_ms)? {
+        let waiter = Waiter::new(&request, &checks, wait_ms, timeout)?;
+        drop((request, body));
+        return Box::pin(waiter.check_all()).await;
+    }
+
     let outcome = api.dispatcher.check_all(&checks, timeout).await;
     let view = AtomicView::new(&checks, &limits);
     let outcome = outcome.into_result()?;
@@ -170,7 +225,14 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
     let mut parsed = Vec::with_capacity(requests.len());
     for (index, text) in requests.iter().enumerate() {
         match parse_json(text.get().as_bytes()) {
-            Ok(ChecksBody { checks }) => parsed.push((index, checks)),
+            Ok(ChecksBody {
+                checks,
+                wait_ms: None,
+            }) => parsed.push((index, checks)),
+            Ok(_) => {
+                let detail = "a batch cannot wait; send a request with `wait_ms` to /v1/check";
+                errors[index] = Some(bad_request(detail));
+            }
             Err(error) => errors[index] = Some(error),
         }
     }
@@ -279,7 +341,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .denial::<DecisionBody<'_>>("Denied")
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused]);
+        .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
     document.add_head("/v1/check/{policy}");
 
     let key = key_parameter("The key, unless it is in the body or key_from is configured.");
@@ -289,7 +351,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .client_token()
         .policy_in_path()
         .parameter(key)
-        .query(&[Param::Cost, Param::Limit, Param::TimeoutMs])
+        .query(&[Param::Cost, Param::Limit, Param::TimeoutMs, Param::WaitMs])
         .json_body::<SingleCheckBody<'_>>()
         .body_is_optional()
         .json_response::<DecisionBody<'_>>(200, "The decision")
@@ -297,20 +359,20 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .denial::<DecisionBody<'_>>("Denied")
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused]);
+        .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
 
     document
         .operation("post", "/v1/check", "checkAll")
         .summary("Count all checks of one request, or none")
         .client_token()
-        .query(&[Param::TimeoutMs])
+        .query(ATOMIC_PARAMS)
         .json_body::<ChecksBody<'_>>()
         .json_response::<DecisionsBody<'_>>(200, "All checks were allowed")
         .quota_headers()
         .denial::<DecisionsBody<'_>>(ATOMIC_DENIAL)
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused]);
+        .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
 
     document
         .operation("post", "/v1/batch", "batch")

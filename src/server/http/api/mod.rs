@@ -6,6 +6,7 @@ pub(super) mod listings;
 pub(super) mod overrides;
 pub(super) mod policies;
 pub(super) mod reservations;
+mod waiter;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -23,6 +24,7 @@ use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 use serde::de::DeserializeOwned;
 
+use super::hang_up::WaitingFlag;
 use super::key_source::{HeaderLookup, KeySource};
 use super::problem::ApiError;
 use super::request::{
@@ -94,6 +96,8 @@ pub(super) struct ApiRequest {
     uri: Uri,
     headers: HeaderMap,
     remote: IpAddr,
+    /// `None` over HTTP/2.
+    waiting: Option<WaitingFlag>,
 }
 
 impl FromRequestParts<Arc<RestApi>> for ApiRequest {
@@ -107,6 +111,7 @@ impl FromRequestParts<Arc<RestApi>> for ApiRequest {
             uri: std::mem::take(&mut head.uri),
             headers: std::mem::take(&mut head.headers),
             remote: remote.expect("the connection adds its address").0,
+            waiting: head.extensions.remove(),
         })
     }
 }

@@ -8,7 +8,8 @@ use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 
-use super::checks::validate_all;
+use super::checks::{ATOMIC_PARAMS, query_or_body, validate_all};
+use super::waiter::Waiter;
 use super::{ApiRequest, ApiResult};
 use crate::http::bodies::{
     DecisionsBody, MAX_ID_BYTES, MAX_TTL_MS, ReservationBody, ReserveBody, SettleBody,
@@ -22,12 +23,14 @@ use crate::openapi::Document;
 /// `POST /v1/reservations`.
 pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     let api = &request.api;
-    let timeout = request.timeout()?;
+    let query = request.query(ATOMIC_PARAMS)?;
+    let timeout = api.timeout(&query);
     let body = request.read_json(body).await?;
     let ReserveBody {
         mut checks,
         ttl_ms,
         id,
+        wait_ms,
     } = parse_json(body.bytes())?;
     let ttl = match ttl_ms {
         None => DEFAULT_RESERVATION_TTL,
@@ -46,6 +49,12 @@ pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResu
     }
 
     let (checks, limits) = validate_all(&request, &mut checks)?;
+    if let Some(wait_ms) = query_or_body("wait_ms", query.wait_ms, wait_ms)? {
+        let waiter = Waiter::new(&request, &checks, wait_ms, timeout)?;
+        drop((request, body));
+        return Box::pin(waiter.reserve(ttl, id)).await;
+    }
+
     let (outcome, reservation) = api.dispatcher.reserve_all(&checks, ttl, id, timeout).await;
     let token = reservation.map(|reservation| api.dispatcher.token_key().seal(&reservation));
     let view = AtomicView::new(&checks, &limits);
@@ -110,7 +119,7 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .operation("post", "/v1/reservations", "reserve")
         .summary("Count estimates, all or none, to be settled later")
         .client_token()
-        .query(&[Param::TimeoutMs])
+        .query(ATOMIC_PARAMS)
         .json_body::<ReserveBody<'_>>()
         .json_response::<ReservationBody<'_>>(201, "All estimates were counted")
         .link("settle", &returned_token)
@@ -120,7 +129,11 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .denial::<DecisionsBody<'_>>(ATOMIC_DENIAL)
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::TooManyReservations, Problem::NewKeyRefused]);
+        .problems(&[
+            Problem::TooManyReservations,
+            Problem::NewKeyRefused,
+            Problem::QueueFull,
+        ]);
 
     let token = "The reservation's token, which is valid at any node.";
     document
