@@ -93,11 +93,11 @@ class AsyncTransport:
                 return (await self._send_batch([attempt]))[0]
             finally:
                 self._finish(attempt)
-        waiter: asyncio.Future[Reply] = self.loop.create_future()
-        self._batcher.queue[attempt] = waiter
+        mailbox: asyncio.Future[Reply] = self.loop.create_future()
+        self._batcher.queue[attempt] = mailbox
         self._overtake = self._overtake or self.loop.call_later(queue_time, self._flush)
         try:
-            return await waiter
+            return await mailbox
         except asyncio.CancelledError:
             if self._batcher.queue.pop(attempt, None) is None:
                 self._cancel_abandoned_batches()
@@ -120,8 +120,8 @@ class AsyncTransport:
             self._overtake.cancel()
             self._overtake = None
         while self._batcher.queue:
-            leader, waiter = next(iter(self._batcher.queue.items()))
-            batch = {leader: waiter, **self._batcher.start(leader)}
+            leader, mailbox = next(iter(self._batcher.queue.items()))
+            batch = {leader: mailbox, **self._batcher.start(leader)}
             task = self.loop.create_task(self._deliver(batch))
             self._batches[task] = list(batch.values())
             task.add_done_callback(self._batches.pop)
@@ -132,14 +132,14 @@ class AsyncTransport:
         try:
             replies = await self._send_batch(attempts)
         finally:
-            for waiter, reply in zip(batch.values(), replies, strict=True):
-                if not waiter.done():
-                    waiter.set_result(reply)
+            for mailbox, reply in zip(batch.values(), replies, strict=True):
+                if not mailbox.done():
+                    mailbox.set_result(reply)
             self._finish(attempts[0])
 
     def _cancel_abandoned_batches(self) -> None:
-        for task, waiters in self._batches.items():
-            if not task.cancelling() and all(waiter.done() for waiter in reversed(waiters)):
+        for task, mailboxes in self._batches.items():
+            if not task.cancelling() and all(mailbox.done() for mailbox in reversed(mailboxes)):
                 task.cancel()
 
     async def _send_batch(self, attempts: list[Attempt]) -> list[Reply]:

@@ -11,7 +11,7 @@ MAX_BATCH_BYTES = 1_000_000
 MAX_QUEUE_TIME = 0.025
 """How long a request in flight holds back later checks. After that, they overtake it."""
 
-W = TypeVar("W")
+M = TypeVar("M")
 
 
 @dataclass(slots=True, eq=False)
@@ -23,11 +23,11 @@ class Attempt:
     deadline: float
 
 
-class Batcher(Generic[W]):
-    """Queues attempts, each with a waiter `W`, while a request is in flight. Not thread-safe."""
+class Batcher(Generic[M]):
+    """Queues attempts, each with a mailbox `M`, while a request is in flight. Not thread-safe."""
 
     def __init__(self) -> None:
-        self.queue: dict[Attempt, W] = {}
+        self.queue: dict[Attempt, M] = {}
         self._latest: Attempt | None = None
         self._busy_until = 0.0
 
@@ -36,7 +36,7 @@ class Batcher(Generic[W]):
         now = monotonic()
         return max(0, min(self._busy_until - now, (attempt.deadline - now) / 2))
 
-    def start(self, leader: Attempt) -> dict[Attempt, W]:
+    def start(self, leader: Attempt) -> dict[Attempt, M]:
         """Marks `leader` as in flight, and dequeues the attempts that can travel with it."""
         now = monotonic()
         self._latest = leader

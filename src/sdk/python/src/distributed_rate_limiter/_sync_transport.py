@@ -21,7 +21,7 @@ from ._http import (
 from ._operation import Operation, Reply, T, abandon
 
 
-class _Waiter:
+class _Mailbox:
     """Where a queued thread sleeps until it has a reply, or must lead the next batch."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class _Waiter:
 class SyncTransport:
     def __init__(self) -> None:
         self._idle = defaultdict[Endpoint, deque[tuple[socket.socket, float]]](deque)
-        self._batcher = Batcher[_Waiter]()
+        self._batcher = Batcher[_Mailbox]()
         self._lock = threading.Lock()
 
     def __del__(self) -> None:
@@ -66,14 +66,14 @@ class SyncTransport:
     def send(self, attempt: Attempt) -> Reply:
         if not attempt.request.batch_size:
             return self._send_batch([attempt])[0]
-        waiter = _Waiter()
+        mailbox = _Mailbox()
         try:
             with self._lock:
-                self._batcher.queue[attempt] = waiter
+                self._batcher.queue[attempt] = mailbox
                 queue_time = self._batcher.queue_time(attempt)
                 followers = None if queue_time else self._batcher.start(attempt)
             if followers is None:
-                waiter.sleep(queue_time)
+                mailbox.sleep(queue_time)
                 with self._lock:
                     if attempt in self._batcher.queue:
                         followers = self._batcher.start(attempt)
@@ -83,10 +83,10 @@ class SyncTransport:
             raise
         if followers is not None:
             return self._lead(attempt, followers)
-        while waiter.reply is None and waiter.sleep(attempt.deadline - time.monotonic()):
+        while mailbox.reply is None and mailbox.sleep(attempt.deadline - time.monotonic()):
             pass
-        if waiter.reply is not None:
-            return waiter.reply
+        if mailbox.reply is not None:
+            return mailbox.reply
         timeout = AttemptFailed(TimeoutError(), sent=True)
         timeout.recorded = True  # The leader records the fate of the batch.
         return timeout
@@ -95,17 +95,17 @@ class SyncTransport:
         for endpoint in list(self._idle):
             self._close_idle(endpoint)
 
-    def _lead(self, leader: Attempt, followers: dict[Attempt, _Waiter]) -> Reply:
+    def _lead(self, leader: Attempt, followers: dict[Attempt, _Mailbox]) -> Reply:
         replies: list[Reply] = []
         try:
             replies = self._send_batch([leader, *followers])
             return replies[0]
         finally:
-            for index, waiter in enumerate(followers.values(), 1):
-                waiter.reply = (
+            for index, mailbox in enumerate(followers.values(), 1):
+                mailbox.reply = (
                     replies[index] if replies else AttemptFailed(InterruptedError(), sent=True)
                 )
-                waiter.wake()
+                mailbox.wake()
             with self._lock:
                 if self._batcher.finish(leader) and self._batcher.queue:
                     next(iter(self._batcher.queue.values())).wake()
