@@ -93,7 +93,7 @@ class Runner:
         client = self.client
         key = secrets.token_hex(8) if step.get("key") == "*" else step.get("key")
         override_fields = ("limits", "tier", "expires_in", "reset_day", "timezone", "layer")
-        options = keyword_arguments(step, "cost", "limit", "used", *override_fields)
+        options = keyword_arguments(step, "cost", "limit", "used", "duration", *override_fields)
         match step["op"]:
             case "usage":
                 return {"limits": self._direct_client.usage(step["policy"], key, **options)}
@@ -112,6 +112,9 @@ class Runner:
                 self._run_until_passed(step["steps"])
             case "check_all":
                 return client.check_all(Check(**check) for check in step["checks"])
+            case "wait":
+                timeout = step["max_wait_ms"] / 1000
+                return client.wait(step["policy"], key, timeout=timeout, **options)
             case "reserve":
                 return self._reserve(step)
             case "settle" | "renew" | "cancel" as method:
@@ -121,9 +124,13 @@ class Runner:
 
     def _reserve(self, step: Any) -> Any:
         checks = [Check(**check) for check in step["checks"]]
-        options = keyword_arguments(step, "id", "ttl", "max_hold")
+        options = keyword_arguments(step, "id", "ttl", "max_hold", "max_wait")
         try:
-            reservation = self.client.reserve_all(checks, **options)
+            if "max_wait" in options:
+                [check] = step["checks"]
+                reservation = self.client.reserve(**check, **options)
+            else:
+                reservation = self.client.reserve_all(checks, **options)
         except RateLimitExceededError as error:
             return error.result
         if "max_hold" in options:

@@ -238,7 +238,7 @@ def test_a_cached_denial_expires(
     eventually(lambda: client.check("three", key))
 
 
-def test_wait_sleeps_only_if_that_can_help(client: Client, key: str) -> None:
+def test_wait_waits_only_if_that_can_help(client: Client, key: str) -> None:
     assert client.check("inline", key, limit="1/300ms")
     assert client.wait("inline", key, limit="1/300ms", timeout=TIMEOUT)
     assert client.wait("three", "abuser", timeout=3600).source == "blocked"

@@ -20,7 +20,7 @@ from distributed_rate_limiter._async_transport import AsyncTransport
 from distributed_rate_limiter._batch import Attempt
 from distributed_rate_limiter._core import Core
 from distributed_rate_limiter._http import AttemptFailed, Endpoint, Request, Response
-from distributed_rate_limiter._operation import Operation
+from distributed_rate_limiter._operation import Operation, Turn
 from distributed_rate_limiter._reservation import ReservationState
 
 T = TypeVar("T")
@@ -43,8 +43,9 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in ("_balancer", "_core", "_cache", "_report", "_reservation", "_retry"):
-        monkeypatch.setattr(f"distributed_rate_limiter.{module}.monotonic", lambda: clock.now)
+    modules = ("balancer", "core", "cache", "http", "report", "reservation", "retry", "wait_queue")
+    for module in modules:
+        monkeypatch.setattr(f"distributed_rate_limiter._{module}.monotonic", lambda: clock.now)
     monkeypatch.setattr("distributed_rate_limiter._cache.DenialCache._all_cleared_at", 0)
     return clock
 
@@ -77,6 +78,40 @@ def stub(respond: Callable[[bytes], object]) -> Callable[[socket.socket], None]:
             connection.sendall((head + body).encode())
 
     return handle
+
+
+def test_the_time_to_live_of_a_waiter_starts_at_its_grant(clock: Clock) -> None:
+    state = ReservationState(Core("http://node"), [("p", "k")], 30, 60, None, None, max_wait=600)
+    clock.answer(state.open(), Response(201, RESERVED), delay=500)
+    clock.now += 26
+    assert state.tick()
+    clock.now += 1
+    assert not state.tick()
+
+
+def test_waiters_outlast_many_connections_and_open_no_breaker(clock: Clock) -> None:
+    core = Core("http://node")
+    waiters = [core.wait(drl.Check("p", "k"), 600) for _ in range(4)]
+    with closing(core.channel), patch("distributed_rate_limiter._balancer._probe"):
+        for seconds_left in range(600, 0, -60):
+            for attempt in map(next, waiters):
+                assert isinstance(attempt, Attempt)
+                sent = attempt.endpoint.encode(attempt.request, attempt.deadline)
+                assert f"timeout_ms=2400&wait_ms={seconds_left * 1000} ".encode() in sent
+            clock.now += 60
+            for waiter in waiters:
+                waiter.send(AttemptFailed(ConnectionResetError(), sent=True))
+            assert not core.channel.is_down()
+
+
+def test_waiters_that_are_held_back_keep_their_order(clock: Clock) -> None:
+    core = Core("http://node")
+    waiters = [core.wait(drl.Check("p", "k"), 600) for _ in range(7)]
+    turns = [step for step in map(next, waiters) if isinstance(step, Turn)]
+    waiters[4].close()
+    assert [turn.ready.done() for turn in turns] == [False, False, False]
+    waiters[2].close()
+    assert [turn.ready.done() for turn in turns] == [False, True, False]
 
 
 def test_the_time_to_live_counts_from_before_each_request(clock: Clock) -> None:

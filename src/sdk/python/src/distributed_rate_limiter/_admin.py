@@ -5,12 +5,20 @@ from math import ceil
 from urllib.parse import quote, urlencode
 
 from ._cache import DenialCache
-from ._codec import encode_body, expect_no_content, parse_override, parse_usage
+from ._codec import (
+    encode_body,
+    expect_no_content,
+    parse_override,
+    parse_pause,
+    parse_usage,
+    validate_key,
+)
 from ._errors import InvalidRequestError
 from ._http import JSON, Request
 from ._operation import Operation
+from ._options import require_duration
 from ._retry import Channel
-from ._types import InlineLimit, Override, OverrideLayer, Policies, Usage
+from ._types import Check, InlineLimit, Override, OverrideLayer, Policies, Usage
 
 
 class Admin:
@@ -26,6 +34,18 @@ class Admin:
 
     def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> Operation[None]:
         return self._change("PUT", _key_target(policy, key, None), {"used": list(used)})
+
+    def pause(self, policy: str, key: str, duration: float) -> Operation[float]:
+        validate_key(policy, key)
+        require_duration("duration", duration)
+        query = urlencode({"key": key})
+        target = f"/v1/keys/{quote(policy, safe='')}/pause?{query}"
+        body = encode_body({"duration_ms": ceil(duration * 1000)})
+        request = Request("POST", target, body, JSON)
+        try:
+            return (yield from self._channel.call(request, parse_pause))
+        finally:
+            self._denials.invalidate([Check(policy, key)])
 
     def set_override(
         self,

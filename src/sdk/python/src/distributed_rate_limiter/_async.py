@@ -59,7 +59,7 @@ class AsyncClient:
         cost: int = 1,
         limit: InlineLimit = None,
     ) -> Decision:
-        """Checks until allowed. Returns the denial as soon as `timeout` seconds cannot suffice."""
+        """Like `Client.wait`. A cancelled waiter leaves the queue."""
         return await self._run(self._core.wait(Check(policy, key, cost, limit), timeout))
 
     def reserve(
@@ -69,6 +69,7 @@ class AsyncClient:
         *,
         cost: int = 1,
         limit: InlineLimit = None,
+        max_wait: float | None = None,
         ttl: float = DEFAULT_TTL,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
@@ -76,9 +77,8 @@ class AsyncClient:
     ) -> "_PendingReservation":
         """Like `Client.reserve`. Use the result with `async with` or `await`."""
         checks = [Check(policy, key, cost, limit)]
-        return self.reserve_all(
-            checks, ttl=ttl, max_hold=max_hold, id=id, on_renewal_error=on_renewal_error
-        )
+        state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
+        return _PendingReservation(self, state)
 
     def reserve_all(
         self,
@@ -89,9 +89,13 @@ class AsyncClient:
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
     ) -> "_PendingReservation":
-        """Like `reserve`, for several checks that are counted all or not at all."""
+        """Like `reserve`, for several checks that are counted all or not at all. It cannot wait."""
         state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error)
         return _PendingReservation(self, state)
+
+    async def pause(self, policy: str, key: str, duration: float) -> float:
+        """Like `Client.pause`."""
+        return await self._run(self._admin.pause(policy, key, duration))
 
     async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> list[Usage]:
         """Returns the usage of each of the key's limits, and counts nothing."""
@@ -165,7 +169,10 @@ class AsyncClient:
         return await self._run(self._admin.put_policies(text, etag))
 
     async def aclose(self) -> None:
-        """Waits for the batches and reservations in flight, and then acts like `Client.close`."""
+        """Waits for the batches and reservations in flight, and then acts like `Client.close`.
+
+        It neither waits for waiters nor ends them. Cancel their tasks first.
+        """
         await self._transport().close()
         cleanup = self._core.cleanup.get()
         if not cleanup.is_idle():
@@ -276,7 +283,11 @@ class _PendingReservation:
     def __await__(self) -> Generator[Any, None, AsyncReservation]:
         state = self._state
         transport = self._client._transport()
-        opening = transport.run_shielded(state.open(), if_abandoned=lambda _: state.abandon())
+        if state.is_waiter:
+            # A cancellation must close the request, so that the waiter leaves the queue.
+            opening = transport.run(state.open())
+        else:
+            opening = transport.run_shielded(state.open(), if_abandoned=lambda _: state.abandon())
         yield from opening.__await__()
         return AsyncReservation(self._client, state)
 

@@ -18,7 +18,7 @@ from ._http import (
     Response,
     ResponseParser,
 )
-from ._operation import Operation, Reply, T, abandon
+from ._operation import Operation, Reply, T, Turn, abandon
 
 _Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -46,6 +46,9 @@ class AsyncTransport:
             try:
                 if isinstance(step, Attempt):
                     reply = await self.send(step)
+                elif isinstance(step, Turn):
+                    ready = asyncio.wrap_future(step.ready)
+                    await asyncio.wait([ready], timeout=step.deadline - monotonic())
                 else:
                     await asyncio.sleep(step)
             except asyncio.CancelledError:
@@ -155,10 +158,14 @@ class AsyncTransport:
         connection = self._take_idle(endpoint) if attempt.request.repeatable else None
         response = None
         try:
-            async with self._timeout_with_grace(attempt.deadline):
-                reader, writer = connection = connection or await asyncio.open_connection(
-                    endpoint.host, endpoint.port, ssl=endpoint.tls
-                )
+            if connection is None:
+                async with self._timeout_with_grace(attempt.deadline):
+                    connection = await asyncio.open_connection(
+                        endpoint.host, endpoint.port, ssl=endpoint.tls
+                    )
+            reader, writer = connection
+            response_deadline = attempt.deadline + attempt.request.wait_left()
+            async with self._timeout_with_grace(response_deadline):
                 writer.write(endpoint.encode(attempt.request, attempt.deadline))
                 parser = ResponseParser(endpoint)
                 while response is None:

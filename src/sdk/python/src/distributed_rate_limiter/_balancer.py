@@ -93,7 +93,7 @@ class Balancer:
                 self._start_probing(endpoint)
 
     def suspect(self, endpoint: Endpoint) -> None:
-        """Probes an endpoint that a caller has given up on, unless it responds soon.
+        """Probes an endpoint that a caller has given up on or a waiter has lost, until it responds.
 
         If callers always give up before the timeout, only probes can tell that a node hangs.
         """

@@ -21,6 +21,7 @@ class Attempt:
     endpoint: Endpoint
     request: Request
     deadline: float
+    """A waiter must be connected by then. For its response, the time to wait comes on top."""
 
 
 class Batcher(Generic[M]):

@@ -53,7 +53,7 @@ def encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:
     """Rejects what a node could not parse, which would fail the other checks of a batch too."""
     encoded: list[dict[str, object]] = []
     for policy, key, cost, limit in checks:
-        _validate_key(policy, key)
+        validate_key(policy, key)
         validate_cost(policy, cost)
         encoded.append({"policy": policy, "key": key, "cost": cost})
         if limit is not None:
@@ -74,7 +74,7 @@ def validate_cost(policy: str, cost: object) -> None:
         raise InvalidRequestError(message, "cost-above-limit")
 
 
-def _validate_key(policy: str, key: object) -> None:
+def validate_key(policy: str, key: object) -> None:
     # A null key would make the node fall back on the address of this client.
     if not isinstance(key, str):
         raise TypeError(f"the key for {policy!r} must be a str, not {type(key).__name__}")
@@ -205,6 +205,10 @@ def parse_override(body: Any) -> Override:
         timezone=body.get("timezone"),
         automatic=body.get("automatic", False),
     )
+
+
+def parse_pause(response: Response) -> float:
+    return float(response.json["paused_for_ms"]) / 1000
 
 
 def expect_no_content(response: Response) -> None:

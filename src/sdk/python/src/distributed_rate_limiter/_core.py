@@ -1,7 +1,6 @@
 """Checks, and the state that all operations of a client share."""
 
 import inspect
-import random
 import ssl
 from collections.abc import Callable, Sequence
 from time import monotonic
@@ -17,6 +16,7 @@ from ._options import OnUnavailable, Urls, require_duration, resolve_endpoints
 from ._report import OperationName, Outcome, Reporter
 from ._retry import Channel
 from ._types import AtomicDecision, Check, Decision
+from ._wait_queue import WaitQueues, end_of_wait
 
 DEGRADED_RETRY_AFTER = 1.0
 
@@ -46,6 +46,7 @@ class Core:
             resolve_endpoints(endpoints, token, tls), timeout, rebalance_interval
         )
         self.denials = DenialCache(denial_cache_size)
+        self.wait_queues = PerProcess(WaitQueues)
         reporter = PerProcess(lambda: Reporter(on_outcome))
         self.reporter = reporter
         self.cleanup = PerProcess(lambda: Cleanup(reporter.get()))
@@ -58,14 +59,9 @@ class Core:
         return self.decide("check_all", checks, self._ask(checks))
 
     def wait(self, check: Check, timeout: float) -> Operation[Decision]:
-        deadline = monotonic() + timeout
-        while True:
-            decision = yield from self.check(check)
-            spare = deadline - monotonic() - decision.retry_after
-            if decision.allowed or decision.source == "blocked" or spare <= 0:
-                return decision
-            jitter = random.uniform(0, 0.01 + min(decision.retry_after / 10, 1))
-            yield decision.retry_after + min(jitter, spare)
+        ask = self._ask_in_turn(check, end_of_wait(timeout))
+        result = yield from self.decide("wait", [check], ask)
+        return result.decisions[0]
 
     def decide(
         self, name: OperationName, checks: Sequence[Check], ask: Operation[AtomicDecision]
@@ -101,6 +97,12 @@ class Core:
         result = yield from self.channel.call(request, lambda r: parse_result(r, len(checks)))
         self.denials.put(body, result, sent_at)
         return result
+
+    def _ask_in_turn(self, check: Check, wait_until: float) -> Operation[AtomicDecision]:
+        body = encode_body({"checks": encode_checks([check])})
+        request = Request("POST", "/v1/check", body, JSON, wait_until=wait_until)
+        ask = self.channel.call(request, lambda r: parse_result(r, 1))
+        return (yield from self.wait_queues.get().in_turn(check, wait_until, ask))
 
     def _fallback(self, checks: Sequence[Check], error: RateLimiterError) -> AtomicDecision | None:
         allowed = self._on_unavailable == "allow" and may_fail_open(error)

@@ -54,6 +54,11 @@ class Request:
     repeatable: bool = True
     batch_size: int = 0
     """The number of checks, if the request may be coalesced into a batch."""
+    wait_until: float | None = None
+    """When its wait ends, if the request is a waiter."""
+
+    def wait_left(self) -> float:
+        return 0 if self.wait_until is None else max(0, self.wait_until - monotonic())
 
 
 @dataclass(slots=True)
@@ -99,9 +104,12 @@ class Endpoint:
     def encode(self, request: Request, deadline: float) -> bytes:
         # The node gives up earlier than we do, so that its answer arrives.
         timeout_ms = min(max(int((deadline - monotonic()) * 800), 1), MAX_NODE_TIMEOUT_MS)
+        query = f"timeout_ms={timeout_ms}"
+        if request.wait_until is not None:
+            query += f"&wait_ms={int(request.wait_left() * 1000)}"
         separator = "&" if "?" in request.target else "?"
         return (
-            f"{request.method} {self._prefix}{request.target}{separator}timeout_ms={timeout_ms}"
+            f"{request.method} {self._prefix}{request.target}{separator}{query}"
             f" HTTP/1.1\r\n{self._headers}{request.headers}"
             f"Content-Length: {len(request.body)}\r\n\r\n"
         ).encode() + request.body

@@ -1,11 +1,12 @@
 """How the blocking client and the asyncio client share their logic.
 
 An operation is a generator. It yields an `Attempt` and is resumed with the `Reply`, or it yields a
-number of seconds to sleep. A transport does the sending and the sleeping, with blocking calls or
-with asyncio. So read `yield` and `yield from` as `await`.
+number of seconds to sleep, or a `Turn` to wait for. A transport does the sending and the waiting,
+with blocking calls or with asyncio. So read `yield` and `yield from` as `await`.
 """
 
 from collections.abc import Generator
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import TypeAlias, TypeVar
 
@@ -13,9 +14,18 @@ from ._batch import Attempt
 from ._errors import AbandonedError, ProtocolError
 from ._http import AttemptFailed, Response
 
+
+class Turn:
+    """A place in a wait queue. Its operation is resumed when it is `ready`, or at the deadline."""
+
+    def __init__(self, deadline: float) -> None:
+        self.deadline = deadline
+        self.ready = Future[None]()
+
+
 T = TypeVar("T")
 Reply: TypeAlias = Response | AttemptFailed | ProtocolError
-Operation: TypeAlias = Generator[Attempt | float, Reply | None, T]
+Operation: TypeAlias = Generator[Attempt | Turn | float, Reply | None, T]
 
 
 def abandon(operation: Operation[object]) -> None:

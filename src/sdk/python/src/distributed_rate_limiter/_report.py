@@ -20,7 +20,7 @@ from ._types import AtomicDecision, Check
 
 WARNING_INTERVAL = 60.0
 
-OperationName: TypeAlias = Literal["check", "check_all", "reserve"]
+OperationName: TypeAlias = Literal["check", "check_all", "reserve", "wait"]
 Result: TypeAlias = Literal["allowed", "denied", "error"]
 
 logger = logging.getLogger("distributed_rate_limiter")
@@ -31,6 +31,7 @@ class Outcome:
     """How a check, an atomic check or a reservation ended. `on_outcome` receives it."""
 
     operation: OperationName
+    """It is "wait" for a reservation with `max_wait` too."""
     policies: tuple[str, ...]
     result: Result
     degraded: bool
@@ -38,7 +39,7 @@ class Outcome:
     error: RateLimiterError | None
     """Why the call failed or was degraded. Its code is "cancelled" if the caller gave up."""
     duration: float
-    """In seconds, including retries."""
+    """In seconds, including retries. For "wait" this is waiting time, not latency."""
 
 
 class Reporter:

@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from math import ceil
 from time import monotonic
 from typing import TypeAlias
@@ -19,7 +20,9 @@ from ._errors import (
 )
 from ._http import JSON, Request, Response
 from ._operation import Operation
+from ._report import OperationName
 from ._types import AtomicDecision, Check, CheckLike
+from ._wait_queue import end_of_wait
 
 RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
 
@@ -33,7 +36,7 @@ class ReservationState:
     """One reservation. Its other operations may be used once `open` has succeeded.
 
     Its time to live counts from before the request that the node last confirmed was sent, so the
-    holder gives it up before the node does.
+    holder gives it up before the node does. A waiter's counts from the arrival of its grant.
     """
 
     result: AtomicDecision
@@ -46,6 +49,7 @@ class ReservationState:
         max_hold: float,
         id: str | None,
         on_error: RenewalErrorHandler | None,
+        max_wait: float | None = None,
     ) -> None:
         if not max_hold > 0:
             raise ValueError(f"max_hold must be a positive number of seconds, not {max_hold}")
@@ -53,6 +57,7 @@ class ReservationState:
         self._checks = [Check(*check) for check in checks]
         self._ttl = ttl
         self._max_hold = max_hold
+        self._max_wait = max_wait
         self._id = secrets.token_hex(16) if id is None else id  # Makes resending safe.
         # An application that chose the id may be repeating the call, and get this reservation.
         self._may_undo = id is None
@@ -70,13 +75,23 @@ class ReservationState:
     def renewal_error(self) -> RateLimiterError | None:
         return self._loss or self._failure
 
+    @property
+    def is_waiter(self) -> bool:
+        return self._max_wait is not None
+
     def open(self) -> Operation[None]:
         self._opened_at = monotonic()
         self._confirmed_at = self._opened_at
         self._attempted_at = self._opened_at
-        self.result = yield from self._core.decide("reserve", self._checks, self._ask())
+        name: OperationName = "wait" if self.is_waiter else "reserve"
+        self.result = yield from self._core.decide(name, self._checks, self._ask())
         if not self.result.allowed:
             raise RateLimitExceededError(self.result)
+        if self.is_waiter:
+            # The grant may be older than it seems. So the first renewal is not put off, and after
+            # a long wait it confirms the reservation at once.
+            self._opened_at = monotonic()
+            self._confirmed_at = self._opened_at
 
     def abandon(self) -> None:
         """Cancels whatever `open` has obtained for a caller that is gone."""
@@ -162,6 +177,15 @@ class ReservationState:
             "id": self._id,
         }
         request = Request("POST", "/v1/reservations", encode_body(fields), JSON)
+        if self._max_wait is None:
+            return (yield from self._send(request))
+
+        [check] = self._checks
+        request.wait_until = end_of_wait(self._max_wait)
+        queues = self._core.wait_queues.get()
+        return (yield from queues.in_turn(check, request.wait_until, self._send(request)))
+
+    def _send(self, request: Request) -> Operation[AtomicDecision]:
         try:
             result, self._path = yield from self._core.channel.call(request, self._parse)
         except (AbandonedError, UnavailableError) as error:
@@ -178,6 +202,9 @@ class ReservationState:
 
     def _undo(self, request: Request) -> Operation[None]:
         """Repeats a request whose response was lost, to learn the token that cancels it."""
+        if self.is_waiter:
+            # As a waiter with no time left, the repeat overtakes nobody and starts no block.
+            request = replace(request, wait_until=monotonic())
         _, path = yield from self._core.channel.call(request, self._parse, background=True)
         if path:
             yield from self._ensure_closed(Request("DELETE", path))

@@ -7,6 +7,9 @@
 | 503 `unavailable`     | likewise, since it is about one node      | `MAX_REQUESTS`         |
 | any other 503         | after the backoff and the retry time      | `MAX_REQUESTS`         |
 | TLS rejected          | at once: another certificate may be valid | once for each endpoint |
+
+A waiter may outlast many connections, for example behind a proxy that ends each request after a
+minute. So its bounds and its timeout start afresh whenever it has waited for a while.
 """
 
 import random
@@ -34,6 +37,8 @@ INITIAL_BACKOFF = 0.05
 MAX_BACKOFF = 1.0
 MIN_ATTEMPT_SHARE = 0.05
 """An attempt is not worth starting with less than this part of the timeout left."""
+HEALTHY_WAIT = 1.0
+"""A waiter that fails after this long, or after half its timeout, has waited for a while."""
 MIN_BACKGROUND_TIMEOUT = 10.0
 """A short timeout protects callers. It need not apply when nobody is waiting."""
 
@@ -69,16 +74,17 @@ class Channel:
         timeout = self.background_timeout if background else self._timeout
         deadline = monotonic() + timeout
         # A silent endpoint must leave time to try another.
-        max_wait = timeout / 2 if self._has_alternative and request.repeatable else timeout
+        max_attempt = timeout / 2 if self._has_alternative and request.repeatable else timeout
         endpoint = balancer.first()
         retries = None
 
         while True:
             sent_at = monotonic()
             try:
-                reply = yield Attempt(endpoint, request, min(deadline, sent_at + max_wait))
+                reply = yield Attempt(endpoint, request, min(deadline, sent_at + max_attempt))
             except AbandonedError:
-                balancer.suspect(endpoint)
+                if request.wait_until is None:
+                    balancer.suspect(endpoint)
                 raise
             assert reply is not None
             if not is_transport_failure(reply):
@@ -86,9 +92,13 @@ class Channel:
             try:
                 return interpret(endpoint, reply, parse)
             except RateLimiterError as error:
+                retries = retries or _Retries(balancer, request)
+                waited = _time_waited(request, reply, sent_at)
+                if waited >= min(HEALTHY_WAIT, timeout / 2):
+                    deadline = sent_at + waited + timeout
+                    retries.renew_budget()
                 last_start = deadline - timeout * MIN_ATTEMPT_SHARE
-                retries = retries or _Retries(balancer, request, last_start)
-                endpoint, pause = retries.plan(endpoint, sent_at, reply, error)
+                endpoint, pause = retries.plan(endpoint, sent_at, reply, error, last_start)
             if pause:
                 yield pause
 
@@ -96,33 +106,42 @@ class Channel:
 class _Retries:
     """What one call has tried so far."""
 
-    def __init__(self, balancer: Balancer, request: Request, last_start: float) -> None:
+    def __init__(self, balancer: Balancer, request: Request) -> None:
         self._balancer = balancer
         self._request = request
-        self._last_start = last_start
+        self._may_have_counted = False
+        self._unreachable: set[Endpoint] = set()
+        self._fail_closed: RateLimiterError | None = None
+        self.renew_budget()
+
+    def renew_budget(self) -> None:
+        """Allows as many retries as a new call has."""
         self._backoff = INITIAL_BACKOFF
         self._requests = 0
         self._maybe_counted = 0
         self._tried: set[Endpoint] = set()
         self._round: set[Endpoint] = set()  # Tried since the last pause.
-        self._unreachable: set[Endpoint] = set()
-        self._fail_closed: RateLimiterError | None = None
 
     def plan(
-        self, endpoint: Endpoint, sent_at: float, reply: Reply, error: RateLimiterError
+        self,
+        endpoint: Endpoint,
+        sent_at: float,
+        reply: Reply,
+        error: RateLimiterError,
+        last_start: float,
     ) -> tuple[Endpoint, float]:
         """Returns the next endpoint and the pause before it, or raises the call's error."""
         self._record(endpoint, sent_at, reply, error)
         following = self._balancer.after(endpoint, avoid=self._round)
         if self._may_retry(error, following):
             pause = self._pause(reply, error, following)
-            if monotonic() + pause < self._last_start:
+            if monotonic() + pause < last_start:
                 return following, pause
 
         # Suppose that a node says that the policy fails closed, and the retry then times out.
         # Reporting the timeout would let on_unavailable="allow" override the policy.
         final = self._fail_closed or error
-        final.may_have_counted = self._maybe_counted > 0 and self._request.method != "GET"
+        final.may_have_counted = self._may_have_counted and self._request.method != "GET"
         raise final
 
     def _record(
@@ -134,6 +153,7 @@ class _Retries:
             self._requests += 1
         if error.may_have_counted:
             self._maybe_counted += 1
+            self._may_have_counted = True
         if not may_fail_open(error):
             self._fail_closed = error
 
@@ -141,7 +161,11 @@ class _Retries:
         if is_transport_failure(reply) and endpoint not in self._unreachable:
             assert isinstance(reply, AttemptFailed)
             self._unreachable.add(endpoint)
-            self._balancer.record_failure(endpoint, reply, sent_at)
+            if reply.sent and self._request.wait_until is not None:
+                # A proxy may have ended the wait, so only a probe can tell if the node is down.
+                self._balancer.suspect(endpoint)
+            else:
+                self._balancer.record_failure(endpoint, reply, sent_at)
         if _is_about_endpoint(reply, error) or error.code == "overloaded":
             self._balancer.leave(endpoint)
 
@@ -160,6 +184,14 @@ class _Retries:
         self._backoff = min(2 * self._backoff, MAX_BACKOFF)
         self._round.clear()
         return max(backoff, error.retry_after)
+
+
+def _time_waited(request: Request, reply: Reply, sent_at: float) -> float:
+    """How much of its time to wait a request has spent in the attempt that has just ended."""
+    if request.wait_until is None or not _was_sent(reply):
+        return 0
+    waited_until = min(monotonic(), request.wait_until)
+    return max(0, waited_until - sent_at)
 
 
 def _was_sent(reply: Reply) -> bool:

@@ -50,7 +50,12 @@ class Client:
     def wait(
         self, policy: str, key: str, *, timeout: float, cost: int = 1, limit: InlineLimit = None
     ) -> Decision:
-        """Checks until allowed. Returns the denial as soon as `timeout` seconds cannot suffice."""
+        """Like `check`, but waits for its turn in the key's wait queue, which all clients share.
+
+        Returns a denial after `timeout` seconds (a day at most), or as soon as the node knows that
+        they are too few. The client's own timeout comes on top. Checks that do not wait may pass
+        the queue. If it is full, this raises an `InvalidRequestError` with the code "queue-full".
+        """
         return self._run(self._core.wait(Check(policy, key, cost, limit), timeout))
 
     def reserve(
@@ -60,12 +65,16 @@ class Client:
         *,
         cost: int = 1,
         limit: InlineLimit = None,
+        max_wait: float | None = None,
         ttl: float = DEFAULT_TTL,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
     ) -> "Reservation":
         """Counts an estimated cost, or raises `RateLimitExceededError`.
+
+        With `max_wait`, it waits for its turn for up to that many seconds, as `wait` does. `ttl`
+        and `max_hold` then start at the grant.
 
         The reservation stays open for `ttl` seconds after its last renewal. While it is open, a
         call with the same `id` returns it again. It holds one permit of each concurrency limit.
@@ -78,9 +87,9 @@ class Client:
         unless you chose its `id`.
         """
         checks = [Check(policy, key, cost, limit)]
-        return self.reserve_all(
-            checks, ttl=ttl, max_hold=max_hold, id=id, on_renewal_error=on_renewal_error
-        )
+        state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
+        self._run(state.open())
+        return Reservation(self, state)
 
     def reserve_all(
         self,
@@ -91,10 +100,21 @@ class Client:
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
     ) -> "Reservation":
-        """Like `reserve`, for several checks that are counted all or not at all."""
+        """Like `reserve`, for several checks that are counted all or not at all. It cannot wait."""
         state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error)
         self._run(state.open())
         return Reservation(self, state)
+
+    def pause(self, policy: str, key: str, duration: float) -> float:
+        """Denies the key to all clients for `duration` seconds, which must be positive.
+
+        Call it when the API that the key stands for answers 429. Waiters keep their places, and a
+        longer pause or block stays.
+
+        Returns how long this pause lasts. Without an admin token, that is at most the policy's
+        `max_pause`, and the call raises `UnauthorizedError` if the policy has none.
+        """
+        return self._run(self._admin.pause(policy, key, duration))
 
     def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> list[Usage]:
         """Returns the usage of each of the key's limits, and counts nothing."""

@@ -5,6 +5,7 @@ import ssl
 import threading
 import time
 from collections import defaultdict, deque
+from concurrent import futures
 from contextlib import suppress
 
 from ._batch import Attempt, Batcher, merge, split
@@ -18,7 +19,7 @@ from ._http import (
     Response,
     ResponseParser,
 )
-from ._operation import Operation, Reply, T, abandon
+from ._operation import Operation, Reply, T, Turn, abandon
 
 
 class _Mailbox:
@@ -57,6 +58,8 @@ class SyncTransport:
             try:
                 if isinstance(step, Attempt):
                     reply = self.send(step)
+                elif isinstance(step, Turn):
+                    futures.wait([step.ready], timeout=step.deadline - time.monotonic())
                 else:
                     time.sleep(step)
             except BaseException:  # From a signal handler, for example.
@@ -126,6 +129,7 @@ class SyncTransport:
             connection = connection or _connect(endpoint, deadline)
         except OSError as error:
             raise AttemptFailed(error, sent=False) from error
+        response_deadline = deadline + attempt.request.wait_left()
         response = None
         try:
             connection.settimeout(_time_left(deadline))
@@ -134,7 +138,7 @@ class SyncTransport:
                 connection.sendall(endpoint.encode(attempt.request, deadline))
             parser = ResponseParser(endpoint)
             while response is None:
-                connection.settimeout(_time_left(deadline))
+                connection.settimeout(_time_left(response_deadline))
                 response = parser.feed(connection.recv(READ_SIZE))
             return response
         except OSError as error:

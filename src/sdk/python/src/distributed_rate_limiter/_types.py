@@ -65,6 +65,8 @@ class Decision:
     @property
     def has_counts(self) -> bool:
         """Whether `limit`, `window`, `remaining` and `reset_after` describe a real limit."""
+        if self.source == "cached":
+            return self.limit > 0  # A waiter's time may be up before any node has answered.
         return self.source not in ("degraded", "unlimited", "blocked")
 
 
@@ -121,7 +123,7 @@ class Override:
     reset_day: int | None = None
     timezone: str | None = None
     automatic: bool = False
-    """Whether this is a block that the policy's `block_for` has set."""
+    """Whether this is a block that the policy's `block_for` or a pause has set."""
 
 
 @dataclass(frozen=True, slots=True)

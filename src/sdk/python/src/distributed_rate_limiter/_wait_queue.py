@@ -1,0 +1,106 @@
+"""Sends a few of each key's waiters to the nodes, and holds the others back in order."""
+
+import threading
+from collections import OrderedDict, defaultdict
+from dataclasses import replace
+from itertools import islice
+from math import isnan
+from time import monotonic
+from typing import TypeAlias
+
+from ._errors import AbandonedError
+from ._operation import Operation, Turn
+from ._types import AtomicDecision, Check, Decision
+
+MAX_IN_FLIGHT = 4
+"""How many of a key's waiters are at the nodes at once. Each needs a connection."""
+MAX_WAIT = 86_400.0
+DEFAULT_RETRY_AFTER = 1.0
+
+_QueueId: TypeAlias = tuple[str, str, str]
+"""The policy, the key and any inline limits."""
+
+
+def end_of_wait(seconds: float) -> float:
+    if isnan(seconds):
+        raise ValueError("the time to wait must be a number of seconds, not nan")
+    return monotonic() + min(seconds, MAX_WAIT)
+
+
+class WaitQueues:
+    """A queue for each key that has waiters in this client. Thread-safe."""
+
+    def __init__(self) -> None:
+        # Reentrant, because the garbage collector may end a waiter whose event loop was closed.
+        self._lock = threading.RLock()
+        self._queues = defaultdict[_QueueId, _WaitQueue](_WaitQueue)
+
+    def in_turn(
+        self, check: Check, wait_until: float, ask: Operation[AtomicDecision]
+    ) -> Operation[AtomicDecision]:
+        """Runs `ask` when it is the caller's turn, or returns a denial at `wait_until`."""
+        limits = check.limit if isinstance(check.limit, str) else ",".join(check.limit or ())
+        queue_id = (check.policy, check.key, limits)
+        turn = Turn(wait_until)
+        with self._lock:
+            queue = self._queues[queue_id]
+            queue.join(turn)
+
+        try:
+            has_come = yield from _wait_for(turn)
+            if not has_come:
+                return queue.denial(check.policy)
+            result = yield from ask
+            queue.latest = result.decisions[0]
+            return result
+        finally:
+            with self._lock:
+                queue.leave(turn)
+                if queue.is_empty():
+                    self._queues.pop(queue_id, None)
+
+
+class _WaitQueue:
+    """One key's waiters in order of arrival. The first `MAX_IN_FLIGHT` may be sent."""
+
+    def __init__(self) -> None:
+        self.latest: Decision | None = None
+        self._turns = OrderedDict[Turn, None]()
+
+    def is_empty(self) -> bool:
+        return not self._turns
+
+    def join(self, turn: Turn) -> None:
+        self._turns[turn] = None
+        self._wake_front()
+
+    def leave(self, turn: Turn) -> None:
+        del self._turns[turn]
+        self._wake_front()
+
+    def denial(self, policy: str) -> AtomicDecision:
+        """Answers a waiter whose time ran out before it was sent."""
+        decision = Decision(policy, False, "cached")
+        if self.latest is not None:
+            decision = replace(
+                self.latest, allowed=False, source="cached", remaining=0, shadow_denied=False
+            )
+        decision.retry_after = decision.retry_after or DEFAULT_RETRY_AFTER
+        return AtomicDecision(False, decision.retry_after, (decision,))
+
+    def _wake_front(self) -> None:
+        front = list(islice(self._turns, MAX_IN_FLIGHT))
+        for turn in front:
+            if not turn.ready.done():
+                turn.ready.set_result(None)
+
+
+def _wait_for(turn: Turn) -> Operation[bool]:
+    """Returns whether `turn` has come in time."""
+    if not turn.ready.done():
+        try:
+            yield turn
+        except AbandonedError as error:
+            error.may_have_counted = False
+            raise
+    return turn.ready.done()

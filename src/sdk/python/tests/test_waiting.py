@@ -1,0 +1,86 @@
+"""The client's own part in waiting. The conformance table covers the queue at the nodes."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from math import inf
+
+import pytest
+from support import TIMEOUT, Cluster, Connect, eventually, listen, relay
+
+import distributed_rate_limiter as drl
+
+
+def test_a_fifth_waiter_is_held_back_but_other_calls_are_not(
+    connect: Connect, cluster: Cluster, key: str
+) -> None:
+    held = []
+    release = threading.Event()
+
+    def hold(request: bytes) -> bool:
+        if b"wait_ms" in request and key.encode() in request:
+            held.append(request)
+            release.wait(TIMEOUT)
+        return True
+
+    with listen(relay(cluster.endpoints[0], hold)) as url, ThreadPoolExecutor(8) as pool:
+        client = connect([url], on_unavailable="allow")
+        calls = [pool.submit(client.wait, "load", key, timeout=inf) for _ in range(8)]
+        eventually(lambda: len(held) >= 4)
+
+        with pytest.raises(drl.RateLimitExceededError) as denial:
+            client.reserve("load", key, max_wait=0.05)
+        assert denial.value.result.headers() == {"Retry-After": "1"}
+        assert client.check("load", key).has_counts
+        assert client.wait("load", "another key", timeout=0).has_counts
+        assert len(held) == 4
+
+        release.set()
+        assert all(call.result() for call in calls)
+        assert len(held) == 8
+
+
+def test_cancelled_waiters_undo_only_what_was_sent(cluster: Cluster, key: str) -> None:
+    granted = []
+    repeated = []
+    release = threading.Event()
+
+    def hold(request: bytes) -> bool:
+        if b"wait_ms=0 " in request:
+            repeated.append(request)
+        elif b"wait_ms" in request:
+            granted.append(request)
+            release.wait(TIMEOUT)
+        return True
+
+    async def main(url: str) -> None:
+        async with drl.AsyncClient(url, timeout=TIMEOUT) as client:
+
+            async def reserve() -> None:
+                await client.reserve("streams", key, max_wait=3600)
+
+            tasks = [asyncio.create_task(reserve()) for _ in range(1000)]
+            await asyncio.to_thread(eventually, lambda: len(granted) >= 4)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            await client.aclose()
+            release.set()
+
+            assert len(granted) == len(repeated) == 4
+            assert [usage.used for usage in await client.usage("streams", key)] == [0, 0]
+            assert await client.reserve("streams", key, max_wait=0)
+
+    with listen(relay(cluster.endpoints[0], hold)) as url:
+        asyncio.run(main(url))
+
+
+def test_a_pause_without_an_admin_token_is_capped(
+    connect: Connect, cluster: Cluster, key: str
+) -> None:
+    client = connect(cluster.endpoints)
+    key += "/../?&"
+    assert client.pause("upstream", key, 7200) == 3600
+    assert client.check("upstream", key).source == "blocked"
+    with pytest.raises(drl.UnauthorizedError, match="max_pause"):
+        client.pause("load", key, 1)
