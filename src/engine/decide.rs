@@ -7,9 +7,10 @@ use std::sync::Arc;
 use ratelimit_core::policy::{Limits, OnFailure};
 use ratelimit_core::protocol::client::{WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
-use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::VerdictEvent;
-use ratelimit_core::types::{ReservationId, SlotTime};
+use ratelimit_core::runtime::{simulation, spawn_blocking};
+use ratelimit_core::types::{ReservationId, SlotTime, StateId};
+use tokio::sync::Semaphore;
 
 use super::metrics::{DegradedReason, EngineCounters};
 use super::policies::ActivePolicy;
@@ -20,11 +21,14 @@ use crate::algorithm::reservation::MAX_RESERVATIONS;
 use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use crate::storage::store::StoreOp;
 use crate::table::top_keys::KeySample;
-use crate::table::{CheckOutcome, KeyQuery, ReservationRequest};
+use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, Turn, WaiterQuery};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
 /// because of another eviction in the stripe, or because another key takes the freed space.
-const MAX_LOAD_ATTEMPTS: usize = 6;
+pub(crate) const MAX_LOAD_ATTEMPTS: usize = 6;
+
+/// The most blocking threads that load the keys of waiters at once.
+const MAX_CONCURRENT_LOADS: usize = 4;
 
 /// Retry hint for a key that is blocked indefinitely. Waiting does not help, but a client that
 /// retries should notice when the block is lifted.
@@ -79,6 +83,20 @@ pub(crate) struct Claimed {
     pub(crate) lease: LeaseTerms,
 }
 
+/// The result of a waiter's attempt.
+#[derive(Debug)]
+pub(crate) enum Attempt {
+    /// Its answer, and the reservation that it has opened or repeated.
+    Decided(PendingDecision, Option<ReservationId>),
+    /// It keeps waiting. This is never the result once its time is up.
+    NotYet {
+        retry_ms: u64,
+    },
+    /// Pass this to [`Decider::load_off_thread`], and try again.
+    NeedsDisk(CheckOutcome),
+    NotServed,
+}
+
 /// The time, options and node health that all decisions of a batch share.
 #[derive(Debug)]
 pub(crate) struct DecisionContext {
@@ -119,6 +137,7 @@ pub(crate) struct Decider {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
+    load_permits: Arc<Semaphore>,
 }
 
 impl Decider {
@@ -131,7 +150,12 @@ impl Decider {
             states: Arc::clone(states),
             quorum: Arc::clone(quorum),
             counters: Arc::clone(counters),
+            load_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOADS)),
         }
+    }
+
+    pub(crate) fn now(&self) -> SlotTime {
+        self.states.now()
     }
 
     pub(crate) fn context(&self, mode: CheckMode, on_evicted: OnEvicted) -> DecisionContext {
@@ -222,6 +246,99 @@ impl Decider {
         self.decide_from_counts(check, context)
     }
 
+    /// Makes one attempt for a waiter. While it has time left, it waits through blocks and outages.
+    pub(crate) fn attempt(&self, check: &ResolvedCheck<'_>, waiter: &WaiterQuery) -> Attempt {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
+        let context = self.context(CheckMode::Consume, OnEvicted::Defer);
+        if let Some(attempt) = self.attempt_in_outage(check, waiter, &context) {
+            return attempt;
+        }
+
+        let key = self.states.table().lock_key(context.now, &check.query);
+        let turn = key.map_or(Err(CheckOutcome::NotServed), |mut key| {
+            key.take_turn(waiter)
+        });
+        let (outcome, reservation) = match turn {
+            Ok(Turn::NotYet { retry_ms }) => return Attempt::NotYet { retry_ms },
+            Ok(Turn::Taken(outcome, reservation)) => (outcome, reservation),
+            Err(outcome) => (outcome, None),
+        };
+        match outcome {
+            CheckOutcome::Blocked {
+                expires_in_ms: Some(retry_ms),
+            } if waiter.can_wait(retry_ms) => Attempt::NotYet { retry_ms },
+            CheckOutcome::Quarantined { .. } | CheckOutcome::UntrustedClock
+                if waiter.left_ms > 0 =>
+            {
+                Attempt::NotYet {
+                    retry_ms: OUTAGE_RETRY_MS,
+                }
+            }
+            _ if needs_disk(outcome) => Attempt::NeedsDisk(outcome),
+            _ => match self.decide_from_outcome(check, &context, outcome) {
+                Some(pending) => Attempt::Decided(pending, reservation),
+                None => Attempt::NotServed,
+            },
+        }
+    }
+
+    /// Returns `None` unless the storage has failed or the key's slot has no quorum.
+    fn attempt_in_outage(
+        &self,
+        check: &ResolvedCheck<'_>,
+        waiter: &WaiterQuery,
+        context: &DecisionContext,
+    ) -> Option<Attempt> {
+        let not_yet = Attempt::NotYet {
+            retry_ms: OUTAGE_RETRY_MS,
+        };
+        if context.storage_failed {
+            // Only a failover can help, and that takes replicas.
+            if waiter.left_ms > 0 && self.quorum.is_active() {
+                return Some(not_yet);
+            }
+            let pending = self.unavailable(check, StateUnavailable::StorageFailed);
+            return Some(Attempt::Decided(pending, None));
+        }
+        if !self.quorum.lacks_quorum(check.query.id.slot()) {
+            return None;
+        }
+
+        match self.states.table().peek(context.now, &check.query) {
+            // These answers need no quorum.
+            CheckOutcome::CostAboveLimit(_) | CheckOutcome::Unlimited { commit_seq: None } => {}
+            outcome if needs_disk(outcome) => return Some(Attempt::NeedsDisk(outcome)),
+            _ if waiter.left_ms > 0 => return Some(not_yet),
+            _ => {}
+        }
+        Some(match self.decide_without_quorum(check, context) {
+            Some(pending) => Attempt::Decided(pending, None),
+            None => Attempt::NotServed,
+        })
+    }
+
+    /// Loads a key or frees capacity for it, as `outcome` asks, on a blocking thread. Returns the
+    /// [`KeyQuery::absent_at`] for the next attempt.
+    pub(crate) async fn load_off_thread(
+        &self,
+        id: StateId,
+        outcome: CheckOutcome,
+    ) -> Result<Option<u64>, StateUnavailable> {
+        let permit = Arc::clone(&self.load_permits).acquire_owned().await;
+        let states = Arc::clone(&self.states);
+        let load = spawn_blocking(move || {
+            let _permit = permit;
+            let _guard = states.fail_stop().trip_on_panic(StoreOp::Request);
+            if let CheckOutcome::NotLoaded { generation } = outcome {
+                return states.load_evicted(id, generation, states.now());
+            }
+            states.try_free_capacity_for(id)?;
+            // The key was known to be absent, but making room has evicted others since.
+            Ok(None)
+        });
+        load.await.unwrap_or(Err(StateUnavailable::StorageFailed))
+    }
+
     /// Decides for a key that is blocked for `blocked_ms`, or with `None` for one that is
     /// unlimited.
     #[inline(never)]
@@ -308,13 +425,20 @@ impl Decider {
             outcome = match self.retry_with_store(outcome, check.query, context) {
                 Ok(outcome) => outcome?,
                 Err(StateUnavailable::Damaged) => return None,
-                Err(cause @ StateUnavailable::UnknownFormat) => {
-                    return Some(self.reject(self.unavailable_error(cause)));
-                }
                 Err(cause) => return Some(self.unavailable(check, cause)),
             };
         }
+        self.decide_from_outcome(check, context, outcome)
+    }
 
+    /// Returns `None` if the key's slot is not served.
+    #[inline]
+    fn decide_from_outcome(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+        outcome: CheckOutcome,
+    ) -> Option<PendingDecision> {
         Some(match outcome {
             CheckOutcome::Decided {
                 verdict,
@@ -549,7 +673,14 @@ impl Decider {
     }
 
     #[cold]
-    fn unavailable(&self, check: &ResolvedCheck<'_>, cause: StateUnavailable) -> PendingDecision {
+    pub(crate) fn unavailable(
+        &self,
+        check: &ResolvedCheck<'_>,
+        cause: StateUnavailable,
+    ) -> PendingDecision {
+        if cause == StateUnavailable::UnknownFormat {
+            return self.reject(self.unavailable_error(cause));
+        }
         if let Some(decision) = self.decide_by_policy_alone(check.policy, check.query.limits) {
             return decision;
         }

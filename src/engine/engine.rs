@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
 use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
-use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef, ResponseBody};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, ResponseBody, WaitRequest,
+};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::{DurabilityLevel, Slot, SlotTime};
@@ -38,6 +40,7 @@ use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::Table;
+use crate::wait::{WaitQueues, Waiter};
 use crate::wal_source::WalSource;
 use crate::wall_clock::WallClockMonitor;
 use crate::{clock_stamp, status};
@@ -61,6 +64,7 @@ pub struct Engine {
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
     hot_keys: HotKeyTracker,
+    waiters: Arc<WaitQueues>,
     disk_space: DiskSpaceMonitor,
     stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
     incomplete_slots: IncompleteSlots,
@@ -107,6 +111,7 @@ impl Engine {
             .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
 
         let decider = Decider::new(&states, &quorum, &counters);
+        let waiters = Arc::new(WaitQueues::new(options.waiters));
         let engine = Self {
             resolver: Resolver::new(&recovered.info, &states.table().layouts, &quarantine),
             info: recovered.info,
@@ -114,7 +119,12 @@ impl Engine {
             decider,
             hot_keys: HotKeyTracker::new(states.now()),
             disk_space: DiskSpaceMonitor::default(),
-            slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
+            slots: SlotManager::new(
+                Arc::clone(&states),
+                Arc::clone(&quarantine),
+                Arc::clone(&waiters),
+            ),
+            waiters,
             states,
             quarantine,
             wall_clock,
@@ -219,6 +229,29 @@ impl Engine {
         decision.unwrap_or_else(|error| self.decider.reject(error))
     }
 
+    /// Decides a waiter in its turn, or denies it once it cannot be granted within its `wait_ms`.
+    /// Returns `None`, with nothing counted, as soon as its slot is not served here.
+    ///
+    /// The waiter arrives when the future is first polled, and leaves when it is dropped. In between,
+    /// a future that is not polled holds up those behind it. The caller must hold a permit from
+    /// [`WaitQueues::admit`].
+    pub async fn wait(
+        &self,
+        request: &WaitRequest<'_>,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
+        match Waiter::new(self.executor(), request).run().await {
+            Ok(response) => Some(response),
+            Err(NotExecuted::Deferred) => None,
+            Err(NotExecuted::Rejected(error)) => {
+                // A full queue has its own metric.
+                if !matches!(error, WireError::QueueFull { .. }) {
+                    self.counters.record_errors(1);
+                }
+                Some((ResponseBody::Failed(error), None))
+            }
+        }
+    }
+
     /// Answers `request` according to its policy's `on_failure`, because the key's owner is
     /// unreachable.
     pub fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
@@ -277,6 +310,7 @@ impl Engine {
             table: self.table(),
             counters: &self.counters,
             hot_keys: &self.hot_keys,
+            waiters: &self.waiters,
         }
     }
 
@@ -325,6 +359,7 @@ impl Engine {
         let longest_ms = policies::longest_window_ms(set);
         self.quarantine.record_window(longest_ms)?;
         self.resolver.activate(set);
+        self.waiters.wake_slots(|_| true);
 
         let mut limits = set.policies.values().flat_map(Policy::all_limits);
         let has_quota = limits.any(|limits| limits.contains(LimitKind::CalendarQuota));
@@ -457,6 +492,10 @@ impl Engine {
 
     pub const fn disk_space(&self) -> &DiskSpaceMonitor {
         &self.disk_space
+    }
+
+    pub fn waiters(&self) -> &WaitQueues {
+        &self.waiters
     }
 
     pub fn counters(&self) -> &EngineCounters {

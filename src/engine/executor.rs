@@ -1,5 +1,7 @@
 //! Executes commands: every request about a key that is not a plain check or peek.
 
+use std::sync::Arc;
+
 use ratelimit_core::policy::{Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, Policy};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
@@ -17,9 +19,10 @@ use crate::policies::ActivePolicy;
 use crate::resolver::Resolver;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
 use crate::table::{KeyUpdate, LayerChange, ReservationRequest, Table};
+use crate::wait::WaitQueues;
 
 /// A response, and the commit that must be durable before it is sent.
-type PendingResponse = (ResponseBody, Option<CommitBarrier>);
+pub(crate) type PendingResponse = (ResponseBody, Option<CommitBarrier>);
 
 /// Resolves a command's policy and key, passes it on, and builds its response.
 ///
@@ -33,6 +36,7 @@ pub struct Executor<'a> {
     pub(crate) table: &'a Table,
     pub(crate) counters: &'a EngineCounters,
     pub(crate) hot_keys: &'a HotKeyTracker,
+    pub(crate) waiters: &'a WaitQueues,
 }
 
 impl Executor<'_> {
@@ -230,16 +234,7 @@ impl Executor<'_> {
         on_evicted: OnEvicted,
         claim: impl FnOnce(&ActivePolicy) -> Result<Claim, WireError>,
     ) -> Result<(PendingDecision, Claimed), NotExecuted> {
-        // Before the policy lookup, because the owner may know policies that this node does not.
-        if !self
-            .table
-            .slots()
-            .is_served(self.resolver.slot_of(request.target.key))
-        {
-            return Err(NotExecuted::Deferred);
-        }
-
-        let policy = &*self.resolver.find_policy(&request.target.policy)?;
+        let policy = &*self.served_policy(&request.target)?;
         let query = self
             .resolver
             .key_query(policy, request.target.key, request.cost)?;
@@ -253,12 +248,39 @@ impl Executor<'_> {
             .decide(&check, &context)
             .ok_or(NotExecuted::Deferred)?;
 
-        CounterBatch::default().record(&policy.counters, &pending.decision);
-        // The tracker takes batches, so this is a batch of one check with the index 0.
-        let denials = is_denial(&pending).then_some(0).into_iter();
-        let describe = |_| key_sample(request.target.key, &check, &pending);
-        self.hot_keys.record(1, denials, context.now(), describe);
+        self.record_decision(&check, &pending, context.now());
         Ok((pending, context.claimed()))
+    }
+
+    /// Finds the policy of a key whose slot is served here.
+    pub(crate) fn served_policy(
+        &self,
+        target: &PolicyKey<'_>,
+    ) -> Result<Arc<ActivePolicy>, NotExecuted> {
+        // Before the policy lookup, because the owner may know policies that this node does not.
+        if !self
+            .table
+            .slots()
+            .is_served(self.resolver.slot_of(target.key))
+        {
+            return Err(NotExecuted::Deferred);
+        }
+
+        Ok(self.resolver.find_policy(&target.policy)?)
+    }
+
+    /// Counts one decision in its policy's metrics and among the hot keys.
+    pub(crate) fn record_decision(
+        &self,
+        check: &ResolvedCheck<'_>,
+        pending: &PendingDecision,
+        now: SlotTime,
+    ) {
+        CounterBatch::default().record(&check.policy.counters, &pending.decision);
+        // The tracker takes batches, so this is a batch of one check with the index 0.
+        let denials = is_denial(pending).then_some(0).into_iter();
+        let describe = |_| key_sample(check.query.name.key, check, pending);
+        self.hot_keys.record(1, denials, now, describe);
     }
 
     /// Applies a change other than a check. Returns the number of permits refunded or cleared,
@@ -284,6 +306,7 @@ impl Executor<'_> {
         let applied = self
             .commands
             .with_loaded_key(query, on_evicted, |key| key.update(update))?;
+        self.waiters.wake(query.id);
 
         if let KeyUpdate::Settle(..) = update {
             simulation::observe(&simulation::SettlementEvent { state: query.id });
@@ -305,6 +328,7 @@ impl Executor<'_> {
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let (replaced, barrier) = self.commands.set_usage(query, used, on_evicted)?;
+        self.waiters.wake(query.id);
         policy.counters.record_usage_set();
         Ok((ResponseBody::ReplacedUsage(replaced), barrier))
     }
@@ -331,6 +355,7 @@ impl Executor<'_> {
 
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let (replaced, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        self.waiters.wake(query.id);
         policy.counters.record_override_change(is_set);
         Ok((ResponseBody::ReplacedOverride(replaced), barrier))
     }
@@ -349,6 +374,7 @@ impl Executor<'_> {
         let commit_seq = self
             .commands
             .with_loaded_key(query, on_evicted, |key| key.pause(duration_ms))?;
+        self.waiters.wake(query.id);
         let barrier = commit_seq.map(|seq| CommitBarrier {
             fails_open: false,
             ..policy.barrier(seq, query.id.slot())
@@ -440,7 +466,7 @@ fn validate_pause(policy: &PolicyRef<'_>, duration_ms: u64) -> Result<u64, WireE
 
 /// Returns the time to live that a reservation gets. Clients know that it is capped at
 /// [`MAX_RESERVATION_TTL`], but not the policy's `max_ttl`, so exceeding that is an error.
-fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
+pub(crate) fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
     let ttl_ms = ttl_ms.clamp(1, MAX_RESERVATION_TTL.as_secs() * 1000);
     match policy.max_ttl.map(|max| max.as_millis()) {
         Some(max_ms) if u128::from(ttl_ms) > max_ms => Err(WireError::InvalidArgument {

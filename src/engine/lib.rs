@@ -14,7 +14,7 @@
 //!    a grant back until then.
 //!
 //! The [`executor`] handles the other operations on keys, such as refunds and overrides, and
-//! [`commands`] runs them against the table.
+//! [`commands`] runs them against the table. [`wait`] queues the checks that wait for their turn.
 //!
 //! Beneath all this, [`algorithm`] has the types of limit, [`table`] holds the key states in
 //! memory, and [`storage`] makes them durable. [`config`] reads the configuration files.
@@ -74,6 +74,7 @@ mod state_store;
 mod status;
 pub mod storage;
 pub mod table;
+mod wait;
 mod wal_source;
 mod wall_clock;
 
@@ -97,4 +98,5 @@ pub use self::response::{
     PendingDecision, release_command_response,
 };
 pub use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole, OpenedStore, open_store};
+pub use self::wait::{WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::wall_clock::ClockReport;

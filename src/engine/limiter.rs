@@ -23,7 +23,7 @@ use super::{
     CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
     release_command_response,
 };
-use crate::config::{AfterPowerLoss, StorageConfig};
+use crate::config::{AfterPowerLoss, StorageConfig, WaitersConfig};
 use crate::table::prefetch_str;
 
 /// The embedded limiter waits only for its own disk.
@@ -46,6 +46,9 @@ pub struct LimiterOptions {
     pub max_keys: u64,
     /// Maximum memory for key states, in bytes. Default: 2 GiB.
     pub max_memory_bytes: u64,
+    /// Maximum number of calls that wait for their turn, over all keys. Further ones fail with
+    /// [`Error::QueueFull`]. Default: 50,000.
+    pub max_waiters: usize,
     /// Sync and checkpoint intervals.
     pub storage: StorageConfig,
     /// What to do when the limiter is opened after a possible power loss.
@@ -60,6 +63,7 @@ impl LimiterOptions {
             data_dir: None,
             max_keys: 10_000_000,
             max_memory_bytes: 2 << 30,
+            max_waiters: 50_000,
             storage: StorageConfig::DEFAULT,
             after_power_loss: AfterPowerLoss::Accept,
         }
@@ -127,6 +131,11 @@ impl Limiter {
             max_clock_error: Some(Duration::from_secs(5)),
             after_power_loss: options.after_power_loss,
             max_in_flight: 0,
+            waiters: WaitersConfig {
+                max_per_key: options.max_waiters,
+                max_per_caller: options.max_waiters,
+                max_per_node: options.max_waiters,
+            },
             role: NodeRole::Standalone,
             can_rejoin: false,
         };
@@ -155,9 +164,26 @@ impl Limiter {
         RateLimiter::peek(self, policy, key)
     }
 
-    /// Like [`Limiter::check`], but sleeps and retries until the request is allowed.
+    /// Like [`Limiter::check`], but waits for its turn, in order of arrival. See `Client::wait`.
+    ///
+    /// Dropping the call gives up its place. One that is kept but no longer polled holds up those
+    /// behind it. It needs a Tokio runtime with timers.
     pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
         RateLimiter::wait(self, policy, key)
+    }
+
+    /// Blocks `key` for `duration`, and returns how long this pause lasts. Waiters keep their
+    /// places, and no block is shortened. `max_pause` does not apply. See `Client::pause`.
+    ///
+    /// # Errors
+    /// If `duration` is zero, the policy is unknown, the key is invalid or the storage has failed.
+    pub async fn pause(
+        &self,
+        policy: &str,
+        key: &str,
+        duration: Duration,
+    ) -> Result<Duration, Error> {
+        api::pause(self, policy, key, duration, NO_TIMEOUT).await
     }
 
     /// Decides several checks independently, and returns their results in order. This is several
@@ -424,6 +450,13 @@ impl RateLimiter for Limiter {
         check: Check<'a>,
         options: CheckOptions,
     ) -> BoxFuture<'a, Result<Decision, Error>> {
+        if let Some(max_wait) = options.max_wait {
+            return Box::pin(async move {
+                options.validate()?;
+                api::wait(self, &check, max_wait, NO_TIMEOUT).await
+            });
+        }
+
         let mode = if options.peek {
             CheckMode::Peek
         } else {
@@ -491,7 +524,14 @@ impl KeyBackend<Error> for Limiter {
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
         Box::pin(async move {
-            let (response, barrier) = self.apply(command)?;
+            let (response, barrier) = if let RequestBody::Wait(request) = command {
+                let _permit = self.engine.waiters().admit(request.caller)?;
+                // Boxed, so that the futures of other commands stay small.
+                let answer = Box::pin(self.engine.wait(request)).await;
+                answer.ok_or(WireError::Unavailable)?
+            } else {
+                self.apply(command)?
+            };
             self.engine.wait_durable(barrier.as_slice(), None).await;
             Ok(release_command_response(response, barrier, &*self.engine).into_result()?)
         })

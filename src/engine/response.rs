@@ -217,7 +217,7 @@ pub fn release_command_response(
         return body;
     };
 
-    // The check of a reservation or lease can fail open, but then reserves or leases nothing.
+    // The check of a waiter, reservation or lease can fail open, but then claims nothing.
     let replace = |decision| {
         let mut pending = PendingDecision {
             decision: Ok(decision),
@@ -227,6 +227,10 @@ pub fn release_command_response(
         pending.decision
     };
     match body {
+        ResponseBody::Decisions(results) => {
+            let replaced = results.into_iter().map(|result| result.and_then(replace));
+            ResponseBody::Decisions(replaced.collect())
+        }
         ResponseBody::Reserved { decision, .. } => {
             replace(decision).map_or_else(ResponseBody::Failed, ResponseBody::unreserved)
         }

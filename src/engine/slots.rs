@@ -25,6 +25,7 @@ use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::{
     FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, ReplicaApplier, Table, TableLoadError,
 };
+use crate::wait::WaitQueues;
 
 /// A slot state to install.
 #[derive(Debug)]
@@ -79,11 +80,20 @@ struct DecodedInstallation {
 pub struct SlotManager {
     states: Arc<StateStore>,
     quarantine: Arc<QuarantineManager>,
+    waiters: Arc<WaitQueues>,
 }
 
 impl SlotManager {
-    pub(crate) const fn new(states: Arc<StateStore>, quarantine: Arc<QuarantineManager>) -> Self {
-        Self { states, quarantine }
+    pub(crate) const fn new(
+        states: Arc<StateStore>,
+        quarantine: Arc<QuarantineManager>,
+        waiters: Arc<WaitQueues>,
+    ) -> Self {
+        Self {
+            states,
+            quarantine,
+            waiters,
+        }
     }
 
     fn table(&self) -> &Table {
@@ -98,6 +108,7 @@ impl SlotManager {
         let table = self.table();
         let now = self.states.now();
         table.slots().freeze(slots, now);
+        self.waiters.wake_slots(|slot| slots.contains(slot));
         self.states.committer().flush().await?;
         let position = |slot| SlotPosition {
             slot,
@@ -273,6 +284,7 @@ impl SlotManager {
     pub fn drop_slots(&self, slots: &SlotSet) -> Result<(), StorageFailed> {
         let table = self.table();
         table.slots().freeze(slots, self.states.now());
+        self.waiters.wake_slots(|slot| slots.contains(slot));
         let manifest = SlotManifest::Dropped.encode();
         self.states.row_writer().drop_slots(slots, &manifest, || {
             for slot in slots.iter() {

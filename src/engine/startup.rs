@@ -16,7 +16,7 @@ use super::state_store::StateStore;
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
 use crate::algorithm::{SlotClock, resume_slot_clock};
-use crate::config::AfterPowerLoss;
+use crate::config::{AfterPowerLoss, WaitersConfig};
 use crate::storage::NodeIdentity;
 use crate::storage::checkpoint::POSITIONS_KEY;
 use crate::storage::committer::Committer;
@@ -46,6 +46,7 @@ pub struct EngineOptions {
     pub max_clock_error: Option<Duration>,
     pub after_power_loss: AfterPowerLoss,
     pub max_in_flight: u32,
+    pub waiters: WaitersConfig,
     pub role: NodeRole,
     /// Whether the node has seeds through which it could join again without its data directory.
     pub can_rejoin: bool,

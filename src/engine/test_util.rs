@@ -18,7 +18,7 @@ use super::{
     CheckMode, ClusterHooks, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
     StoredSlotState,
 };
-use crate::config::AfterPowerLoss;
+use crate::config::{AfterPowerLoss, WaitersConfig};
 use crate::engine::NO_CLUSTER;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::memory::MemoryStore;
@@ -93,6 +93,7 @@ pub fn options(data_dir: Option<&Path>, role: NodeRole) -> EngineOptions {
         max_clock_error: None,
         after_power_loss: AfterPowerLoss::Accept,
         max_in_flight: 0,
+        waiters: WaitersConfig::default(),
         role,
         can_rejoin: false,
     }

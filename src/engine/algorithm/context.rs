@@ -84,7 +84,7 @@ pub(crate) struct CalendarTime<'a> {
 /// A summary of the reservations that a key has open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OpenReservations {
-    pub(super) count: u64,
+    pub(crate) count: u64,
     pub(super) first_expiry: SlotTime,
     pub(super) last_expiry: SlotTime,
 }

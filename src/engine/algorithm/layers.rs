@@ -104,6 +104,11 @@ impl Layers {
         left_ms(temporary.expires_at, now).filter(|&ms| ms > 0 && temporary.value.limits.is_some())
     }
 
+    /// The time until the temporary override expires, if the key has one.
+    pub(crate) fn temporary_expires_in_ms(&self, now: SlotTime) -> Option<u64> {
+        left_ms(self.temporary.as_ref()?.expires_at, now).filter(|&ms| ms > 0)
+    }
+
     /// The override in `layer`, with the time that it has left.
     pub(crate) fn get(&self, layer: OverrideLayer, now: SlotTime) -> Option<KeyOverride> {
         match layer {

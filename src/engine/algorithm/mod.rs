@@ -19,6 +19,7 @@
 //! - [`Quarantine`]: how long a key gets no grants after its counts were lost.
 //! - [`SlotClock`]: the time base, which never runs ahead of real time.
 
+pub(crate) mod backlog;
 mod block;
 mod buckets;
 mod calendar;

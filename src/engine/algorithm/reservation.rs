@@ -203,10 +203,9 @@ impl Reservations {
         state.track_reservations(|time| self.first_grant_since(time));
     }
 
-    /// Returns the open reservation that `request` repeats, if any. Renews it, because the caller
-    /// measures the time to live from its own request.
-    pub(crate) fn repeat(
-        &mut self,
+    /// Returns the open reservation that `request` repeats, if any.
+    pub(crate) fn repeated_by(
+        &self,
         request: ReservationRequest,
         now: SlotTime,
     ) -> Option<ReservationEntry> {
@@ -215,8 +214,17 @@ impl Reservations {
             self.by_idempotency_key.range(ids).map(|&(_, id)| id)
         });
         let mut candidates = std::iter::once(request.id).chain(same_key);
-        let mut entry = candidates.find_map(|id| self.get(id, now).ok())?;
+        candidates.find_map(|id| self.get(id, now).ok())
+    }
 
+    /// Like [`Self::repeated_by`], but also renews the reservation, because the caller
+    /// measures the time to live from its own request.
+    pub(crate) fn repeat(
+        &mut self,
+        request: ReservationRequest,
+        now: SlotTime,
+    ) -> Option<ReservationEntry> {
+        let mut entry = self.repeated_by(request, now)?;
         entry.shared |= entry.id != request.id;
         entry.ttl_ms = entry.ttl_ms.max(request.ttl_ms);
         self.restart(entry, now);

@@ -22,6 +22,7 @@ pub use node::NodeFlags;
 pub use node::{
     AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, Password,
     PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig,
+    WaitersConfig,
 };
 pub use policies::{PolicyFile, render_policies};
 pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};

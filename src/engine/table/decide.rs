@@ -11,8 +11,8 @@ use super::commit::CommitSequencer;
 use super::evictor::Evictor;
 use super::prefetch::prefetch;
 use super::query::{
-    AppliedUpdate, CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange,
-    UpdateError,
+    AppliedUpdate, CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange, Turn,
+    UpdateError, WaiterQuery,
 };
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
@@ -20,8 +20,11 @@ use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
 use crate::algorithm::{
     Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, Layers, LeaseTerms, LimitContext,
-    Verdict, WallClock,
+    Verdict, WallClock, backlog,
 };
+
+/// Retry hint for a waiter that is held up only by others, for an unknown time.
+const QUEUE_RETRY_MS: u64 = 1000;
 
 static EMPTY_STATE: KeyState = KeyState::new();
 
@@ -190,10 +193,20 @@ impl<'a> LockedKey<'a> {
     pub(super) fn peek(&mut self) -> Result<CheckOutcome, CheckOutcome> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
-        self.require_counted(found, &effective)?;
-        self.require_usable(found, &effective)?;
-        self.follow_policy_change(found, &effective);
-        let state = self.state(found, &effective);
+        let verdict = self.preview(found, &effective)?;
+        Ok(self.decided_without_change(verdict))
+    }
+
+    /// The verdict that a check would get.
+    fn preview(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<Verdict, CheckOutcome> {
+        self.require_counted(found, effective)?;
+        self.require_usable(found, effective)?;
+        self.follow_policy_change(found, effective);
+        let state = self.state(found, effective);
         let mut verdict = state
             .peek(effective.limits(), self.query.cost, effective.context)
             .map_err(CheckOutcome::CostAboveLimit)?;
@@ -202,7 +215,7 @@ impl<'a> LockedKey<'a> {
         if blocked_ms > 0 {
             verdict = verdict.blocked_for(blocked_ms);
         }
-        Ok(self.decided_without_change(verdict))
+        Ok(verdict)
     }
 
     /// Decides a check and, if it is granted, counts up to `wanted` further permits.
@@ -295,6 +308,78 @@ impl<'a> LockedKey<'a> {
             .modify_with_reservations(index, |state, open| open.open(state, request, grant));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
         Ok((self.decided(verdict, commit_seq), Some(request.id)))
+    }
+
+    /// Makes a waiter's attempt. Its ordinary check runs only once that is known to pass, so
+    /// waiting starts no block. A waiter that cannot be granted in time gets its denial as `Err`.
+    pub(crate) fn take_turn(&mut self, waiter: &WaiterQuery) -> Result<Turn, CheckOutcome> {
+        let found = self.find()?;
+        let effective = self.effective_limits(found);
+        let cost = self.query.cost;
+        if effective.limits().needs_reservation() && waiter.reservation.is_none() && cost > 0 {
+            return Err(CheckOutcome::ReservationRequired);
+        }
+
+        let open = self.stripe.reservations(self.query.id);
+        let repeated = waiter
+            .reservation
+            .and_then(|request| open.repeated_by(request, self.now));
+        if repeated.is_none() {
+            let verdict = self.preview(found, &effective)?;
+            if !verdict.granted || !waiter.is_head() {
+                return self.wait_or_deny(waiter, verdict, found, &effective);
+            }
+        }
+
+        let (outcome, reservation) = match waiter.reservation {
+            Some(request) => self.reserve(request)?,
+            None => (self.check()?, None),
+        };
+        Ok(Turn::Taken(outcome, reservation))
+    }
+
+    /// Decides whether a waiter that cannot be granted now has any hope. `verdict` is what it would
+    /// get as the head.
+    fn wait_or_deny(
+        &mut self,
+        waiter: &WaiterQuery,
+        verdict: Verdict,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<Turn, CheckOutcome> {
+        if let Some(index) = found {
+            self.stripe.mark_recent(index);
+        }
+        let permits = self
+            .query
+            .cost
+            .saturating_add(waiter.cost_ahead.unwrap_or(0));
+        let state = self.state(found, effective);
+        let drain_ms = backlog::drain_ms(&state, effective.limits(), permits, effective.context);
+        let expected_ms = drain_ms.max(verdict.retry_after_ms);
+
+        // Room can appear sooner than expected: when the key's limits change, or at any moment if a
+        // reservation is open.
+        let limits_change_ms = self.layers(found).temporary_expires_in_ms(self.now);
+        let retry_ms = expected_ms.min(limits_change_ms.unwrap_or(u64::MAX));
+        let open = self.stripe.reservations(self.query.id).summary(self.now);
+        let earliest_ms = if open.count > 0 { 0 } else { retry_ms };
+        if waiter.can_wait(earliest_ms.max(self.blocked_ms(found))) {
+            return Ok(Turn::NotYet { retry_ms });
+        }
+
+        self.stripe.count_decision(false);
+        let denial = Verdict {
+            granted: false,
+            retry_after_ms: if expected_ms == 0 {
+                QUEUE_RETRY_MS
+            } else {
+                expected_ms
+            },
+            ..verdict
+        };
+        // It waits for no commit, whose failure could turn it into a fail-open grant.
+        Err(self.decided(denial, None))
     }
 
     /// Allows a repeated reservation without counting it again.

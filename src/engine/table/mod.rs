@@ -81,7 +81,9 @@ pub use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
 pub use query::CheckOutcome;
-pub(crate) use query::{KeyDetails, KeyQuery, KeyUpdate, LayerChange, UpdateError};
+pub(crate) use query::{
+    KeyDetails, KeyQuery, KeyUpdate, LayerChange, Turn, UpdateError, WaiterQuery,
+};
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};
 pub(crate) use slot_states::NotInstalled;

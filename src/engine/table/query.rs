@@ -6,7 +6,7 @@ use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
 
 use super::key_budget::KeyBudget;
 use crate::algorithm::layout::LayoutId;
-use crate::algorithm::reservation::{ReservationEntry, UnknownReservation};
+use crate::algorithm::reservation::{ReservationEntry, ReservationRequest, UnknownReservation};
 use crate::algorithm::window::Bucket;
 use crate::algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 
@@ -79,6 +79,36 @@ pub enum CheckOutcome {
     TooManyReservations,
     /// The key's slot is not served by this node.
     NotServed,
+}
+
+/// What a waiter's attempt needs in addition to its [`KeyQuery`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WaiterQuery {
+    pub(crate) reservation: Option<ReservationRequest>,
+    /// The permits that the waiters before it are known to need. `None` if there are no such waiters.
+    pub(crate) cost_ahead: Option<u64>,
+    /// How much longer it may wait. With 0, the attempt is its last.
+    pub(crate) left_ms: u64,
+}
+
+impl WaiterQuery {
+    pub(crate) const fn is_head(&self) -> bool {
+        self.cost_ahead.is_none()
+    }
+
+    /// Whether it has time for something that takes at least `ms`.
+    pub(crate) const fn can_wait(&self, ms: u64) -> bool {
+        self.left_ms > 0 && self.left_ms >= ms
+    }
+}
+
+/// Whether a waiter can be granted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Turn {
+    /// It has had its ordinary check, which may have opened or repeated a reservation.
+    Taken(CheckOutcome, Option<ReservationId>),
+    /// Nothing has been counted, not even a denial.
+    NotYet { retry_ms: u64 },
 }
 
 /// A change to a key other than a check.

@@ -167,6 +167,7 @@ fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
     options.max_connections = config.server.max_connections;
     options.max_tcp_connections = tcp_connections(config);
     options.max_in_flight = config.server.max_in_flight;
+    options.waiters = config.waiters;
     options.http = config.http.clone();
     options.resp = config.resp.clone();
     Ok(options)

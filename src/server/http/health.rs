@@ -16,7 +16,7 @@ use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
 };
-use ratelimit_engine::{CommitLatencies, PolicyMetrics};
+use ratelimit_engine::{CommitLatencies, PolicyMetrics, WaitMetrics};
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
@@ -63,6 +63,7 @@ pub(crate) struct NodeMetrics {
     /// Bytes written to the write-ahead log.
     pub(crate) commit_bytes: u64,
     pub(crate) commits: CommitLatencies,
+    pub(crate) waiters: WaitMetrics,
     /// Key states that have changed since the last checkpoint.
     pub(crate) unsaved_keys: u64,
     /// At most one of each kind.

@@ -12,7 +12,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingStatus};
 use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
-use ratelimit_engine::{DegradedReason, PolicyMetrics};
+use ratelimit_engine::{DegradedReason, PolicyMetrics, WaitMetrics};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -95,6 +95,7 @@ impl Collector for Scrape {
         let out = &mut MetricWriter(encoder);
         write_process(out, status, &node)?;
         write_checks(out, status, &node)?;
+        write_waiters(out, &node.waiters)?;
         write_memory(out, status)?;
         write_storage(out, status, &node)?;
         write_cluster(out, status, ring)?;
@@ -217,6 +218,23 @@ fn degraded_outcomes(policy: &PolicyMetrics) -> [(&'static str, u64); 2] {
         ("allowed", counts.iter().map(|counts| counts.allowed).sum()),
         ("denied", counts.iter().map(|counts| counts.denied).sum()),
     ]
+}
+
+#[rustfmt::skip]
+fn write_waiters(out: &mut MetricWriter<'_>, waiters: &WaitMetrics) -> fmt::Result {
+    let refusals = [
+        ([("scope", "key")], waiters.refusals.key),
+        ([("scope", "caller")], waiters.refusals.caller),
+        ([("scope", "node")], waiters.refusals.node),
+    ];
+    out.gauge("ratelimit_waiters", waiters.admitted,
+        "Waiters at this node, including those that it has forwarded. Bounded by waiters.max_per_node.")?;
+    out.gauge("ratelimit_waiters_queued", waiters.queued,
+        "Total length of the wait queues of this node's keys.")?;
+    out.counters("ratelimit_waiters_refused", refusals,
+        "Waiters refused because a queue was full, by the bound that was reached.")?;
+    out.scaled_histogram("ratelimit_wait_duration_seconds", &waiters.waiting_times, WaitMetrics::TIME_SCALE,
+        "Time from a waiter's arrival at its key's owner until it is decided.")
 }
 
 #[rustfmt::skip]
@@ -408,13 +426,25 @@ impl MetricWriter<'_> {
 
     /// Writes a histogram of durations, in seconds.
     fn histogram(&mut self, name: &str, histogram: &HistogramSnapshot, help: &str) -> fmt::Result {
+        self.scaled_histogram(name, histogram, 1, help)
+    }
+
+    /// Like [`Self::histogram`], for durations that were divided by `scale` when they were recorded.
+    fn scaled_histogram(
+        &mut self,
+        name: &str,
+        histogram: &HistogramSnapshot,
+        scale: u32,
+        help: &str,
+    ) -> fmt::Result {
+        let scale = f64::from(scale);
         let buckets: Vec<_> = BUCKET_BOUNDS_US
             .iter()
-            .map(|&us| to_f64(us) / 1e6)
+            .map(|&us| to_f64(us) * scale / 1e6)
             .chain([f64::INFINITY])
             .zip(histogram.counts)
             .collect();
-        let sum = to_f64(histogram.sum_ns) / 1e9;
+        let sum = to_f64(histogram.sum_ns) * scale / 1e9;
         let count = histogram.counts.iter().sum();
         self.0
             .encode_descriptor(name, help, None, MetricType::Histogram)?

@@ -191,6 +191,7 @@ impl MetricsSource for NodeMetricsSource {
             policies_version: self.policies_version(),
             commit_bytes: engine.committer().bytes(),
             commits: engine.commit_latencies(),
+            waiters: engine.waiters().metrics(),
             unsaved_keys: if engine.info().persistent {
                 engine.table().unsaved_count()
             } else {

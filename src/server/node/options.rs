@@ -7,7 +7,7 @@ use std::time::Duration;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_cluster::controller::ClusterOptions;
 use ratelimit_engine::config::{
-    AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig,
+    AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig, WaitersConfig,
 };
 use ratelimit_engine::{EngineOptions, NodeRole};
 
@@ -55,6 +55,8 @@ pub struct NodeOptions {
     pub max_tcp_connections: usize,
     /// Maximum number of requests in flight over all connections. Default: 65,536.
     pub max_in_flight: usize,
+    /// Limits on requests that wait for their turn.
+    pub waiters: WaitersConfig,
     /// The HTTP and gRPC frontend. Disabled by default.
     pub http: HttpConfig,
     /// The Redis protocol frontend. Disabled by default.
@@ -83,6 +85,7 @@ impl NodeOptions {
             max_connections: limits.max_connections,
             max_tcp_connections: limits.max_tcp_connections,
             max_in_flight: limits.max_total_in_flight,
+            waiters: WaitersConfig::default(),
             http: HttpConfig::default(),
             resp: RespConfig::default(),
         }
@@ -139,6 +142,7 @@ impl NodeOptions {
             sync_interval: self.storage.sync_interval,
             max_clock_error: self.max_clock_error,
             after_power_loss: self.after_power_loss,
+            waiters: self.waiters,
             max_in_flight: u32::try_from(self.server_limits().max_in_flight).unwrap_or(u32::MAX),
         }
     }

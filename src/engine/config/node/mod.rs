@@ -22,7 +22,7 @@ use environment::Environment;
 pub use flags::NodeFlags;
 pub use sections::{
     ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
-    ServerConfig, StorageConfig, TableConfig, TokenConfig,
+    ServerConfig, StorageConfig, TableConfig, TokenConfig, WaitersConfig,
 };
 use serde::{Deserialize, Deserializer};
 use toml::de::{DeTable, DeValue};
@@ -34,7 +34,8 @@ use crate::config::parse_level;
 #[rustfmt::skip]
 pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
     "data_dir", "listen", "policies", "follow_policies", "certs", "insecure", "create", "workers",
-    "after_power_loss", "cluster", "table", "storage", "clock", "server", "log", "http", "resp",
+    "after_power_loss", "cluster", "table", "storage", "clock", "server", "waiters", "log", "http",
+    "resp",
 ];
 
 /// The keys of each table, for suggestions and environment variables. A test compares them with
@@ -50,6 +51,7 @@ const TABLES: &[TableKeys<'_>] = &[
     ("storage", &["sync_interval", "checkpoint_interval", "checkpoint_bytes", "min_free_space"]),
     ("clock", &["max_error"]),
     ("server", &["max_connections", "max_in_flight", "drain_timeout"]),
+    ("waiters", &["max_per_key", "max_per_caller", "max_per_node"]),
     ("log", &["format", "level", "otlp"]),
     ("http", &[
         "listen", "probe_listen", "headers", "deny_status", "key_from", "trusted_proxies",
@@ -102,6 +104,8 @@ pub struct NodeConfig {
     pub clock: ClockConfig,
     /// Limits on connections and requests.
     pub server: ServerConfig,
+    /// Limits on requests that wait for their turn.
+    pub waiters: WaitersConfig,
     /// Logging and tracing.
     pub log: LogConfig,
     /// The HTTP API, gRPC and metrics. Disabled by default.
@@ -127,6 +131,7 @@ impl Default for NodeConfig {
             storage: StorageConfig::default(),
             clock: ClockConfig::default(),
             server: ServerConfig::default(),
+            waiters: WaitersConfig::default(),
             log: LogConfig::default(),
             http: HttpConfig::default(),
             resp: RespConfig::default(),

@@ -183,6 +183,33 @@ impl Default for ServerConfig {
     }
 }
 
+/// `[waiters]`: limits on requests that wait for their turn. Each is from 1 to 1,000,000. Further
+/// waiters are refused with `QueueFull`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct WaitersConfig {
+    /// Maximum number of waiters for one key under one policy. Default: 10,000.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, 1_000_000>")]
+    pub max_per_key: usize,
+    /// Maximum number of waiters from one client host. Default: 2,000.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, 1_000_000>")]
+    pub max_per_caller: usize,
+    /// Maximum number of waiters, including those that the node forwards. Default: 50,000.
+    #[serde(deserialize_with = "values::integer::<_, _, 1, 1_000_000>")]
+    pub max_per_node: usize,
+}
+
+impl Default for WaitersConfig {
+    fn default() -> Self {
+        Self {
+            max_per_key: 10_000,
+            max_per_caller: 2000,
+            max_per_node: 50_000,
+        }
+    }
+}
+
 /// `[log]`: logging and tracing.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default)]

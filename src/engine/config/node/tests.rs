@@ -96,6 +96,10 @@ const EVERY_KEY: &str = r#"
     max_connections = 6
     max_in_flight = 7
     drain_timeout = "0s"
+    [waiters]
+    max_per_key = 8
+    max_per_caller = 9
+    max_per_node = 10
     [log]
     format = "json"
     level = "debug"
@@ -157,6 +161,11 @@ fn a_file_can_set_every_key() {
             max_connections: 6,
             max_in_flight: 7,
             drain_timeout: Duration::ZERO,
+        },
+        waiters: WaitersConfig {
+            max_per_key: 8,
+            max_per_caller: 9,
+            max_per_node: 10,
         },
         log: LogConfig {
             format: LogFormat::Json,

@@ -96,7 +96,8 @@ fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
             assert!(value.is_finite() && *value >= 0.0, "{sample} {value}");
             for label in labels.keys() {
                 let known = [
-                    "policy", "outcome", "reason", "kind", "class", "state", "version", "le",
+                    "policy", "outcome", "reason", "kind", "class", "state", "scope", "version",
+                    "le",
                 ];
                 assert!(
                     known.contains(&label.as_str()),
@@ -230,6 +231,7 @@ async fn denial_reasons_and_commit_latencies_are_exported() {
         ("ratelimit_commit_duration_seconds", 2.0, 0.000_03),
         ("ratelimit_commit_write_duration_seconds", 3.0, 0.000_02),
         ("ratelimit_commit_sync_duration_seconds", 1.0, 4.0),
+        ("ratelimit_wait_duration_seconds", 2.0, 0.03),
     ] {
         let samples = &families[name].samples;
         let with_suffix = |suffix: &str| {

@@ -29,7 +29,7 @@ use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime, Role};
 use ratelimit_engine::config::PolicyFile;
-use ratelimit_engine::{CommitLatencies, DegradedCounts, PolicyMetrics};
+use ratelimit_engine::{CommitLatencies, DegradedCounts, PolicyMetrics, WaitMetrics};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -98,6 +98,10 @@ impl MetricsSource for FixedMetrics {
             }],
             policies_version: 1_800_000_000,
             commit_bytes: 1 << 40,
+            waiters: WaitMetrics {
+                waiting_times: histogram(2, 30_000),
+                ..WaitMetrics::default()
+            },
             commits: CommitLatencies {
                 total: histogram(2, 30_000),
                 writes: histogram(3, 20_000),
