@@ -46,7 +46,7 @@ impl SentRequest {
                 complete(id, Err(CallFailure::Refused(error)));
             }
             (Recipients::Single(id) | Recipients::Waiter(id), body) => {
-                complete(id, Ok(Reply::Body(body)))
+                complete(id, Ok(Reply::Body(body)));
             }
             (Recipients::PerCheck(ids), ResponseBody::Decisions(results))
                 if ids.len() == results.len() =>

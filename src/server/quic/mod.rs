@@ -322,7 +322,7 @@ impl QuicFrontend {
                 StreamKind::Requests(hop) => {
                     let connection = connection.clone();
                     let stream =
-                        RequestStream::new(dispatcher, hop, connection, send, recv, buffer);
+                        RequestStream::new(&dispatcher, hop, connection, send, recv, buffer);
                     streams.spawn(stream.serve(shutdown.clone()))
                 }
                 StreamKind::Admin => {

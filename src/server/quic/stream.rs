@@ -82,7 +82,7 @@ struct ReadResult {
 impl RequestStream {
     /// `input` holds any bytes that were already read from `recv`.
     pub(super) fn new(
-        dispatcher: Dispatcher,
+        dispatcher: &Dispatcher,
         hop: Hop,
         connection: Connection,
         send: SendStream,
