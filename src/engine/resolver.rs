@@ -98,6 +98,11 @@ impl Resolver {
         Ok(limits.clone())
     }
 
+    /// Returns `false` if `policy` is in shadow mode.
+    pub fn is_enforced(&self, policy: &PolicyRef<'_>) -> Result<bool, WireError> {
+        Ok(!self.find_policy(policy)?.policy.shadow)
+    }
+
     /// Returns the longest pause that `policy` allows a client, if it allows any.
     pub fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
         Ok(self.find_policy(policy)?.policy.max_pause)

@@ -66,7 +66,7 @@ pub enum CommandResponse {
     Ready(ResponseBody, Option<CommitBarrier>),
     /// Executed later or on another node. The response may be sent as soon as the task yields it.
     Deferred(BoxedTask<ResponseBody>),
-    /// May take the request's entire timeout, so shutdown does not wait for it.
+    /// A poll for routes, or a waiter. It may take very long, so shutdown does not wait for it.
     LongPoll(BoxedTask<ResponseBody>),
 }
 

@@ -5,13 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use ratelimit_core::api::BoxFuture;
+use ratelimit_core::protocol::client::{
+    CallerId, CheckRequest, RequestBody, ResponseBody, WaitRequest,
+};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::{Slot, max_queue_wait};
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, Engine, GrantTracker, OnEvicted, PendingDecision,
+    WaitPermit,
 };
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -47,6 +51,16 @@ pub trait LocalLimiter: GrantTracker + Debug + 'static {
     fn list(&self, request: &ListRequest) -> Option<(ResponseBody, Vec<CommitBarrier>)>;
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult;
+
+    /// Validates `check`, and returns `false` if its policy is in shadow mode.
+    fn is_enforced(&self, check: &CheckRequest<'_>) -> Result<bool, WireError>;
+
+    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, WireError>;
+
+    fn wait<'a>(
+        &'a self,
+        request: &'a WaitRequest<'a>,
+    ) -> BoxFuture<'a, Option<(ResponseBody, Option<CommitBarrier>)>>;
 
     /// Counts a request that has found no room in a queue.
     fn record_overload(&self);
@@ -87,6 +101,22 @@ impl LocalLimiter for Engine {
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
         Self::owner_unreachable(self, request)
+    }
+
+    fn is_enforced(&self, check: &CheckRequest<'_>) -> Result<bool, WireError> {
+        self.resolver().validate(check)?;
+        self.resolver().is_enforced(&check.target.policy)
+    }
+
+    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, WireError> {
+        self.waiters().admit(caller)
+    }
+
+    fn wait<'a>(
+        &'a self,
+        request: &'a WaitRequest<'a>,
+    ) -> BoxFuture<'a, Option<(ResponseBody, Option<CommitBarrier>)>> {
+        Box::pin(Self::wait(self, request))
     }
 
     fn record_overload(&self) {

@@ -13,6 +13,8 @@
 //! One loop ([`retry`]) moves checks and commands between these paths until their deadline, and
 //! then applies the policy's `on_failure`. Each owner gets its own tasks and its own bounded
 //! queues, so a slow or dead owner delays only its own keys.
+//!
+//! A [`waiter`] takes the same paths, but no room in those queues.
 
 pub mod deferred;
 pub mod forwarder;
@@ -20,6 +22,7 @@ mod local;
 mod peers;
 mod request;
 mod retry;
+mod waiter;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +39,7 @@ use self::local::LocalExecutor;
 pub use self::local::LocalLimiter;
 pub(crate) use self::peers::{peer_setup, relay_setup};
 use self::retry::RetryLoop;
+use self::waiter::Waiter;
 
 /// Answers requests from the local limiter where it can, and from other nodes otherwise. No method
 /// blocks.
@@ -83,6 +87,15 @@ impl RequestRouter {
                     Err(error) => ResponseBody::Failed(error),
                 }
             }));
+        }
+        if let RequestBody::Wait(request) = body {
+            return match Waiter::admit(request, timeout, &*self.limiter) {
+                Ok(waiter) => {
+                    let slot = self.limiter.slot_of(request.check.target.key);
+                    CommandResponse::LongPoll(self.retry.start_waiter(waiter, slot, hop))
+                }
+                Err(error) => CommandResponse::Ready(ResponseBody::Failed(error), None),
+            };
         }
         if let Some((response, barrier)) = self.limiter.execute(body, OnEvicted::Defer) {
             return CommandResponse::Ready(response, barrier);

@@ -158,7 +158,7 @@ impl Command {
         Self(EncodedRequest::command(body).expect("a request body can be encoded"))
     }
 
-    fn body(&self) -> RequestBody<'_> {
+    pub(super) fn body(&self) -> RequestBody<'_> {
         frame::decode(self.0.body()).expect("this node has encoded the command")
     }
 }
@@ -201,12 +201,14 @@ impl Request for Command {
     }
 
     fn decode_response(mut body: ResponseBody) -> Vec<Result<ResponseBody, WireError>> {
-        if let ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } =
-            &mut body
-        {
-            mark_proxied(decision);
+        match &mut body {
+            ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
+                mark_proxied(decision);
+            }
+            ResponseBody::Decisions(results) => results.iter_mut().flatten().for_each(mark_proxied),
+            _ => {}
         }
-        vec![body.into_result()]
+        vec![command_result(body)]
     }
 
     fn execute(
@@ -242,9 +244,27 @@ impl Request for Command {
             RequestBody::Lease { check, .. } => limiter
                 .owner_unreachable(&check)
                 .map(ResponseBody::unleased),
+            RequestBody::Wait(waiter) => {
+                limiter
+                    .owner_unreachable(&waiter.check)
+                    .map(|decision| match waiter.reservation {
+                        Some(_) => ResponseBody::unreserved(decision),
+                        None => ResponseBody::Decisions(vec![Ok(decision)]),
+                    })
+            }
             _ => Err(OWNER_UNREACHABLE),
         }]
     }
+}
+
+/// Separates out a command's error, including one in place of a waiter's decision.
+pub(super) fn command_result(body: ResponseBody) -> Result<ResponseBody, WireError> {
+    if let ResponseBody::Decisions(results) = &body
+        && let [Err(error)] = results.as_slice()
+    {
+        return Err(error.clone());
+    }
+    body.into_result()
 }
 
 /// Marks an owner's decision as having passed through this node.

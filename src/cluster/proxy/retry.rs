@@ -12,6 +12,8 @@
 //! waiting cannot help: this node is removed, the slot is [unavailable], or its owner is
 //! unreachable and [will not be replaced].
 //!
+//! A waiter is retried through any outage while it has time left. Then the rules above apply.
+//!
 //! [unavailable]: Forwarder::set_unavailable_slots
 //! [will not be replaced]: Forwarder::can_fail_over
 
@@ -31,7 +33,8 @@ use ratelimit_engine::{OnEvicted, clock};
 use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop, with_margin};
 use super::forwarder::{ForwardRequest, Forwarder};
 use super::local::{LocalExecutor, LocalLimiter};
-use super::request::{Checks, Command, Request, SideEffect};
+use super::request::{Checks, Command, Request, SideEffect, command_result};
+use super::waiter::Waiter;
 
 /// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over
 /// to the thread, and small enough to keep several reads in flight on a slow disk.
@@ -58,6 +61,15 @@ enum Destination {
     Unserved,
     /// This node is removed or the slot is unavailable, so waiting cannot help.
     Nowhere,
+}
+
+impl Destination {
+    const fn remote(self) -> Option<NodeId> {
+        match self {
+            Self::Remote(owner) => Some(owner),
+            _ => None,
+        }
+    }
 }
 
 /// The part of a request that concerns one key.
@@ -98,6 +110,17 @@ enum Outcome<T> {
 impl<T> Outcome<T> {
     const fn is_overloaded(&self) -> bool {
         matches!(self, Self::Overloaded)
+    }
+
+    /// Turns a failure that may pass into a reason to retry.
+    fn retry_outage(self) -> Self {
+        match self {
+            Self::Hopeless
+            | Self::Overloaded
+            | Self::Final(Err(WireError::CountsUnavailable { .. })) => Self::NotExecuted,
+            Self::Final(Err(WireError::StorageFailed)) => Self::InDoubt,
+            other => other,
+        }
     }
 }
 
@@ -257,10 +280,18 @@ impl RetryLoop {
         let load = 1;
         let job = Job::new(Command::new(body), parts, hop, deadline, load);
         let task = Arc::clone(self).run(job);
-        Box::pin(async move {
-            let (_, result) = task.await.results.pop().expect("one part is never split");
-            result.unwrap_or_else(ResponseBody::Failed)
-        })
+        Box::pin(async move { only_response(task.await) })
+    }
+
+    /// Returns the task that answers `waiter`, whose key is in `slot`.
+    pub(super) fn start_waiter(
+        self: &Arc<Self>,
+        waiter: Waiter,
+        slot: Slot,
+        hop: Hop,
+    ) -> BoxedTask<ResponseBody> {
+        let this = Arc::clone(self);
+        Box::pin(async move { only_response(this.run_waiter(&waiter, slot, hop).await) })
     }
 
     fn task<R: Request>(self: &Arc<Self>, job: Job<R>) -> BoxedTask<DeferredResults<R::Response>> {
@@ -290,10 +321,7 @@ impl RetryLoop {
             }
 
             // Every part is to be retried. Waiting takes room in the owner's bounded queue.
-            let owner = match destination {
-                Destination::Remote(owner) => Some(owner),
-                _ => None,
-            };
+            let owner = destination.remote();
             let permit =
                 permit.or_else(|| self.forwarder.admit_retry(owner, job.parts.len(), job.load));
             let Some(_permit) = permit else {
@@ -313,6 +341,75 @@ impl RetryLoop {
                 self.forwarder.record_timeout(owner, job.parts.len());
                 return self.give_up(&job).into();
             }
+        }
+    }
+
+    /// Takes `waiter` to one owner after another, until one of them decides it.
+    ///
+    /// The first poll goes all the way to the local queue or the owner's connection, so waiters
+    /// keep their order.
+    async fn run_waiter(
+        self: &Arc<Self>,
+        waiter: &Waiter,
+        slot: Slot,
+        hop: Hop,
+    ) -> DeferredResults<ResponseBody> {
+        let parts = vec![Part::new(0, slot)];
+        let load = 1;
+        let mut job = Job::new(
+            waiter.to_command(),
+            parts,
+            hop,
+            waiter.attempt_deadline(),
+            load,
+        );
+        loop {
+            let destination = self.destination(slot);
+            let mut outcome = match destination {
+                Destination::Remote(owner) => self.forward(&job, owner, &mut None).await.remove(0),
+                Destination::Local => self.wait_locally(waiter).await,
+                Destination::Unserved => Outcome::NotExecuted,
+                // This outage never ends, but another node can serve the caller.
+                Destination::Nowhere
+                    if self.forwarder.is_removed() && !waiter.time_left().is_zero() =>
+                {
+                    Outcome::Final(Err(WireError::Unavailable))
+                }
+                Destination::Nowhere => Outcome::Hopeless,
+            };
+
+            job.deadline = waiter.attempt_deadline();
+            let mut max_delay = waiter.time_left();
+            if max_delay.is_zero() {
+                max_delay = job.remaining();
+            } else {
+                outcome = outcome.retry_outage();
+            }
+            if outcome.is_overloaded() {
+                return self.shed(&job).into();
+            }
+            if let Some(results) = self.conclude(&mut job, vec![outcome]) {
+                return results;
+            }
+
+            let delay = job.backoff.next_delay().min(max_delay);
+            drop(tokio::time::timeout(delay, self.moved(&job.parts, destination)).await);
+
+            job.request = waiter.to_command();
+            job.deadline = waiter.attempt_deadline();
+            if waiter.time_left() + job.remaining() < MIN_RETRY_TIME {
+                self.forwarder.record_timeout(destination.remote(), 1);
+                return self.give_up(&job).into();
+            }
+        }
+    }
+
+    async fn wait_locally(&self, waiter: &Waiter) -> Outcome<ResponseBody> {
+        let response = waiter.wait_locally(self.local.limiter()).await;
+        match response.map(command_result) {
+            None | Some(Err(WireError::Unavailable)) => Outcome::NotExecuted,
+            Some(Err(WireError::ResponseLost)) => Outcome::InDoubt,
+            Some(result) => Outcome::Final(result),
         }
     }
 
@@ -458,7 +555,7 @@ impl RetryLoop {
         let moved = || self.moved(parts, Destination::Remote(owner));
         let mut response = forwarder.forward(owner, &request, moved()).await;
         if let Err(ForwardError::NotSent { down_for }) = response {
-            *permit = forwarder.admit_retry(Some(owner), parts.len(), job.load);
+            *permit = forwarder.admit_retry(Some(owner), request.encoded.checks(), job.load);
             if permit.is_none() {
                 // Only a failed connection attempt shows that the queue is full due to an outage.
                 if down_for.is_none() {
@@ -564,4 +661,10 @@ impl RetryLoop {
             .map(|pending| pending.map_or(Outcome::NotExecuted, release))
             .collect()
     }
+}
+
+/// Returns the response to a job that has one part.
+fn only_response(mut finished: DeferredResults<ResponseBody>) -> ResponseBody {
+    let (_, result) = finished.results.pop().expect("one part is never split");
+    result.unwrap_or_else(ResponseBody::Failed)
 }

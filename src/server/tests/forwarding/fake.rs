@@ -16,7 +16,8 @@ use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::policy::{Durability, Limits};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+    CallerId, CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitRequest,
+    WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
@@ -24,7 +25,7 @@ use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::Slot;
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
-    OnEvicted, PendingDecision,
+    OnEvicted, PendingDecision, WaitPermit, WaitQueues,
 };
 use tokio::sync::watch;
 
@@ -47,6 +48,18 @@ pub(super) struct FakeLimiter {
     pub(super) late_errors: Mutex<usize>,
     pub(super) overloads: Mutex<usize>,
     gate: Gate,
+    waiter_bounds: WaitQueues,
+    arrivals: Mutex<Vec<Arrival>>,
+    /// Whether waiters are granted. Each queued waiter holds a receiver.
+    has_room: watch::Sender<bool>,
+}
+
+/// A waiter, as it has reached the limiter.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival {
+    pub(super) cost: u64,
+    pub(super) wait_ms: u32,
+    pub(super) caller: CallerId,
 }
 
 /// Blocks reads until the test lets them proceed.
@@ -94,6 +107,19 @@ impl FakeLimiter {
 
     pub(super) fn freeze(&self, slot: u16) {
         self.served.lock().remove(&slot);
+        self.has_room.send_modify(|_| {});
+    }
+
+    pub(super) fn grant_waiters(&self) {
+        self.has_room.send_replace(true);
+    }
+
+    pub(super) fn queued(&self) -> usize {
+        self.has_room.receiver_count()
+    }
+
+    pub(super) fn arrivals(&self) -> Vec<Arrival> {
+        self.arrivals.lock().clone()
     }
 
     /// Makes `key` need a disk read, which blocks until [`FakeLimiter::allow_read`].
@@ -140,11 +166,11 @@ impl FakeLimiter {
         }
         PendingDecision {
             decision: Ok(decision(true, request.target.key)),
-            barrier: self.wait(&request.target),
+            barrier: self.barrier(&request.target),
         }
     }
 
-    fn wait(&self, target: &PolicyKey<'_>) -> Option<CommitBarrier> {
+    fn barrier(&self, target: &PolicyKey<'_>) -> Option<CommitBarrier> {
         let held = target.policy == PolicyRef::Named("held");
         held.then(|| CommitBarrier {
             commit: 1,
@@ -219,7 +245,34 @@ impl LocalLimiter for FakeLimiter {
             },
             _ => ResponseBody::Done,
         };
-        Some((body, self.wait(target)))
+        Some((body, self.barrier(target)))
+    }
+
+    fn is_enforced(&self, check: &CheckRequest<'_>) -> Result<bool, WireError> {
+        Ok(check.target.policy != PolicyRef::Named("shadow"))
+    }
+
+    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, WireError> {
+        self.waiter_bounds.admit(caller)
+    }
+
+    fn wait<'a>(
+        &'a self,
+        request: &'a WaitRequest<'a>,
+    ) -> BoxFuture<'a, Option<(ResponseBody, Option<CommitBarrier>)>> {
+        Box::pin(async move {
+            self.arrivals.lock().push(Arrival {
+                cost: request.check.cost,
+                wait_ms: request.wait_ms,
+                caller: request.caller,
+            });
+            let key = request.check.target.key;
+            let mut has_room = self.has_room.subscribe();
+            let is_over = |has_room: &bool| *has_room || !self.can_decide(key);
+            has_room.wait_for(is_over).await.unwrap();
+            let grant = ResponseBody::Decisions(vec![Ok(decision(true, key))]);
+            self.can_decide(key).then_some((grant, None))
+        })
     }
 
     fn record_overload(&self) {

@@ -6,6 +6,7 @@ mod evicted;
 mod fake;
 mod frozen;
 mod unreachable;
+mod waiters;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ struct Node {
     limiter: Arc<FakeLimiter>,
     forwarder: Arc<Forwarder>,
     backend: Arc<RouterBackend>,
+    server: Arc<Server>,
     clients: SocketAddr,
     peers: SocketAddr,
     running: Vec<JoinHandle<()>>,
@@ -130,12 +132,13 @@ impl Node {
         let serving = Arc::clone(&server).serve_quic(for_clients);
         let running = vec![
             tokio::spawn(async move { drop(serving.await) }),
-            tokio::spawn(serve_peers(server, for_peers)),
+            tokio::spawn(serve_peers(Arc::clone(&server), for_peers)),
         ];
         Self {
             limiter,
             forwarder,
             backend,
+            server,
             clients,
             peers,
             running,
