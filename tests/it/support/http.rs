@@ -2,7 +2,7 @@
 //! asynchronous [`Connection`] that is kept alive.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
@@ -101,6 +101,13 @@ impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> Self {
         let stream = tokio::net::TcpStream::connect(address).await.unwrap();
         Self(BufReader::new(stream))
+    }
+
+    /// Connects as the host with the IPv4 address `local`.
+    pub(crate) async fn open_from(local: IpAddr, address: SocketAddr) -> Self {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind((local, 0).into()).unwrap();
+        Self(BufReader::new(socket.connect(address).await.unwrap()))
     }
 
     pub(crate) async fn get(&mut self, path: &str) -> std::io::Result<Reply> {

@@ -18,6 +18,7 @@ mod pipelining;
 mod policies;
 mod reservations;
 mod tls;
+mod waiters;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,0 +1,124 @@
+//! Requests with `wait_ms`, at a real node.
+
+use serde_json::json;
+
+use super::connections::{frame, get};
+use super::*;
+
+const POLICIES: &str = r#"policy.api.limit = "3/hour""#;
+
+const DAY_MS: u64 = 86_400_000;
+
+/// A waiter in the form that the fast path would serve.
+const WAITER: &str = "/v1/check/api?key=k&wait_ms=86400000";
+
+/// Starts a node on which the key `k` has no permits left.
+async fn exhausted_node() -> TestNode {
+    let node = TestNode::start(POLICIES);
+    let reply = node.send("GET /v1/check/api?key=k&cost=3", &[]).await;
+    assert_eq!(reply.status, 200);
+    node
+}
+
+async fn until_queued(node: &TestNode, waiters: usize) {
+    let line = format!("\nratelimit_waiters_queued {waiters}\n");
+    let poll = async {
+        loop {
+            let metrics = node.send("GET /metrics", &[]).await.body;
+            if String::from_utf8_lossy(&metrics).contains(&line) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let result = tokio::time::timeout(Duration::from_secs(60), poll).await;
+    assert!(result.is_ok(), "there never were {waiters} waiters");
+}
+
+/// Queues a waiter through each of the three endpoints, in order.
+async fn queue_three(node: &TestNode) -> Vec<RawConnection> {
+    let body = json!({"checks": [{"policy": "api", "key": "k"}], "wait_ms": DAY_MS}).to_string();
+    let mut connections = Vec::new();
+    for request in [
+        bodiless(&format!("GET {WAITER}"), &[]),
+        with_body("POST /v1/check", JSON, &body),
+        with_body("POST /v1/reservations", JSON, &body),
+    ] {
+        let mut connection = RawConnection::connect(node.address).await;
+        connection.send(request.as_bytes()).await;
+        connections.push(connection);
+        until_queued(node, connections.len()).await;
+    }
+    connections
+}
+
+#[tokio::test]
+async fn waiters_are_granted_in_order_and_keep_pipelined_requests() {
+    let node = exhausted_node().await;
+    let mut connections = queue_three(&node).await;
+    let pipelined = bodiless("GET /healthz", &[]);
+    connections[0].send(pipelined.as_bytes()).await;
+
+    let hopeless = node
+        .send("GET /v1/check/api?key=k&wait_ms=600000", &[])
+        .await;
+    assert_eq!(hopeless.code(), "denied");
+
+    node.send("DELETE /v1/keys/api/k", &[ADMIN]).await;
+    let expected = [(200, "2"), (200, "1"), (201, "0")];
+    for (connection, (status, remaining)) in connections.iter_mut().zip(expected) {
+        let reply = connection.reply(false).await.unwrap();
+        assert_eq!(reply.status, status);
+        assert_eq!(reply.header("x-ratelimit-remaining"), Some(remaining));
+    }
+    assert_eq!(connections[0].reply(false).await.unwrap().status, 200);
+}
+
+#[tokio::test]
+async fn waiter_that_hangs_up_is_dropped() {
+    const RST_STREAM: u8 = 3;
+    const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
+
+    let node = exhausted_node().await;
+    let mut connections = queue_three(&node).await;
+    connections[0].send(b"GET /healthz").await;
+    drop(connections);
+    until_queued(&node, 0).await;
+
+    let mut http_2 = RawConnection::connect(node.address).await;
+    http_2.start_http2(&[]).await;
+    http_2
+        .send(&[get(1, WAITER), get(3, WAITER)].concat())
+        .await;
+    until_queued(&node, 2).await;
+    http_2.send(&frame(RST_STREAM, 0, 1, &CANCEL)).await;
+    until_queued(&node, 1).await;
+    drop(http_2);
+    until_queued(&node, 0).await;
+}
+
+#[tokio::test]
+async fn wait_that_cannot_be_honoured_is_refused() {
+    let node = TestNode::start(POLICIES);
+    let check = json!({"policy": "api", "key": "k"});
+    let other = json!({"policy": "api", "key": "other"});
+    let waiter = json!({"checks": [check], "wait_ms": 0});
+    for (path, body) in [
+        ("/v1/check/api", json!({"key": "k", "wait_ms": DAY_MS + 1})),
+        ("/v1/check/api?wait_ms=4294967296", json!({"key": "k"})),
+        ("/v1/check?wait_ms=0", waiter.clone()),
+        ("/v1/check?wait_ms=0", json!({"checks": [check, other]})),
+        (
+            "/v1/reservations?wait_ms=0",
+            json!({"checks": [check, other]}),
+        ),
+        ("/v1/batch?wait_ms=0", json!({"requests": []})),
+    ] {
+        let reply = node.post(path, &body).await;
+        assert_eq!(reply.code(), "bad-request", "{path}");
+        assert!(reply.json()["detail"].to_string().contains("wait_ms"));
+    }
+    let batch = node.post("/v1/batch", &json!({"requests": [waiter]})).await;
+    assert_eq!(batch.json()["results"][0]["code"], "bad-request");
+    assert_eq!(node.used("api/k").await, [0]);
+}
