@@ -22,7 +22,7 @@ async fn wait(caller: IpAddr, node: SocketAddr, key: u32) -> Reply {
 }
 
 fn until_queued(node: SocketAddr, waiters: usize) {
-    let line = format!("\nratelimit_waiters_queued {waiters}\n");
+    let line = format!("\nratelimit_waiters_queued {waiters}.0\n");
     eventually(&format!("the node has {waiters} waiters"), || {
         get(node, "/metrics", &[]).body.contains(&line)
     });

@@ -21,7 +21,7 @@ async fn exhausted_node() -> TestNode {
 }
 
 async fn until_queued(node: &TestNode, waiters: usize) {
-    let line = format!("\nratelimit_waiters_queued {waiters}\n");
+    let line = format!("\nratelimit_waiters_queued {waiters}.0\n");
     let poll = async {
         loop {
             let metrics = node.send("GET /metrics", &[]).await.body;
