@@ -285,7 +285,7 @@ impl Engine {
         // Registered before the commit is taken, so that the replicas sync in parallel with this
         // node.
         let needs_sync = self.quorum.is_active() && durability == Durability::Fsync;
-        let _sync_waiter = needs_sync.then(|| self.quorum.sync_waiters().register());
+        let _sync_demand = needs_sync.then(|| self.quorum.sync_demand().register());
         let written = self.committer().wait_durable(commit, durability).await;
         if written.is_err() {
             return false;

@@ -92,7 +92,7 @@ pub use self::limiter::{Limiter, LimiterOptions};
 pub use self::metrics::DegradedCounts;
 pub use self::metrics::{CommitLatencies, DegradedReason, PolicyMetrics};
 pub use self::policies::INLINE_POLICIES_LABEL;
-pub use self::quorum::{CommitQuorum, SyncWaiters};
+pub use self::quorum::{CommitQuorum, SyncDemand};
 pub use self::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     PendingDecision, release_command_response,

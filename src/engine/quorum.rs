@@ -34,7 +34,7 @@ pub trait CommitQuorum: Any + Debug + Send + Sync {
     fn lacks_quorum(&self, slot: Slot) -> bool;
 
     /// The tasks that wait for an fsync. While there are any, replicas must sync each commit.
-    fn sync_waiters(&self) -> &SyncWaiters;
+    fn sync_demand(&self) -> &SyncDemand;
 
     /// Resolves when none of `barriers` is pending, and returns whether all are on a quorum. Their
     /// commits must have been passed to [`CommitQuorum::on_commit`]. Cancel safe.
@@ -46,13 +46,13 @@ pub trait CommitQuorum: Any + Debug + Send + Sync {
 
 /// Counts the tasks that are waiting for an fsync.
 #[derive(Debug, Default)]
-pub struct SyncWaiters(AtomicUsize);
+pub struct SyncDemand(AtomicUsize);
 
-impl SyncWaiters {
+impl SyncDemand {
     /// Counts the caller until the guard is dropped.
-    pub fn register(&self) -> SyncWaiterGuard<'_> {
+    pub fn register(&self) -> SyncDemandGuard<'_> {
         self.0.fetch_add(1, Ordering::AcqRel);
-        SyncWaiterGuard(&self.0)
+        SyncDemandGuard(&self.0)
     }
 
     pub fn any(&self) -> bool {
@@ -60,11 +60,11 @@ impl SyncWaiters {
     }
 }
 
-/// Returned by [`SyncWaiters::register`].
+/// Returned by [`SyncDemand::register`].
 #[derive(Debug)]
-pub struct SyncWaiterGuard<'a>(&'a AtomicUsize);
+pub struct SyncDemandGuard<'a>(&'a AtomicUsize);
 
-impl Drop for SyncWaiterGuard<'_> {
+impl Drop for SyncDemandGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -72,7 +72,7 @@ impl Drop for SyncWaiterGuard<'_> {
 
 /// The quorum of the embedded limiter, which is its own only replica.
 #[derive(Debug, Default)]
-pub(crate) struct NoReplicas(SyncWaiters);
+pub(crate) struct NoReplicas(SyncDemand);
 
 impl CommitQuorum for NoReplicas {
     fn on_commit(&self, _seq: u64, _record: &[u8], _empty: bool) -> Result<(), CodecError> {
@@ -91,7 +91,7 @@ impl CommitQuorum for NoReplicas {
         false
     }
 
-    fn sync_waiters(&self) -> &SyncWaiters {
+    fn sync_demand(&self) -> &SyncDemand {
         &self.0
     }
 

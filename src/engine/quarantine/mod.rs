@@ -103,7 +103,7 @@ impl QuarantineManager {
             return Ok(());
         }
         // The other clients of this thread are stuck behind the sync too.
-        let _sync_waiter = self.quorum.sync_waiters().register();
+        let _sync_demand = self.quorum.sync_demand().register();
         let _guard = self.write_lock.lock();
         if window_ms > self.longest_window_ms() {
             // This cannot wait for a commit, so it stores the rows too. The sync below covers them.

@@ -144,20 +144,20 @@ async fn growing_inline_windows_cause_only_a_few_writes() {
 }
 
 #[test]
-fn a_request_that_persists_a_longer_window_counts_as_a_sync_waiter() {
+fn a_request_that_persists_a_longer_window_counts_as_sync_demand() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let write_guard = engine.quarantine().write_lock.lock();
-    let has_waiter = thread::scope(|scope| {
+    let has_demand = thread::scope(|scope| {
         scope.spawn(|| check_hourly(&engine, "one"));
-        let has_waiter = (0..1000).any(|_| {
+        let has_demand = (0..1000).any(|_| {
             thread::sleep(Duration::from_millis(5));
-            engine.quorum().sync_waiters().any()
+            engine.quorum().sync_demand().any()
         });
         drop(write_guard);
-        has_waiter
+        has_demand
     });
-    assert!(has_waiter && !engine.quorum().sync_waiters().any());
+    assert!(has_demand && !engine.quorum().sync_demand().any());
 }
 
 #[tokio::test]

@@ -102,7 +102,7 @@ impl<C: CommitSource> Committer<C> {
 
         let store = Arc::downgrade(&shared.store);
         shared.fail_stop.on_trip(move |cause| {
-            // Record the possible loss before any waiter fails, since that may lead to a restart.
+            // Record the possible loss before any request fails, since that may lead to a restart.
             if cause.may_lose_writes()
                 && let Some(store) = store.upgrade()
                 && let Err(error) = store.mark_unsynced_lost()

@@ -5,7 +5,7 @@
 //! everyone. Otherwise it helps the leader to encode the commit, waits for the round to end, and
 //! checks again.
 //!
-//! Leadership is never handed to a particular waiter: all are woken, and the first to be polled
+//! Leadership is never handed to a particular task: all are woken, and the first to be polled
 //! takes it. A future need not be polled when it is woken, and an idle successor would block all
 //! others.
 //!
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use ratelimit_core::types::DurabilityLevel;
 
 use super::fail_stop::StorageFailed;
-use super::waiter::{Closed, SequenceWaiter, WaitQueue};
+use super::sequence_watch::{Closed, SequenceWatch, Wakers};
 use crate::storage::mutex::GenericMutex;
 
 /// How many times a task yields before it commits for an fsync, so that more changes share the
@@ -30,27 +30,27 @@ use crate::storage::mutex::GenericMutex;
 const YIELDS_BEFORE_SYNC: usize = 5;
 
 /// Tracks which commits are durable, and elects the task that writes the next one.
-pub(super) struct GroupCommit<G = Mutex<WaitQueue>> {
+pub(super) struct GroupCommit<G = Mutex<Wakers>> {
     /// The number of rounds that have started. It is one above `finished_rounds` while there is a
     /// leader, and equal to it otherwise.
     started_rounds: AtomicU64,
-    finished_rounds: SequenceWaiter<G>,
+    finished_rounds: SequenceWatch<G>,
     /// The last appended commit. Only the leader writes it, before its round finishes.
     committed: AtomicU64,
     /// The last synced commit.
-    synced: SequenceWaiter<G>,
+    synced: SequenceWatch<G>,
     /// Wakes the sync thread.
     request_sync: Box<dyn Fn() + Send + Sync>,
 }
 
-impl<G: GenericMutex<WaitQueue>> GroupCommit<G> {
+impl<G: GenericMutex<Wakers>> GroupCommit<G> {
     /// Starts with all commits up to `durable` appended and synced.
     pub(super) fn new(durable: u64, request_sync: Box<dyn Fn() + Send + Sync>) -> Self {
         Self {
             started_rounds: AtomicU64::new(0),
-            finished_rounds: SequenceWaiter::new(0),
+            finished_rounds: SequenceWatch::new(0),
             committed: AtomicU64::new(durable),
-            synced: SequenceWaiter::new(durable),
+            synced: SequenceWatch::new(durable),
             request_sync,
         }
     }
@@ -182,12 +182,12 @@ impl<G> fmt::Debug for GroupCommit<G> {
 }
 
 /// The exclusive right to write a commit. Dropping it ends the round and wakes the waiting tasks.
-pub(super) struct Leader<'a, G: GenericMutex<WaitQueue> = Mutex<WaitQueue>> {
+pub(super) struct Leader<'a, G: GenericMutex<Wakers> = Mutex<Wakers>> {
     group: &'a GroupCommit<G>,
     round: u64,
 }
 
-impl<G: GenericMutex<WaitQueue>> Leader<'_, G> {
+impl<G: GenericMutex<Wakers>> Leader<'_, G> {
     /// Records that all commits up to `seq` are appended, and ends the round.
     pub(super) fn finish(self, seq: u64) {
         let previous = self.group.committed.fetch_max(seq, Ordering::AcqRel);
@@ -195,7 +195,7 @@ impl<G: GenericMutex<WaitQueue>> Leader<'_, G> {
     }
 }
 
-impl<G: GenericMutex<WaitQueue>> Drop for Leader<'_, G> {
+impl<G: GenericMutex<Wakers>> Drop for Leader<'_, G> {
     fn drop(&mut self) {
         self.group.finished_rounds.advance(self.round);
     }
@@ -231,13 +231,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_waiter_takes_over_from_a_leader_that_is_dropped() {
+    async fn a_follower_takes_over_from_a_leader_that_is_dropped() {
         let group = group_commit();
         let leader = group.lead().await.unwrap();
-        let mut waiter = pin!(group.lead_unless_committed(1, || {}));
-        let polled = std::future::poll_fn(|cx| Poll::Ready(waiter.as_mut().poll(cx))).await;
+        let mut follower = pin!(group.lead_unless_committed(1, || {}));
+        let polled = std::future::poll_fn(|cx| Poll::Ready(follower.as_mut().poll(cx))).await;
         assert!(polled.is_pending());
         drop(leader);
-        assert!(matches!(waiter.await, Ok(Some(_))));
+        assert!(matches!(follower.await, Ok(Some(_))));
     }
 }

@@ -30,10 +30,10 @@ pub(crate) mod recovery;
 pub(crate) mod replicated;
 pub(crate) mod rocks;
 pub(crate) mod row_writer;
+pub mod sequence_watch;
 pub(crate) mod staged;
 pub mod store;
 pub(crate) mod timings;
-pub mod waiter;
 pub(crate) mod watermark;
 
 pub(crate) use meta::FORMAT_VERSION;

@@ -29,7 +29,7 @@ pub(crate) trait ReplicatedRecord: Send {
     /// `self` followed by those of `merged`.
     fn encode(&self, seq: u64, merged: &[QueuedRecord], record: &mut Vec<u8>);
 
-    /// Called once the record is appended, before any waiter is released.
+    /// Called once the record is appended, before any waiting task is released.
     fn on_appended(&self);
 }
 

@@ -20,9 +20,9 @@ use parking_lot::{Mutex, MutexGuard};
 use ratelimit_core::types::{
     AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet,
 };
-use ratelimit_engine::storage::waiter::SequenceWaiter;
+use ratelimit_engine::storage::sequence_watch::SequenceWatch;
 use ratelimit_engine::table::codec::CodecError;
-use ratelimit_engine::{CommitBarrier, CommitQuorum, CommitStatus, SyncWaiters};
+use ratelimit_engine::{CommitBarrier, CommitQuorum, CommitStatus, SyncDemand};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
@@ -45,7 +45,7 @@ pub struct Replicator {
     replicated_slots: Arc<AtomicSlotSet>,
     without_quorum: AtomicSlotSet,
     any_without_quorum: AtomicBool,
-    sync_waiters: SyncWaiters,
+    sync_demand: SyncDemand,
     /// Notified when a slot's voters or quorum state change, or it stops being served.
     changed: Notify,
 }
@@ -63,8 +63,8 @@ impl ReplicatorState {
         if peer >= self.acks.len() {
             self.acks.resize_with(peer + 1, || {
                 Arc::new(PeerAcks {
-                    appended: SequenceWaiter::new(0),
-                    synced: SequenceWaiter::new(0),
+                    appended: SequenceWatch::new(0),
+                    synced: SequenceWatch::new(0),
                 })
             });
         }
@@ -75,8 +75,8 @@ impl ReplicatorState {
 /// Wakes the tasks that wait for one peer. They then ask the tracker, which alone decides.
 #[derive(Debug)]
 struct PeerAcks {
-    appended: SequenceWaiter,
-    synced: SequenceWaiter,
+    appended: SequenceWatch,
+    synced: SequenceWatch,
 }
 
 /// A slot's commit that has yet to reach a quorum at `level`.
@@ -101,7 +101,7 @@ impl Replicator {
             replicated_slots: Arc::clone(replicated_slots),
             without_quorum: AtomicSlotSet::default(),
             any_without_quorum: AtomicBool::new(false),
-            sync_waiters: SyncWaiters::default(),
+            sync_demand: SyncDemand::default(),
             changed: Notify::new(),
         }
     }
@@ -130,7 +130,7 @@ impl Replicator {
     /// the commits too. Other slots do not delay it. Cancel safe.
     pub(crate) async fn wait_slots_replicated(&self, slots: &SlotSet) {
         self.wait_while(|tracker| {
-            let level = if self.sync_waiters.any() {
+            let level = if self.sync_demand.any() {
                 DurabilityLevel::Synced
             } else {
                 DurabilityLevel::Appended
@@ -203,10 +203,10 @@ impl Replicator {
         if !self.is_active() {
             return;
         }
-        let has_waiters = self.sync_waiters.any();
+        let has_demand = self.sync_demand.any();
         self.update(|tracker, shipper| {
             tracker.tick(now);
-            shipper.request_syncs(has_waiters, tracker, &self.send_queues);
+            shipper.request_syncs(has_demand, tracker, &self.send_queues);
             if tracker.is_idle() {
                 self.is_active.store(false, Ordering::SeqCst);
             }
@@ -350,14 +350,14 @@ impl CommitQuorum for Replicator {
         if !self.is_active.load(Ordering::SeqCst) {
             return Ok(());
         }
-        let has_waiters = self.sync_waiters.any();
+        let has_demand = self.sync_demand.any();
         self.update(|tracker, shipper| {
             if empty {
                 tracker.on_empty_commit(seq);
             } else {
                 shipper.ship(seq, record, tracker, &self.send_queues)?;
             }
-            if has_waiters {
+            if has_demand {
                 shipper.request_syncs(true, tracker, &self.send_queues);
             }
             Ok(())
@@ -376,8 +376,8 @@ impl CommitQuorum for Replicator {
         self.any_slot_without_quorum() && self.without_quorum.contains(slot)
     }
 
-    fn sync_waiters(&self) -> &SyncWaiters {
-        &self.sync_waiters
+    fn sync_demand(&self) -> &SyncDemand {
+        &self.sync_demand
     }
 
     fn wait_replicated<'a>(&'a self, mut barriers: &'a [CommitBarrier]) -> BoxFuture<'a, bool> {

@@ -50,11 +50,11 @@ impl LogShipper {
     /// Sends the sync requests that are due.
     pub(super) fn request_syncs(
         &mut self,
-        has_waiters: bool,
+        has_demand: bool,
         tracker: &mut QuorumTracker,
         send_queues: &SendQueues,
     ) {
-        tracker.collect_sync_requests(has_waiters, &mut self.sync_requests);
+        tracker.collect_sync_requests(has_demand, &mut self.sync_requests);
         for request in self.sync_requests.drain(..) {
             let frame = OwnerFrame::Sync {
                 through: request.through,

@@ -92,7 +92,7 @@ impl Senders {
     pub(super) async fn run_timer(self: Arc<Self>) {
         loop {
             self.replicator.tick(clock::mono_now());
-            if self.replicator.sync_waiters().any() {
+            if self.replicator.sync_demand().any() {
                 let synced_elsewhere = self.replicator.synced_elsewhere();
                 self.engine.committer().record_sync_wait(synced_elsewhere);
             }

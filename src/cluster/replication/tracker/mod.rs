@@ -418,10 +418,10 @@ impl QuorumTracker {
     }
 
     /// Appends the sync requests that are due: for every peer with unsynced commits if
-    /// `has_waiters`, otherwise only for peers with very many.
-    pub(crate) fn collect_sync_requests(&mut self, has_waiters: bool, out: &mut Vec<SyncRequest>) {
+    /// `has_demand`, otherwise only for peers with very many.
+    pub(crate) fn collect_sync_requests(&mut self, has_demand: bool, out: &mut Vec<SyncRequest>) {
         let peers = self.peers.iter_mut();
-        out.extend(peers.filter_map(|peer| peer.next_sync_request(has_waiters)));
+        out.extend(peers.filter_map(|peer| peer.next_sync_request(has_demand)));
     }
 
     // Messages from replicas.

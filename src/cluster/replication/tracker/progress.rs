@@ -159,9 +159,9 @@ impl PeerProgress {
     }
 
     /// Returns a sync request if one is due. Each commit is requested at most once.
-    pub(super) fn next_sync_request(&mut self, has_waiters: bool) -> Option<SyncRequest> {
+    pub(super) fn next_sync_request(&mut self, has_demand: bool) -> Option<SyncRequest> {
         let stream_id = self.stream_id?;
-        let is_needed = has_waiters || self.unsynced.len() >= SYNC_REQUEST_THRESHOLD;
+        let is_needed = has_demand || self.unsynced.len() >= SYNC_REQUEST_THRESHOLD;
         if !is_needed || self.unsynced.is_empty() || self.sent <= self.sync_requested {
             return None;
         }

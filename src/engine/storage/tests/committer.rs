@@ -277,7 +277,7 @@ fn each_commit_write_and_sync_is_timed_once_and_empty_commits_are_not() {
 }
 
 #[test]
-fn a_tick_syncs_and_writes_the_watermark_without_any_waiter() {
+fn a_tick_syncs_and_writes_the_watermark_without_any_request() {
     let store = Arc::new(MemoryStore::new());
     let fail_stop = Arc::new(FailStop::new());
     let tick = Duration::from_millis(1);

@@ -23,7 +23,7 @@ use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::group_commit::{GroupCommit, Leader};
 use crate::storage::mutex::ShuttleMutex;
-use crate::storage::waiter::WaitQueue;
+use crate::storage::sequence_watch::Wakers;
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, commit_record};
 
@@ -49,7 +49,7 @@ struct Harness {
     next_seq: AtomicU64,
     /// How many entries of `journal` are synced.
     synced: Mutex<usize>,
-    group: GroupCommit<ShuttleMutex<WaitQueue>>,
+    group: GroupCommit<ShuttleMutex<Wakers>>,
     sync_requests: Arc<SyncRequests>,
     /// Commits from this sequence number on fail.
     first_failing_commit: Option<u64>,
@@ -139,7 +139,7 @@ impl Harness {
         ((id, PERMITS - verdict.remaining), seq)
     }
 
-    fn commit(&self, leader: Leader<'_, ShuttleMutex<WaitQueue>>) -> Result<(), StorageFailed> {
+    fn commit(&self, leader: Leader<'_, ShuttleMutex<Wakers>>) -> Result<(), StorageFailed> {
         let mut record = Vec::new();
         let taken = self.table.commits().take(NOW, &mut record);
         self.next_seq.store(taken.seq + 1, Ordering::SeqCst);

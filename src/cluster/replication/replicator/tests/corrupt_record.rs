@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use ratelimit_engine::table::codec::CodecError;
 use ratelimit_engine::test_util::policies;
-use ratelimit_engine::{ClusterHooks, SyncWaiters};
+use ratelimit_engine::{ClusterHooks, SyncDemand};
 
 use super::*;
 use crate::decode_slot_state;
@@ -30,8 +30,8 @@ impl CommitQuorum for TruncatingReplicator {
         self.0.lacks_quorum(slot)
     }
 
-    fn sync_waiters(&self) -> &SyncWaiters {
-        self.0.sync_waiters()
+    fn sync_demand(&self) -> &SyncDemand {
+        self.0.sync_demand()
     }
 
     fn wait_replicated<'a>(&'a self, barriers: &'a [CommitBarrier]) -> BoxFuture<'a, bool> {

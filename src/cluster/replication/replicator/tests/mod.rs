@@ -164,12 +164,12 @@ async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
 #[test]
 fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
     let (replicator, send_queue) = setup();
-    let sync_waiter = replicator.sync_waiters().register();
+    let sync_demand = replicator.sync_demand().register();
     replicator
         .on_commit(1, &record(1, &[(1, 1, 19)]), false)
         .unwrap();
     assert_eq!(sent(&send_queue), ["commit 1 at 55: 19 bytes", "sync 1"]);
-    drop(sync_waiter);
+    drop(sync_demand);
     assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
     let granted = barrier(1, 1, Durability::Fsync);
     assert_eq!(try_wait(&replicator, granted), None);
@@ -248,7 +248,7 @@ async fn a_freeze_waits_for_the_commits_of_its_own_slots_only() {
         is_replicated(&replicator, &[2]),
         "no replica could acknowledge"
     );
-    let _sync_waiter = replicator.sync_waiters().register();
+    let _sync_demand = replicator.sync_demand().register();
     assert!(!is_replicated(&replicator, &[1]), "A has not synced yet");
     assert!(replicator.on_synced(A, 5, 1));
     assert!(is_replicated(&replicator, &[1]));

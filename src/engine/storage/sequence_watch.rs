@@ -19,7 +19,7 @@ use crate::storage::mutex::GenericMutex;
 /// No wake-up is lost, because `current` and `closed` are written under the lock, and a task checks
 /// them again under the lock before it registers. Wakers are woken and dropped outside the lock,
 /// since they can run arbitrary code.
-pub struct SequenceWaiter<G = Mutex<WaitQueue>> {
+pub struct SequenceWatch<G = Mutex<Wakers>> {
     current: AtomicU64,
     closed: AtomicBool,
     queue: G,
@@ -27,7 +27,7 @@ pub struct SequenceWaiter<G = Mutex<WaitQueue>> {
 
 /// The wakers of pending waits, ordered by target.
 #[derive(Debug, Default)]
-pub struct WaitQueue {
+pub struct Wakers {
     wakers: BTreeMap<WaitKey, Waker>,
     next_id: u64,
 }
@@ -35,16 +35,16 @@ pub struct WaitQueue {
 /// A wait's target, and an id that distinguishes waits with the same target.
 type WaitKey = (u64, u64);
 
-/// The [`SequenceWaiter`] was closed before it reached the target.
+/// The [`SequenceWatch`] was closed before it reached the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Closed;
 
-impl<G: GenericMutex<WaitQueue>> SequenceWaiter<G> {
+impl<G: GenericMutex<Wakers>> SequenceWatch<G> {
     pub fn new(initial: u64) -> Self {
         Self {
             current: AtomicU64::new(initial),
             closed: AtomicBool::new(false),
-            queue: G::new(WaitQueue::default()),
+            queue: G::new(Wakers::default()),
         }
     }
 
@@ -61,7 +61,7 @@ impl<G: GenericMutex<WaitQueue>> SequenceWaiter<G> {
     /// Fails only after [`close`](Self::close), and only if `target` has not been reached.
     pub fn wait(&self, target: u64) -> impl Future<Output = Result<(), Closed>> + Unpin {
         WaitFuture {
-            waiter: self,
+            watch: self,
             target,
             key: None,
         }
@@ -91,7 +91,7 @@ impl<G: GenericMutex<WaitQueue>> SequenceWaiter<G> {
     }
 
     #[cfg(test)]
-    pub(crate) fn has_waiters(&self) -> bool {
+    pub(crate) fn has_pending_waits(&self) -> bool {
         self.queue.with(|queue| !queue.wakers.is_empty())
     }
 
@@ -105,33 +105,33 @@ impl<G: GenericMutex<WaitQueue>> SequenceWaiter<G> {
     }
 }
 
-impl<G> fmt::Debug for SequenceWaiter<G> {
+impl<G> fmt::Debug for SequenceWatch<G> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SequenceWaiter")
+        f.debug_struct("SequenceWatch")
             .field("current", &self.current)
             .field("closed", &self.closed)
             .finish_non_exhaustive()
     }
 }
 
-struct WaitFuture<'a, G: GenericMutex<WaitQueue>> {
-    waiter: &'a SequenceWaiter<G>,
+struct WaitFuture<'a, G: GenericMutex<Wakers>> {
+    watch: &'a SequenceWatch<G>,
     target: u64,
     /// Set while a waker may be registered.
     key: Option<WaitKey>,
 }
 
-impl<G: GenericMutex<WaitQueue>> Future for WaitFuture<'_, G> {
+impl<G: GenericMutex<Wakers>> Future for WaitFuture<'_, G> {
     type Output = Result<(), Closed>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let waiter = self.waiter;
+        let watch = self.watch;
         let target = self.target;
-        let mut outcome = waiter.outcome(target);
+        let mut outcome = watch.outcome(target);
         if outcome.is_none() {
             // Check again under the lock. A replaced waker is returned, to be dropped outside it.
-            let _replaced_waker = waiter.queue.with(|queue| {
-                outcome = waiter.outcome(target);
+            let _replaced_waker = watch.queue.with(|queue| {
+                outcome = watch.outcome(target);
                 if outcome.is_some() {
                     return None;
                 }
@@ -152,10 +152,10 @@ impl<G: GenericMutex<WaitQueue>> Future for WaitFuture<'_, G> {
     }
 }
 
-impl<G: GenericMutex<WaitQueue>> Drop for WaitFuture<'_, G> {
+impl<G: GenericMutex<Wakers>> Drop for WaitFuture<'_, G> {
     fn drop(&mut self) {
         if let Some(key) = self.key {
-            let _waker = self.waiter.queue.with(|queue| queue.wakers.remove(&key));
+            let _waker = self.watch.queue.with(|queue| queue.wakers.remove(&key));
         }
     }
 }
@@ -192,10 +192,10 @@ mod tests {
         }
     }
 
-    type CountingWaiter = SequenceWaiter<CountingMutex<WaitQueue>>;
+    type CountingWatch = SequenceWatch<CountingMutex<Wakers>>;
 
-    /// A waker that takes the waiter's lock when it is dropped.
-    struct LocksOnDrop(Arc<CountingWaiter>);
+    /// A waker that takes the watch's lock when it is dropped.
+    struct LocksOnDrop(Arc<CountingWatch>);
 
     impl Wake for LocksOnDrop {
         fn wake(self: Arc<Self>) {}
@@ -203,7 +203,7 @@ mod tests {
 
     impl Drop for LocksOnDrop {
         fn drop(&mut self) {
-            self.0.has_waiters();
+            self.0.has_pending_waits();
         }
     }
 
@@ -213,12 +213,12 @@ mod tests {
 
     #[test]
     fn a_wait_takes_the_lock_once() {
-        let waiter = CountingWaiter::new(0);
+        let watch = CountingWatch::new(0);
         {
-            let mut wait = pin!(waiter.wait(1));
+            let mut wait = pin!(watch.wait(1));
             assert!(poll(wait.as_mut()).is_pending());
             assert_eq!(LOCK_COUNT.get(), 1);
-            waiter.advance(1);
+            watch.advance(1);
             LOCK_COUNT.set(0);
             assert_eq!(poll(wait), Poll::Ready(Ok(())));
         }
@@ -227,37 +227,37 @@ mod tests {
 
     #[test]
     fn wakers_are_dropped_outside_the_lock() {
-        let waiter = Arc::new(CountingWaiter::new(0));
-        let mut waits = [1, 2, 3].map(|target| Box::pin(waiter.wait(target)));
+        let watch = Arc::new(CountingWatch::new(0));
+        let mut waits = [1, 2, 3].map(|target| Box::pin(watch.wait(target)));
         // The second round replaces the wakers of the first.
         for _ in 0..2 {
             for wait in &mut waits {
-                let waker = Waker::from(Arc::new(LocksOnDrop(Arc::clone(&waiter))));
+                let waker = Waker::from(Arc::new(LocksOnDrop(Arc::clone(&watch))));
                 let polled = wait.as_mut().poll(&mut Context::from_waker(&waker));
                 assert!(polled.is_pending());
             }
         }
         let [_completed, cancelled, _failed] = waits;
-        waiter.advance(1);
+        watch.advance(1);
         drop(cancelled);
-        waiter.close();
+        watch.close();
     }
 
     #[test]
     fn closing_fails_only_waits_whose_target_is_not_reached() {
-        let waiter: SequenceWaiter = SequenceWaiter::new(5);
-        let mut pending = pin!(waiter.wait(6));
+        let watch: SequenceWatch = SequenceWatch::new(5);
+        let mut pending = pin!(watch.wait(6));
         assert!(poll(pending.as_mut()).is_pending());
-        waiter.close();
+        watch.close();
         assert_eq!(poll(pending), Poll::Ready(Err(Closed)));
-        assert_eq!(poll(pin!(waiter.wait(5))), Poll::Ready(Ok(())));
-        assert_eq!(poll(pin!(waiter.wait(7))), Poll::Ready(Err(Closed)));
+        assert_eq!(poll(pin!(watch.wait(5))), Poll::Ready(Ok(())));
+        assert_eq!(poll(pin!(watch.wait(7))), Poll::Ready(Err(Closed)));
     }
 
-    type ShuttleWaiter = Arc<SequenceWaiter<ShuttleMutex<WaitQueue>>>;
+    type ShuttleWatch = Arc<SequenceWatch<ShuttleMutex<Wakers>>>;
 
-    async fn cancel_after_two_polls(waiter: ShuttleWaiter, target: u64) {
-        let mut wait = pin!(waiter.wait(target));
+    async fn cancel_after_two_polls(watch: ShuttleWatch, target: u64) {
+        let mut wait = pin!(watch.wait(target));
         for _ in 0..2 {
             if poll_fn(|cx| Poll::Ready(wait.as_mut().poll(cx).is_ready())).await {
                 return;
@@ -269,25 +269,25 @@ mod tests {
     #[test]
     fn under_any_schedule_no_wait_ends_early_and_none_is_missed() {
         let scenario = || {
-            let waiter: ShuttleWaiter = Arc::new(SequenceWaiter::new(0));
+            let watch: ShuttleWatch = Arc::new(SequenceWatch::new(0));
             let waiting = [1, 2, 3, 3].map(|target| {
-                let waiter = Arc::clone(&waiter);
+                let watch = Arc::clone(&watch);
                 thread::spawn(move || {
-                    let other = future::spawn(cancel_after_two_polls(Arc::clone(&waiter), target));
-                    future::block_on(waiter.wait(target)).unwrap();
-                    assert!(waiter.current() >= target, "released too early");
+                    let other = future::spawn(cancel_after_two_polls(Arc::clone(&watch), target));
+                    future::block_on(watch.wait(target)).unwrap();
+                    assert!(watch.current() >= target, "released too early");
                     future::block_on(other).unwrap();
                 })
             });
             let advancing = [1, 3, 2].map(|seq| {
-                let waiter = Arc::clone(&waiter);
-                thread::spawn(move || waiter.advance(seq))
+                let watch = Arc::clone(&watch);
+                thread::spawn(move || watch.advance(seq))
             });
             for thread in waiting.into_iter().chain(advancing) {
                 thread.join().unwrap();
             }
-            assert_eq!(waiter.current(), 3);
-            assert!(!waiter.has_waiters());
+            assert_eq!(watch.current(), 3);
+            assert!(!watch.has_pending_waits());
         };
         shuttle::check_random(scenario, 3000);
         shuttle::check_pct(scenario, 3000, 3);
