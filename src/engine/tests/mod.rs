@@ -10,3 +10,4 @@ mod overrides;
 mod reservations;
 mod slots;
 mod stored_overrides;
+mod waiters;

@@ -1,5 +1,6 @@
 //! Tests of token buckets, calendar quotas, concurrency limits and their combinations.
 
+mod backlog;
 mod calendar;
 mod concurrency;
 mod extended;

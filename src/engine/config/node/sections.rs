@@ -188,6 +188,7 @@ impl Default for ServerConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
+#[expect(clippy::struct_field_names, reason = "they are the keys of the file")]
 pub struct WaitersConfig {
     /// Maximum number of waiters for one key under one policy. Default: 10,000.
     #[serde(deserialize_with = "values::integer::<_, _, 1, 1_000_000>")]
