@@ -65,11 +65,12 @@ async fn waiters_are_granted_in_order_and_keep_pipelined_requests() {
     assert_eq!(hopeless.code(), "denied");
 
     node.send("DELETE /v1/keys/api/k", &[ADMIN]).await;
-    let expected = [(200, "2"), (200, "1"), (201, "0")];
+    let expected = [(200, ";r=2;"), (200, ";r=1;"), (201, ";r=0;")];
     for (connection, (status, remaining)) in connections.iter_mut().zip(expected) {
         let reply = connection.reply(false).await.unwrap();
         assert_eq!(reply.status, status);
-        assert_eq!(reply.header("x-ratelimit-remaining"), Some(remaining));
+        let quota = reply.header("ratelimit").unwrap();
+        assert!(quota.contains(remaining), "{quota}");
     }
     assert_eq!(connections[0].reply(false).await.unwrap().status, 200);
 }
