@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use distributed_rate_limiter::transport::Role;
 use tokio::task::JoinSet;
 
 use crate::support::http::{Connection, Reply, get};
@@ -60,11 +61,8 @@ async fn a_flood_of_waiters_is_bounded_and_ends_when_its_caller_hangs_up() {
     flood.shutdown().await;
     until_queued(owner, 1);
 
-    let admin = cluster.client_as_admin().await;
-    admin
-        .reset("api", &key.to_string())
-        .timeout(HANG_TIMEOUT)
-        .await
-        .unwrap();
+    let admin = cluster.client().tls(cluster.credentials(Role::Admin));
+    let admin = admin.timeout(HANG_TIMEOUT).connect().await.unwrap();
+    admin.reset("api", &key.to_string()).await.unwrap();
     assert_eq!(bystander.await.unwrap().json()["remaining"], 99);
 }
