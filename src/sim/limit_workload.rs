@@ -1,5 +1,5 @@
-//! A client that uses token buckets, calendar quotas, concurrency limits, overrides and blocks, and
-//! records what it sees.
+//! A client that uses token buckets, calendar quotas, concurrency limits, overrides, blocks and
+//! wait queues, and records what it sees.
 
 use std::cell::{Cell, RefMut};
 use std::fmt::Write as _;
@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
 use ratelimit_client::{Client, ClientBuilder, Routing};
-use ratelimit_core::api::{Error, Reservation};
+use ratelimit_core::api::{DEFAULT_TIMEOUT, Error, Reservation};
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits};
 use ratelimit_core::types::{Decision, Grant, Source};
 
@@ -104,6 +104,9 @@ pub(crate) const POLICIES: [LimitSpec; 7] =
 /// The longest that a key takes to recover: the time to refill the slowest of [`MORPHS`].
 const MAX_RECOVERY: Millis = 8 * SECOND;
 
+/// How late a client may notice a deadline.
+const TIMER_ROUNDING: Duration = Duration::from_millis(5);
+
 /// The number of keys per policy. They are few, so that each reaches its limits.
 pub(crate) const KEYS: u32 = 3;
 
@@ -135,7 +138,11 @@ pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
         while keeps_running.get() {
             let is_in_burst = caller.environment.is_in_burst();
             if random_bool(if is_in_burst { 0.5 } else { 0.08 }) {
-                let caller = caller.clone();
+                let caller = if random_bool(0.25) {
+                    caller.waiting(choose(&[0, 300, SECOND]))
+                } else {
+                    caller.clone()
+                };
                 tokio::task::spawn_local(async move { caller.random_request().await });
             }
             sleep(2).await;
@@ -174,6 +181,8 @@ pub(crate) fn override_with(limits: &str) -> KeyOverride {
 pub(crate) struct LimitCaller {
     pub(crate) client: Client,
     environment: Rc<Environment>,
+    /// If set, checks and reservations are waiters.
+    max_wait: Option<Duration>,
 }
 
 /// A grant, and its index in the key's history.
@@ -194,6 +203,15 @@ impl LimitCaller {
         Self {
             client: builder.connect_lazy().expect("the options are valid"),
             environment,
+            max_wait: None,
+        }
+    }
+
+    /// The same client, but its checks and reservations wait for up to `max_wait`.
+    pub(crate) fn waiting(&self, max_wait: Millis) -> Self {
+        Self {
+            max_wait: Some(Duration::from_millis(max_wait)),
+            ..self.clone()
         }
     }
 
@@ -237,6 +255,7 @@ impl LimitCaller {
                 self.lift(PLAN, key, Some(choose(&OverrideLayer::ALL)))
                     .await;
             }
+            4 => self.pause(PLAN, key, choose(&[200, SECOND])).await,
             _ => self.set_override(PLAN, key, random_plan()).await,
         }
     }
@@ -303,7 +322,13 @@ impl LimitCaller {
         cost: u64,
     ) -> Option<RecordedGrant> {
         let requested = now();
-        let result = self.client.check(policy.name, key).cost(cost).await;
+        let result = match self.max_wait {
+            Some(max_wait) => {
+                let call = self.client.wait(policy.name, key).cost(cost);
+                call.max_wait(max_wait).await
+            }
+            None => self.client.check(policy.name, key).cost(cost).await,
+        };
         let index = self.record(policy, key, cost, requested, result.as_ref())?;
         let grant = result.ok()?.grant?;
         Some(RecordedGrant { grant, index })
@@ -344,7 +369,10 @@ impl LimitCaller {
         ttl: Millis,
     ) -> Option<Permit> {
         let requested = now();
-        let call = self.client.reserve(policy.name, key, estimate);
+        let mut call = self.client.reserve(policy.name, key, estimate);
+        if let Some(max_wait) = self.max_wait {
+            call = call.max_wait(max_wait);
+        }
         let mut result = call.ttl(Duration::from_millis(ttl)).await;
         let reservation = result.as_mut().ok().and_then(|it| it.reservation.take());
 
@@ -398,6 +426,21 @@ impl LimitCaller {
             .record_override(layer, limit, value.expires_in_ms);
         let result = self.client.set_override(policy.name, key, value).await;
         count_result("override", &result);
+        if result.is_ok() {
+            self.history(policy, key)
+                .record_override_acknowledged(change);
+        }
+    }
+
+    /// For the history, a pause is a block that lasts for at least `duration`.
+    pub(crate) async fn pause(&self, policy: LimitSpec, key: &str, duration: Millis) {
+        let layer = Some(OverrideLayer::Block);
+        let change = self
+            .history(policy, key)
+            .record_override(layer, Some(0), Some(duration));
+        let duration = Duration::from_millis(duration);
+        let result = self.client.pause(policy.name, key, duration).await;
+        count_result("pause", &result);
         if result.is_ok() {
             self.history(policy, key)
                 .record_override_acknowledged(change);
@@ -459,10 +502,34 @@ impl LimitCaller {
             }
         };
         recorder::count(&format!("{}: {outcome}", policy.name));
+        if let Some(max_wait) = self.max_wait {
+            recorder::count(&format!("waiter: {outcome}"));
+            let waited = Duration::from_millis(now() - requested);
+            if waited > max_wait + DEFAULT_TIMEOUT + TIMER_ROUNDING {
+                let details = format!("{}/{key}: {result:?} after {waited:?}", policy.name);
+                recorder::violation("W1: a waiter is answered by its deadline", details);
+            }
+        }
+
         let decision = result.ok().filter(|decision| !decision.is_degraded())?;
+        let decided_since = match self.max_wait {
+            None => requested,
+            Some(_) if decision.allowed => self.first_counted(policy, key, cost, requested),
+            // The denial may be due to the waiters ahead, and announces no block.
+            Some(_) => return None,
+        };
         let faults = self.environment.history.borrow();
         self.history(policy, key)
-            .record_decision(requested, cost, decision, &faults)
+            .record_decision(decided_since, cost, decision, &faults)
+    }
+
+    /// The earliest time at which a waiter can have been granted. The time of its request will not
+    /// do: a grant that took longer than a window would count towards no window at all.
+    fn first_counted(&self, policy: LimitSpec, key: &str, cost: u64, requested: Millis) -> Millis {
+        let verdicts = self.environment.denials.borrow();
+        let mut grants = verdicts.counted(policy.name, key).iter();
+        let first = grants.find(|grant| grant.cost == cost && grant.decided >= requested);
+        first.expect("an owner has counted the grant").decided
     }
 
     fn history(&self, policy: LimitSpec, key: &str) -> RefMut<'_, KeyHistory> {

@@ -16,7 +16,7 @@ use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
-use super::{large_cluster, machine, world};
+use super::{large_cluster, machine, waiters, world};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -43,6 +43,10 @@ enum Scenario {
     StableWithLatency,
     /// One client routes checks to 256 stub nodes
     LargeCluster,
+    /// 1,000 waiters for each type of limit
+    Waiters,
+    /// The same, while their keys' owners fail
+    WaitersWithFailovers,
 }
 
 /// Everything that determines a run, apart from its seed.
@@ -138,6 +142,8 @@ impl Plan {
             }),
             Scenario::StableWithLatency => availability::stability(availability::distant()),
             Scenario::LargeCluster => large_cluster::run(),
+            Scenario::Waiters => waiters::in_order(),
+            Scenario::WaitersWithFailovers => waiters::with_failovers(),
         }
     }
 

@@ -13,6 +13,7 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::FrameBuffer;
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{MonoTime, Role, SlotTime};
 use ratelimit_engine::{CheckMode, CommitBarrier, PendingDecision};
 
@@ -273,6 +274,9 @@ impl RequestBatch {
             BatchedBody::Check(range) => AdmittedBody::Checks(CheckMode::Consume, range),
             BatchedBody::Peek(range) => AdmittedBody::Checks(CheckMode::Peek, range),
             BatchedBody::Command(RequestBody::Wait(waiter)) => {
+                if self.hop == Hop::Client {
+                    simulation::observe(&"waiter received");
+                }
                 let task = self.dispatcher.start_waiter(waiter, timeout, self.hop);
                 return pending.waiters().push(id, task);
             }

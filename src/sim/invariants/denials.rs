@@ -25,10 +25,17 @@ pub(crate) struct DenialChecker {
 
 #[derive(Debug, Default)]
 struct Verdicts {
-    /// The slot time and cost of every grant.
-    counted: Vec<(SlotTime, u64)>,
+    counted: Vec<Counted>,
     denials: Vec<Denial>,
     last_settlement: Option<Millis>,
+}
+
+/// A grant that an owner has counted.
+#[derive(Debug)]
+pub(crate) struct Counted {
+    pub(crate) decided: Millis,
+    pub(crate) cost: u64,
+    slot_time: SlotTime,
 }
 
 #[derive(Debug)]
@@ -47,7 +54,11 @@ impl DenialChecker {
     pub(crate) fn observe(&mut self, event: &VerdictEvent) {
         let verdicts = self.keys.entry(event.state).or_default();
         if event.is_counted {
-            verdicts.counted.push((event.at, event.cost));
+            verdicts.counted.push(Counted {
+                decided: now(),
+                cost: event.cost,
+                slot_time: event.at,
+            });
         } else if !event.is_granted {
             verdicts.denials.push(Denial {
                 decided: now(),
@@ -65,6 +76,12 @@ impl DenialChecker {
     pub(crate) fn was_settled_since(&self, policy: &str, key: &str, time: Millis) -> bool {
         let verdicts = self.keys.get(&self.state_id(policy, key));
         verdicts.is_some_and(|verdicts| verdicts.last_settlement >= Some(time))
+    }
+
+    /// The key's grants, in the order in which they were decided.
+    pub(crate) fn counted(&self, policy: &str, key: &str) -> &[Counted] {
+        let verdicts = self.keys.get(&self.state_id(policy, key));
+        verdicts.map_or(&[], |verdicts| &verdicts.counted)
     }
 
     fn state_id(&self, policy: &str, key: &str) -> StateId {
@@ -92,8 +109,8 @@ impl DenialChecker {
             let counts_for = policy.window + policy.window / 50;
             let used: u64 = verdicts.counted[..denial.earlier_grants]
                 .iter()
-                .filter(|(at, _)| at.plus_ms(counts_for) >= denial.slot_time)
-                .map(|(_, cost)| cost)
+                .filter(|grant| grant.slot_time.plus_ms(counts_for) >= denial.slot_time)
+                .map(|grant| grant.cost)
                 .sum();
             used + cost > policy.limit
         };

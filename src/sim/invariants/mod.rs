@@ -27,6 +27,8 @@
 //! - **L7** A lease takes at most half of what its check leaves.
 //! - **L8** Clients spend and refund no more permits than they have leased. For I1, a leased permit
 //!   counts at the time when it is spent; for L4, it may be one second behind.
+//! - **W1** A waiter is answered within its waiting time plus the client's timeout.
+//! - **W2** Without faults, waiters are granted in order of arrival; see [`crate::waiters`].
 //! - **C1** Each version of the policies has one text, on all nodes and in all responses.
 //! - **C2** A change of the policies succeeds only on the latest version, and creates the next. A
 //!   conflict names a version that is at least as new as any seen before the request.
@@ -53,7 +55,7 @@ mod policies;
 mod replication;
 
 pub(crate) use self::consensus::ConsensusChecker;
-pub(crate) use self::denials::DenialChecker;
+pub(crate) use self::denials::{Counted, DenialChecker};
 pub(crate) use self::history::{GrantId, GrantRecord, History, PolicySpec};
 pub(crate) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
 pub(crate) use self::policies::PolicyHistory;

@@ -98,6 +98,13 @@ mod availability {
     }
 }
 
+mod waiters {
+    runs! {
+        in_order: "--scenario waiters --slots 16",
+        with_failovers: "--scenario waiters-with-failovers --slots 16",
+    }
+}
+
 mod scripts {
     runs! {
         interrupted_failover: "--script interrupted-failover",
