@@ -120,6 +120,7 @@ func TestWait(t *testing.T) {
 }
 
 func TestPause(t *testing.T) {
+	admin := newAdmin(t, cluster.Endpoints)
 	client := newClient(t, cluster.Endpoints)
 	for _, key := range []string{"https://example.com/a b?c", "..", "pause"} {
 		pausedFor, err := client.Pause(t.Context(), "upstream", key, 5*time.Hour)
@@ -128,6 +129,7 @@ func TestPause(t *testing.T) {
 		d, err := client.Check(t.Context(), "upstream", key)
 		check(t, err)
 		equal(t, "source", d.Source, ratelimit.SourceBlocked)
+		check(t, admin.Unblock(t.Context(), "upstream", key)) // other tests list all overrides
 	}
 
 	_, err := client.Pause(t.Context(), "three", newKey(), time.Second)
