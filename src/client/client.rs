@@ -162,8 +162,8 @@ impl Client {
         RateLimiter::wait(self, policy, key)
     }
 
-    /// Blocks `key` for all callers, as when the API that it protects has answered 429. Returns how
-    /// long this pause lasts: for a client certificate, at most the policy's `max_pause`.
+    /// Blocks `key` for all callers, as when the API that it stands for has answered 429. Returns
+    /// how long this pause lasts: for a client certificate, at most the policy's `max_pause`.
     ///
     /// Waiters keep their places. A pause never shortens a block or another pause, so it is safe to
     /// repeat. `duration` is rounded up to a millisecond. The timeout is at least 5 s.
@@ -377,7 +377,7 @@ impl Client {
         KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
     }
 
-    /// Clears the counts of `key` under `policy`, and lifts a `block_for` block. The key keeps its
+    /// Clears the counts of `key` under `policy`, and lifts an automatic block. The key keeps its
     /// other overrides. For a configured policy, this requires an admin certificate.
     ///
     /// For an inline policy, pass its full name: `native/NAME` for this client's own, for which a
@@ -483,7 +483,7 @@ impl Client {
         api::delete_override(self, policy, key, Some(layer), self.options.timeout).await
     }
 
-    /// Lifts the key's block, whether an admin or `block_for` has imposed it, and returns it. The
+    /// Lifts the key's block, be it an admin's, a pause or one by `block_for`, and returns it. The
     /// key keeps its other layers and its usage.
     ///
     /// Otherwise like [`Client::set_override`].

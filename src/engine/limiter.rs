@@ -338,7 +338,7 @@ impl Limiter {
         api::delete_override(self, policy, key, Some(layer), NO_TIMEOUT).await
     }
 
-    /// Lifts the key's block, whether an admin or `block_for` has imposed it, and returns it. The
+    /// Lifts the key's block, be it an admin's, a pause or one by `block_for`, and returns it. The
     /// key keeps its other layers and its usage.
     ///
     /// # Errors

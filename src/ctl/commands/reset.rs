@@ -14,7 +14,7 @@ Examples:
   ratelimitctl reset redis/throttle user-7
 
 The key can use its full limit again at once, so it may exceed the limit in a window that spans the
-reset. Its open reservations are dropped too, and a block by `block_for` is lifted.
+reset. Its open reservations are dropped too, and a pause or a block by `block_for` is lifted.
 Its override stays.
 
 The full name of an inline policy starts with the frontend that received its requests: native/NAME,

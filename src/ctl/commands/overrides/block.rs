@@ -26,7 +26,7 @@ const UNBLOCK_HELP: &str = "\
 Examples:
   ratelimitctl unblock api user-666
 
-Lifts a block by `ratelimitctl block` or by the policy's `block_for`. The key keeps its usage and
+Lifts a block by `ratelimitctl block` or by `block_for`, or a pause. The key keeps its usage and
 any other override, so its next denial may block it again; `reset` clears the usage too. Exits
 with 1 if limits.toml still blocks the key.
 

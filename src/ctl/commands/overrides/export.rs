@@ -19,7 +19,7 @@ const EXPORT_HELP: &str = r#"Each line is an override object of the HTTP API, wi
   {"policy":"api","key":"user-7","layer":"temporary","tier":"pro","expires_in_ms":86400000}
   {"policy":"api","key":"user-666","layer":"block","limits":["blocked"]}
 
-A key has one line per layer. The automatic blocks of `block_for` are left out.
+A key has one line per layer. Pauses and the blocks of `block_for` are left out.
 
 An existing file is replaced only once the export is complete. An override that is set or deleted
 during the export may or may not be in it."#;

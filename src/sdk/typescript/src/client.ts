@@ -119,7 +119,7 @@ export class Client implements AsyncDisposable {
 
   /**
    * Like `check`, but waits for its turn in the key's wait queue, which all clients share. Checks
-   * that do not wait may pass the queue. Aborting the signal leaves it.
+   * that do not wait may pass the queue. If the signal aborts, the waiter leaves the queue.
    *
    * Returns a denial when `maxWaitMs` is up, or as soon as the node knows that it is too short.
    *
@@ -228,7 +228,7 @@ export class Client implements AsyncDisposable {
     return this.setOverride(policy, key, { limits: "blocked", expiresInMs }, { signal });
   }
 
-  /** Lifts only a key's block, including one set by `block_for`. Needs an admin token. */
+  /** Lifts only a key's block, even a pause or one set by `block_for`. Needs an admin token. */
   unblock(policy: string, key: string, { signal }: CallOptions = {}): Promise<void> {
     return this.deleteOverride(policy, key, { layer: "block", signal });
   }

@@ -15,7 +15,7 @@ export interface Check {
  * - `owner`, `proxied`: the node that counts the key.
  * - `cached`: a recent denial of the same request, or a wait that ended in this client's queue.
  * - `degraded`: a fallback during an outage, either `onUnavailable` or the policy's `on_failure`.
- * - `unlimited`, `blocked`: the policy, without counting.
+ * - `unlimited`, `blocked`: the policy, an override or a pause, without counting.
  */
 export type Source = "owner" | "proxied" | "cached" | "degraded" | "unlimited" | "blocked";
 
@@ -92,7 +92,7 @@ export type OverrideEntry = Override & {
   key: string;
   layer: OverrideLayer;
   limits?: readonly string[];
-  /** Whether this is a block that the policy's `block_for` has set. */
+  /** Whether this is a block that the policy's `block_for` or a pause has set. */
   automatic: boolean;
 };
 
