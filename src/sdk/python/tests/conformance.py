@@ -113,8 +113,8 @@ class Runner:
             case "check_all":
                 return client.check_all(Check(**check) for check in step["checks"])
             case "wait":
-                timeout = step["max_wait_ms"] / 1000
-                return client.wait(step["policy"], key, timeout=timeout, **options)
+                max_wait = step["max_wait_ms"] / 1000
+                return client.wait(step["policy"], key, max_wait=max_wait, **options)
             case "reserve":
                 return self._reserve(step)
             case "settle" | "renew" | "cancel" as method:

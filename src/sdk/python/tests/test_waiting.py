@@ -25,14 +25,14 @@ def test_a_fifth_waiter_is_held_back_but_other_calls_are_not(
 
     with listen(relay(cluster.endpoints[0], hold)) as url, ThreadPoolExecutor(8) as pool:
         client = connect([url], on_unavailable="allow")
-        calls = [pool.submit(client.wait, "load", key, timeout=inf) for _ in range(8)]
+        calls = [pool.submit(client.wait, "load", key, max_wait=inf) for _ in range(8)]
         eventually(lambda: len(held) >= 4)
 
         with pytest.raises(drl.RateLimitExceededError) as denial:
             client.reserve("load", key, max_wait=0.05)
         assert denial.value.result.headers() == {"Retry-After": "1"}
         assert client.check("load", key).has_counts
-        assert client.wait("load", "another key", timeout=0).has_counts
+        assert client.wait("load", "another key", max_wait=0).has_counts
         assert len(held) == 4
 
         release.set()

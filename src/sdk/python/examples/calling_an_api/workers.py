@@ -28,7 +28,7 @@ def generate(limiter: Client, url: str, max_tokens: int) -> None:
         with limiter.reserve(
             "provider-tokens", ACCOUNT, cost=max_tokens, max_wait=MAX_WAIT
         ) as reservation:
-            if not limiter.wait("provider-requests", ACCOUNT, timeout=MAX_WAIT).allowed:
+            if not limiter.wait("provider-requests", ACCOUNT, max_wait=MAX_WAIT).allowed:
                 reservation.cancel()
                 raise TimeoutError("no turn to call the provider")
 

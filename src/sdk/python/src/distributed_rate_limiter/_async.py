@@ -55,12 +55,12 @@ class AsyncClient:
         policy: str,
         key: str,
         *,
-        timeout: float,  # noqa: ASYNC109 (it returns the denial instead of raising)
+        max_wait: float,
         cost: int = 1,
         limit: InlineLimit = None,
     ) -> Decision:
         """Like `Client.wait`. A cancelled waiter leaves the queue."""
-        return await self._run(self._core.wait(Check(policy, key, cost, limit), timeout))
+        return await self._run(self._core.wait(Check(policy, key, cost, limit), max_wait))
 
     def reserve(
         self,

@@ -58,8 +58,8 @@ class Core:
     def check_all(self, checks: Sequence[Check]) -> Operation[AtomicDecision]:
         return self.decide("check_all", checks, self._ask(checks))
 
-    def wait(self, check: Check, timeout: float) -> Operation[Decision]:
-        ask = self._ask_in_turn(check, end_of_wait(timeout))
+    def wait(self, check: Check, max_wait: float) -> Operation[Decision]:
+        ask = self._ask_in_turn(check, end_of_wait(max_wait))
         result = yield from self.decide("wait", [check], ask)
         return result.decisions[0]
 

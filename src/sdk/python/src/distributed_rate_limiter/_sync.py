@@ -48,15 +48,15 @@ class Client:
         return self._run(self._core.check_all([Check(*check) for check in checks]))
 
     def wait(
-        self, policy: str, key: str, *, timeout: float, cost: int = 1, limit: InlineLimit = None
+        self, policy: str, key: str, *, max_wait: float, cost: int = 1, limit: InlineLimit = None
     ) -> Decision:
         """Like `check`, but waits for its turn in the key's wait queue, which all clients share.
 
-        Returns a denial after `timeout` seconds (a day at most), or as soon as the node knows that
-        they are too few. The client's own timeout comes on top. Checks that do not wait may pass
+        Returns a denial after `max_wait` seconds (a day at most), or as soon as the node knows that
+        this is too short. The client's `timeout` comes on top. Checks that do not wait may pass
         the queue. If it is full, this raises an `InvalidRequestError` with the code "queue-full".
         """
-        return self._run(self._core.wait(Check(policy, key, cost, limit), timeout))
+        return self._run(self._core.wait(Check(policy, key, cost, limit), max_wait))
 
     def reserve(
         self,

@@ -21,10 +21,10 @@ _QueueId: TypeAlias = tuple[str, str, str]
 """The policy, the key and any inline limits."""
 
 
-def end_of_wait(seconds: float) -> float:
-    if isnan(seconds):
-        raise ValueError("the time to wait must be a number of seconds, not nan")
-    return monotonic() + min(seconds, MAX_WAIT)
+def end_of_wait(max_wait: float) -> float:
+    if isnan(max_wait):
+        raise ValueError("max_wait must be a number of seconds, not nan")
+    return monotonic() + min(max_wait, MAX_WAIT)
 
 
 class WaitQueues:
