@@ -363,7 +363,7 @@ impl CallDriver {
                 Err(failure) => failure,
             };
 
-            retry.restart_after_waiting(&failure, sent_at..self.now().min(waits_until));
+            retry.renew_budget_if_queued(&failure, sent_at..self.now().min(waits_until));
             let delay = self.on_failure(&mut retry, failure, rand::random())?;
             if !delay.is_zero() {
                 self.router.context().tasks.sleep(delay).await;

@@ -13,7 +13,7 @@
 //! Nothing is retried after the deadline. Resending a check can charge its key twice, which is
 //! safe. Resending a refund could let the key exceed its limit, so refunds are not repeatable.
 //!
-//! A waiter may outlast many restarts, so it [starts afresh](RetryState::restart_after_waiting)
+//! A waiter may outlast many restarts, so it [starts afresh](RetryState::renew_budget_if_queued)
 //! whenever a request fails that has waited for a while.
 
 use std::ops::Range;
@@ -109,7 +109,11 @@ impl RetryState {
 
     /// Renews the attempts and the timeout of a waiter, if the request that has ended in `failure`
     /// had `waited` for a while. One that fails at once, or reaches no node, ends as a check does.
-    pub(crate) fn restart_after_waiting(&mut self, failure: &CallFailure, waited: Range<Duration>) {
+    pub(crate) fn renew_budget_if_queued(
+        &mut self,
+        failure: &CallFailure,
+        waited: Range<Duration>,
+    ) {
         let was_connected = matches!(
             failure,
             CallFailure::NotSent | CallFailure::ConnectionLost { .. } | CallFailure::Refused(_)
@@ -349,7 +353,7 @@ mod tests {
             let retries = (0..20).take_while(|&attempt| {
                 let sent_at = START + waited * attempt;
                 let now = sent_at + waited;
-                state.restart_after_waiting(failure, sent_at..now);
+                state.renew_budget_if_queued(failure, sent_at..now);
                 state.on_failure(failure.clone(), now, 0.0).is_ok()
             });
             assert_eq!(retries.count(), expected, "{failure:?} after {waited:?}");

@@ -11,7 +11,7 @@ const (
 	maxResends     = 2 // of a request that may have been counted
 	initialBackoff = 50 * time.Millisecond
 	maxBackoff     = time.Second
-	healthyWait    = time.Second // a waiter that fails after this long gets a new budget of retries
+	minQueuedTime  = time.Second // a waiter that fails after this long gets a new budget of retries
 )
 
 // retries is the history of one call's failures, and decides whether and when to try again:

@@ -1,6 +1,6 @@
 // The retry rules, without any I/O.
 //
-// | failure               | retries            | pause                                      |
+// | failure               | retries            | delay                                      |
 // |-----------------------|--------------------|--------------------------------------------|
 // | not sent              | until the deadline | once every endpoint has failed             |
 // | may have been counted | 2, if repeatable   | likewise, or always if a node reported it  |
@@ -15,7 +15,7 @@ const MAX_RESENDS = 2;
 const INITIAL_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
 /** A request that a node has held for this long was waiting, rather than failing. */
-const HEALTHY_WAIT_MS = 1000;
+const MIN_QUEUED_TIME_MS = 1000;
 
 /** An outage, or a failed TLS handshake: another node's certificate may be in order. */
 export type Failure = UnavailableError | UnauthorizedError;
@@ -33,10 +33,10 @@ export class Attempts {
   #mayHaveCounted = false;
   #failures: { url: URL; error: Failure }[] = [];
   #backoffMs = INITIAL_BACKOFF_MS;
-  /** The index in `#failures` of the first attempt since the last pause. */
+  /** The index in `#failures` of the first attempt since the last delay. */
   #roundStart = 0;
 
-  /** Both are `performance.now()` times. Only a waiter has the second. */
+  /** Both are `performance.now()` times. Only a waiter has `waitEndsAt`. */
   constructor(deadline: number, waitEndsAt?: number) {
     this.#deadline = deadline;
     this.#timeoutMs = deadline - performance.now();
@@ -73,10 +73,10 @@ export class Attempts {
    * Renews the retries and the timeout if the request had waited a while before `error`. A long wait
    * may outlast many connections, for example behind a proxy that ends each after a minute.
    */
-  renewAfterWait(sentAt: number, error: Failure): void {
+  renewBudgetIfQueued(sentAt: number, error: Failure): void {
     if (this.#waitEndsAt === undefined || !wasSent(error)) return;
     const waitedUntil = Math.min(performance.now(), this.#waitEndsAt);
-    if (waitedUntil - sentAt < Math.min(HEALTHY_WAIT_MS, this.#timeoutMs / 2)) return;
+    if (waitedUntil - sentAt < Math.min(MIN_QUEUED_TIME_MS, this.#timeoutMs / 2)) return;
     this.#deadline = waitedUntil + this.#timeoutMs;
     this.#failures = [];
     this.#backoffMs = INITIAL_BACKOFF_MS;
@@ -96,7 +96,7 @@ export class Attempts {
   }
 
   /** Returns the milliseconds to wait before an attempt at `url`, or `undefined` to give up. */
-  pauseBefore(url: URL, isRepeatable: boolean): number | undefined {
+  delayBefore(url: URL, isRepeatable: boolean): number | undefined {
     const last = this.#failures.at(-1)?.error;
     if (!last) return 0;
 
@@ -114,10 +114,10 @@ export class Attempts {
     if (!wasSent(last) && round.every((failure) => failure.url !== url)) return 0;
 
     const jitteredMs = this.#backoffMs * (1 + Math.random() / 2);
-    const pauseMs = Math.max(jitteredMs, last.retryAfterMs);
+    const delayMs = Math.max(jitteredMs, last.retryAfterMs);
     this.#backoffMs = Math.min(2 * this.#backoffMs, MAX_BACKOFF_MS);
     this.#roundStart = this.#failures.length;
-    return performance.now() + pauseMs < this.deadline ? pauseMs : undefined;
+    return performance.now() + delayMs < this.deadline ? delayMs : undefined;
   }
 
   /**

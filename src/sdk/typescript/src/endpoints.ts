@@ -72,9 +72,9 @@ export class Endpoints {
       const endpoint = lastUrl ? this.#after(lastUrl, candidates) : this.#first(candidates);
       const { url } = endpoint;
 
-      const pauseMs = attempts.pauseBefore(url, !atMostOnce);
-      if (pauseMs === undefined) break;
-      if (pauseMs > 0) await sleep(pauseMs, signal);
+      const delayMs = attempts.delayBefore(url, !atMostOnce);
+      if (delayMs === undefined) break;
+      if (delayMs > 0) await sleep(delayMs, signal);
       signal?.throwIfAborted();
       const sentAt = performance.now();
       const remainingMs = attempts.deadline - sentAt;
@@ -95,7 +95,7 @@ export class Endpoints {
         signal?.throwIfAborted();
         this.#noteFailure(endpoint, sentAt, error, attempts);
         if (!isRetryable(error)) throw error;
-        attempts.renewAfterWait(sentAt, error);
+        attempts.renewBudgetIfQueued(sentAt, error);
         attempts.record(url, error);
       }
     }

@@ -37,8 +37,8 @@ INITIAL_BACKOFF = 0.05
 MAX_BACKOFF = 1.0
 MIN_ATTEMPT_SHARE = 0.05
 """An attempt is not worth starting with less than this part of the timeout left."""
-HEALTHY_WAIT = 1.0
-"""A waiter that fails after this long, or after half its timeout, has waited for a while."""
+MIN_QUEUED_TIME = 1.0
+"""A waiter that fails after this long, or after half its timeout, has been in a queue."""
 MIN_BACKGROUND_TIMEOUT = 10.0
 """A short timeout protects callers. It need not apply when nobody is waiting."""
 
@@ -94,13 +94,13 @@ class Channel:
             except RateLimiterError as error:
                 retries = retries or _Retries(balancer, request)
                 waited = _time_waited(request, reply, sent_at)
-                if waited >= min(HEALTHY_WAIT, timeout / 2):
+                if waited >= min(MIN_QUEUED_TIME, timeout / 2):
                     deadline = sent_at + waited + timeout
                     retries.renew_budget()
                 last_start = deadline - timeout * MIN_ATTEMPT_SHARE
-                endpoint, pause = retries.plan(endpoint, sent_at, reply, error, last_start)
-            if pause:
-                yield pause
+                endpoint, delay = retries.plan(endpoint, sent_at, reply, error, last_start)
+            if delay:
+                yield delay
 
 
 class _Retries:
@@ -120,7 +120,7 @@ class _Retries:
         self._requests = 0
         self._maybe_counted = 0
         self._tried: set[Endpoint] = set()
-        self._round: set[Endpoint] = set()  # Tried since the last pause.
+        self._round: set[Endpoint] = set()  # Tried since the last delay.
 
     def plan(
         self,
@@ -130,13 +130,13 @@ class _Retries:
         error: RateLimiterError,
         last_start: float,
     ) -> tuple[Endpoint, float]:
-        """Returns the next endpoint and the pause before it, or raises the call's error."""
+        """Returns the next endpoint and the delay before it, or raises the call's error."""
         self._record(endpoint, sent_at, reply, error)
         following = self._balancer.after(endpoint, avoid=self._round)
         if self._may_retry(error, following):
-            pause = self._pause(reply, error, following)
-            if monotonic() + pause < last_start:
-                return following, pause
+            delay = self._delay(reply, error, following)
+            if monotonic() + delay < last_start:
+                return following, delay
 
         # Suppose that a node says that the policy fails closed, and the retry then times out.
         # Reporting the timeout would let on_unavailable="allow" override the policy.
@@ -176,7 +176,7 @@ class _Retries:
         within_bounds = self._requests < MAX_REQUESTS and self._maybe_counted <= max_resends
         return isinstance(error, UnavailableError) and within_bounds
 
-    def _pause(self, reply: Reply, error: RateLimiterError, following: Endpoint) -> float:
+    def _delay(self, reply: Reply, error: RateLimiterError, following: Endpoint) -> float:
         tried = self._tried if _was_sent(reply) else self._round
         if _is_about_endpoint(reply, error) and following not in tried:
             return 0

@@ -47,8 +47,8 @@ class WaitQueues:
             queue.join(turn)
 
         try:
-            has_come = yield from _wait_for(turn)
-            if not has_come:
+            has_turn = yield from _wait_for(turn)
+            if not has_turn:
                 return queue.denial(check.policy)
             result = yield from ask
             queue.latest = result.decisions[0]
