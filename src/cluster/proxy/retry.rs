@@ -112,7 +112,7 @@ impl<T> Outcome<T> {
         matches!(self, Self::Overloaded)
     }
 
-    /// Turns a failure that may pass into a reason to retry.
+    /// Turns a failure that may be temporary into a reason to retry.
     fn retry_outage(self) -> Self {
         match self {
             Self::Hopeless
@@ -356,13 +356,8 @@ impl RetryLoop {
     ) -> DeferredResults<ResponseBody> {
         let parts = vec![Part::new(0, slot)];
         let load = 1;
-        let mut job = Job::new(
-            waiter.to_command(),
-            parts,
-            hop,
-            waiter.attempt_deadline(),
-            load,
-        );
+        let deadline = waiter.attempt_deadline();
+        let mut job = Job::new(waiter.to_command(), parts, hop, deadline, load);
         loop {
             let destination = self.destination(slot);
             let mut outcome = match destination {
@@ -379,12 +374,14 @@ impl RetryLoop {
             };
 
             job.deadline = waiter.attempt_deadline();
-            let mut max_delay = waiter.time_left();
-            if max_delay.is_zero() {
-                max_delay = job.remaining();
+            let time_left = waiter.time_left();
+            let max_delay = if time_left.is_zero() {
+                // The wait is over, so it is retried like any other request, within its timeout.
+                job.remaining()
             } else {
                 outcome = outcome.retry_outage();
-            }
+                time_left
+            };
             if outcome.is_overloaded() {
                 return self.shed(&job).into();
             }

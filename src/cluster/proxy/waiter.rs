@@ -56,7 +56,7 @@ impl Waiter {
     /// Returns the deadline of an attempt that starts now, without the wait.
     ///
     /// Suppose that the wait is 10 s and the timeout 1 s. An attempt at 4 s must reach the owner by
-    /// 5 s, and has 6 s on top. One at 10.5 s must end by 11 s.
+    /// 5 s, and may wait there for 6 s. An attempt at 10.5 s must end by 11 s.
     pub(super) fn attempt_deadline(&self) -> MonoTime {
         clock::mono_now().min(self.waits_until).plus(self.timeout)
     }
@@ -75,18 +75,15 @@ impl Waiter {
         };
         let (response, mut barrier) = decided?;
 
-        // A reservation's time to live is running, and another attempt restarts it at no cost. A
-        // check would be counted again.
+        // A reservation could expire during a slow commit, so it gives up early: the next attempt
+        // renews it and counts nothing more. A check waits as long as it can, because its next
+        // attempt would be counted again.
         let commit_timeout = match request.reservation {
             Some(_) => self.time_to_respond().min(self.timeout),
             None => self.time_to_respond(),
         };
-        timeout(
-            commit_timeout,
-            limiter.wait_durable(barrier.as_slice(), None),
-        )
-        .await
-        .ok();
+        let durable = limiter.wait_durable(barrier.as_slice(), None);
+        timeout(commit_timeout, durable).await.ok();
 
         if let Some(barrier) = &mut barrier {
             // While there is time left, a failed commit leads to another attempt instead.

@@ -58,7 +58,7 @@ impl Backlog {
             }),
             Algorithm::CalendarQuota(_) => {
                 // The current period may be about to end. Later ones can be shorter than their
-                // nominal length, as in February or when the clocks change.
+                // nominal length, as in February or when the clocks change, so each counts half.
                 let whole_periods = further_windows.saturating_sub(1);
                 Some(Self {
                     first: within_limit,

@@ -80,7 +80,7 @@ impl Block {
         })
     }
 
-    /// Returns the block of a key that is paused `until` then, and has the block `current`.
+    /// Combines a key's `current` block with a pause that ends at `until`.
     ///
     /// It lasts as long as the longer of the two, and is no easier to end than either: an admin's
     /// block still survives a reset, and no rollback voids a pause.

@@ -320,6 +320,7 @@ impl<'a> LockedKey<'a> {
             return Err(CheckOutcome::ReservationRequired);
         }
 
+        // A repeat of an open reservation counts nothing more, so it skips the queue.
         let open = self.stripe.reservations(self.query.id);
         let repeated = waiter
             .reservation
@@ -350,10 +351,9 @@ impl<'a> LockedKey<'a> {
         if let Some(index) = found {
             self.stripe.mark_recent(index);
         }
-        let permits = self
-            .query
-            .cost
-            .saturating_add(waiter.cost_ahead.unwrap_or(0));
+
+        let cost_ahead = waiter.cost_ahead.unwrap_or(0);
+        let permits = self.query.cost.saturating_add(cost_ahead);
         let state = self.state(found, effective);
         let drain_ms = backlog::drain_ms(&state, effective.limits(), permits, effective.context);
         let expected_ms = drain_ms.max(verdict.retry_after_ms);
@@ -378,7 +378,7 @@ impl<'a> LockedKey<'a> {
             },
             ..verdict
         };
-        // It waits for no commit, whose failure could turn it into a fail-open grant.
+        // The denial must not depend on a commit: if that failed, `on_failure` could allow it.
         Err(self.decided(denial, None))
     }
 

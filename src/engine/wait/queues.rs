@@ -247,7 +247,7 @@ pub struct WaitMetrics {
 }
 
 impl WaitMetrics {
-    /// A histogram's buckets are made for latencies. This stretches them from 10 ms to hours.
+    /// A histogram's buckets are made for latencies. Scaled by this, they span 10 ms to hours.
     pub const TIME_SCALE: u32 = 1000;
 }
 

@@ -80,15 +80,17 @@ impl<'a> Waiter<'a> {
             resolver, decider, ..
         } = self.executor;
         let request = &self.request.check;
-        let mut absent = None;
+        // The key that was last looked up on disk, and the `absent_at` that this gave.
+        let mut last_load = None;
         let mut loads = 0;
         loop {
-            // The policies may have changed, and with their IPv6 prefix even the key.
+            // The policy may have changed since the last attempt. A new IPv6 prefix length even
+            // changes the key, and the waiter then gives up its place in the old key's queue.
             let policy = self.executor.served_policy(&request.target)?;
             let mut query = resolver.key_query(&policy, request.target.key, request.cost)?;
             let key = query.id;
             self.place.take_if(|place| place.key() != key);
-            if let Some((loaded_key, generation)) = absent
+            if let Some((loaded_key, generation)) = last_load
                 && loaded_key == key
             {
                 query.absent_at = generation;
@@ -104,7 +106,7 @@ impl<'a> Waiter<'a> {
                 Attempt::Decided(pending, reservation) => {
                     return Ok(self.answer(&check, pending, reservation));
                 }
-                // A wake-up from before it had a place would be lost, so it tries once more.
+                // It tries again after joining: room that appeared just before would not wake it.
                 Attempt::NotYet { .. } if self.place.is_none() => self.join(key)?,
                 Attempt::NotYet { retry_ms } => {
                     let retry = Duration::from_millis(retry_ms.clamp(1, MAX_RETRY_MS));
@@ -114,19 +116,17 @@ impl<'a> Waiter<'a> {
                     return Err(decider.table_full().into());
                 }
                 Attempt::NeedsDisk(outcome) => {
+                    // It joins first, so that later waiters do not overtake it during the load.
                     if self.place.is_none() && waiter.left_ms > 0 {
                         self.join(key)?;
                     }
                     loads += 1;
                     match decider.load_off_thread(key, outcome).await {
-                        Ok(generation) => absent = Some((key, generation)),
+                        Ok(generation) => last_load = Some((key, generation)),
                         Err(StateUnavailable::Damaged) => return Err(NotExecuted::Deferred),
                         Err(cause) => {
-                            return Ok(self.answer(
-                                &check,
-                                decider.unavailable(&check, cause),
-                                None,
-                            ));
+                            let pending = decider.unavailable(&check, cause);
+                            return Ok(self.answer(&check, pending, None));
                         }
                     }
                 }

@@ -87,7 +87,8 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 	result, err := c.decide(operation, checks, func() (AtomicDecision, error) {
 		reply := c.reserve(ctx, r.checks, cfg)
 		if cfg.maxWait != nil {
-			// The grant was at the end of the wait. The margin of keepOpen has to cover its way back.
+			// A waiter's time to live started at its grant, shortly before the response arrived.
+			// keepOpen gives up early, which allows for that delay.
 			ttlStart = time.Now()
 		}
 		r.path = reply.path

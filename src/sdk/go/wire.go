@@ -56,7 +56,7 @@ func encodeChecks(checks []Check, ttl time.Duration, id string) ([]byte, error) 
 	return body, nil
 }
 
-// withWait returns a copy of a body from [encodeChecks] that has wait_ms.
+// withWait adds wait_ms to a copy of body, which is a JSON object from [encodeChecks].
 func withWait(body []byte, wait time.Duration) []byte {
 	unclosed := body[:len(body)-len("}")]
 	return fmt.Appendf(nil, `%s,"wait_ms":%d}`, unclosed, wait.Milliseconds())

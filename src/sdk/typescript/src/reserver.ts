@@ -74,7 +74,8 @@ export class Reserver {
       estimates: checks.map((check) => check.cost),
       ttlMs,
       maxHoldMs,
-      // A waiter was granted just now. The margin of the time to live covers the response's way.
+      // A waiter's time to live started at its grant, shortly before the response arrived. A holder
+      // gives up early, which allows for that delay.
       openedAt: waitEndsAt === undefined ? sentAt : performance.now(),
       autoRenew,
       settle: (costs) => {

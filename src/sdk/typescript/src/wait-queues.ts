@@ -27,7 +27,7 @@ export class WaitQueues {
     const waitEndsAt = performance.now() + clampWait(maxWaitMs);
     const id = JSON.stringify([policy, key, limit]);
     const queue = this.#queues.get(id) ?? new WaitQueue(policy);
-    // Where calls must not wait for each other, each has a queue to itself.
+    // In a Worker, a call must not wait for another request's, so each has a queue to itself.
     if (!IS_REQUEST_SCOPED) this.#queues.set(id, queue);
 
     const waiter = new AbortController();
