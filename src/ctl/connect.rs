@@ -9,6 +9,7 @@ use ratelimit_client::{Admin, CertError, Client, ClientBuilder, Credentials, Rol
 use tokio::runtime::Runtime;
 
 use crate::error::{CliError, Exit};
+use crate::interrupt::interruptible;
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,6 +67,23 @@ impl Connector {
         f: impl AsyncFnOnce(&Client) -> Result<T, E>,
     ) -> Result<T, CliError> {
         connect_and_close(self.client_builder(timeout)?, f).await
+    }
+
+    /// Like [`Self::with_client`], for a request that may wait in a key's queue. The client is closed
+    /// on SIGINT and SIGTERM too, or the waiter would keep its place and take permits.
+    pub(crate) async fn with_waiting_client<T, E: Into<CliError>>(
+        &self,
+        f: impl AsyncFnOnce(&Client) -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let outcome = self
+            .with_client(REQUEST_TIMEOUT, async |client| {
+                interruptible(f(client)).await.map_err(CliError::internal)
+            })
+            .await?;
+        match outcome {
+            Ok(result) => result.map_err(Into::into),
+            Err(interrupted) => interrupted.terminate(),
+        }
     }
 
     /// Like [`Self::with_client`], with the admin certificate.

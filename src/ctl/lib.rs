@@ -11,6 +11,7 @@ mod connect;
 mod csv;
 mod error;
 mod format;
+mod interrupt;
 mod lines;
 mod output;
 mod prompt;

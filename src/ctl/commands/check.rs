@@ -46,9 +46,7 @@ impl CheckArgs {
             options.peek = self.peek;
             options.max_wait = self.checks.wait;
             let decision = connector
-                .with_client(REQUEST_TIMEOUT, async |client| {
-                    client.decide(check.clone(), options).await
-                })
+                .with_waiting_client(async |client| client.decide(check.clone(), options).await)
                 .await?;
             output.print(&CheckOutput::from(decision))?;
             vec![decision].into()

@@ -39,7 +39,7 @@ impl ReserveArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let checks = self.checks.parse()?;
         let (decision, reservation) = connector
-            .with_client(REQUEST_TIMEOUT, async |client| {
+            .with_waiting_client(async |client| {
                 let ttl = self.ttl.unwrap_or(DEFAULT_RESERVATION_TTL);
                 let mut call = client.reserve_all(checks.clone()).ttl(ttl);
                 if let Some(id) = &self.id {

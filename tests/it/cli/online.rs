@@ -1,6 +1,7 @@
 //! Commands that contact a node, tested against an in-process one.
 
 use std::net::UdpSocket;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::Output;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use distributed_rate_limiter::node::{Node, NodeOptions};
 use distributed_rate_limiter::policy::{Limit, Limits, Policy, PolicySet};
 use distributed_rate_limiter::transport::Role;
 use distributed_rate_limiter::transport::tls::Credentials;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -471,6 +473,29 @@ fn a_script_waits_out_a_pause_unless_that_is_hopeless() {
         let paused = server.json(&["pause", "api", key, "1h"]);
         assert_eq!(paused["paused_for_ms"], 3_600_000);
         assert_eq!(wait(), Some(1));
+    }
+}
+
+#[test]
+fn an_interrupted_waiter_leaves_the_queue_and_dies_by_the_signal() {
+    let server = InProcessNode::start(&[("api", &["100000/hour"])]);
+    for (command, signal) in [("check", Signal::INT), ("reserve", Signal::TERM)] {
+        let key = command;
+        // There is room for this check, so only a waiter ahead of it can get it denied.
+        let is_queue_empty = || {
+            let probe = server.ctl(&["check", "api", key, "--wait", "1ms"]);
+            probe.status.code() != Some(1)
+        };
+        server.json(&["check", "api", key]);
+        let mut waiter = server
+            .command(&[command, "api", key, "--cost", "100000", "--wait", "3h"])
+            .spawn()
+            .unwrap();
+        eventually("the waiter is queued", || !is_queue_empty());
+
+        kill_process(Pid::from_child(&waiter), signal).unwrap();
+        assert_eq!(waiter.wait().unwrap().signal(), Some(signal.as_raw()));
+        assert!(is_queue_empty());
     }
 }
 
