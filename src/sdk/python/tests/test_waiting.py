@@ -1,6 +1,8 @@
 """The client's own part in waiting. The conformance table covers the queue at the nodes."""
 
 import asyncio
+import resource
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
@@ -38,6 +40,41 @@ def test_a_fifth_waiter_is_held_back_but_other_calls_are_not(
         release.set()
         assert all(call.result() for call in calls)
         assert len(held) == 8
+
+
+def test_waiters_for_many_keys_leave_files_for_other_calls(
+    connect: Connect, cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (6, 6))
+    held = []
+    release = threading.Event()
+
+    def hold(request: bytes) -> bool:
+        if b"wait_ms" in request:
+            held.append(request)
+            release.wait(TIMEOUT)
+        return True
+
+    with listen(relay(cluster.endpoints[0], hold)) as url, ThreadPoolExecutor(8) as pool:
+        client = connect([url], on_unavailable="allow")
+        calls = [pool.submit(client.wait, "load", f"{key}{n}", max_wait=inf) for n in range(8)]
+        eventually(lambda: len(held) >= 3)
+
+        assert not client.wait("load", key, max_wait=0.05)
+        assert client.check("load", key).has_counts
+        assert len(held) == 3
+
+        release.set()
+        assert all(call.result() for call in calls)
+
+
+def test_a_waiter_probes_its_connection(
+    connect: Connect, cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = []
+    monkeypatch.setattr(socket.socket, "setsockopt", lambda _, *option: options.append(option))
+    assert connect(cluster.endpoints).wait("load", key, max_wait=0)
+    assert (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1) in options
 
 
 def test_cancelled_waiters_undo_only_what_was_sent(cluster: Cluster, key: str) -> None:

@@ -18,6 +18,7 @@ from ._http import (
     Response,
     ResponseParser,
 )
+from ._keepalive import enable_keepalive
 from ._operation import Operation, Reply, T, Turn, abandon
 
 _Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -163,6 +164,7 @@ class AsyncTransport:
                     connection = await asyncio.open_connection(
                         endpoint.host, endpoint.port, ssl=endpoint.tls
                     )
+                enable_keepalive(connection[1].get_extra_info("socket"))
             reader, writer = connection
             response_deadline = attempt.deadline + attempt.request.wait_left()
             async with self._timeout_with_grace(response_deadline):

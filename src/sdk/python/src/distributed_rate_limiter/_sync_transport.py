@@ -19,6 +19,7 @@ from ._http import (
     Response,
     ResponseParser,
 )
+from ._keepalive import enable_keepalive
 from ._operation import Operation, Reply, T, Turn, abandon
 
 
@@ -172,6 +173,7 @@ def _connect(endpoint: Endpoint, deadline: float) -> socket.socket:
     connection = socket.create_connection((endpoint.host, endpoint.port), _time_left(deadline))
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        enable_keepalive(connection)
         if endpoint.tls:
             connection.settimeout(_time_left(deadline))
             return endpoint.tls.wrap_socket(connection, server_hostname=endpoint.host)

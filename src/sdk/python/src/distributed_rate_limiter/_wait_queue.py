@@ -1,9 +1,9 @@
 """Sends a few of each key's waiters to the nodes, and holds the others back in order."""
 
+import sys
 import threading
 from collections import OrderedDict, defaultdict
 from dataclasses import replace
-from itertools import islice
 from math import isnan
 from time import monotonic
 from typing import TypeAlias
@@ -33,7 +33,9 @@ class WaitQueues:
     def __init__(self) -> None:
         # Reentrant, because the garbage collector may end a waiter whose event loop was closed.
         self._lock = threading.RLock()
-        self._queues = defaultdict[_QueueId, _WaitQueue](_WaitQueue)
+        self._queues = defaultdict[_QueueId, _WaitQueue](lambda: _WaitQueue(MAX_IN_FLIGHT))
+        # A waiter whose turn has come for its key joins this queue too.
+        self._connections = _WaitQueue(_max_connections())
 
     def in_turn(
         self, check: Check, wait_until: float, ask: Operation[AtomicDecision]
@@ -42,12 +44,17 @@ class WaitQueues:
         limits = check.limit if isinstance(check.limit, str) else ",".join(check.limit or ())
         queue_id = (check.policy, check.key, limits)
         turn = Turn(wait_until)
+        turn_to_connect = Turn(wait_until)
         with self._lock:
             queue = self._queues[queue_id]
             queue.join(turn)
 
         try:
             has_turn = yield from _wait_for(turn)
+            if has_turn:
+                with self._lock:
+                    self._connections.join(turn_to_connect)
+                has_turn = yield from _wait_for(turn_to_connect)
             if not has_turn:
                 return queue.denial(check.policy)
             result = yield from ask
@@ -55,27 +62,31 @@ class WaitQueues:
             return result
         finally:
             with self._lock:
+                self._connections.leave(turn_to_connect)
                 queue.leave(turn)
                 if queue.is_empty():
                     self._queues.pop(queue_id, None)
 
 
 class _WaitQueue:
-    """One key's waiters in order of arrival. The first `MAX_IN_FLIGHT` may be sent."""
+    """Waiters in order of arrival. The first `max_in_flight` may be sent."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_in_flight: int) -> None:
         self.latest: Decision | None = None
-        self._turns = OrderedDict[Turn, None]()
+        self._max_in_flight = max_in_flight
+        self._in_flight = set[Turn]()
+        self._held = OrderedDict[Turn, None]()
 
     def is_empty(self) -> bool:
-        return not self._turns
+        return not self._in_flight
 
     def join(self, turn: Turn) -> None:
-        self._turns[turn] = None
+        self._held[turn] = None
         self._wake_front()
 
     def leave(self, turn: Turn) -> None:
-        del self._turns[turn]
+        self._held.pop(turn, None)
+        self._in_flight.discard(turn)
         self._wake_front()
 
     def denial(self, policy: str) -> AtomicDecision:
@@ -89,10 +100,24 @@ class _WaitQueue:
         return AtomicDecision(False, decision.retry_after, (decision,))
 
     def _wake_front(self) -> None:
-        front = list(islice(self._turns, MAX_IN_FLIGHT))
-        for turn in front:
+        while self._held and len(self._in_flight) < self._max_in_flight:
+            turn, _ = self._held.popitem(last=False)
+            self._in_flight.add(turn)
             if not turn.ready.done():
                 turn.ready.set_result(None)
+
+
+def _max_connections() -> int:
+    """How many waiters of all keys are at the nodes at once: half the limit of open files.
+
+    That limit is often 1,024, which a crawler that waits for a few hundred sites would use up.
+    """
+    if sys.platform == "win32":
+        return sys.maxsize
+    import resource
+
+    max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if max_files == resource.RLIM_INFINITY else max_files // 2
 
 
 def _wait_for(turn: Turn) -> Operation[bool]:
