@@ -204,7 +204,7 @@ impl<'a> LockedKey<'a> {
         effective: &EffectiveLimits<'_>,
     ) -> Result<Verdict, CheckOutcome> {
         self.require_counted(found, effective)?;
-        self.require_usable(found, effective)?;
+        self.require_decidable(found, effective)?;
         self.follow_policy_change(found, effective);
         let state = self.state(found, effective);
         let mut verdict = state
@@ -961,7 +961,7 @@ impl<'a> LockedKey<'a> {
         effective: &EffectiveLimits<'_>,
     ) -> Result<RecordIndex, CheckOutcome> {
         self.require_counted(found, effective)?;
-        self.require_usable(found, effective)?;
+        self.require_decidable(found, effective)?;
 
         // A request that can never be granted must neither allocate a record nor convert one.
         if let Err(error) = CostAboveLimit::check(effective.limits(), self.query.cost) {
@@ -1037,6 +1037,21 @@ impl<'a> LockedKey<'a> {
             self.stripe.mark_recent(index);
             let expires_in_ms = Some(pause_ms);
             return Err(CheckOutcome::Blocked { expires_in_ms });
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::require_usable`], but a pause comes first. It does not depend on the counts, so
+    /// it must not fail open with them.
+    #[inline]
+    fn require_decidable(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<(), CheckOutcome> {
+        if let Err(unusable) = self.require_usable(found, effective) {
+            self.require_not_paused(found)?;
+            return Err(unusable.into());
         }
         Ok(())
     }

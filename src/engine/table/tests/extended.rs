@@ -517,6 +517,18 @@ fn setting_the_usage_ends_the_keys_quarantine_but_not_a_later_one() {
 }
 
 #[test]
+fn a_pause_applies_during_a_quarantine_and_does_not_end_it() {
+    let mut node = new_node("5/day");
+    node.table.quarantines().add_slot(SLOTS[0], DAY, node.now);
+    node.command(KEY, |key| key.pause(MINUTE)).unwrap();
+    assert!(matches!(node.check(KEY, 1), CheckOutcome::Blocked { .. }));
+
+    node.now = ms(HOUR);
+    let outcome = node.check(KEY, 1);
+    assert!(matches!(outcome, CheckOutcome::Quarantined { .. }));
+}
+
+#[test]
 fn an_override_does_not_end_a_quarantine() {
     for lose_counts in LOSSES {
         let mut node = new_node("5/hour");
