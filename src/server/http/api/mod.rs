@@ -33,6 +33,7 @@ use super::request::{
 use super::response::ResponseRenderer;
 use crate::auth::{Authenticator, Caller};
 use crate::dispatch::Dispatcher;
+use crate::per_host::PerHostQuota;
 use crate::tcp::RemoteAddress;
 
 type ApiResult = Result<Response, ApiError>;
@@ -47,6 +48,9 @@ pub(super) struct RestApi {
     default_timeout: Duration,
     limits: HttpLimits,
     bodies: BodyReader,
+    /// The HTTP/1 connections that waiters occupy. If they could take all, the node would refuse
+    /// connections, which callers take for an outage and may answer by failing open.
+    waiting_connections: PerHostQuota,
 }
 
 impl RestApi {
@@ -58,6 +62,8 @@ impl RestApi {
         default_timeout: Duration,
         limits: &HttpLimits,
     ) -> Self {
+        let max_connections = dispatcher.limits().max_tcp_connections;
+        let kept_free = max_connections / 4;
         Self {
             dispatcher,
             renderer,
@@ -66,6 +72,7 @@ impl RestApi {
             default_timeout,
             limits: *limits,
             bodies: BodyReader::new(limits),
+            waiting_connections: PerHostQuota::new(max_connections - kept_free),
         }
     }
 

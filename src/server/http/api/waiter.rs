@@ -10,12 +10,14 @@ use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::client::{
     CallerId, CheckRequest, MAX_WAIT_MS, RequestBody, ResponseBody, WaitRequest, WireDecision,
 };
+use ratelimit_core::protocol::error::{QueueScope, WireError};
 
 use super::{ApiRequest, ApiResult};
 use crate::dispatch::Dispatcher;
 use crate::http::problem::{ApiError, BufferedResponse, Problem};
 use crate::http::request::bad_request;
 use crate::http::response::{AtomicView, DecisionView, ResponseRenderer};
+use crate::per_host::QuotaPermit;
 
 /// An authorized request that may wait for up to a day.
 ///
@@ -30,6 +32,7 @@ pub(super) struct Waiter {
     limits: Limits,
     wait_ms: u32,
     timeout: Duration,
+    _connection: QuotaPermit,
 }
 
 impl Waiter {
@@ -52,7 +55,12 @@ impl Waiter {
         let api = &request.api;
         let limits = api.dispatcher.backend().validate(check)?;
 
+        let mut connection = api.waiting_connections.permit(request.remote);
         if let Some(waiting) = &request.waiting {
+            if wait_ms > 0 && !connection.try_grow(1) {
+                let scope = QueueScope::Caller;
+                return Err(WireError::QueueFull { scope }.into());
+            }
             waiting.set();
         }
         Ok(Self {
@@ -63,6 +71,7 @@ impl Waiter {
             limits,
             wait_ms,
             timeout,
+            _connection: connection,
         })
     }
 

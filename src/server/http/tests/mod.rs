@@ -190,11 +190,16 @@ struct TestNode {
 impl TestNode {
     /// `policies` is the text of `limits.toml`.
     fn start(policies: &str) -> Self {
+        Self::start_with(policies, |_| {})
+    }
+
+    fn start_with(policies: &str, change: impl FnOnce(&mut crate::node::NodeOptions)) -> Self {
         let policies = PolicyFile::parse("limits.toml", policies).unwrap().value;
         let server = testing::Server::start_with(&policies, |options| {
             options.http.listen = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
             options.http.token = Some(BearerToken::parse(TOKEN).unwrap());
             options.http.timeout = Duration::from_secs(60);
+            change(options);
         });
         let server = server.unwrap();
         Self {

@@ -99,6 +99,25 @@ async fn waiter_that_hangs_up_is_dropped() {
 }
 
 #[tokio::test]
+async fn waiters_leave_connections_for_other_requests() {
+    let node = TestNode::start_with(POLICIES, |options| options.max_tcp_connections = 80);
+    node.send("GET /v1/check/api?key=k&cost=3", &[]).await;
+    let waiter = bodiless(&format!("GET {WAITER}"), &[]);
+    let mut connections = Vec::new();
+    for _ in 0..30 {
+        let mut connection = RawConnection::connect(node.address).await;
+        connection.send(waiter.as_bytes()).await;
+        connections.push(connection);
+    }
+    until_queued(&node, connections.len()).await;
+
+    let refused = node.send("GET /v1/check/api?key=k&wait_ms=1", &[]).await;
+    assert_eq!(refused.code(), "queue-full");
+    let check = node.send("GET /v1/check/api?key=other", &[]).await;
+    assert_eq!(check.status, 200);
+}
+
+#[tokio::test]
 async fn wait_that_cannot_be_honoured_is_refused() {
     let node = TestNode::start(POLICIES);
     let check = json!({"policy": "api", "key": "k"});
