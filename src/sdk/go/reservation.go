@@ -86,10 +86,8 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 	ttlStart := time.Now()
 	result, err := c.decide(operation, checks, func() (AtomicDecision, error) {
 		reply := c.reserve(ctx, r.checks, cfg)
-		if cfg.maxWait != nil {
-			// A waiter's time to live started at its grant, shortly before the response arrived.
-			// keepOpen gives up early, which allows for that delay.
-			ttlStart = time.Now()
+		if !reply.renewedAt.IsZero() {
+			ttlStart = reply.renewedAt
 		}
 		r.path = reply.path
 		return reply.result, reply.err
@@ -112,6 +110,8 @@ type reply struct {
 	result AtomicDecision
 	path   string // empty if nothing is known to be held
 	err    error
+
+	renewedAt time.Time // when the renewal that confirmed a late grant was sent, if any
 }
 
 // reserve asks the nodes, and sees to it that a reservation is either returned or cancelled.
@@ -130,7 +130,11 @@ func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig)
 		var reply reply
 		if cfg.maxWait != nil {
 			req.waitUntil = endOfWait(ctx, *cfg.maxWait)
+			started := time.Now()
 			reply = c.sendWaiter(ctx, req, checks[0])
+			if reply.path != "" && time.Since(started) >= cfg.ttl/3 {
+				c.confirmLateGrant(ctx, &reply)
+			}
 		} else {
 			reply = c.sendChecks(ctx, req, checks)
 		}
@@ -150,6 +154,16 @@ func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig)
 		return reply
 	case <-ctx.Done():
 		return reply{err: contextError(ctx.Err(), true)}
+	}
+}
+
+// confirmLateGrant renews, which gives the time to live a known start. A response that arrives after
+// five minutes does not tell whether the grant is new or was held up on its way.
+func (c *Client) confirmLateGrant(ctx context.Context, grant *reply) {
+	sent := time.Now()
+	reservation := Reservation{client: c, path: grant.path}
+	if reservation.Renew(ctx) == nil {
+		grant.renewedAt = sent
 	}
 }
 

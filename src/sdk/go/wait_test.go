@@ -154,3 +154,24 @@ func TestCloseEndsWaitersAndCancelsWhatTheyMayHold(t *testing.T) {
 		}
 	})
 }
+
+func TestGrantThatExpiredOnItsWayIsLostAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := stubClient(t, func(r *http.Request) string {
+			if r.URL.Path != "/v1/reservations" {
+				return unknownReservation
+			}
+			time.Sleep(10 * time.Minute)
+			return stubGrant
+		})
+		r, err := client.Reserve(t.Context(), []Check{NewCheck("p", "k")}, MaxWait(time.Hour))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer r.Close()
+		synctest.Wait()
+		if len(r.RenewalErrors()) == 0 || !errors.Is(<-r.RenewalErrors(), ErrUnknownReservation) {
+			t.Error("the loss was not reported")
+		}
+	})
+}

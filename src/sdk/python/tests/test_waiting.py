@@ -121,3 +121,16 @@ def test_a_pause_without_an_admin_token_is_capped(
     assert client.check("upstream", key).source == "blocked"
     with pytest.raises(drl.UnauthorizedError, match="max_pause"):
         client.pause("load", key, 1)
+
+
+def test_a_grant_that_expired_on_its_way_is_lost_at_once(
+    connect: Connect, cluster: Cluster, client: drl.Client, key: str
+) -> None:
+    def hold_until_expired(request: bytes) -> bool:
+        if b"wait_ms" in request:
+            eventually(lambda: client.usage("streams", key)[1].used == 0)
+        return True
+
+    with listen(relay(cluster.endpoints[0], hold_until_expired)) as url:
+        reservation = connect([url]).reserve("streams", key, ttl=0.2, max_wait=inf)
+        assert isinstance(reservation.renewal_error, drl.UnknownReservationError)

@@ -35,6 +35,8 @@ export interface ReservationHandle {
   readonly ttlMs: number;
   readonly maxHoldMs: number;
   /** The `performance.now()` from which the first time to live is counted. */
+  readonly confirmedAt: number;
+  /** The `performance.now()` from which `maxHoldMs` is counted. */
   readonly openedAt: number;
   readonly autoRenew: boolean;
   settle(costs: readonly number[]): Promise<void>;
@@ -73,9 +75,9 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     this.retryAfterMs = result.retryAfterMs;
     this.decisions = result.decisions;
     this.#handle = handle;
-    this.#confirmedAt = handle?.openedAt ?? 0;
+    this.#confirmedAt = handle?.confirmedAt ?? 0;
     if (handle?.autoRenew) {
-      this.#scheduleRenewal(handle, handle.openedAt);
+      this.#scheduleRenewal(handle, handle.confirmedAt);
       this.#watchDeadline();
     }
   }

@@ -25,6 +25,7 @@ const CLEAN_UP_TIMEOUT_MS = 10_000;
 interface ReserveRequest {
   checks: Check[];
   body: string;
+  ttlMs: number;
   /** For a waiter, the `performance.now()` at which its time is up. */
   waitEndsAt: number | undefined;
 }
@@ -33,6 +34,8 @@ interface Reserved {
   decision: AtomicDecision;
   /** The path of the reservation, if one was opened. */
   path?: string;
+  /** When the renewal that confirmed a late grant was sent. */
+  renewedAt?: number;
 }
 
 /** Opens and releases reservations, and finishes that work for callers that have given up. */
@@ -60,22 +63,21 @@ export class Reserver {
     const { id, autoRenew = true, signal } = options;
     requirePositive(maxHoldMs, "maxHoldMs");
     const body = encodeBody({ checks, ttl_ms: ttlMs, id: id ?? crypto.randomUUID() });
-    const request = { checks, body, waitEndsAt };
+    const request = { checks, body, ttlMs, waitEndsAt };
     this.#endpoints.requireReachable();
 
     // An application that chose the id may repeat the call, and expects the reservation to be open.
     const sentAt = performance.now();
-    const { decision, path } = await (id === undefined
+    const { decision, path, renewedAt } = await (id === undefined
       ? this.#track(this.#openOrUndo(request, signal))
-      : this.#open(request, this.#timeoutMs, signal));
+      : abortable(this.#openAndConfirm(request, signal), signal));
     if (path === undefined) return new Reservation(decision);
 
     return new Reservation(decision, {
       estimates: checks.map((check) => check.cost),
       ttlMs,
       maxHoldMs,
-      // A waiter's time to live started at its grant, shortly before the response arrived. A holder
-      // gives up early, which allows for that delay.
+      confirmedAt: renewedAt ?? sentAt,
       openedAt: waitEndsAt === undefined ? sentAt : performance.now(),
       autoRenew,
       settle: (costs) => {
@@ -108,11 +110,29 @@ export class Reserver {
     return this.#endpoints.run({ request, decode, signal }, attempts);
   }
 
+  /**
+   * A response that arrives after five minutes of waiting does not tell whether the grant is new or
+   * was held up on its way. A renewal gives the time to live a known start.
+   */
+  async #openAndConfirm(request: ReserveRequest, signal?: AbortSignal): Promise<Reserved> {
+    const sentAt = performance.now();
+    const reserved = await this.#open(request, this.#timeoutMs, signal);
+    const arrivedAt = performance.now();
+    const isLate = request.waitEndsAt !== undefined && arrivedAt - sentAt >= request.ttlMs / 3;
+    if (!isLate || reserved.path === undefined) return reserved;
+    try {
+      await this.#renew(reserved.path, signal);
+      return { ...reserved, renewedAt: arrivedAt };
+    } catch {
+      return reserved; // Its time to live counts from the request, and may be over.
+    }
+  }
+
   async #openOrUndo(request: ReserveRequest, signal?: AbortSignal): Promise<Reserved> {
     // Cancelling a reservation needs the response, so the request outlives its caller. Only a waiter
     // hangs up, to leave the node's queue.
     const hangUp = request.waitEndsAt === undefined ? undefined : signal;
-    const opening = this.#open(request, this.#timeoutMs, hangUp);
+    const opening = this.#openAndConfirm(request, hangUp);
     try {
       const reserved = await abortable(opening, signal);
       if (this.#isClosed) throw closedError(true);
@@ -129,14 +149,14 @@ export class Reserver {
     opening: Promise<Reserved>,
     hangUp?: AbortSignal,
   ): Promise<void> {
-    const { checks, body } = request;
+    const { checks } = request;
     const reserved = await opening.catch((error) => {
       const isResponseLost = error instanceof UnavailableError && error.mayHaveCounted;
       if (!isResponseLost && !hangUp?.aborted) return undefined;
       // The same id returns the reservation whose response was lost, if there is one. A waiter is
       // repeated as one with no time left, so that it overtakes nobody and starts no block.
       const waitEndsAt = request.waitEndsAt === undefined ? undefined : performance.now();
-      return this.#open({ checks, body, waitEndsAt }, CLEAN_UP_TIMEOUT_MS);
+      return this.#open({ ...request, waitEndsAt }, CLEAN_UP_TIMEOUT_MS);
     });
     const path = reserved?.path;
     if (path) await this.#release(checks, { method: "DELETE", path }, CLEAN_UP_TIMEOUT_MS);

@@ -372,15 +372,18 @@ test("waiters outlast a proxy that cuts long requests, and leave the breaker clo
   assert.ok((await waiters).every(({ allowed }) => allowed));
 });
 
-test("a waiter's time to live starts at its grant", async (t) => {
-  const { client, sentAt, advanceTo } = stub(t, (_url, _body, signal) =>
-    delayed(60_000, reserved(), signal),
-  );
-  const reserving = client.reserve("p", "k", { ttlMs: 30_000, maxWaitMs: Infinity });
-  await advanceTo(70_000);
-  assert.ok(!(await reserving).signal.aborted);
-  assert.deepEqual(sentAt, [0, 70_000]);
-});
+for (const isConfirmed of [true, false]) {
+  test(`a late grant is ${isConfirmed ? "kept after" : "lost without"} a renewal`, async (t) => {
+    const { client, advanceTo } = stub(t, (url, _body, signal) => {
+      if (url.pathname === "/v1/reservations") return delayed(60_000, reserved(), signal);
+      return new Response(null, { status: isConfirmed ? 204 : 404 });
+    });
+    const options = { ttlMs: 30_000, maxHoldMs: 30_000, maxWaitMs: Infinity };
+    const reserving = client.reserve("p", "k", options);
+    await advanceTo(60_000);
+    assert.equal((await reserving).signal.aborted, !isConfirmed);
+  });
+}
 
 test("closing ends waiters, and cancels what those in flight may hold", async (t) => {
   const waits: (string | null)[] = [];

@@ -36,7 +36,7 @@ class ReservationState:
     """One reservation. Its other operations may be used once `open` has succeeded.
 
     Its time to live counts from before the request that the node last confirmed was sent, so the
-    holder gives it up before the node does. A waiter's counts from the arrival of its grant.
+    holder gives it up before the node does.
     """
 
     result: AtomicDecision
@@ -88,10 +88,8 @@ class ReservationState:
         if not self.result.allowed:
             raise RateLimitExceededError(self.result)
         if self.is_waiter:
-            # The grant may be older than it seems. So the first renewal is not put off, and after
-            # a long wait it confirms the reservation at once.
             self._opened_at = monotonic()
-            self._confirmed_at = self._opened_at
+            yield from self._confirm_late_grant()
 
     def abandon(self) -> None:
         """Cancels whatever `open` has obtained for a caller that is gone."""
@@ -193,6 +191,23 @@ class ReservationState:
                 self._core.cleanup.get().submit(self._undo(request))
             raise
         return result
+
+    def _confirm_late_grant(self) -> Operation[None]:
+        """Renews after a long wait, which gives the time to live a known start.
+
+        A response that arrives after five minutes does not tell whether the grant is new or was
+        held up on its way.
+        """
+        if monotonic() - self._confirmed_at < self._ttl / 3:
+            return
+        try:
+            yield from self.renew()
+        except AbandonedError:
+            self.abandon()
+            raise
+        except RateLimiterError as error:
+            self._failure = error
+        self._attempted_at = self._confirmed_at
 
     def _parse(self, response: Response) -> tuple[AtomicDecision, str | None]:
         result = parse_result(response, len(self._checks))
