@@ -32,6 +32,8 @@ export class Attempts {
   #deadline: number;
   #mayHaveCounted = false;
   #failures: { url: URL; error: Failure }[] = [];
+  /** The failure that `toError` reports. It outlasts a renewal of the budget. */
+  #reported: { url: URL; error: Failure } | undefined;
   #backoffMs = INITIAL_BACKOFF_MS;
   /** The index in `#failures` of the first attempt since the last delay. */
   #roundStart = 0;
@@ -58,6 +60,7 @@ export class Attempts {
   fork(): Attempts {
     const copy = new Attempts(this.deadline);
     copy.#failures = [...this.#failures];
+    copy.#reported = this.#reported;
     copy.#mayHaveCounted = this.#mayHaveCounted;
     copy.#backoffMs = this.#backoffMs;
     copy.#roundStart = this.#roundStart;
@@ -67,6 +70,9 @@ export class Attempts {
   record(url: URL, error: Failure): void {
     this.#failures.push({ url, error });
     this.#mayHaveCounted ||= error.mayHaveCounted;
+    if (!this.#reported || precedence(error) >= precedence(this.#reported.error)) {
+      this.#reported = { url, error };
+    }
   }
 
   /**
@@ -125,11 +131,7 @@ export class Attempts {
    * precedence: `counts-unavailable` followed by a timeout is still `counts-unavailable`.
    */
   toError(mayHaveCounted: boolean): Failure {
-    const failures = this.#failures;
-    const failure =
-      failures.findLast(({ error }) => error instanceof UnauthorizedError) ??
-      failures.findLast(({ error }) => error instanceof UnavailableError && error.failsClosed) ??
-      failures.at(-1);
+    const failure = this.#reported;
     if (!failure) return outageError("timed out", { code: "deadline-exceeded" });
 
     const { url, error } = failure;
@@ -139,6 +141,11 @@ export class Attempts {
     const reason = `${url.origin}: ${error.message}`;
     return outageError(reason, { ...details, retryAfterMs, failsClosed });
   }
+}
+
+function precedence(error: Failure): number {
+  if (!(error instanceof UnavailableError)) return 2;
+  return error.failsClosed ? 1 : 0;
 }
 
 function wasSent(error: Failure): boolean {
