@@ -55,6 +55,11 @@ func (b *balancer) allOpen() bool {
 	return !slices.ContainsFunc(b.endpoints, func(e *endpoint) bool { return !e.breaker.isOpen() })
 }
 
+// allDown reports whether no endpoint answers its probes.
+func (b *balancer) allDown() bool {
+	return !slices.ContainsFunc(b.endpoints, func(e *endpoint) bool { return !e.breaker.isDown() })
+}
+
 // candidates returns the endpoints whose breakers are closed, or all if there are none.
 func (b *balancer) candidates() []*endpoint {
 	closed := slices.DeleteFunc(slices.Clone(b.endpoints), func(e *endpoint) bool { return e.breaker.isOpen() })

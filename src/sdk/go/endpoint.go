@@ -41,7 +41,7 @@ func newEndpoint(lifetime context.Context, url string, pool http.RoundTripper, c
 		_, failure := e.send(request{method: http.MethodGet, path: "/healthz"}, deadline)
 		return failure
 	}
-	e.breaker = breaker{lifetime: lifetime, probeTimeout: max(cfg.timeout, probePause), probe: probe}
+	e.breaker = breaker{lifetime: lifetime, probe: probe}
 	e.batcher = batcher{send: e.send, slack: cfg.timeout / 20}
 	return e
 }
@@ -80,6 +80,7 @@ func (e *endpoint) sendWaiter(caller context.Context, r request, deadline time.T
 	defer cancel()
 	stopWatching := context.AfterFunc(caller, cancel)
 	defer stopWatching()
+	go e.breaker.watch(ctx, cancel)
 
 	// Connecting gets no extra time.
 	connecting := time.AfterFunc(time.Until(deadline), cancel)

@@ -129,7 +129,7 @@ func (t *transport) retry(ctx context.Context, options callOptions, attempt func
 		// A long wait may outlast many connections, for example behind a proxy that ends each
 		// request after a minute. Only failures in quick succession are an outage.
 		hasWaited := !failure.wasNotSent && time.Since(started) >= min(timeout/2, minQueuedTime)
-		if hasWaited && options.waitLeft() > 0 {
+		if hasWaited && options.waitLeft() > 0 && !t.balancer.allDown() {
 			history.renewBudget()
 			deadline = time.Now().Add(timeout)
 		}

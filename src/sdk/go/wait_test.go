@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -81,7 +82,9 @@ type impatientProxy struct{ waits []float64 }
 
 func (p *impatientProxy) RoundTrip(r *http.Request) (*http.Response, error) {
 	wait := decodeWaiter(r).Wait.duration()
-	p.waits = append(p.waits, wait.Round(time.Minute).Minutes())
+	if r.URL.Path != "/healthz" {
+		p.waits = append(p.waits, wait.Round(time.Minute).Minutes())
+	}
 	if wait < time.Minute {
 		return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(strings.NewReader(stubGrant))}, nil
 	}
@@ -172,6 +175,28 @@ func TestGrantThatExpiredOnItsWayIsLostAtOnce(t *testing.T) {
 		synctest.Wait()
 		if len(r.RenewalErrors()) == 0 || !errors.Is(<-r.RenewalErrors(), ErrUnknownReservation) {
 			t.Error("the loss was not reported")
+		}
+	})
+}
+
+func TestWaiterStaysAtASlowNodeButNotAtAFrozenOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var probes, waiters atomic.Int32
+		freezesAt := time.Now().Add(time.Minute)
+		client := stubClient(t, func(r *http.Request) string {
+			if r.URL.Path != "/healthz" {
+				waiters.Add(1)
+			} else if probes.Add(1)%3 == 0 && time.Now().Before(freezesAt) {
+				return "ok"
+			}
+			<-r.Context().Done()
+			return ""
+		}, WithTimeout(time.Second))
+
+		_, err := client.Wait(t.Context(), "p", "k")
+		delay := time.Since(freezesAt)
+		if !errors.Is(err, ErrUnavailable) || waiters.Load() != 1 || delay < 0 || delay > 20*time.Second {
+			t.Errorf("got %v after %d requests, %v after the freeze", err, waiters.Load(), delay)
 		}
 	})
 }

@@ -134,3 +134,14 @@ def test_a_grant_that_expired_on_its_way_is_lost_at_once(
     with listen(relay(cluster.endpoints[0], hold_until_expired)) as url:
         reservation = connect([url]).reserve("streams", key, ttl=0.2, max_wait=inf)
         assert isinstance(reservation.renewal_error, drl.UnknownReservationError)
+
+
+def test_a_waiter_ends_when_all_nodes_are_frozen(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("distributed_rate_limiter._balancer.PROBE_PAUSE", 0.05)
+    monkeypatch.setattr("distributed_rate_limiter._balancer.PROBE_TIMEOUT", 0.05)
+    with ThreadPoolExecutor() as pool, socket.create_server(("127.0.0.1", 0)) as frozen:
+        client = connect([f"http://127.0.0.1:{frozen.getsockname()[1]}"], timeout=1)
+        call = pool.submit(client.wait, "load", "key", max_wait=inf)
+        assert isinstance(call.exception(TIMEOUT), drl.UnavailableError)

@@ -7,6 +7,9 @@ const PROBE_PAUSE_MS = 1000;
 const PROBE_TIMEOUT_MS = 3000;
 /** A breaker stays open for this long after a failure. Probes renew it, unless they are frozen. */
 const MAX_FAILURE_AGE_MS = PROBE_PAUSE_MS + PROBE_TIMEOUT_MS + 5000;
+const WATCH_INTERVAL_MS = 1000;
+/** An endpoint that holds waiters is suspect if it has not responded to anything for this long. */
+const MAX_SILENCE_MS = 2000;
 
 /** What a request has shown about its endpoint. */
 export type Health = "up" | "down" | "unknown";
@@ -24,6 +27,7 @@ type Probe = (timeoutMs: number) => Promise<Health>;
 export class CircuitBreaker {
   readonly #probe: Probe;
   #failures = 0;
+  #failedProbes = 0;
   #closedAt = 0;
   #openUntil = 0;
   /** Is set while the endpoint is being probed. */
@@ -42,6 +46,25 @@ export class CircuitBreaker {
     return now >= this.#openUntil;
   }
 
+  /** Whether waiters should leave. Only probes count, since calls may have short timeouts. */
+  isDown(): boolean {
+    return !this.admits() && this.#failedProbes >= FAILURES_TO_OPEN;
+  }
+
+  /**
+   * Calls `hangUp` once the endpoint is down, and returns a function that stops watching. To a
+   * waiter, a frozen node looks like a long queue. Probes tell them apart.
+   */
+  watch(hangUp: () => void): () => void {
+    const look = () => {
+      if (performance.now() - this.#closedAt >= MAX_SILENCE_MS) this.suspect();
+      if (this.isDown()) hangUp();
+      else timer = setTimeout(look, WATCH_INTERVAL_MS);
+    };
+    let timer = setTimeout(look, WATCH_INTERVAL_MS);
+    return () => clearTimeout(timer);
+  }
+
   /** Counts a failed attempt, unless the endpoint has responded to another one since. */
   recordFailure(sentAt: number, failedAt = performance.now()): void {
     if (sentAt < this.#closedAt) return;
@@ -58,6 +81,7 @@ export class CircuitBreaker {
 
   close(): void {
     this.#failures = 0;
+    this.#failedProbes = 0;
     this.#openUntil = 0;
     this.#probeDueAt = undefined;
     this.#closedAt = performance.now();
@@ -81,8 +105,11 @@ export class CircuitBreaker {
     const health = await this.#probe(PROBE_TIMEOUT_MS);
     if (health === "up") this.close();
     if (this.#probeDueAt === undefined) return;
-    // A probe that was frozen in flight fails long after its deadline, which is no news.
-    if (health === "down") this.recordFailure(sentAt, Math.min(performance.now(), deadline));
+    if (health === "down" && sentAt >= this.#closedAt) {
+      this.#failedProbes++;
+      // A probe that was frozen in flight fails long after its deadline, which is no news.
+      this.recordFailure(sentAt, Math.min(performance.now(), deadline));
+    }
     this.#scheduleProbe();
   }
 }

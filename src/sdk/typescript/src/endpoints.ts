@@ -83,10 +83,12 @@ export class Endpoints {
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
       const hasSpare = candidates.some((each) => each !== endpoint && !attempts.hasTried(each.url));
       const timeoutMs = hasSpare && !atMostOnce ? remainingMs / 2 : remainingMs;
-      const request = { ...operation.request(), waitMs: attempts.waitMs };
+      const request = withTimeout({ ...operation.request(), waitMs: attempts.waitMs }, timeoutMs);
       isReadOnly = request.method === "GET";
       try {
-        const response = await this.#send(url, withTimeout(request, timeoutMs), timeoutMs, signal);
+        const response = await (request.waitMs === undefined
+          ? this.#send(url, request, timeoutMs, signal)
+          : this.#sendWaiter(endpoint, request, timeoutMs, signal));
         endpoint.breaker.close();
         return operation.decode(response, url);
       } catch (error) {
@@ -95,7 +97,8 @@ export class Endpoints {
         signal?.throwIfAborted();
         this.#noteFailure(endpoint, sentAt, error, attempts);
         if (!isRetryable(error)) throw error;
-        attempts.renewBudgetIfQueued(sentAt, error);
+        const areAllDown = this.#all.every(({ breaker }) => breaker.isDown());
+        if (!areAllDown) attempts.renewBudgetIfQueued(sentAt, error);
         attempts.record(url, error);
       }
     }
@@ -165,6 +168,29 @@ export class Endpoints {
       if (error.failsClosed) return "unknown";
       this.#lastFailure = error;
       return "down";
+    }
+  }
+
+  /** Like `#send`, but times out as soon as the endpoint is down. */
+  async #sendWaiter(
+    { url, breaker }: Endpoint,
+    request: HttpRequest,
+    timeoutMs: number,
+    signal?: AbortSignal,
+  ) {
+    const attempt = new AbortController();
+    const hangUp = () => attempt.abort();
+    const stopWatching = breaker.watch(hangUp);
+    signal?.addEventListener("abort", hangUp);
+    try {
+      return await this.#send(url, request, timeoutMs, attempt.signal);
+    } catch (error) {
+      if (!(attempt.signal.aborted && error instanceof TransportError)) throw error;
+      const details = { code: "deadline-exceeded", wasSent: error.wasSent };
+      throw new TransportError("no response to probes", details);
+    } finally {
+      stopWatching();
+      signal?.removeEventListener("abort", hangUp);
     }
   }
 

@@ -340,6 +340,7 @@ test("waiters are sent in order, four at a time, until their time is up", async 
   const waits: number[] = [];
   const operations = new Set<string>();
   const respond = (url: URL, body: string, signal: AbortSignal) => {
+    if (url.pathname === "/healthz") return json(200, {});
     costs.push(JSON.parse(body).checks[0].cost);
     waits.push(waitMsOf(url));
     return delayed(2000, json(200, result(true)), signal);
@@ -412,4 +413,25 @@ test("a wait that cannot be honoured is refused", async (t) => {
   const checks = ["a", "b"].map((key) => ({ policy: "p", key }));
   await assert.rejects(client.reserveAll(checks, { maxWaitMs: 0 }), /needs a single check/);
   await assert.rejects(client.wait("p", "k", { maxWaitMs: Number.NaN }), RangeError);
+});
+
+test("a waiter stays at a slow node, but not at a frozen one", async (t) => {
+  let probes = 0;
+  let waiters = 0;
+  let isFrozen = false;
+  const respond = (url: URL, _body: string, signal: AbortSignal) => {
+    if (url.pathname !== "/healthz") waiters++;
+    else if (++probes % 3 === 0 && !isFrozen) return json(200, {});
+    return delayed(3_600_000, json(200, {}), signal);
+  };
+  const { client, advanceTo } = stub(t, respond, { timeoutMs: 1000 });
+  const codes: string[] = [];
+  client.wait("p", "k").catch((error) => codes.push(error.code));
+  await advanceTo(60_000);
+  assert.equal(codes.length, 0);
+
+  isFrozen = true;
+  await advanceTo(80_000);
+  assert.deepEqual(codes, ["deadline-exceeded"]);
+  assert.equal(waiters, 1);
 });

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from time import monotonic
 from typing import Any, TypeAlias
 
-from ._batch import Attempt, Batcher, merge, split
+from ._batch import WATCH_INTERVAL, Attempt, Batcher, merge, split
 from ._errors import ProtocolError
 from ._http import (
     MAX_IDLE_CONNECTIONS,
@@ -158,6 +158,7 @@ class AsyncTransport:
         # A request that cannot be resent must not risk a stale connection.
         connection = self._take_idle(endpoint) if attempt.request.repeatable else None
         response = None
+        watcher = None
         try:
             if connection is None:
                 async with self._timeout_with_grace(attempt.deadline):
@@ -167,7 +168,9 @@ class AsyncTransport:
                 enable_keepalive(connection[1].get_extra_info("socket"))
             reader, writer = connection
             response_deadline = attempt.deadline + attempt.request.wait_left()
-            async with self._timeout_with_grace(response_deadline):
+            async with self._timeout_with_grace(response_deadline) as timeout:
+                if attempt.should_hang_up:
+                    watcher = self.loop.create_task(_watch(timeout, attempt.should_hang_up))
                 writer.write(endpoint.encode(attempt.request, attempt.deadline))
                 parser = ResponseParser(endpoint)
                 while response is None:
@@ -176,6 +179,8 @@ class AsyncTransport:
         except OSError as error:
             raise AttemptFailed(error, sent=connection is not None) from error
         finally:
+            if watcher:
+                watcher.cancel()
             idle = self._idle[endpoint]
             if connection and response and response.keep_alive and len(idle) < MAX_IDLE_CONNECTIONS:
                 idle.append((connection, monotonic() + MAX_IDLE_TIME))
@@ -183,17 +188,18 @@ class AsyncTransport:
                 connection[1].transport.abort()
 
     @asynccontextmanager
-    async def _timeout_with_grace(self, deadline: float) -> AsyncIterator[None]:
+    async def _timeout_with_grace(self, deadline: float) -> AsyncIterator[asyncio.Timeout]:
         """If the loop was blocked beyond `deadline`, leaves time to read a waiting response."""
 
         def start_grace() -> None:
             lateness = monotonic() - deadline
-            timeout.reschedule(self.loop.time() + min(max(lateness, MIN_GRACE), MAX_GRACE))
+            if not timeout.expired():
+                timeout.reschedule(self.loop.time() + min(max(lateness, MIN_GRACE), MAX_GRACE))
 
         async with asyncio.timeout(None) as timeout:
             timer = self.loop.call_later(deadline - monotonic(), start_grace)
             try:
-                yield
+                yield timeout
             finally:
                 timer.cancel()
 
@@ -209,3 +215,11 @@ class AsyncTransport:
     def _close_idle(self, endpoint: Endpoint) -> None:
         while connection := self._take_idle(endpoint):
             connection[1].transport.abort()
+
+
+async def _watch(timeout: asyncio.Timeout, should_hang_up: Callable[[], bool]) -> None:
+    """Ends a waiter's `timeout` early if it should hang up."""
+    while True:
+        await asyncio.sleep(WATCH_INTERVAL)
+        if should_hang_up() and not timeout.expired():
+            timeout.reschedule(asyncio.get_running_loop().time())

@@ -17,6 +17,8 @@ PROBE_PAUSE = 1.0
 PROBE_TIMEOUT = 3.0
 MAX_FAILURE_AGE = PROBE_PAUSE + PROBE_TIMEOUT + 5.0
 """A breaker stays open for this long after a failure. Probes renew it, unless they are frozen."""
+MAX_SILENCE = 2.0
+"""An endpoint that holds waiters is suspect if it has not responded to anything for this long."""
 
 
 def is_transport_failure(reply: Reply) -> bool:
@@ -41,12 +43,20 @@ class Balancer:
         self._preferred = endpoints[0]
         self._rebalance_at = monotonic()
         self._failures: dict[Endpoint, int] = {}
+        self._failed_probes: dict[Endpoint, int] = {}
         self._responded_at = dict.fromkeys(endpoints, -inf)
         self._open_until: dict[Endpoint, float] = {}
         self._probes: dict[Endpoint, threading.Event] = {}  # The event stops the probes.
 
     def all_open(self) -> bool:
         return all(map(self._is_open, self._endpoints))
+
+    def all_down(self) -> bool:
+        return all(map(self.is_down, self._endpoints))
+
+    def is_down(self, endpoint: Endpoint) -> bool:
+        """Whether waiters should leave. Only probes count, since calls may have short timeouts."""
+        return self._is_open(endpoint) and self._failed_probes.get(endpoint, 0) >= FAILURES_TO_OPEN
 
     def first(self) -> Endpoint:
         """Returns the endpoint for the first attempt of a call."""
@@ -74,12 +84,13 @@ class Balancer:
             return
         with self._lock:
             self._failures.pop(endpoint, None)
+            self._failed_probes.pop(endpoint, None)
             self._open_until.pop(endpoint, None)
             if stop_probing := self._probes.pop(endpoint, None):
                 stop_probing.set()
 
     def record_failure(
-        self, endpoint: Endpoint, failure: AttemptFailed, sent_at: float, deadline: float = inf
+        self, endpoint: Endpoint, failure: AttemptFailed, sent_at: float, *, is_probe: bool = False
     ) -> None:
         """Counts a failed attempt, unless the endpoint has responded to another one since."""
         with self._lock:
@@ -87,8 +98,11 @@ class Balancer:
                 return
             failure.recorded = True
             self._failures[endpoint] = self._failures.get(endpoint, 0) + 1
+            if is_probe:
+                self._failed_probes[endpoint] = self._failed_probes.get(endpoint, 0) + 1
             if self._failures[endpoint] >= FAILURES_TO_OPEN:
                 # A probe that was frozen in flight fails long after its deadline, which is no news.
+                deadline = sent_at + PROBE_TIMEOUT if is_probe else inf
                 self._open_until[endpoint] = min(monotonic(), deadline) + MAX_FAILURE_AGE
                 self._start_probing(endpoint)
 
@@ -99,6 +113,10 @@ class Balancer:
         """
         with self._lock:
             self._start_probing(endpoint)
+
+    def suspect_if_silent(self, endpoint: Endpoint) -> None:
+        if monotonic() - self._responded_at[endpoint] >= MAX_SILENCE:
+            self.suspect(endpoint)
 
     def reset(self) -> None:
         """Closes all breakers, which stops their probes."""
@@ -136,7 +154,7 @@ def _probe(owner: weakref.ref[Balancer], endpoint: Endpoint, stop: threading.Eve
         reply = transport.send(Attempt(endpoint, Request("GET", "/healthz"), deadline))
         if balancer := owner():
             if isinstance(reply, AttemptFailed) and is_transport_failure(reply):
-                balancer.record_failure(endpoint, reply, sent_at, deadline)
+                balancer.record_failure(endpoint, reply, sent_at, is_probe=True)
             else:
                 balancer.record_response(endpoint)
         del balancer  # Holding it during the pause would keep it from being collected.

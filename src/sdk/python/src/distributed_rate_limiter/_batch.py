@@ -1,5 +1,6 @@
 """Decides which concurrent checks share a request, without I/O."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic
 from typing import Generic, TypeVar
@@ -10,6 +11,7 @@ MAX_BATCH_CHECKS = 1024
 MAX_BATCH_BYTES = 1_000_000
 MAX_QUEUE_TIME = 0.025
 """How long a request in flight holds back later checks. After that, they overtake it."""
+WATCH_INTERVAL = 1.0
 
 M = TypeVar("M")
 
@@ -22,6 +24,8 @@ class Attempt:
     request: Request
     deadline: float
     """A waiter must be connected by then. For its response, the time to wait comes on top."""
+    should_hang_up: Callable[[], bool] | None = None
+    """A waiter's transport asks this every `WATCH_INTERVAL`. If so, the attempt times out."""
 
 
 class Batcher(Generic[M]):

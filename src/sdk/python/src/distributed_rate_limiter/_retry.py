@@ -9,7 +9,8 @@
 | TLS rejected          | at once: another certificate may be valid | once for each endpoint |
 
 A waiter may outlast many connections, for example behind a proxy that ends each request after a
-minute. So its bounds and its timeout start afresh whenever it has waited for a while.
+minute. So its bounds and its timeout start afresh whenever it has waited for a while, unless all
+endpoints are down.
 """
 
 import random
@@ -80,8 +81,11 @@ class Channel:
 
         while True:
             sent_at = monotonic()
+            attempt = Attempt(endpoint, request, min(deadline, sent_at + max_attempt))
+            if request.wait_until is not None:
+                attempt.should_hang_up = partial(_should_hang_up, balancer, endpoint)
             try:
-                reply = yield Attempt(endpoint, request, min(deadline, sent_at + max_attempt))
+                reply = yield attempt
             except AbandonedError:
                 if request.wait_until is None:
                     balancer.suspect(endpoint)
@@ -94,7 +98,7 @@ class Channel:
             except RateLimiterError as error:
                 retries = retries or _Retries(balancer, request)
                 waited = _time_waited(request, reply, sent_at)
-                if waited >= min(MIN_QUEUED_TIME, timeout / 2):
+                if waited >= min(MIN_QUEUED_TIME, timeout / 2) and not balancer.all_down():
                     deadline = sent_at + waited + timeout
                     retries.renew_budget()
                 last_start = deadline - timeout * MIN_ATTEMPT_SHARE
@@ -184,6 +188,12 @@ class _Retries:
         self._backoff = min(2 * self._backoff, MAX_BACKOFF)
         self._round.clear()
         return max(backoff, error.retry_after)
+
+
+def _should_hang_up(balancer: Balancer, endpoint: Endpoint) -> bool:
+    """To a waiter, a frozen node looks like a long queue. Probes tell them apart."""
+    balancer.suspect_if_silent(endpoint)
+    return balancer.is_down(endpoint)
 
 
 def _time_waited(request: Request, reply: Reply, sent_at: float) -> float:

@@ -8,7 +8,7 @@ from collections import defaultdict, deque
 from concurrent import futures
 from contextlib import suppress
 
-from ._batch import Attempt, Batcher, merge, split
+from ._batch import WATCH_INTERVAL, Attempt, Batcher, merge, split
 from ._errors import ProtocolError
 from ._http import (
     MAX_IDLE_CONNECTIONS,
@@ -139,8 +139,7 @@ class SyncTransport:
                 connection.sendall(endpoint.encode(attempt.request, deadline))
             parser = ResponseParser(endpoint)
             while response is None:
-                connection.settimeout(_time_left(response_deadline))
-                response = parser.feed(connection.recv(READ_SIZE))
+                response = parser.feed(_receive(connection, attempt, response_deadline))
             return response
         except OSError as error:
             raise AttemptFailed(error, sent=True) from error
@@ -181,6 +180,18 @@ def _connect(endpoint: Endpoint, deadline: float) -> socket.socket:
     except BaseException:
         connection.close()
         raise
+
+
+def _receive(connection: socket.socket, attempt: Attempt, deadline: float) -> bytes:
+    while attempt.should_hang_up and _time_left(deadline) > WATCH_INTERVAL:
+        connection.settimeout(WATCH_INTERVAL)
+        try:
+            return connection.recv(READ_SIZE)
+        except TimeoutError:
+            if attempt.should_hang_up():
+                raise
+    connection.settimeout(_time_left(deadline))
+    return connection.recv(READ_SIZE)
 
 
 def _is_open(idle: socket.socket) -> bool:
