@@ -145,3 +145,21 @@ def test_a_waiter_ends_when_all_nodes_are_frozen(
         client = connect([f"http://127.0.0.1:{frozen.getsockname()[1]}"], timeout=1)
         call = pool.submit(client.wait, "load", "key", max_wait=inf)
         assert isinstance(call.exception(TIMEOUT), drl.UnavailableError)
+
+
+def test_closing_ends_the_waiters_that_are_held_back_too(cluster: Cluster, key: str) -> None:
+    async def main() -> None:
+        async with drl.AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
+            await client.pause("upstream", key, 3600)
+            calls = [client.wait("upstream", key, max_wait=inf) for _ in range(10)]
+            tasks = [asyncio.create_task(call) for call in calls]
+            await asyncio.sleep(0)
+            await client.aclose()
+
+            for index, task in enumerate(tasks):
+                with pytest.raises(drl.RateLimiterError, match="closed") as error:
+                    task.result()
+                assert error.value.may_have_counted == (index < 4)
+            assert await client.wait("load", key, max_wait=0)
+
+    asyncio.run(main())

@@ -171,8 +171,11 @@ class AsyncClient:
     async def aclose(self) -> None:
         """Waits for the batches and reservations in flight, and then acts like `Client.close`.
 
-        It neither waits for waiters nor ends them. Cancel their tasks first.
+        It ends the waiters of all event loops.
         """
+        queues = self._core.end_waiters()
+        if not queues.is_empty():
+            await asyncio.to_thread(queues.wait_until_empty, self._core.channel.background_timeout)
         await self._transport().close()
         cleanup = self._core.cleanup.get()
         if not cleanup.is_idle():

@@ -63,6 +63,13 @@ class Core:
         result = yield from self.decide("wait", [check], ask)
         return result.decisions[0]
 
+    def end_waiters(self) -> WaitQueues:
+        """Returns the queues that the present waiters are about to leave. Later ones may wait."""
+        queues = self.wait_queues.get()
+        self.wait_queues = PerProcess(WaitQueues)
+        queues.close()
+        return queues
+
     def decide(
         self, name: OperationName, checks: Sequence[Check], ask: Operation[AtomicDecision]
     ) -> Operation[AtomicDecision]:
@@ -102,7 +109,7 @@ class Core:
         body = encode_body({"checks": encode_checks([check])})
         request = Request("POST", "/v1/check", body, JSON, wait_until=wait_until)
         ask = self.channel.call(request, lambda r: parse_result(r, 1))
-        return (yield from self.wait_queues.get().in_turn(check, wait_until, ask))
+        return (yield from self.wait_queues.get().in_turn(check, request, ask))
 
     def _fallback(self, checks: Sequence[Check], error: RateLimiterError) -> AtomicDecision | None:
         allowed = self._on_unavailable == "allow" and may_fail_open(error)

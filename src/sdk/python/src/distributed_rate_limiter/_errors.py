@@ -64,6 +64,10 @@ class AbandonedError(RateLimiterError):
     """The caller was cancelled or interrupted. It gets its own exception, never this one."""
 
 
+class ClosedError(RateLimiterError):
+    """The client was closed while the call was waiting. Applications know it by its code."""
+
+
 class RateLimitExceededError(RateLimiterError):
     """A reservation was denied. `result` has the decisions and the retry time."""
 
@@ -75,6 +79,10 @@ class RateLimitExceededError(RateLimiterError):
 
     def __reduce__(self) -> tuple[type["RateLimitExceededError"], tuple[AtomicDecision]]:
         return type(self), (self.result,)
+
+
+def closed_error(*, may_have_counted: bool) -> ClosedError:
+    return ClosedError("the client was closed during the wait", "closed", may_have_counted)
 
 
 def may_fail_open(error: RateLimiterError) -> bool:

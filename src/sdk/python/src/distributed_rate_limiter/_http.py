@@ -7,6 +7,7 @@ library has none for asyncio.
 import errno
 import json
 import ssl
+import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from time import monotonic
@@ -56,6 +57,11 @@ class Request:
     """The number of checks, if the request may be coalesced into a batch."""
     wait_until: float | None = None
     """When its wait ends, if the request is a waiter."""
+    client_closed: threading.Event | None = None
+    """Ends a waiter when it is set."""
+
+    def is_closed(self) -> bool:
+        return self.client_closed is not None and self.client_closed.is_set()
 
     def wait_left(self) -> float:
         return 0 if self.wait_until is None else max(0, self.wait_until - monotonic())

@@ -13,6 +13,7 @@ from ._codec import encode_body, encode_checks, expect_no_content, parse_result,
 from ._core import Core
 from ._errors import (
     AbandonedError,
+    ClosedError,
     RateLimiterError,
     RateLimitExceededError,
     UnavailableError,
@@ -181,12 +182,12 @@ class ReservationState:
         [check] = self._checks
         request.wait_until = end_of_wait(self._max_wait)
         queues = self._core.wait_queues.get()
-        return (yield from queues.in_turn(check, request.wait_until, self._send(request)))
+        return (yield from queues.in_turn(check, request, self._send(request)))
 
     def _send(self, request: Request) -> Operation[AtomicDecision]:
         try:
             result, self._path = yield from self._core.channel.call(request, self._parse)
-        except (AbandonedError, UnavailableError) as error:
+        except (AbandonedError, ClosedError, UnavailableError) as error:
             if error.may_have_counted and self._may_undo:
                 self._core.cleanup.get().submit(self._undo(request))
             raise
@@ -219,7 +220,7 @@ class ReservationState:
         """Repeats a request whose response was lost, to learn the token that cancels it."""
         if self.is_waiter:
             # As a waiter with no time left, the repeat overtakes nobody and starts no block.
-            request = replace(request, wait_until=monotonic())
+            request = replace(request, wait_until=monotonic(), client_closed=None)
         _, path = yield from self._core.channel.call(request, self._parse, background=True)
         if path:
             yield from self._ensure_closed(Request("DELETE", path))

@@ -26,6 +26,7 @@ from ._errors import (
     ProtocolError,
     RateLimiterError,
     UnavailableError,
+    closed_error,
     may_fail_open,
 )
 from ._fork import PerProcess
@@ -83,7 +84,7 @@ class Channel:
             sent_at = monotonic()
             attempt = Attempt(endpoint, request, min(deadline, sent_at + max_attempt))
             if request.wait_until is not None:
-                attempt.should_hang_up = partial(_should_hang_up, balancer, endpoint)
+                attempt.should_hang_up = partial(_should_hang_up, balancer, endpoint, request)
             try:
                 reply = yield attempt
             except AbandonedError:
@@ -96,6 +97,8 @@ class Channel:
             try:
                 return interpret(endpoint, reply, parse)
             except RateLimiterError as error:
+                if request.is_closed():
+                    raise closed_error(may_have_counted=True) from None
                 retries = retries or _Retries(balancer, request)
                 waited = _time_waited(request, reply, sent_at)
                 if waited >= min(MIN_QUEUED_TIME, timeout / 2) and not balancer.all_down():
@@ -190,10 +193,10 @@ class _Retries:
         return max(backoff, error.retry_after)
 
 
-def _should_hang_up(balancer: Balancer, endpoint: Endpoint) -> bool:
+def _should_hang_up(balancer: Balancer, endpoint: Endpoint, request: Request) -> bool:
     """To a waiter, a frozen node looks like a long queue. Probes tell them apart."""
     balancer.suspect_if_silent(endpoint)
-    return balancer.is_down(endpoint)
+    return balancer.is_down(endpoint) or request.is_closed()
 
 
 def _time_waited(request: Request, reply: Reply, sent_at: float) -> float:

@@ -202,8 +202,11 @@ class Client:
     def close(self) -> None:
         """Waits for the clean-up of reservations, stops probing and closes the idle connections.
 
-        It waits for at most `timeout`, or 10 seconds if that is more. The client stays usable.
+        First it ends the waiters, which takes about a second. They raise a `RateLimiterError` with
+        the code "closed". Each of the two steps takes at most `timeout`, or 10 seconds if that is
+        more. The client stays usable.
         """
+        self._core.end_waiters().wait_until_empty(self._core.channel.background_timeout)
         self._core.cleanup.get().wait(self._core.channel.background_timeout)
         self._core.channel.close()
         self._transport.get().close()

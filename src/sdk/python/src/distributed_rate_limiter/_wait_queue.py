@@ -8,7 +8,8 @@ from math import isnan
 from time import monotonic
 from typing import TypeAlias
 
-from ._errors import AbandonedError
+from ._errors import AbandonedError, closed_error
+from ._http import Request
 from ._operation import Operation, Turn
 from ._types import AtomicDecision, Check, Decision
 
@@ -32,15 +33,30 @@ class WaitQueues:
 
     def __init__(self) -> None:
         # Reentrant, because the garbage collector may end a waiter whose event loop was closed.
-        self._lock = threading.RLock()
+        self._lock = threading.Condition(threading.RLock())
+        self._closed = threading.Event()
         self._queues = defaultdict[_QueueId, _WaitQueue](lambda: _WaitQueue(MAX_IN_FLIGHT))
         # A waiter whose turn has come for its key joins this queue too.
         self._connections = _WaitQueue(_max_connections())
 
+    def close(self) -> None:
+        """Makes the waiters in flight hang up. The others then fail as their turns come."""
+        self._closed.set()
+
+    def is_empty(self) -> bool:
+        return not self._queues
+
+    def wait_until_empty(self, timeout: float) -> None:
+        with self._lock:
+            self._lock.wait_for(self.is_empty, timeout)
+
     def in_turn(
-        self, check: Check, wait_until: float, ask: Operation[AtomicDecision]
+        self, check: Check, request: Request, ask: Operation[AtomicDecision]
     ) -> Operation[AtomicDecision]:
-        """Runs `ask` when it is the caller's turn, or returns a denial at `wait_until`."""
+        """Runs `ask`, which sends `request`, in its turn. Returns a denial if time is up before."""
+        wait_until = request.wait_until
+        assert wait_until is not None
+        request.client_closed = self._closed
         limits = check.limit if isinstance(check.limit, str) else ",".join(check.limit or ())
         queue_id = (check.policy, check.key, limits)
         turn = Turn(wait_until)
@@ -55,6 +71,8 @@ class WaitQueues:
                 with self._lock:
                     self._connections.join(turn_to_connect)
                 has_turn = yield from _wait_for(turn_to_connect)
+            if request.is_closed():
+                raise closed_error(may_have_counted=False)
             if not has_turn:
                 return queue.denial(check.policy)
             result = yield from ask
@@ -66,6 +84,7 @@ class WaitQueues:
                 queue.leave(turn)
                 if queue.is_empty():
                     self._queues.pop(queue_id, None)
+                    self._lock.notify_all()
 
 
 class _WaitQueue:
