@@ -217,9 +217,9 @@ class AsyncTransport:
             connection[1].transport.abort()
 
 
-async def _watch(timeout: asyncio.Timeout, should_hang_up: Callable[[], bool]) -> None:
-    """Ends a waiter's `timeout` early if it should hang up."""
+async def _watch(scope: asyncio.Timeout, should_hang_up: Callable[[], bool]) -> None:
+    """Ends a waiter's timeout early if it should hang up."""
     while True:
         await asyncio.sleep(WATCH_INTERVAL)
-        if should_hang_up() and not timeout.expired():
-            timeout.reschedule(asyncio.get_running_loop().time())
+        if should_hang_up() and not scope.expired():
+            scope.reschedule(asyncio.get_running_loop().time())
