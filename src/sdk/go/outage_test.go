@@ -140,7 +140,7 @@ func TestSilentEndpointIsLeftWithinOneCall(t *testing.T) {
 func TestBreakerStaysOpenOnlyWhileProbesRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var isFrozen atomic.Bool
-		b := breaker{lifetime: t.Context(), probeTimeout: time.Second}
+		b := breaker{lifetime: t.Context()}
 		b.probe = func(time.Time) *Error {
 			if isFrozen.Load() {
 				sleep(t.Context(), time.Minute)

@@ -60,7 +60,9 @@ func TestWaitersAreSentInOrderAndFewAtATime(t *testing.T) {
 func TestTimeUpInTheLocalQueueIsADenial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client := stubClient(t, func(r *http.Request) string {
-			sleep(r.Context(), 40*time.Second)
+			if r.URL.Path != "/healthz" {
+				sleep(r.Context(), 40*time.Second)
+			}
 			return stubGrant
 		}, OnUnavailable(Allow))
 		for range 2 * maxWaitersInFlight {

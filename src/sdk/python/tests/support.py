@@ -64,7 +64,8 @@ class Blocking:
         def call(*args: Any, **kwargs: Any) -> Any:
             async def run() -> Any:
                 task = asyncio.current_task()
-                if task and (cancellation := self.cancellation.get(None)):
+                cancellation = self.cancellation.get(None)
+                if task and cancellation and not cancellation.done():
                     cancellation.set_result(lambda: self._loop.call_soon_threadsafe(task.cancel))
                 if inspect.isasyncgenfunction(attribute):
                     return [item async for item in attribute(*args, **kwargs)]

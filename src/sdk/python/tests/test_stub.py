@@ -80,9 +80,15 @@ def stub(respond: Callable[[bytes], object]) -> Callable[[socket.socket], None]:
     return handle
 
 
-def test_the_time_to_live_of_a_waiter_starts_at_its_grant(clock: Clock) -> None:
+def test_the_time_to_live_of_a_waiter_starts_at_a_renewal(clock: Clock) -> None:
     state = ReservationState(Core("http://node"), [("p", "k")], 30, 60, None, None, max_wait=600)
-    clock.answer(state.open(), Response(201, RESERVED), delay=500)
+    opening = state.open()
+    next(opening)
+    clock.now += 500
+    opening.send(Response(201, RESERVED))
+    with pytest.raises(StopIteration):
+        opening.send(Response(204, None))
+
     clock.now += 26
     assert state.tick()
     clock.now += 1
