@@ -126,10 +126,17 @@ impl<'a, D> ReserveCall<'a, D> {
 
         // A response that arrives after five minutes does not tell whether the grant is new or was
         // held up on its way. A renewal gives the time to live a known start.
-        if self.max_wait.is_some() && since_request.now() >= renewal_interval(self.ttl) {
+        let waited = since_request.now();
+        if let Some(max_wait) = self.max_wait
+            && waited >= renewal_interval(self.ttl)
+        {
             reservation.on_drop = closes_on_drop.then_some(Completion::Cancel);
+            // The whole call must end within `max_wait` plus one timeout.
+            let overrun = waited.saturating_sub(max_wait);
+            let timeout = self.timeout.saturating_sub(overrun);
             let since_renewal = Stopwatch::start();
-            if reservation.renew().await.is_ok() {
+            let renewed = reservation.handle.renew(&*self.backend, timeout).await;
+            if renewed.is_ok() {
                 since_request = since_renewal;
             }
         }
