@@ -195,7 +195,7 @@ pub(crate) struct SetUsageBody {
 pub(crate) struct PauseBody {
     /// It is cut to the policy's `max_pause` for a client, and to 366 days for an admin.
     #[schemars(range(min = 1))]
-    pub(crate) duration_ms: u64,
+    pub(crate) duration_ms: i64,
 }
 
 /// The response to a pause.

@@ -144,7 +144,8 @@ pub(in crate::http) async fn pause(request: ApiRequest, body: Body) -> ApiResult
     let PauseBody { duration_ms } = request.parse_body(body).await?;
     let command = RequestBody::Pause {
         target: key.target(),
-        duration_ms,
+        // A negative duration gets the same error as zero.
+        duration_ms: u64::try_from(duration_ms).unwrap_or(0),
     };
 
     let dispatcher = &request.api.dispatcher;
