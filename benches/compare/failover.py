@@ -30,9 +30,6 @@ def probe(port, key, deadline):
 
 def measure(cluster, signal):
     """Sends `signal` to the second node, while all keys are checked through the first."""
-    cluster.wait_until(cluster.is_balanced)
-    cluster.wait_until(lambda: cluster.ctl("cluster", "status")["may_lose_one"])
-
     deadline = time.monotonic() + SECONDS_BEFORE_FAULT + SECONDS_AFTER_FAULT
     with ThreadPoolExecutor(len(KEYS)) as pool:
         probes = [pool.submit(probe, cluster.resp_ports[0], key, deadline) for key in KEYS]

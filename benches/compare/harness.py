@@ -147,7 +147,10 @@ class Server:
         self.processes = []
 
     def measure(self, generate):
-        """Calls `generate`, which returns a load report, and adds CPU time per check and memory."""
+        """Calls `generate`, which returns a load report, and adds CPU time per check and memory.
+
+        A load generator that measures its own CPU time reports it as `client_cpu_ns`.
+        """
         server_before = cpu_seconds(self.pids)
         before = os.times()
         report = generate()
@@ -160,7 +163,7 @@ class Server:
             raise BenchError("no check was decided")
         return report | {
             "server_cpu_ns": server * 1e9 / report["checks"],
-            "client_cpu_ns": client * 1e9 / report["checks"],
+            "client_cpu_ns": report.get("client_cpu_ns", client * 1e9 / report["checks"]),
             "rss_bytes": rss_bytes(self.pids),
         }
 
@@ -209,6 +212,10 @@ class Cluster(Server):
         # A node opens its Redis port last.
         for port in self.resp_ports:
             self.wait_until(lambda: socket.create_connection((HOST, port)).close() is None)
+        if not is_single:
+            self.wait_until(self.is_balanced)
+        if self.replicas > 1:
+            self.wait_until(lambda: self.ctl("cluster", "status")["may_lose_one"])
 
     def run_ctl(self, *arguments, timeout=120):
         return run(self.binaries / "ratelimitctl", *arguments, cwd=self.directory, timeout=timeout)

@@ -1,17 +1,20 @@
 """Measures how the cost of a check grows with nodes and keys, and the ceiling that commits set.
 
-Writes scaling.md, and the raw data to target/bench/scaling.json. Takes about four minutes, and needs
+Writes scaling.md, and the raw data to target/bench/scaling.json. Takes a few minutes, and needs
 4 GiB of memory and an otherwise idle machine: network traffic is read from the loopback interface's
 counter.
 """
 
 import argparse
+import signal
 import socket
 import statistics
 import sys
+import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 import harness
 from harness import HOST, BenchError, Cluster, format_summary
@@ -20,6 +23,14 @@ from harness import HOST, BenchError, Cluster, format_summary
 LIMIT = "1000000/h"
 KEYS = 100_000
 LOAD = ("--connections", 4, "--concurrency", 1024)
+# To load each node equally in clusters of any size, a batch has this many checks for each node. The
+# rate is low so that many nodes fit on a small machine.
+BATCH_PER_NODE = 16
+RATE_PER_NODE = 400
+# Runs at that rate are longer, so that the client's handshakes count for little.
+LIGHT_RUN_FACTOR = 3
+# How long the traffic of forming a cluster may take to die down.
+SETTLE_SECONDS = 10
 # In order of the size of the commits that they cause.
 COMMIT_LOADS = [
     ("--connections", 1, "--concurrency", 1),
@@ -76,25 +87,66 @@ class Node(Cluster):
         return metrics
 
 
-def loopback_bytes():
+class Traffic(NamedTuple):
+    bytes: int
+    packets: int
+
+
+def loopback_traffic():
     lines = (line.partition(":") for line in Path("/proc/net/dev").read_text().splitlines())
-    return next(int(counters.split()[0]) for name, _, counters in lines if name.strip() == "lo")
+    counters = next(counters.split() for name, _, counters in lines if name.strip() == "lo")
+    return Traffic(bytes=int(counters[0]), packets=int(counters[1]))
 
 
 def load(cluster, seconds, *arguments):
     """Returns the report of a run in which every check was granted, with its network traffic."""
-    before = loopback_bytes()
+    before = loopback_traffic()
     duration = f"{seconds * 1000:.0f}ms"
     report = cluster.load("--threads", 1, "--deadline", "10s", "--duration", duration, *arguments)
     if report["allowed"] != report["checks"] or report["errors"]:
         raise BenchError(f"not every check was granted: {report}")
-    return report | {"network_bytes": (loopback_bytes() - before) / report["checks"]}
+    after = loopback_traffic()
+    return report | {
+        "network_bytes": (after.bytes - before.bytes) / report["checks"],
+        "packets": (after.packets - before.packets) / report["checks"],
+    }
 
 
-def measure_cluster(binaries, nodes, replicas, args):
+def measure_idle(cluster, seconds):
+    """Returns what one node sends and spends in a second without checks."""
+    packets_before = loopback_traffic().packets
+    cpu_before = harness.cpu_seconds(cluster.pids)
+    time.sleep(seconds)
+    packets = loopback_traffic().packets - packets_before
+    cpu_seconds = harness.cpu_seconds(cluster.pids) - cpu_before
+
+    node_seconds = len(cluster.pids) * seconds
+    return {"idle_packets": packets / node_seconds, "idle_cpu_ms": 1000 * cpu_seconds / node_seconds}
+
+
+def measure_cluster_size(binaries, nodes, args):
+    print(f"nodes: {nodes}", file=sys.stderr)
+    options = (
+        *("--connections", 1, "--keys", KEYS),
+        *("--batch", BATCH_PER_NODE * nodes, "--rate", RATE_PER_NODE * nodes),
+    )
+    runs = []
+    with Cluster(binaries, nodes, 3, LIMIT, options=("--workers", 1)) as cluster:
+        load(cluster, SETTLE_SECONDS, *options)
+        for _ in range(args.rounds):
+            report = load(cluster, LIGHT_RUN_FACTOR * args.seconds, *options)
+            runs.append(report | measure_idle(cluster, args.seconds))
+    return {"nodes": nodes, "runs": runs}
+
+
+def measure_nodes(binaries, args):
+    return [measure_cluster_size(binaries, nodes, args) for nodes in args.nodes]
+
+
+def measure_routes(binaries, nodes, replicas, args):
+    print(f"nodes: {nodes}, replicas: {replicas}", file=sys.stderr)
     runs = {"owners": []} if nodes == 1 else {"owners": [], "others": []}
     with Cluster(binaries, nodes, replicas, LIMIT, options=("--workers", 1)) as cluster:
-        cluster.wait_until(cluster.is_balanced)
         # Creates most keys, and the connections between the nodes.
         load(cluster, args.seconds, *LOAD, "--keys", KEYS, "--route", list(runs)[-1])
         for _ in range(args.rounds):
@@ -106,13 +158,27 @@ def measure_cluster(binaries, nodes, replicas, args):
     ]
 
 
-def measure_keys(binaries, keys, args):
+def measure_replicas(binaries, args):
+    return [
+        *measure_routes(binaries, nodes=1, replicas=1, args=args),
+        *measure_routes(binaries, nodes=3, replicas=1, args=args),
+        *measure_routes(binaries, nodes=3, replicas=3, args=args),
+    ]
+
+
+def measure_key_count(binaries, keys, args):
+    print(f"keys: {keys:,}", file=sys.stderr)
     with Node(binaries, keys) as node:
         report = load(node, KEY_RUN_FACTOR * args.seconds, *LOAD, "--keys", keys)
         return report | {"keys": keys, "table_bytes": node.resident_metrics()["table_bytes"]}
 
 
+def measure_keys(binaries, args):
+    return [measure_key_count(binaries, keys, args) for keys in args.keys]
+
+
 def measure_commits(binaries, args):
+    print("commits", file=sys.stderr)
     rows = [{"load": " ".join(map(str, options)), "runs": []} for options in COMMIT_LOADS]
     with Node(binaries, KEYS) as node:
         for _ in range(args.rounds):
@@ -170,17 +236,47 @@ def table(header, rows):
     return "\n".join([line(header), "|---" * len(header) + "|", *map(line, rows)])
 
 
-def render(results):
-    ceiling = results["ceiling"]
+def render_nodes(results):
+    nodes = table(
+        ["nodes", "checks/s per node", "server CPU, ns", "packets", "network bytes"]
+        + ["idle packets/s per node", "idle CPU per node, ms/s"],
+        (
+            [row["nodes"], median(row, "checks_per_second") / row["nodes"]]
+            + [format_summary(values(row, "server_cpu_ns")), f"{median(row, 'packets'):.2f}"]
+            + [median(row, field) for field in ("network_bytes", "idle_packets", "idle_cpu_ms")]
+            for row in results["nodes"]
+        ),
+    )
+    return f"""## Nodes
+
+Three replicas, and the same load on every node: {RATE_PER_NODE} checks per second, which arrive about {BATCH_PER_NODE} at a
+time, in runs of {LIGHT_RUN_FACTOR * results["seconds"]:g} s. If the cost of a check stays flat, capacity grows in step with the nodes.
+The load is light, so a check costs far more than on a busy node, and includes the idle cost.
+
+{nodes}
+"""
+
+
+def render_replicas(results):
     clusters = table(
         ["nodes", "replicas", "route", "server CPU, ns", "client CPU, ns", "network bytes"],
         (
             [row["nodes"], row["replicas"], "routed" if row["route"] == "owners" else "proxied"]
             + [format_summary(values(row, "server_cpu_ns"))]
             + [median(row, "client_cpu_ns"), median(row, "network_bytes")]
-            for row in results["clusters"]
+            for row in results["replicas"]
         ),
     )
+    return f"""## Replicas and forwarding
+
+`{" ".join(map(str, LOAD))}`, over {KEYS:,} keys. A routed check goes to its owner, and a
+proxied one to another node.
+
+{clusters}
+"""
+
+
+def render_keys(results):
     keys = table(
         ["keys", "server CPU, ns", "table, bytes per key", "process, MB", "process, bytes per key"],
         (
@@ -189,6 +285,17 @@ def render(results):
             for row in results["keys"]
         ),
     )
+    return f"""## Keys
+
+One node with `{" ".join(map(str, LOAD))}`, for one run of {KEY_RUN_FACTOR * results["seconds"]:g} s. All keys are in
+memory before and after it.
+
+{keys}
+"""
+
+
+def render_commits(results):
+    ceiling = derive_ceiling(results["commits"])
     commits = table(
         ["load", "checks per commit", "commit, ns", "of which appending, ns"]
         + ["server CPU, ns", "network bytes", "log bytes"],
@@ -206,28 +313,7 @@ def render(results):
             for row in ceiling["by_cores"]
         ),
     )
-    return f"""# Scaling
-
-Written by `tools/bench scaling` for {results["version"]}, on {results["machine"]}.
-The nodes have one worker thread each, and share the machine with the load generator. Every check is
-granted. CPU time and bytes are per check, summed over all nodes, and medians (with ranges) of
-{results["rounds"]} runs of {results["seconds"]} s. Network bytes include both directions and the traffic between nodes.
-
-## Nodes
-
-`{" ".join(map(str, LOAD))}`, over {KEYS:,} keys. A routed check goes to its owner, and a
-proxied one to another node. The total load is fixed, so with more nodes each packet and each commit
-carries fewer checks.
-
-{clusters}
-
-## Keys
-
-One node under the same load, for one run of {KEY_RUN_FACTOR * results["seconds"]} s. All keys are in memory before and after it.
-
-{keys}
-
-## Commits
+    return f"""## Commits
 
 Up to {MAX_ENCODERS} threads encode a commit, and one appends it to the log. Here a single thread does both.
 Commit times are elapsed times, so they include any time for which that thread was preempted.
@@ -246,42 +332,64 @@ written once per commit.
 """
 
 
+# How to measure each section of the results, and how to render it.
+SECTIONS = {
+    "nodes": (measure_nodes, render_nodes),
+    "replicas": (measure_replicas, render_replicas),
+    "keys": (measure_keys, render_keys),
+    "commits": (measure_commits, render_commits),
+}
+
+
+def render_heading(results):
+    return f"""# Scaling
+
+Written by `tools/bench scaling` for {results["version"]}, on {results["machine"]}.
+The nodes have one worker thread each, and share the machine with the load generator. Every check is
+granted. CPU time and bytes are per check, summed over all nodes, and medians (with ranges) of
+{results["rounds"]} runs of {results["seconds"]} s. Network bytes include both directions and the traffic between nodes.
+"""
+
+
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="tools/bench scaling", description=__doc__)
     add = parser.add_argument
     add("--binaries", help="directory of ratelimitd and ratelimitctl (default: build them)")
-    add("--out", type=Path, default=harness.ROOT / "benches/results", help="directory to write")
+    add("--out", type=Path, help="default: benches/results; with --only, target/bench")
+    add("--only", nargs="+", choices=SECTIONS, metavar="SECTION", help="some of: %(choices)s")
     add("--rounds", type=int, default=3, help="runs per row (default: 3)")
     add("--seconds", type=float, default=1.5, help="duration of a run (default: 1.5)")
-    add("--nodes", type=int, nargs="+", default=[1, 3, 5, 10], help="sizes with one replica")
+    add("--nodes", type=int, nargs="+", default=[3, 6, 12, 24], help="cluster sizes, from 3 to 32")
     add("--keys", type=int, nargs="+", default=[10**n for n in range(3, 8)], help="key counts")
-    return parser.parse_args()
+    args = parser.parse_args()
+    # Three replicas need three nodes, and `--join` takes at most 32.
+    if not all(3 <= nodes <= 32 for nodes in args.nodes):
+        parser.error("--nodes: each size must be from 3 to 32")
+    args.out = args.out or (harness.RAW_RESULTS if args.only else harness.ROOT / "benches/results")
+    return args
 
 
 def main():
     args = parse_arguments()
+    # Unwind on SIGTERM, which stops the servers.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     binaries = harness.release_binaries(args.binaries)
     results = {
         "version": harness.run(binaries / "ratelimitd", "--version").strip(),
         "machine": harness.describe_machine(),
         "rounds": args.rounds,
         "seconds": args.seconds,
-        "clusters": [],
-        "keys": [],
     }
-    print("commits", file=sys.stderr)
-    results["commits"] = measure_commits(binaries, args)
-    results["ceiling"] = derive_ceiling(results["commits"])
-    for nodes, replicas in [*((nodes, 1) for nodes in args.nodes), (3, 3)]:
-        print(f"nodes: {nodes}, replicas: {replicas}", file=sys.stderr)
-        results["clusters"] += measure_cluster(binaries, nodes, replicas, args)
-    for keys in args.keys:
-        print(f"keys: {keys:,}", file=sys.stderr)
-        results["keys"].append(measure_keys(binaries, keys, args))
+    blocks = [render_heading(results)]
+    for name in args.only or SECTIONS:
+        measure, render = SECTIONS[name]
+        results[name] = measure(binaries, args)
+        harness.write_raw_results("scaling.json", results)
+        blocks.append(render(results))
+        print(blocks[-1], flush=True)
+
     args.out.mkdir(parents=True, exist_ok=True)
-    harness.write_raw_results("scaling.json", results)
-    (args.out / "scaling.md").write_text(render(results))
-    print(render(results))
+    (args.out / "scaling.md").write_text("\n".join(blocks))
 
 
 if __name__ == "__main__":
