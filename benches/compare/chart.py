@@ -4,7 +4,7 @@ from html import escape
 
 from harness import summarize
 from tables import describe_versions, main_value, successes
-from workloads import WORKLOADS
+from workloads import SINGLE_NODE_WORKLOADS
 
 PANELS = [
     ("many-connections", "hot-key"),
@@ -81,7 +81,7 @@ def panel(workload, by_system, left, top):
 
 
 def render(results):
-    workloads = {w.name: w for w in WORKLOADS}
+    workloads = {w.name: w for w in SINGLE_NODE_WORKLOADS}
     measured = results["workloads"]
     elements = []
     y = MARGIN
@@ -94,7 +94,8 @@ def render(results):
     notes = [
         f"Medians and ranges; rounds: {results['rounds']}. "
         f"Servers and load generator share {results['machine']}.",
-        describe_versions(results)
+        "One node and one replica each: "
+        + describe_versions(results)
         + "".join(f"; {name} was not measured" for name in results["missing"])
         + ".",
         "Only QUIC is encrypted. Only ratelimitd and Redis log to disk. "

@@ -1,6 +1,6 @@
 """Compares this rate limiter with Redis, ThrottleCrab and Gubernator, in alternating rounds.
 
-Writes README.md and chart.svg, and the raw data to target/bench/results.json.
+Writes a page of results for the suite, and the raw data to target/bench/SUITE.json.
 See src/docs/reference/benchmarks.md for the method.
 """
 
@@ -21,12 +21,18 @@ import tables
 from harness import (
     RAW_RESULTS, ROOT, BenchError, describe_machine, release_binaries, run, write_raw_results,
 )  # fmt: skip
-from workloads import WORKLOADS
+from workloads import SUITES
 
 ALTERNATIVES = {
     "redis": install.redis,
     "throttlecrab": install.throttlecrab,
     "gubernator": install.gubernator,
+}
+GENERATORS = {
+    "loadgen": install.load_generator,
+    "python": install.python_generator,
+    "typescript": install.typescript_generator,
+    "go": install.go_generator,
 }
 DEFAULT_ROUNDS = 3
 TIME_BUDGET_SECONDS = 8 * 60
@@ -36,6 +42,8 @@ def parse_arguments():
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__)
     add = parser.add_argument
     path = {"type": lambda text: Path(text).resolve()}
+    add("suite", nargs="?", choices=SUITES, default="single",
+        help="one node (the default), three replicas, or the SDKs; see also `tools/bench scaling`")
     add("--quick", action="store_true", help="one short round, to see that everything works")
     add("--out", **path, metavar="DIR", help="default: benches/results; for a partial run, target/bench")
     add("--binaries", metavar="DIR", help="use ratelimitd and ratelimitctl from DIR; do not build")
@@ -44,33 +52,49 @@ def parse_arguments():
     for name in ALTERNATIVES:
         add(f"--{name}", **path, metavar="PATH", help=f"use this {name} server")
     add("--rounds", type=int, metavar="N", help="default: 3, or as many as fit in 8 minutes")
-    add("--seconds", type=float, metavar="S", help="length of each measurement; default: 2")
-    add("--only", nargs="+", choices=[w.name for w in WORKLOADS], metavar="WORKLOAD",
-        help="some of: %(choices)s")
+    add("--seconds", type=float, metavar="S", help="length of each measurement; default: 2, or 4 for replicas")
+    names = [workload.name for suite in SUITES.values() for workload in suite.workloads]
+    add("--only", nargs="+", choices=names, metavar="WORKLOAD", help="some of: %(choices)s")
     add("--render", action="store_true", help="only rewrite the tables and chart of the last run")
     arguments = parser.parse_args()
+
+    suite = SUITES[arguments.suite]
+    workloads = {workload.name: workload for workload in suite.workloads}
+    for name in arguments.only or []:
+        if name not in workloads:
+            parser.error(f"the suite `{arguments.suite}` has no {name}, only: {', '.join(workloads)}")
+    arguments.workloads = [workloads[name] for name in arguments.only or workloads]
+
     is_partial = arguments.quick or arguments.only
     arguments.out = arguments.out or ROOT / ("target/bench" if is_partial else "benches/results")
-    arguments.seconds = arguments.seconds or (0.5 if arguments.quick else 2)
+    arguments.seconds = arguments.seconds or (0.5 if arguments.quick else suite.seconds)
     arguments.rounds = arguments.rounds or (1 if arguments.quick else None)
     return arguments
 
 
+def install_program(name, arguments):
+    if name in GENERATORS:
+        return GENERATORS[name](arguments.programs)
+    path = getattr(arguments, name) or ALTERNATIVES[name](arguments.programs)
+    if not os.access(path, os.X_OK):
+        raise BenchError(f"{path} is not an executable file")
+    return path
+
+
 def find_programs(arguments):
-    """Returns the paths of the available programs, and the reason why each other one is missing."""
-    programs = {
-        "ratelimitd": release_binaries(arguments.binaries) / "ratelimitd",
-        "loadgen": install.load_generator(arguments.programs),
-    }
-    if not programs["ratelimitd"].exists():
-        raise BenchError(f"{programs['ratelimitd']} does not exist")
+    """Installs what the workloads need. Returns the programs, and why any others are missing."""
+    binaries = release_binaries(arguments.binaries)
+    programs = {name: binaries / name for name in ("ratelimitd", "ratelimitctl")}
+    for path in programs.values():
+        if not path.exists():
+            raise BenchError(f"{path} does not exist")
+
+    systems = [system for workload in arguments.workloads for system in workload.systems]
+    needed = {name for system in systems for name in (system.program, system.generator)}
     missing = {}
-    for name, install_program in ALTERNATIVES.items():
+    for name in sorted(needed - programs.keys()):
         try:
-            path = getattr(arguments, name) or install_program(arguments.programs)
-            if not os.access(path, os.X_OK):
-                raise BenchError(f"{path} is not an executable file")
-            programs[name] = path
+            programs[name] = install_program(name, arguments)
         except BenchError as error:
             missing[name] = str(error)
             print(f"MISSING: {name}: {error}", file=sys.stderr)
@@ -90,11 +114,13 @@ def version(program):
 
 
 def describe_run(arguments, programs, missing):
-    versions = {name: version(path) for name, path in programs.items() if name != "loadgen"}
+    servers = ["ratelimitd", *ALTERNATIVES]
+    versions = {name: version(programs[name]) for name in servers if name in programs}
     with contextlib.suppress(BenchError):
         commit = run("git", "describe", "--always", "--dirty", cwd=programs["ratelimitd"].parent)
         versions["ratelimitd"] += f" ({commit.strip()})"
     return {
+        "suite": arguments.suite,
         "date": datetime.date.today().isoformat(),
         "machine": describe_machine(),
         "versions": versions,
@@ -108,10 +134,8 @@ def describe_run(arguments, programs, missing):
 
 def run_round(arguments, programs, results):
     number = results["rounds"] + 1
-    for workload in WORKLOADS:
-        if arguments.only and workload.name not in arguments.only:
-            continue
-        systems = [system for system in workload.systems if system.program in programs]
+    for workload in arguments.workloads:
+        systems = [s for s in workload.systems if s.program in programs and s.generator in programs]
         reports = results["workloads"].setdefault(workload.name, {s.name: [] for s in systems})
         for system in systems if number % 2 else reversed(systems):
             try:
@@ -121,19 +145,22 @@ def run_round(arguments, programs, results):
                 report = {"failure": str(error)}
                 outcome = f"FAILED: {error}"
             reports[system.name].append(report)
-            print(f"round {number}  {workload.name:17} {system.name:27} {outcome}", file=sys.stderr)
+            print(f"round {number}  {workload.name:22} {system.name:34} {outcome}", file=sys.stderr)
     results["rounds"] = number
 
 
 def render(results, directory):
-    (directory / "README.md").write_text(tables.render(results))
-    (directory / "chart.svg").write_text(chart.render(results))
+    suite = SUITES[results["suite"]]
+    (directory / suite.page).write_text(tables.render(results))
+    if suite.has_chart:
+        (directory / "chart.svg").write_text(chart.render(results))
 
 
 def main():
     arguments = parse_arguments()
+    raw_name = f"{arguments.suite}.json"
     if arguments.render:
-        return render(json.loads((RAW_RESULTS / "results.json").read_text()), arguments.out)
+        return render(json.loads((RAW_RESULTS / raw_name).read_text()), arguments.out)
 
     # Unwind on SIGTERM, which stops the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
@@ -143,7 +170,7 @@ def main():
     start = time.monotonic()
     for rounds in range(1, (arguments.rounds or DEFAULT_ROUNDS) + 1):
         run_round(arguments, programs, results)
-        write_raw_results("results.json", results)
+        write_raw_results(raw_name, results)
         render(results, arguments.out)
         elapsed = time.monotonic() - start
         if not arguments.rounds and elapsed / rounds * (rounds + 1) > TIME_BUDGET_SECONDS:

@@ -1,4 +1,7 @@
-"""Installs the alternatives and compiles the load generator. Each function returns a program's path."""
+"""Installs the alternatives and builds the load generators.
+
+A server's function returns its path, and a load generator's function returns its command line.
+"""
 
 import os
 import shutil
@@ -9,6 +12,7 @@ from harness import ROOT, BenchError, run
 
 REDIS_VERSION = "8.8"
 THROTTLECRAB_VERSION = "0.4.40"
+SDKS = ROOT / "src/sdk"
 
 
 def redis(directory):
@@ -51,4 +55,30 @@ def load_generator(directory):
     if not program.exists() or program.stat().st_mtime < source.stat().st_mtime:
         directory.mkdir(parents=True, exist_ok=True)
         run("rustc", "-O", "--edition", "2024", "-o", program, source, cwd=ROOT)
-    return program
+    return [program]
+
+
+def python_generator(directory):
+    sdk = SDKS / "python"
+    python = directory / "python/bin/python"
+    if not python.exists():
+        run(sys.executable, "-m", "venv", directory / "python")
+    requirements = (sdk / "requirements-dev.txt").read_text().splitlines()
+    redis_py = next(line for line in requirements if line.startswith("redis=="))
+    run(python, "-m", "pip", "install", "--quiet", redis_py, "--editable", sdk)
+    return [python, sdk / "benchmark.py"]
+
+
+def typescript_generator(_directory):
+    sdk = SDKS / "typescript"
+    if not (sdk / "node_modules").exists():
+        run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=sdk)
+    run("npm", "run", "build", "--", "--noCheck", cwd=sdk)
+    return ["node", sdk / "bench/cpu.js"]
+
+
+def go_generator(directory):
+    program = directory / "go-loadgen"
+    environment = os.environ | {"CGO_ENABLED": "0"}
+    run("go", "build", "-buildvcs=false", "-o", program, cwd=SDKS / "go/bench", env=environment)
+    return [program]

@@ -1,4 +1,4 @@
-//! The load generator of `tools/bench` for everything but QUIC. It is compiled with plain `rustc`.
+//! The load generator of `tools/bench` for RESP and Gubernator. It is compiled with plain `rustc`.
 //!
 //! Unlike `redis-benchmark`, it counts grants and has an open loop. It prints the same JSON as
 //! `ratelimitctl load`. Arguments are `name=value`; see [`Options`]. Linux only.
@@ -21,6 +21,9 @@ const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// The most checks that Gubernator accepts in one request.
 const MAX_HTTP_BATCH: usize = 1000;
 
+/// `WAIT 1 0`: blocks until one replica has all of the connection's earlier writes.
+const WAIT_COMMAND: &[u8] = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
+
 const POLLIN: c_short = 1;
 const IPPROTO_TCP: c_int = 6;
 const TCP_QUICKACK: c_int = 12;
@@ -37,11 +40,33 @@ unsafe extern "C" {
     fn setsockopt(fd: c_int, level: c_int, name: c_int, value: *const c_int, size: u32) -> c_int;
 }
 
+enum Protocol {
+    Resp,
+    /// RESP, with a `WAIT` after each pipeline. Its checks are answered once the `WAIT` is.
+    RespWait,
+    /// Gubernator's JSON batches.
+    Http,
+}
+
+impl FromStr for Protocol {
+    type Err = ();
+
+    fn from_str(name: &str) -> Result<Self, ()> {
+        match name {
+            "resp" => Ok(Self::Resp),
+            "resp-wait" => Ok(Self::RespWait),
+            "http" => Ok(Self::Http),
+            _ => Err(()),
+        }
+    }
+}
+
 struct Options {
-    port: u16,
+    /// Separated by commas. Connections go to these ports in turn.
+    ports: Vec<u16>,
     /// One check: a RESP command, or an element of Gubernator's JSON batch.
     request: String,
-    is_http: bool,
+    protocol: Protocol,
     /// A RESP reply is an array of integers. It is a grant if this element has `grant_value`.
     grant_index: usize,
     grant_value: String,
@@ -64,9 +89,12 @@ impl Options {
         let split = |arg: String| arg.split_once('=').map(|(k, v)| (k.into(), v.into()));
         let values = &env::args().filter_map(split).collect();
         Self {
-            port: get(values, "port"),
+            ports: get::<String>(values, "ports")
+                .split(',')
+                .map(|port| port.parse().expect("argument ports= is invalid"))
+                .collect(),
             request: get(values, "request"),
-            is_http: get::<String>(values, "protocol") == "http",
+            protocol: get(values, "protocol"),
             grant_index: get(values, "grant_index"),
             grant_value: get(values, "grant_value"),
             keys: get(values, "keys"),
@@ -88,12 +116,23 @@ struct Requests<'a> {
 
 impl Requests<'_> {
     fn write(&mut self, count: usize, output: &mut Vec<u8>) {
-        if !self.options.is_http {
-            for _ in 0..count {
-                self.write_check(output);
+        match self.options.protocol {
+            Protocol::Resp => self.write_pipeline(count, output),
+            Protocol::RespWait => {
+                self.write_pipeline(count, output);
+                output.extend_from_slice(WAIT_COMMAND);
             }
-            return;
+            Protocol::Http => self.write_http_batches(count, output),
         }
+    }
+
+    fn write_pipeline(&mut self, count: usize, output: &mut Vec<u8>) {
+        for _ in 0..count {
+            self.write_check(output);
+        }
+    }
+
+    fn write_http_batches(&mut self, count: usize, output: &mut Vec<u8>) {
         for first in (0..count).step_by(MAX_HTTP_BATCH) {
             let mut body = br#"{"requests":["#.to_vec();
             for _ in first..count.min(first + MAX_HTTP_BATCH) {
@@ -160,6 +199,22 @@ fn parse_resp<'a>(
         }
     }
     outcomes.push(outcome);
+    Some(input)
+}
+
+/// Like [`parse_resp`], for the replies to a pipeline and to the `WAIT` that ends it.
+fn parse_resp_wait<'a>(
+    mut input: &'a [u8],
+    options: &Options,
+    outcomes: &mut Vec<Outcome>,
+) -> Option<&'a [u8]> {
+    let mut pipeline = Vec::with_capacity(options.depth);
+    // Only `WAIT` replies with a bare integer.
+    while !input.starts_with(b":") {
+        input = parse_resp(input, options, &mut pipeline)?;
+    }
+    take_line(&mut input)?;
+    outcomes.extend(pipeline);
     Some(input)
 }
 
@@ -271,10 +326,10 @@ impl Connection {
         let mut outcomes = Vec::with_capacity(options.depth);
         let mut input = &self.input[..];
         loop {
-            let parsed = if options.is_http {
-                parse_http(input, &mut outcomes)
-            } else {
-                parse_resp(input, options, &mut outcomes)
+            let parsed = match options.protocol {
+                Protocol::Resp => parse_resp(input, options, &mut outcomes),
+                Protocol::RespWait => parse_resp_wait(input, options, &mut outcomes),
+                Protocol::Http => parse_http(input, &mut outcomes),
             };
             let Some(rest) = parsed else {
                 break;
@@ -392,7 +447,8 @@ fn main() -> io::Result<()> {
     let options = &Options::parse();
     let mut groups: Vec<_> = (0..options.threads).map(|_| Vec::new()).collect();
     for index in 0..options.connections {
-        groups[index % options.threads].push(Connection::open(options.port)?);
+        let port = options.ports[index % options.ports.len()];
+        groups[index % options.threads].push(Connection::open(port)?);
     }
 
     let start = Instant::now();

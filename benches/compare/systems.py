@@ -59,13 +59,21 @@ class RespConnection:
         return line[1:]
 
 
-class TcpSystem(Server):
-    """A system that loadgen.rs drives. A subclass has a `port`, and a `request` for one check.
+class System(Server):
+    """A row of the results. A subclass implements `generate(load, seconds)`, which returns a report.
 
-    `program` names the entry of `programs` that it needs. `definition`, `durability` and
-    `transport` describe it in the report.
+    `program` and `generator` name the entries of `programs` that run its server and its load.
+    `definition`, `durability` and `transport` describe it in the results.
     """
 
+    def warm_up(self, load, seconds):
+        self.generate(load, seconds / 4)
+
+
+class TcpSystem(System):
+    """A system that loadgen.rs drives. A subclass has a `port`, and a `request` for one check."""
+
+    generator = "loadgen"
     protocol = "resp"
     transport = "RESP, plain TCP"
     # A reply is a grant if the element at this index has this value.
@@ -77,6 +85,10 @@ class TcpSystem(Server):
         self.limit = limit
         self.port, self.second_port = free_ports(2)
 
+    def load_ports(self):
+        """Returns the ports over which the load's connections are spread."""
+        return [self.port]
+
     def ping(self):
         return RespConnection(self.port).call(encode_command("PING")) == "PONG"
 
@@ -87,7 +99,7 @@ class TcpSystem(Server):
 
     def generate(self, load, seconds):
         options = {
-            "port": self.port,
+            "ports": ",".join(map(str, self.load_ports())),
             "protocol": self.protocol,
             "request": self.request(),
             "grant_index": self.grant_index,
@@ -99,13 +111,14 @@ class TcpSystem(Server):
             "rate": load.rate,
             "seconds": seconds,
         }
-        command = [self.programs["loadgen"], *(f"{k}={v}" for k, v in options.items())]
+        command = [*self.programs[self.generator], *(f"{k}={v}" for k, v in options.items())]
         return self.measure(lambda: json.loads(run(*command, timeout=seconds + 30)))
 
 
-class Quic(Cluster):
+class Quic(Cluster, System):
     name = "ratelimitd, QUIC"
     program = "ratelimitd"
+    generator = "ratelimitctl"
     definition = "at most the limit in every window"
     durability = "yes: write-ahead log"
     transport = "QUIC, mutual TLS"
@@ -134,12 +147,12 @@ class Leases(Quic):
 
 
 class OneReplica(Quic):
-    name = "ratelimitd, 1 replica"
+    name = "ratelimitd, QUIC, 1 replica"
     nodes = 3
 
 
 class ThreeReplicas(Quic):
-    name = "ratelimitd, 3 replicas"
+    name = "ratelimitd, QUIC, 3 replicas"
     durability = "yes: write-ahead log on two of three nodes"
     nodes = 3
     replicas = 3
@@ -149,10 +162,19 @@ class RedisPort(Quic, TcpSystem):
     name = "ratelimitd, Redis port"
     transport = TcpSystem.transport
     grant_value = 0
+    generator = TcpSystem.generator
     generate = TcpSystem.generate
+
+    def load_ports(self):
+        return self.resp_ports
 
     def request(self):
         return encode_command("RATELIMIT", "load", KEY)
+
+
+class ReplicatedRedisPort(RedisPort, ThreeReplicas):
+    name = "ratelimitd, Redis port, 3 replicas"
+    transport = "RESP, plain TCP; two of three checks are forwarded to their owner"
 
 
 class Redis(TcpSystem):
@@ -160,14 +182,20 @@ class Redis(TcpSystem):
     durability = "yes: `appendonly yes`, `appendfsync everysec`"
 
     def start(self):
+        self.spawn_redis(self.port)
+        self.wait_until(self.ping)
+
+    def spawn_redis(self, port, *options):
+        data_directory = self.directory / f"data-{port}"
+        data_directory.mkdir(exist_ok=True)
         self.spawn(
-            *(self.programs["redis"], "--bind", HOST, "--port", self.port),
+            *(self.programs["redis"], "--bind", HOST, "--port", port, "--dir", data_directory),
             *("--appendonly", "yes", "--appendfsync", "everysec"),
             # Spare it snapshots and log rewrites, which a production server would pay for.
             *("--save", "", "--auto-aof-rewrite-percentage", 0),
             *("--io-threads", min(HALF_OF_THE_CORES, 8)),
+            *options,
         )
-        self.wait_until(self.ping)
 
 
 class Increx(Redis):
@@ -176,9 +204,34 @@ class Increx(Redis):
     # The reply is the new value and the increment that was applied.
     grant_index = 1
 
+    @staticmethod
+    def arguments(limit):
+        """Returns the arguments that follow the key."""
+        return ["UBOUND", str(limit.permits), "EX", str(limit.seconds), "ENX"]
+
     def request(self):
-        limit = self.limit
-        return encode_command("INCREX", KEY, "UBOUND", limit.permits, "EX", limit.seconds, "ENX")
+        return encode_command("INCREX", KEY, *self.arguments(self.limit))
+
+
+class IncrexWithWait(Increx):
+    """A primary and two replicas. As with our three replicas, a grant waits for a second copy."""
+
+    name = "Redis, INCREX and WAIT 1"
+    durability = "yes: on the primary and one of two replicas, but a failover may promote the other"
+    protocol = "resp-wait"
+    transport = "RESP, plain TCP; one `WAIT` for each pipeline of checks"
+
+    def start(self):
+        self.spawn_redis(self.port, "--repl-diskless-sync-delay", 0)
+        self.wait_until(self.ping)
+        for port in free_ports(2):
+            self.spawn_redis(port, "--replicaof", HOST, self.port)
+        self.wait_until(self.both_replicas_acknowledge)
+
+    def both_replicas_acknowledge(self):
+        connection = RespConnection(self.port)
+        connection.call(encode_command("INCR", "probe"))
+        return connection.call(encode_command("WAIT", 2, 1000)) == "2"
 
 
 class RedisScript(Redis):
@@ -253,15 +306,18 @@ class Gubernator(TcpSystem):
 
     def start(self):
         grpc_address = f"{HOST}:{self.second_port}"
+        gossip_address = f"{HOST}:{free_ports(1)[0]}"
         settings = {
             "GUBER_HTTP_ADDRESS": f"{HOST}:{self.port}",
             "GUBER_GRPC_ADDRESS": grpc_address,
             "GUBER_ADVERTISE_ADDRESS": grpc_address,
-            "GUBER_MEMBERLIST_ADDRESS": f"{HOST}:{free_ports(1)[0]}",
+            # Even a single node must discover itself, or it has no peer to own the keys.
+            "GUBER_MEMBERLIST_ADDRESS": gossip_address,
+            "GUBER_MEMBERLIST_BIND_ADDRESS": gossip_address,
+            "GUBER_MEMBERLIST_KNOWN_NODES": gossip_address,
             "GUBER_CACHE_SIZE": "200000",
             "GUBER_LOG_LEVEL": "error",
         }
-        settings["GUBER_MEMBERLIST_KNOWN_NODES"] = settings["GUBER_MEMBERLIST_ADDRESS"]
         self.spawn(self.programs["gubernator"], env=settings)
         self.wait_until(lambda: self.connect(hits=0)())
 

@@ -3,9 +3,16 @@
 from statistics import median
 
 from harness import format_summary
-from workloads import WORKLOADS
+from workloads import SUITES
 
-UNITS = {"throughput": "checks/s", "latency": "µs", "accuracy": "% of the limit", "failover": "ms"}
+UNITS = {
+    "throughput": "checks/s",
+    "latency": "µs",
+    "client-cpu": "ns of client CPU",
+    "accuracy": "% of the limit",
+    "failover": "ms",
+}
+RATIO_NAMES = {"throughput": "Throughput", "latency": "Median latency", "client-cpu": "Client CPU"}
 
 
 def main_value(kind, report):
@@ -16,6 +23,8 @@ def main_value(kind, report):
         return report["checks_per_second"]
     if kind == "latency":
         return report["latency_us"]["p50"]
+    if kind == "client-cpu":
+        return report["client_cpu_ns"]
     return 100 * report["admitted"] / report["limit"]
 
 
@@ -52,13 +61,20 @@ def cells(kind, reports):
             "worst round, of the limit": f"{worst:.1f} %",
         }
     row = {"checks/s": summary(lambda r: r["checks_per_second"])}
+    granted = f"{100 * total('allowed') / total('checks'):.0f} %"
+    if kind == "client-cpu":
+        return row | {
+            "client CPU per check, ns": summary(lambda r: r["client_cpu_ns"]),
+            "server CPU per check, ns": summary(lambda r: r["server_cpu_ns"]),
+            "granted": granted,
+        }
     if kind == "latency":
         row["p50, µs"] = summary(lambda r: r["latency_us"]["p50"])
         row["p99, µs"] = summary(lambda r: r["latency_us"]["p99"])
     return row | {
         "server CPU per check, ns": summary(lambda r: r["server_cpu_ns"]),
         "client CPU, ns": f"{median(r['client_cpu_ns'] for r in reports):,.0f}",
-        "granted": f"{100 * total('allowed') / total('checks'):.0f} %",
+        "granted": granted,
         "failed or not sent": f"{total('errors') + total('not_sent'):,}",
     }
 
@@ -68,23 +84,20 @@ def table(rows):
     return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
 
 
-def ratio(workload, by_system):
-    """Compares three replicas with one, or else the first system with INCREX."""
-    if workload.name == "replicas":
-        baseline, subject = by_system
-    else:
-        baseline = "Redis, INCREX"
-        subject = next(iter(by_system))
-    ratios = [
-        main_value(workload.kind, ours) / main_value(workload.kind, theirs)
-        for ours, theirs in zip(by_system[subject], by_system.get(baseline, []))
-        if len(successes([ours, theirs])) == 2
-    ]
-    if not ratios or workload.kind == "accuracy":
-        return []
-    value = "Throughput" if workload.kind == "throughput" else "Median latency"
-    summary = format_summary(ratios, ".2f")
-    return [f"{value} of *{subject}* divided by that of *{baseline}*, round by round: {summary}."]
+def comparisons(workload, by_system):
+    """Yields a sentence for each of the workload's pairs that was measured."""
+    for subject, baseline in workload.pairs:
+        rounds = zip(by_system.get(subject.name, []), by_system.get(baseline.name, []))
+        ratios = [
+            main_value(workload.kind, ours) / main_value(workload.kind, theirs)
+            for ours, theirs in rounds
+            if len(successes([ours, theirs])) == 2
+        ]
+        if ratios:
+            yield (
+                f"{RATIO_NAMES[workload.kind]} of *{subject.name}* divided by that of "
+                f"*{baseline.name}*, round by round: {format_summary(ratios, '.2f')}."
+            )
 
 
 def section(workload, by_system):
@@ -97,22 +110,24 @@ def section(workload, by_system):
             count = f"{len(reasons)} of {len(reports)} rounds"
             failures.append(f"**Failed** in {count}: {name}: `{reasons[0]}`")
     blocks = [f"## {workload.title}", *([table(rows)] if rows else [])]
-    return blocks + ratio(workload, by_system) + failures
+    return [*blocks, *comparisons(workload, by_system), *failures]
 
 
 def render(results):
-    workloads = [workload for workload in WORKLOADS if workload.name in results["workloads"]]
+    suite = SUITES[results["suite"]]
+    workloads = [workload for workload in suite.workloads if workload.name in results["workloads"]]
     blocks = [
-        "# Benchmark results",
-        f"Written by `tools/bench` on {results['date']}. See the "
+        f"# {suite.title}",
+        f"Written by `tools/bench {results['suite']}` on {results['date']}. See the "
         "[method](../../src/docs/reference/benchmarks.md).",
         f"- Machine: {results['machine']}, shared by the servers and the load generator.\n"
         f"- Versions: {describe_versions(results)}.\n"
         f"- Rounds: {results['rounds']}, of {results['seconds']:g} s per measurement. "
         "Cells show the median and the range."
         + "".join(f"\n- **Not measured: {n}** ({why})." for n, why in results["missing"].items()),
-        "![Throughput, latency and accuracy](chart.svg)",
     ]
+    if suite.has_chart:
+        blocks.append("![Throughput, latency and accuracy](chart.svg)")
     for workload in workloads:
         blocks += section(workload, results["workloads"][workload.name])
     systems = {s.name: s for w in workloads for s in w.systems if s.program in results["versions"]}
@@ -125,10 +140,11 @@ def render(results):
         }
         for system in sorted(systems.values(), key=lambda s: (s.program != "ratelimitd", s.name))
     ]
-    blocks += [
-        "## The systems",
-        "The accuracy tables apply our definition of a limit. A system that admits more at a "
-        "window's edge may well be keeping to its own.",
-        table(descriptions),
-    ]
+    blocks.append("## The systems")
+    if any(workload.kind == "accuracy" for workload in workloads):
+        blocks.append(
+            "The accuracy tables apply our definition of a limit. A system that admits more at a "
+            "window's edge may well be keeping to its own."
+        )
+    blocks.append(table(descriptions))
     return "\n\n".join(blocks) + "\n"

@@ -1,14 +1,15 @@
 """What is measured, and on which systems."""
 
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import accuracy
 import failover
+import sdks
 from systems import (
-    Gubernator, Increx, Leases, Limit, Load, LuaCounter, LuaLog, OneReplica, Quic, RedisPort,
-    ThreeReplicas, ThrottleCrab,
+    Gubernator, Increx, IncrexWithWait, Leases, Limit, Load, LuaCounter, LuaLog, OneReplica, Quic,
+    RedisPort, ReplicatedRedisPort, ThreeReplicas, ThrottleCrab,
 )  # fmt: skip
 
 
@@ -16,14 +17,16 @@ from systems import (
 class LoadWorkload:
     name: str
     title: str
-    # "throughput" or "latency"
+    # "throughput", "latency" or "client-cpu"
     kind: str
     load: Load
     systems: list
+    # The results divide the first system of each pair by the second.
+    pairs: Sequence = ((Quic, Increx), (RedisPort, Increx))
 
     def measure(self, system, programs, seconds):
         with system(programs, self.load.limit) as server:
-            server.generate(self.load, seconds / 4)  # Warm up.
+            server.warm_up(self.load, seconds)
             return server.generate(self.load, seconds)
 
 
@@ -34,6 +37,7 @@ class AccuracyWorkload:
     limit: Limit
     scenario: Callable
     kind = "accuracy"
+    pairs = ()
     systems = [RedisPort, Increx, LuaCounter, LuaLog, ThrottleCrab, Gubernator]
 
     def measure(self, system, programs, _seconds):
@@ -47,7 +51,8 @@ class FailoverWorkload:
     title: str
     fault: signal.Signals
     kind = "failover"
-    systems = [ThreeReplicas]
+    pairs = ()
+    systems = [ReplicatedRedisPort]
 
     def measure(self, system, programs, _seconds):
         with system(programs, Limit(1_000_000, 60)) as cluster:
@@ -56,8 +61,10 @@ class FailoverWorkload:
 
 SINGLE_NODES = [Quic, RedisPort, Increx, ThrottleCrab, Gubernator]
 WITH_LUA = [Quic, RedisPort, Increx, LuaCounter, ThrottleCrab, Gubernator]
+REPLICATED = [ThreeReplicas, ReplicatedRedisPort, IncrexWithWait]
+REPLICATED_PAIRS = [(ThreeReplicas, IncrexWithWait), (ReplicatedRedisPort, IncrexWithWait)]
 
-WORKLOADS = [
+SINGLE_NODE_WORKLOADS = [
     LoadWorkload(
         "many-connections", "50 connections, 16 in flight each", "throughput",
         Load(50, 800), WITH_LUA,
@@ -69,11 +76,7 @@ WORKLOADS = [
     LoadWorkload(
         "hot-key", "One hot key, 800 in flight", "throughput",
         Load(1, 800, keys=1, limit=Limit(1_000_000_000, 60)),
-        [Leases, Quic, Increx, ThrottleCrab, Gubernator],
-    ),
-    LoadWorkload(
-        "replicas", "Three nodes on one machine, 17 clients, 800 in flight", "throughput",
-        Load(17, 800), [OneReplica, ThreeReplicas],
+        [Leases, Quic, Increx, ThrottleCrab, Gubernator], [(Leases, Increx)],
     ),
     LoadWorkload("one-at-a-time", "One check at a time", "latency", Load(1, 1), WITH_LUA),
     LoadWorkload(
@@ -91,6 +94,53 @@ WORKLOADS = [
     AccuracyWorkload(
         "crash", "kill -9 and restart, limit 1,000 per hour", accuracy.CRASH_LIMIT, accuracy.crash
     ),
+]  # fmt: skip
+
+REPLICA_WORKLOADS = [
+    LoadWorkload(
+        "replicas-pipelined", "18 clients, 48 in flight each", "throughput",
+        Load(18, 18 * 48),
+        [*REPLICATED, OneReplica], [*REPLICATED_PAIRS, (ThreeReplicas, OneReplica)],
+    ),
+    LoadWorkload(
+        "replicas-unpipelined", "48 clients, one in flight each", "throughput",
+        Load(48, 48), REPLICATED, REPLICATED_PAIRS,
+    ),
+    LoadWorkload(
+        "replicas-one-at-a-time", "One replicated check at a time", "latency",
+        Load(1, 1), REPLICATED, REPLICATED_PAIRS,
+    ),
     FailoverWorkload("failover-kill", "kill -9 of one of three nodes", signal.SIGKILL),
     FailoverWorkload("failover-pause", "SIGSTOP of one of three nodes", signal.SIGSTOP),
 ]  # fmt: skip
+
+SDK_WORKLOADS = [
+    LoadWorkload(
+        "sdks-one-at-a-time", "One caller", "client-cpu",
+        Load(1, 1), sdks.SYSTEMS, sdks.PAIRS,
+    ),
+    LoadWorkload(
+        "sdks-concurrent", "50 callers that share a client", "client-cpu",
+        Load(1, 50), sdks.SYSTEMS, sdks.PAIRS,
+    ),
+]  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Suite:
+    """Workloads that are run together, and share a page of results."""
+
+    title: str
+    page: str
+    workloads: list
+    # The default length of a measurement.
+    seconds: float = 2
+    has_chart: bool = False
+
+
+SUITES = {
+    "single": Suite("One node, one replica", "README.md", SINGLE_NODE_WORKLOADS, has_chart=True),
+    # A QUIC client connects to every node, and those handshakes would distort a shorter run.
+    "replicas": Suite("Three nodes on one machine", "replicas.md", REPLICA_WORKLOADS, seconds=4),
+    "sdks": Suite("The SDKs, with one node and one replica", "sdks.md", SDK_WORKLOADS),
+}

@@ -1,67 +1,124 @@
-"""Measures client CPU per check, beside redis-py running a Lua limiter.
+"""Generates load for `tools/bench sdks`, through this SDK or through redis-py.
 
-Usage: benchmark.py NODE_URL REDIS_URL. The node needs the policies in tests/sdk/limits.toml.
+benches/compare/sdks.py describes the argument and the output.
 """
 
 import asyncio
+import json
+import random
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
 
 import redis
 import redis.asyncio
 
 from distributed_rate_limiter import AsyncClient, Client
 
-CHECKS = 4000
-SCRIPT = """
-local count = redis.call('INCR', KEYS[1])
-if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
-return {count, redis.call('PTTL', KEYS[1])}
-"""
+
+@dataclass(frozen=True)
+class Options:
+    client: str
+    url: str
+    in_flight: int
+    keys: int
+    run_seconds: list[float]
+    increx_arguments: list[str]
 
 
-def report(name: str, in_flight: int, started: float) -> None:
-    micros = (time.process_time() - started) / CHECKS * 1e6
-    print(f"{name:14} {in_flight:3} in flight {micros:5.0f} µs per check")
+class Run:
+    def __init__(self, key_count: int, seconds: float) -> None:
+        self.key_count = key_count
+        self.started = time.monotonic()
+        self.deadline = self.started + seconds
+        self.cpu_before = time.process_time()
+
+    def random_keys(self) -> Iterator[str]:
+        while time.monotonic() < self.deadline:
+            yield f"key-{random.randrange(self.key_count)}"
+
+    def report(self, outcomes_by_caller: list[list[bool]]) -> None:
+        report = {
+            "checks": sum(len(outcomes) for outcomes in outcomes_by_caller),
+            "allowed": sum(sum(outcomes) for outcomes in outcomes_by_caller),
+            "seconds": time.monotonic() - self.started,
+            "cpu_seconds": time.process_time() - self.cpu_before,
+        }
+        print(json.dumps(report))
 
 
-def measure(name: str, check: Callable[[str], object]) -> None:
-    def work(count: int) -> None:
-        for index in range(count):
-            check(f"key-{index}")
+def run_threads(options: Options, check: Callable[[str], bool]) -> None:
+    def caller(run: Run) -> list[bool]:
+        return [check(key) for key in run.random_keys()]
 
-    for in_flight in (1, 100):
-        with ThreadPoolExecutor(in_flight) as pool:
-            list(pool.map(work, [5] * in_flight))
-            started = time.process_time()
-            list(pool.map(work, [CHECKS // in_flight] * in_flight))
-            report(name, in_flight, started)
+    with ThreadPoolExecutor(options.in_flight) as pool:
+        for seconds in options.run_seconds:
+            run = Run(options.keys, seconds)
+            run.report(list(pool.map(caller, [run] * options.in_flight)))
 
 
-async def measure_async(name: str, check: Callable[[str], Awaitable[object]]) -> None:
-    async def work(count: int) -> None:
-        for index in range(count):
-            await check(f"key-{index}")
+async def run_tasks(options: Options, check: Callable[[str], Awaitable[bool]]) -> None:
+    async def caller(run: Run) -> list[bool]:
+        return [await check(key) for key in run.random_keys()]
 
-    for in_flight in (1, 100):
-        await asyncio.gather(*(work(5) for _ in range(in_flight)))
-        started = time.process_time()
-        await asyncio.gather(*(work(CHECKS // in_flight) for _ in range(in_flight)))
-        report(name, in_flight, started)
+    for seconds in options.run_seconds:
+        run = Run(options.keys, seconds)
+        run.report(await asyncio.gather(*(caller(run) for _ in range(options.in_flight))))
 
 
-async def main(node_url: str, redis_url: str) -> None:
-    with Client(node_url) as client, redis.Redis.from_url(redis_url) as store:
-        script = store.register_script(SCRIPT)
-        measure("Client", lambda key: client.check("load", key))
-        measure("redis", lambda key: script([key], [60_000]))
-    async with AsyncClient(node_url) as limiter, redis.asyncio.Redis.from_url(redis_url) as pool:
-        async_script = pool.register_script(SCRIPT)
-        await measure_async("AsyncClient", lambda key: limiter.check("load", key))
-        await measure_async("redis.asyncio", lambda key: async_script([key], [60_000]))
+def measure_sdk(options: Options) -> None:
+    with Client(options.url) as client:
+        run_threads(options, lambda key: client.check("load", key).allowed)
+
+
+async def measure_async_sdk(options: Options) -> None:
+    async def check(key: str) -> bool:
+        decision = await client.check("load", key)
+        return decision.allowed
+
+    async with AsyncClient(options.url) as client:
+        await run_tasks(options, check)
+
+
+def measure_redis(options: Options) -> None:
+    client: Any = redis.Redis.from_url(options.url)
+
+    def check(key: str) -> bool:
+        _, increment = client.execute_command("INCREX", key, *options.increx_arguments)
+        return bool(increment)
+
+    with client:
+        run_threads(options, check)
+
+
+async def measure_async_redis(options: Options) -> None:
+    client: Any = redis.asyncio.Redis.from_url(options.url)
+
+    async def check(key: str) -> bool:
+        _, increment = await client.execute_command("INCREX", key, *options.increx_arguments)
+        return bool(increment)
+
+    async with client:
+        await run_tasks(options, check)
+
+
+def main() -> None:
+    options = Options(**json.loads(sys.argv[1]))
+    match options.client:
+        case "sdk":
+            measure_sdk(options)
+        case "async-sdk":
+            asyncio.run(measure_async_sdk(options))
+        case "redis":
+            measure_redis(options)
+        case "async-redis":
+            asyncio.run(measure_async_redis(options))
+        case unknown:
+            sys.exit(f"unknown client {unknown!r}")
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    main()

@@ -1,15 +1,14 @@
-// Command bench measures the client's CPU time per check, beside go-redis running a Lua limiter.
-// It starts its own node and redis-server.
-//
-//	RATELIMIT_BIN_DIR=$PWD/../../../../target/release go run .
+// Command bench generates load for `tools/bench sdks`, through this SDK or through go-redis.
+// benches/compare/sdks.py describes the argument and the output.
 package main
 
 import (
 	"context"
-	"flag"
-	"fmt"
+	"encoding/json"
 	"log"
-	"os/exec"
+	"math/rand/v2"
+	"os"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -18,86 +17,106 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"distributed-rate-limiter/ratelimit"
-	"distributed-rate-limiter/ratelimit/internal/testcluster"
 )
 
-var fixedWindow = redis.NewScript(`
-local used = redis.call("INCR", KEYS[1])
-if used == 1 then redis.call("PEXPIRE", KEYS[1], ARGV[2]) end
-return {used <= tonumber(ARGV[1]) and 1 or 0, ARGV[1] - used, redis.call("PTTL", KEYS[1])}`)
+type options struct {
+	Client          string    `json:"client"`
+	URL             string    `json:"url"`
+	InFlight        int       `json:"in_flight"`
+	Keys            int       `json:"keys"`
+	RunSeconds      []float64 `json:"run_seconds"`
+	IncrexArguments []any     `json:"increx_arguments"`
+}
 
-var (
-	duration  = flag.Duration("duration", 2*time.Second, "length of each measurement")
-	redisPort = flag.String("redis-port", "16399", "a free port for redis-server")
-)
+type report struct {
+	Checks     int64   `json:"checks"`
+	Allowed    int64   `json:"allowed"`
+	Seconds    float64 `json:"seconds"`
+	CPUSeconds float64 `json:"cpu_seconds"`
+}
+
+// A checkFunc sends one check, and reports whether it was granted.
+type checkFunc func(key string) bool
 
 func main() {
-	flag.Parse()
-	if err := run(context.Background()); err != nil {
-		log.Fatal(err)
+	if len(os.Args) != 2 {
+		log.Fatal("expected one argument; run this program through `tools/bench sdks`")
+	}
+	var opts options
+	exitOnError(json.Unmarshal([]byte(os.Args[1]), &opts))
+
+	connect := connectSDK
+	if opts.Client == "redis" {
+		connect = connectRedis
+	}
+	check := connect(opts)
+
+	output := json.NewEncoder(os.Stdout)
+	for _, seconds := range opts.RunSeconds {
+		exitOnError(output.Encode(measure(opts, check, seconds)))
 	}
 }
 
-func run(ctx context.Context) error {
-	server := exec.Command("redis-server", "--bind", "127.0.0.1", "--port", *redisPort, "--save", "")
-	if err := server.Start(); err != nil {
-		return err
-	}
-	defer server.Process.Kill()
-	cluster, err := testcluster.Start()
-	if err != nil {
-		return err
-	}
-	defer cluster.Stop()
-	limiter, err := ratelimit.New(cluster.Endpoints)
-	if err != nil {
-		return err
-	}
-	rdb := redis.NewClient(&redis.Options{Addr: "127.0.0.1:" + *redisPort})
+func connectSDK(opts options) checkFunc {
+	client, err := ratelimit.New([]string{opts.URL})
+	exitOnError(err)
 
-	for _, inFlight := range []int{1, 100} {
-		if err := measure("ratelimit", inFlight, func(key string) error {
-			_, err := limiter.Check(ctx, "load", key)
-			return err
-		}); err != nil {
-			return err
-		}
-		if err := measure("go-redis", inFlight, func(key string) error {
-			return fixedWindow.Run(ctx, rdb, []string{key}, 1_000_000_000, 60_000).Err()
-		}); err != nil {
-			return err
-		}
+	return func(key string) bool {
+		decision, err := client.Check(context.Background(), "load", key)
+		exitOnError(err)
+		return decision.Allowed
 	}
-	return nil
 }
 
-func measure(name string, inFlight int, check func(key string) error) error {
+func connectRedis(opts options) checkFunc {
+	config, err := redis.ParseURL(opts.URL)
+	exitOnError(err)
+	client := redis.NewClient(config)
+
+	return func(key string) bool {
+		command := append([]any{"INCREX", key}, opts.IncrexArguments...)
+		reply, err := client.Do(context.Background(), command...).Int64Slice()
+		exitOnError(err)
+		increment := reply[1]
+		return increment == 1
+	}
+}
+
+func measure(opts options, check checkFunc, seconds float64) report {
 	var checks atomic.Int64
-	var wg sync.WaitGroup
-	errs := make(chan error, inFlight)
-	start, end := cpuTime(), time.Now().Add(*duration)
-	for i := range inFlight {
-		wg.Go(func() {
-			for key := fmt.Sprint("user-", i); time.Now().Before(end); checks.Add(1) {
-				if err := check(key); err != nil {
-					errs <- err
-					return
+	var allowed atomic.Int64
+	var callers sync.WaitGroup
+	started := time.Now()
+	cpuBefore := cpuTime()
+
+	for range opts.InFlight {
+		callers.Go(func() {
+			for time.Since(started).Seconds() < seconds {
+				if check("key-" + strconv.Itoa(rand.IntN(opts.Keys))) {
+					allowed.Add(1)
 				}
+				checks.Add(1)
 			}
 		})
 	}
-	wg.Wait()
-	if len(errs) > 0 {
-		return <-errs
+	callers.Wait()
+
+	return report{
+		Checks:     checks.Load(),
+		Allowed:    allowed.Load(),
+		Seconds:    time.Since(started).Seconds(),
+		CPUSeconds: (cpuTime() - cpuBefore).Seconds(),
 	}
-	n := float64(checks.Load())
-	fmt.Printf("%-9s %3d in flight: %6.1f µs of CPU per check, %7.0f checks/s\n",
-		name, inFlight, float64((cpuTime()-start).Microseconds())/n, n/duration.Seconds())
-	return nil
 }
 
 func cpuTime() time.Duration {
 	var usage syscall.Rusage
-	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &usage)
+	exitOnError(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
+}
+
+func exitOnError(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
 }

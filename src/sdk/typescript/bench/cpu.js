@@ -1,44 +1,53 @@
-// Measures the client's CPU time per check, beside ioredis running a Lua limiter:
-//
-//     node bench/cpu.js ENDPOINT REDIS_URL
-//
-// The node needs the policy `load`, as in tests/sdk/limits.toml.
+// Generates load for `tools/bench sdks`, through this SDK or through ioredis.
+// benches/compare/sdks.py describes the argument and the output.
 
 import { Client } from "distributed-rate-limiter";
 import { Redis } from "ioredis";
 
-const [endpoint, redisUrl] = process.argv.slice(2);
-const limiter = new Client({ endpoints: [endpoint] });
-const fetchLimiter = new Client({ endpoints: [endpoint], fetch });
-const redis = new Redis(redisUrl);
-redis.defineCommand("limit", {
-  numberOfKeys: 1,
-  lua: `local count = redis.call("INCR", KEYS[1])
-        if count == 1 then redis.call("PEXPIRE", KEYS[1], ARGV[1]) end
-        return {count, redis.call("PTTL", KEYS[1])}`,
-});
+const options = JSON.parse(process.argv[2]);
 
-async function microsecondsPerCheck(check, inFlight) {
-  const deadline = performance.now() + 3000;
-  const start = process.cpuUsage();
-  let count = 0;
+async function measure(check, seconds) {
+  const started = performance.now();
+  const deadline = started + seconds * 1000;
+  const cpuBefore = process.cpuUsage();
+  let checks = 0;
+  let allowed = 0;
+
   const caller = async () => {
-    while (performance.now() < deadline) await check(`key-${count++ % 1000}`);
+    while (performance.now() < deadline) {
+      const key = `key-${Math.floor(Math.random() * options.keys)}`;
+      if (await check(key)) allowed++;
+      checks++;
+    }
   };
-  await Promise.all(Array.from({ length: inFlight }, caller));
-  const { user, system } = process.cpuUsage(start);
-  return (user + system) / count;
+  await Promise.all(Array.from({ length: options.in_flight }, caller));
+
+  const { user, system } = process.cpuUsage(cpuBefore);
+  return {
+    checks,
+    allowed,
+    seconds: (performance.now() - started) / 1000,
+    cpu_seconds: (user + system) / 1e6,
+  };
 }
 
-for (const [name, check] of Object.entries({
-  "node:http": (key) => limiter.check("load", key),
-  fetch: (key) => fetchLimiter.check("load", key),
-  ioredis: (key) => redis.limit(key, 60_000),
-})) {
-  for (const inFlight of [1, 100]) {
-    await microsecondsPerCheck(check, inFlight); // Warms up the compiler.
-    const cost = await microsecondsPerCheck(check, inFlight);
-    console.log(`${name}, ${inFlight} in flight: ${cost.toFixed(1)} µs per check`);
+async function run(check) {
+  for (const seconds of options.run_seconds) {
+    console.log(JSON.stringify(await measure(check, seconds)));
   }
 }
-redis.disconnect();
+
+if (options.client === "redis") {
+  const redis = new Redis(options.url);
+  await run(async (key) => {
+    const [, increment] = await redis.call("INCREX", key, ...options.increx_arguments);
+    return increment === 1;
+  });
+  redis.disconnect();
+} else {
+  const client = new Client({ endpoints: [options.url] });
+  await run(async (key) => {
+    const decision = await client.check("load", key);
+    return decision.allowed;
+  });
+}
