@@ -37,7 +37,7 @@ impl ParsedPolicies {
         let set = PolicyFile::parse(name, text)?.value;
         Ok(Self {
             text: text.into(),
-            // In the roster, 0 means "unknown".
+            // In status reports, 0 means "unknown".
             hash: xxh3_64(render_policies(&set).as_bytes()).max(1),
             set: Arc::new(set),
         })

@@ -40,7 +40,11 @@ impl CatalogExchange {
 
     /// The frame that tells peers which copy this node has.
     pub(super) fn announcement(&self) -> PeerFrame {
-        PeerFrame::Catalog(self.catalog.current().revision())
+        let current = self.catalog.current();
+        PeerFrame::Catalog {
+            revision: current.revision(),
+            policy_hash: current.policy_hash(),
+        }
     }
 
     /// Starts to fetch the copy that `peer` has announced, if it is newer.

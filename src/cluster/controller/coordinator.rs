@@ -77,6 +77,7 @@ impl Coordinator {
         self.network.set_seeds(seeds);
         self.handle.catalog.connect(self.network.snapshot_client());
 
+        self.record_local_policies();
         self.publish_local_entry().await;
         self.step_consensus(ConsensusEvent::Start).await;
         self.publish_view(None);
@@ -194,6 +195,16 @@ impl Coordinator {
         });
     }
 
+    /// Records which policies `node` enforces, for status reports.
+    pub(super) fn record_policies(&mut self, node: NodeId, hash: u64) {
+        self.view_changed |= self.members.set_policy_hash(node, hash);
+    }
+
+    pub(super) fn record_local_policies(&mut self) {
+        let hash = self.handle.catalog.current().policy_hash();
+        self.record_policies(self.members.local_node(), hash);
+    }
+
     /// Updates what a connecting node is told about setting its data directory aside.
     pub(super) fn refresh_welcome(&mut self) {
         self.can_spare_a_node = quorums::can_spare_a_node(self.consensus(), &self.members);
@@ -307,8 +318,7 @@ impl Coordinator {
 
     /// Refreshes this node's roster entry, and broadcasts it if it has changed.
     pub(super) async fn publish_local_entry(&mut self) {
-        let policy_hash = self.handle.catalog.current().policy_hash();
-        match self.members.publish_local(policy_hash) {
+        match self.members.publish_local() {
             Ok(true) => self.on_entry_changed(self.members.local_node()).await,
             Ok(false) => {}
             Err(error @ RosterError::Removed { .. }) => self.on_removed(&error.to_string()).await,

@@ -37,6 +37,9 @@ pub(super) struct Members {
     /// When the latest connection opened, or else when the controller started.
     last_contact: MonoTime,
     down_since: BTreeMap<NodeId, MonoTime>,
+    /// The policies that each node has announced last. If they were in the roster, a change of
+    /// policies would make every node sync the roster once per member.
+    policy_hashes: BTreeMap<NodeId, u64>,
 }
 
 impl Members {
@@ -50,6 +53,7 @@ impl Members {
             was_admitted: false,
             last_contact: clock::mono_now(),
             down_since: BTreeMap::new(),
+            policy_hashes: BTreeMap::new(),
         }
     }
 
@@ -72,8 +76,7 @@ impl Members {
     }
 
     /// Updates this node's roster entry. Returns whether the roster changed.
-    pub(super) fn publish_local(&mut self, policy_hash: u64) -> Result<bool, RosterError> {
-        self.local.policy_hash = policy_hash;
+    pub(super) fn publish_local(&mut self) -> Result<bool, RosterError> {
         self.roster.publish(self.local.clone())
     }
 
@@ -222,6 +225,9 @@ impl Members {
 
     pub(super) fn on_disconnected(&mut self, peer: NodeId) {
         self.connected.remove(&peer);
+        if self.entry(peer).is_none() {
+            self.policy_hashes.remove(&peer);
+        }
     }
 
     pub(super) const fn connected(&self) -> &BTreeSet<NodeId> {
@@ -376,6 +382,11 @@ impl Members {
 
     // Admin view.
 
+    /// Returns whether the hash has changed.
+    pub(super) fn set_policy_hash(&mut self, node: NodeId, hash: u64) -> bool {
+        self.policy_hashes.insert(node, hash) != Some(hash)
+    }
+
     pub(super) fn ring_nodes(&self, network: &PeerNetwork) -> Vec<RingNode> {
         let round_trips: BTreeMap<NodeId, Duration> = network.round_trips().into_iter().collect();
         let nodes = self.roster.entries().map(|entry| {
@@ -387,7 +398,7 @@ impl Members {
                 state: self.node_state(entry),
                 boot_counter: entry.boot.0,
                 weight: entry.weight,
-                policies: entry.policy_hash,
+                policies: self.policy_hashes.get(&entry.node).copied().unwrap_or(0),
                 round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),
             }
         });

@@ -13,7 +13,7 @@
 //!
 //! ```text
 //! roster = format (1) count (2) entries, ordered by node id
-//! entry  = node (16) boot (8) revision (8) status (1) weight (4) policy_hash (8)
+//! entry  = node (16) boot (8) revision (8) status (1) weight (4)
 //!          address count (1) addresses (text each) certificate (text) zone (text)
 //! text   = length (2) UTF-8
 //! status = 0 active | 1 draining | 2 left | 3 removed | 4 stopping
@@ -78,8 +78,6 @@ pub(crate) struct RosterEntry {
     pub(crate) status: MemberStatus,
     /// The node's relative share of the slots, from 1 to [`MAX_WEIGHT`].
     pub(crate) weight: u32,
-    /// The hash of its active policy set.
-    pub(crate) policy_hash: u64,
     /// Its advertised addresses: 1 to [`MAX_ADDRESSES`].
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ADDRESSES>")]
     pub(crate) addresses: Vec<Address>,
@@ -382,7 +380,6 @@ fn write_entry(out: &mut Vec<u8>, entry: &RosterEntry) {
         MemberStatus::Stopping => 4,
     });
     out.extend(entry.weight.to_le_bytes());
-    out.extend(entry.policy_hash.to_le_bytes());
     out.push(u8::try_from(entry.addresses.len()).expect("at most MAX_ADDRESSES addresses"));
     for address in &entry.addresses {
         write_text(out, address.as_str());
@@ -411,7 +408,6 @@ fn read_entry(reader: &mut ByteReader<'_>) -> Option<RosterEntry> {
             _ => return None,
         },
         weight: reader.u32().ok()?,
-        policy_hash: reader.u64().ok()?,
         addresses: (0..reader.u8().ok()?)
             .map(|_| Address::new(read_text(reader)?))
             .collect::<Option<_>>()?,

@@ -283,7 +283,7 @@ impl Controller {
     }
 
     async fn on_catalog_changed(&mut self) {
-        self.coordinator.publish_local_entry().await;
+        self.coordinator.record_local_policies();
         self.coordinator.broadcast(&self.catalog.announcement());
         // The replica count may have changed, and a new node may take slots from now on.
         self.coordinator.update_placement().await;
@@ -354,7 +354,13 @@ impl Controller {
             PeerFrame::Consensus(message) => coordinator.on_consensus_message(from, message).await,
             PeerFrame::Roster(entries) => coordinator.on_roster_entries(from, entries).await,
             PeerFrame::RosterDigest(digest) => coordinator.on_roster_digest(from, digest),
-            PeerFrame::Catalog(revision) => self.catalog.on_announcement(from, revision),
+            PeerFrame::Catalog {
+                revision,
+                policy_hash,
+            } => {
+                coordinator.record_policies(from, policy_hash);
+                self.catalog.on_announcement(from, revision);
+            }
             PeerFrame::DiskHeadroom(bytes) => {
                 let gets_our_keys = coordinator.placement().replica_count() > 1
                     && holds_slots(coordinator.consensus(), from);
@@ -491,9 +497,8 @@ fn local_roster_entry(identity: &MemberId, options: &ClusterOptions<'_>) -> Rost
     RosterEntry {
         node: identity.node,
         boot: identity.boot,
-        // The revision and the policy hash are filled in when the entry is published.
+        // The revision is filled in when the entry is published.
         revision: 0,
-        policy_hash: 0,
         status: MemberStatus::Active,
         weight: options.config.weight.clamp(1, MAX_WEIGHT),
         addresses: vec![identity.address.clone()],

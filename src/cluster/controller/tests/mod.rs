@@ -36,7 +36,6 @@ pub(super) fn roster_entry(node: NodeId, status: MemberStatus) -> RosterEntry {
         revision: 1,
         status,
         weight: 1,
-        policy_hash: 0,
         addresses: vec![free_address()],
         certificate: String::new(),
         zone: String::new(),

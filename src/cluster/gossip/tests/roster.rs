@@ -15,7 +15,6 @@ fn entry(node: u128, boot: u64, revision: u64, status: MemberStatus) -> RosterEn
         revision,
         status,
         weight: 1,
-        policy_hash: 7,
         addresses: vec![Address::new("a.example:7400").unwrap()],
         certificate: "a".to_owned(),
         zone: String::new(),
@@ -62,13 +61,12 @@ fn any_entry() -> impl Strategy<Value = RosterEntry> {
         Just(MemberStatus::Removed)
     ];
     let hosts = prop::collection::vec(0..3_u8, 1..4);
-    let numbers = (1..4_u128, 0..3_u64, 0..3_u64, 1..=MAX_WEIGHT, any::<u64>());
+    let numbers = (1..4_u128, 0..3_u64, 0..3_u64, 1..=MAX_WEIGHT);
     (numbers, status, hosts, "[a-c]{0,2}", "[a-c\u{e4}]{0,2}").prop_map(
-        |((node, boot, revision, weight, policy_hash), status, hosts, certificate, zone)| {
+        |((node, boot, revision, weight), status, hosts, certificate, zone)| {
             let address = |n| Address::new(&format!("h{n}:1")).unwrap();
             RosterEntry {
                 weight,
-                policy_hash,
                 addresses: hosts.into_iter().map(address).collect(),
                 certificate,
                 zone,
@@ -121,7 +119,7 @@ fn encoding_matches_the_golden_vector() {
     let mut expected = vec![1, 1, 0];
     expected.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     expected.extend_from_slice(&[2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
-    expected.extend_from_slice(&[1, 4, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0]);
+    expected.extend_from_slice(&[1, 4, 0, 0, 0]);
     expected.extend_from_slice(b"\x01\x0e\x00a.example:7400\x01\x00a\x01\x00z");
     assert_eq!(bytes, expected);
     for len in 0..bytes.len() {

@@ -32,7 +32,11 @@ pub(crate) enum PeerFrame {
     /// A hash of the sender's roster. A receiver with a different hash replies with its roster.
     RosterDigest(u64),
     /// Identifies the sender's copy of the catalog. A receiver with an older one fetches it.
-    Catalog(Revision),
+    Catalog {
+        revision: Revision,
+        /// The hash of its policies, for status reports.
+        policy_hash: u64,
+    },
     /// The sender's clocks. It travels with the digests. The first one is answered at once.
     Clock(ClockReport),
     /// Generations that nodes have synced: all that the sender knows when it connects, and then its

@@ -82,7 +82,6 @@ fn entry(status: MemberStatus) -> RosterEntry {
         revision: 2,
         status,
         weight: 3,
-        policy_hash: 4,
         addresses: vec![Address::new("a:1").unwrap()],
         certificate: "c".to_owned(),
         zone: "z".to_owned(),
@@ -125,7 +124,7 @@ fn assert_golden(frame: &PeerFrame, golden: &str) {
 fn gossip_frames_match_golden_vectors() {
     assert_golden(
         &PeerFrame::Roster(STATUSES.map(entry).to_vec()),
-        "520000000105ac0201020003040103613a310163017aac0201020103040103613a310163017aac0201020203040103613a310163017aac0201020303040103613a310163017aac0201020403040103613a310163017a",
+        "4d0000000105ac02010200030103613a310163017aac02010201030103613a310163017aac02010202030103613a310163017aac02010203030103613a310163017aac02010204030103613a310163017a",
     );
     assert_golden(&PeerFrame::RosterDigest(300), "0300000002ac02");
     let generation = Generation {
@@ -139,7 +138,11 @@ fn gossip_frames_match_golden_vectors() {
         settings: 1,
         checksum: 300,
     };
-    assert_golden(&PeerFrame::Catalog(revision), "05000000030301ac02");
+    let catalog = PeerFrame::Catalog {
+        revision,
+        policy_hash: 4,
+    };
+    assert_golden(&catalog, "06000000030301ac0204");
     let report = ClockReport {
         boot_ms: 300,
         offset_ms: 2,
@@ -273,7 +276,6 @@ fn the_largest_roster_is_split_into_frames_that_fit() {
             revision: u64::MAX,
             status,
             weight: MAX_WEIGHT,
-            policy_hash: u64::MAX,
             addresses: (0..4).map(address).collect(),
             certificate: "c".repeat(64),
             zone: "z".repeat(64),

@@ -46,7 +46,6 @@ fn entry(node: u128, boot: u64, status: MemberStatus) -> RosterEntry {
         revision: 1,
         status,
         weight: 1,
-        policy_hash: 0,
         addresses: vec![Address::new("somewhere:7400").unwrap()],
         certificate: node_name(node),
         zone: String::new(),

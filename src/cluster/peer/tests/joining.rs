@@ -52,7 +52,6 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
         revision: 1,
         status: MemberStatus::Removed,
         weight: 1,
-        policy_hash: 0,
         addresses: vec![free_address()],
         certificate: String::new(),
         zone: String::new(),
