@@ -162,16 +162,16 @@ impl FailureDetector {
 }
 
 impl PreVote {
-    /// Asks the peers that have not been asked, including newly connected ones. Starts over when
+    /// Asks the voters that have not been asked, including newly connected ones. Starts over when
     /// the votes are too old.
     fn poll(&mut self, cx: &mut RoleContext, owner: NodeId) {
         if cx.now().since(self.sent_at) > cx.config().failure_timeout {
             self.sent_at = cx.now();
             self.votes.clear();
         }
-        for peer in cx.peers().clone() {
-            if peer != owner && !self.votes.contains_key(&peer) {
-                self.ask(cx, peer, owner);
+        for voter in voters(cx, owner) {
+            if !self.votes.contains_key(&voter) {
+                self.ask(cx, voter, owner);
             }
         }
     }
@@ -214,6 +214,17 @@ impl PreVote {
         }
         my_turn_at <= cx.now()
     }
+}
+
+/// The connected peers whose votes count: the other replicas of the slots that this node could take
+/// over from `owner`.
+fn voters(cx: &RoleContext, owner: NodeId) -> BTreeSet<NodeId> {
+    let mut voters = BTreeSet::new();
+    for (_, config) in monitored_slots(cx).filter(|(_, config)| config.owner == owner) {
+        voters.extend(config.replicas.as_slice());
+    }
+    voters.retain(|&node| node != owner && cx.is_connected(node));
+    voters
 }
 
 /// Failovers start in a tick, and must not wait for the regular one.
