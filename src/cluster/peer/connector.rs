@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use super::dial::{PeerDialer, keep_connected};
 use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, PeerEvent};
 use super::link::{Link, ReadFrameError, read_frame};
+use super::watchdog::{keep_eliciting_acks, wait_until_broken};
 use crate::gossip::identity::Address;
 
 /// Maximum queued frames per peer. A message about all slots takes about 40. A peer that is
@@ -151,8 +152,14 @@ impl ConnectorTask {
         if self.dials_control() {
             dialled.confirm().await;
             let admission = self.dialer.admission();
-            admission.await_confirmation(&mut dialled).await.ok()?;
-            return Some(dialled);
+            let connection = dialled.connection.clone();
+            let is_confirmed = tokio::select! {
+                biased;
+                result = admission.await_confirmation(&mut dialled) => result.is_ok(),
+                () = wait_until_broken(&connection) => false,
+                never = keep_eliciting_acks(&connection) => match never {},
+            };
+            return is_confirmed.then_some(dialled);
         }
 
         // That was only a probe. It prompts the peer to dial the control connection.
@@ -193,12 +200,17 @@ impl ConnectorTask {
             () = write_frames(&mut link.send, frames) => CloseCode::Done,
             () = self.wait_for_inbound() => CloseCode::Replaced,
             code = read_frames => code,
+            () = wait_until_broken(&link.connection) => CloseCode::Replaced,
         }
     }
 
     /// Drops datagrams while the event queue is full.
     async fn read_datagrams(&self, connection: &Connection) {
         while let Ok(bytes) = connection.read_datagram().await {
+            // An empty one only asks for an acknowledgement.
+            if bytes.is_empty() {
+                continue;
+            }
             let from = self.node;
             let bytes = bytes.to_vec();
             let event = ConnectionEvent::Event(PeerEvent::Datagram { from, bytes });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
-use ratelimit_client::transport::endpoint::{client_endpoint_from, peer_config};
+use ratelimit_client::transport::endpoint::{client_endpoint_from, control_config, peer_config};
 use ratelimit_client::transport::tls::{Credentials, certificate_name};
 use ratelimit_client::transport::{Backoff, CloseCode, TransportError, tls_alert};
 use ratelimit_core::api::CertError;
@@ -110,6 +110,7 @@ pub(super) struct PeerHandshake {
 #[derive(Debug)]
 pub(super) struct Handshaker {
     config: ClientConfig,
+    control_config: ClientConfig,
     /// The local address to bind, or `None` for any.
     source_ip: Option<IpAddr>,
     /// One per address family, created on first use.
@@ -126,6 +127,7 @@ impl Handshaker {
     pub(super) fn new(credentials: &Credentials) -> Result<Self, CertError> {
         Ok(Self {
             config: peer_config(credentials)?,
+            control_config: control_config(credentials)?,
             source_ip: None,
             endpoints: Mutex::default(),
         })
@@ -176,8 +178,13 @@ impl Handshaker {
 
         let (host, _) = address.host_and_port();
         let endpoint = self.endpoint(to)?;
+        let config = if hello.kind == ConnectionKind::Control {
+            &self.control_config
+        } else {
+            &self.config
+        };
         let connecting = endpoint
-            .connect_with(self.config.clone(), to, host)
+            .connect_with(config.clone(), to, host)
             .map_err(|source| PeerDialError::Connect {
                 address: address.clone(),
                 source,

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | control frames and SWIM datagrams | one per pair of nodes ([`connector`]) | the controller |
 //! | [`snapshot`]s | one per transfer | the controller |
-//! | replication | one per owner and replica | a worker |
+//! | replication | one to each neighbour | a worker |
 //! | forwarded requests | one per worker and peer | that worker |
 //!
 //! [`PeerDialer`] dials the first three, and [`keep_connected`] redials the long-lived ones.
@@ -39,6 +39,7 @@ mod rejections;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
+mod watchdog;
 
 pub(crate) use dial::{PeerDialer, keep_connected};
 pub(crate) use event::PeerEvent;

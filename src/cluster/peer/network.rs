@@ -28,6 +28,7 @@ use super::listener::PeerListener;
 use super::local::LocalPeer;
 use super::rejections::{RejectionCounters, RejectionKind};
 use super::snapshot::SnapshotClient;
+use super::watchdog::elicit_ack;
 use crate::gossip::generations::Generations;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MAX_NODES, Roster};
@@ -332,6 +333,11 @@ impl PeerNetwork {
             Some(connected) if connected > peer.boot => return,
             Some(connected) if connected < peer.boot => self.stop_connector(node),
             Some(_) | None => {}
+        }
+
+        // The peer may be dialling because it has given up a connection that still looks open here.
+        if let Some(control) = self.connection(node) {
+            elicit_ack(&control.connection);
         }
 
         self.peer_mut(node).advertised_address = Some(peer.address);

@@ -23,6 +23,12 @@ pub fn peer_config(credentials: &Credentials) -> Result<ClientConfig, CertError>
     build_config(credentials, alpn, super::config::peer_transport())
 }
 
+/// Like [`peer_config`], but with a long idle timeout, for a control connection.
+pub fn control_config(credentials: &Credentials) -> Result<ClientConfig, CertError> {
+    let alpn = ratelimit_core::protocol::hello::ALPN_PEER;
+    build_config(credentials, alpn, super::config::control_transport())
+}
+
 fn build_config(
     credentials: &Credentials,
     alpn: &[u8],

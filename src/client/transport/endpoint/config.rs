@@ -8,8 +8,8 @@ use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 const IDLE_TIMEOUT_MS: u32 = 30_000;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Between nodes the timeout is shorter, so that hand-offs and gossip notice a lost connection well
-/// before the node can be declared down.
+/// Between nodes the timeout is shorter, so that transfers and replication notice a lost
+/// connection soon.
 const PEER_IDLE_TIMEOUT_MS: u32 = 5_000;
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
@@ -98,6 +98,16 @@ pub(super) fn peer_transport() -> TransportConfig {
         .send_window(u64::from(PEER_WINDOW_BYTES))
         .mtu_discovery_config(Some(mtu_discovery(MAX_PEER_MTU)))
         .keep_alive_interval(Some(PEER_KEEP_ALIVE));
+    config
+}
+
+/// The parameters for control connections. Every pair of nodes has one, and most are quiet, so they
+/// have a client's rare keep-alives.
+pub(super) fn control_transport() -> TransportConfig {
+    let mut config = peer_transport();
+    config
+        .max_idle_timeout(Some(VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
+        .keep_alive_interval(Some(KEEP_ALIVE));
     config
 }
 
