@@ -84,8 +84,8 @@ pub(crate) enum ConsensusEvent {
         /// Each slot with the ballot that the replica has promised.
         slots: Vec<(Slot, Epoch)>,
     },
-    /// A ping to `peer` was echoed or has timed out. Sent several times a second for each peer that
-    /// can be pinged.
+    /// A ping to `peer` was echoed or has timed out. Sent several times a second for each
+    /// neighbour that can be pinged.
     Heartbeat { peer: NodeId, is_responsive: bool },
     /// Part of the local data of these slots cannot be read (R5).
     Damaged { slots: SlotSet },

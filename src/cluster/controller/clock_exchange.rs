@@ -25,12 +25,6 @@ impl ClockExchange {
         }
     }
 
-    pub(super) fn send_to_all(&self, coordinator: &mut Coordinator) {
-        for peer in coordinator.members().connected().clone() {
-            self.send(peer, coordinator);
-        }
-    }
-
     pub(super) fn on_report(
         &self,
         from: NodeId,

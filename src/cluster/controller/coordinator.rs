@@ -4,6 +4,7 @@
 //! addresses, then the targets are recomputed, and then consensus gets those. Every change of the
 //! roster goes through [`Coordinator`], so that no caller can skip a step.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -17,11 +18,11 @@ use super::handle::{ClusterHandle, ClusterView};
 use super::members::Members;
 use super::placement::{Placement, holds_slots};
 use super::startup::{REMOVED_KEY, ROSTER_KEY};
-use super::{disk_health, quorums, startup, status};
+use super::{disk_health, neighbours, quorums, startup, status};
 use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MemberStatus, RosterEntry, RosterError};
-use crate::gossip::swim::SwimEvent;
+use crate::gossip::swim::{Liveness, SwimEvent};
 use crate::peer::PeerNetwork;
 use crate::peer::frame::PeerFrame;
 use crate::replication::Replicator;
@@ -37,6 +38,10 @@ pub(super) struct Coordinator {
     driver: ConsensusDriver,
     members: Members,
     placement: Placement,
+    /// Each of these has a replication stream while it is connected.
+    neighbours: BTreeSet<NodeId>,
+    /// Whether an input of [`neighbours::find`] has changed.
+    neighbours_outdated: bool,
     /// Set once the cluster has rejected this node, which is final for this incarnation.
     removal_reason: Option<String>,
     /// Whether the published [`ClusterView`] is out of date.
@@ -63,6 +68,8 @@ impl Coordinator {
             driver,
             members,
             placement,
+            neighbours: BTreeSet::new(),
+            neighbours_outdated: true,
             removal_reason: None,
             view_changed: true,
             can_spare_a_node: None,
@@ -96,6 +103,10 @@ impl Coordinator {
 
     pub(super) const fn placement(&self) -> &Placement {
         &self.placement
+    }
+
+    pub(super) const fn neighbours(&self) -> &BTreeSet<NodeId> {
+        &self.neighbours
     }
 
     pub(super) const fn network(&self) -> &PeerNetwork {
@@ -174,7 +185,10 @@ impl Coordinator {
 
     /// Returns whether the view has to be published again.
     pub(super) fn take_view_changed(&mut self) -> bool {
-        self.view_changed |= self.driver.take_owners_changed();
+        if self.driver.take_owners_changed() {
+            self.view_changed = true;
+            self.neighbours_outdated = true;
+        }
         std::mem::take(&mut self.view_changed)
     }
 
@@ -228,11 +242,24 @@ impl Coordinator {
         self.members.broadcast(frame, &mut self.network);
     }
 
+    /// See [`neighbours::digest_recipients`].
+    pub(super) fn digest_recipients(&self, round: u64) -> Vec<NodeId> {
+        let is_suspect = |peer| {
+            self.members.liveness(peer) != Some(Liveness::Up)
+                || self.consensus().is_unresponsive(peer)
+        };
+        let connected = self.members.connected();
+        neighbours::digest_recipients(round, &self.neighbours, connected, is_suspect)
+    }
+
     /// Records a new connection and sends the roster on it. Consensus is not told yet.
     pub(super) fn on_connected(&mut self, member: MemberId) {
         let peer = member.node;
 
-        self.streams.connect(&member);
+        if self.neighbours.contains(&peer) {
+            self.streams.connect(&member);
+        }
+        self.neighbours_outdated = true;
         self.handle.forwarder.mark_reachable(peer);
         self.members.on_connected(peer);
         self.view_changed = true;
@@ -242,6 +269,7 @@ impl Coordinator {
 
     pub(super) async fn on_disconnected(&mut self, peer: NodeId) {
         self.streams.disconnect(peer);
+        self.neighbours_outdated = true;
         self.handle.catalog.set_peer_revision(peer, None);
         self.engine.wall_clock().on_disconnected(peer);
         self.engine.disk_space().set_peer_headroom(peer, None);
@@ -254,6 +282,16 @@ impl Coordinator {
 
         self.driver.on_disconnected(peer, &mut self.network).await;
         self.update_placement().await;
+    }
+
+    pub(super) async fn on_replication_event(&mut self, event: ConsensusEvent) {
+        // A former neighbour's last ping may have timed out, and no later one would correct that.
+        if let ConsensusEvent::Heartbeat { peer, .. } = &event
+            && !self.neighbours.contains(peer)
+        {
+            return;
+        }
+        self.step_consensus(event).await;
     }
 
     pub(super) async fn on_consensus_message(&mut self, from: NodeId, message: ConsensusMessage) {
@@ -335,6 +373,7 @@ impl Coordinator {
     /// Persists the roster, and then updates everything that depends on it.
     async fn on_roster_changed(&mut self) {
         self.view_changed = true;
+        self.neighbours_outdated = true;
         let peer_count = self.members.others().count();
         self.engine.set_peer_count(peer_count).ok();
         let roster = self.members.roster();
@@ -357,8 +396,41 @@ impl Coordinator {
         self.update_placement().await;
     }
 
-    /// Recomputes the slots' targets, and passes any change to consensus.
+    /// Recomputes the slots' targets, and the neighbours that follow from them.
     pub(super) async fn update_placement(&mut self) {
+        self.update_targets().await;
+        if std::mem::take(&mut self.neighbours_outdated) {
+            self.update_neighbours().await;
+        }
+    }
+
+    /// Opens replication streams to new neighbours, and closes those to former ones.
+    async fn update_neighbours(&mut self) {
+        let current = neighbours::find(&self.members, self.consensus(), self.placement.targets());
+        let changed = &current ^ &self.neighbours;
+        self.neighbours = current;
+
+        for peer in changed {
+            if !self.members.is_connected(peer) {
+                continue;
+            }
+            if !self.neighbours.contains(&peer) {
+                self.streams.disconnect(peer);
+            } else if let Some(member) = self.network.identity(peer) {
+                self.streams.connect(member);
+            }
+
+            // A peer must not count as silent for a time in which it is not pinged.
+            let fresh_start = ConsensusEvent::Heartbeat {
+                peer,
+                is_responsive: true,
+            };
+            self.step_consensus(fresh_start).await;
+        }
+    }
+
+    /// Passes any change of the targets to consensus.
+    async fn update_targets(&mut self) {
         let catalog = self.handle.catalog.current();
         self.placement.set_desired_replicas(catalog.replicas());
 
@@ -375,6 +447,7 @@ impl Coordinator {
             .update(&self.members, consensus, can_take_slots)
         {
             self.view_changed = true;
+            self.neighbours_outdated = true;
             for event in events {
                 self.step_consensus(event).await;
             }

@@ -13,6 +13,7 @@ use ratelimit_engine::storage::fail_stop::StorageFailed;
 use tokio::task::JoinHandle;
 
 use super::coordinator::Coordinator;
+use super::members::gossip_targets;
 use super::startup::GENERATIONS_KEY;
 use crate::gossip::generations::Generations;
 use crate::peer::frame::{MAX_GENERATIONS, PeerFrame};
@@ -58,7 +59,7 @@ impl GenerationWriter {
                 .lock()
                 .merge(local, synced);
             if is_new {
-                coordinator.broadcast(&PeerFrame::Generations(vec![(local, synced)]));
+                announce(synced, coordinator);
             }
         }
 
@@ -99,6 +100,20 @@ impl GenerationWriter {
         self.running = Some(spawn_blocking(write));
         self.stored = known;
         self.next_write = now.plus(WRITE_INTERVAL);
+    }
+}
+
+/// Sends this node's generation to its neighbours, which check it after a restart. A few other
+/// peers get it too, because the neighbours may be down then, and with one replica there are none.
+fn announce(generation: Generation, coordinator: &mut Coordinator) {
+    let members = coordinator.members();
+    let local = members.local_node();
+    let mut recipients = coordinator.neighbours().clone();
+    recipients.extend(gossip_targets(local, members.connected()));
+
+    let frame = PeerFrame::Generations(vec![(local, generation)]);
+    for peer in recipients {
+        coordinator.send(peer, &frame);
     }
 }
 

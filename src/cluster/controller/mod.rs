@@ -36,6 +36,7 @@ mod generation;
 mod handle;
 mod loss_alert;
 mod members;
+mod neighbours;
 mod operator;
 mod placement;
 mod quorums;

@@ -127,11 +127,13 @@ impl<'a> OperatorCommands<'a> {
         }
 
         // The connection to a killed node outlives it by a few seconds. SWIM alone is not enough
-        // either: packet loss can make it declare a live node down.
+        // either: packet loss can make it declare a live node down. And only a neighbour is pinged,
+        // so the silence of any other node means nothing.
         let now = clock::mono_now();
         let last_heard = self.coordinator.consensus().last_heard(node);
         let is_silent = last_heard.is_none_or(|at| now.since(at) >= MIN_SILENCE);
-        let is_dead = is_silent && members.liveness(node) == Some(Liveness::Down);
+        let is_pinged = self.coordinator.neighbours().contains(&node);
+        let is_dead = is_pinged && is_silent && members.liveness(node) == Some(Liveness::Down);
         if members.is_connected(node) && !is_dead {
             return Err(CommandError::StillConnected { node });
         }

@@ -7,24 +7,31 @@ use ratelimit_core::types::MonoTime;
 /// The interval of housekeeping, and the longest time between two ticks of the state machines.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often peers are sent digests of the roster and the catalog, and the time.
+/// How often neighbours are sent digests of the roster and the catalog, and the time.
 const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The deadlines of housekeeping and of the digests.
+/// A forwarding connection is idle if it carries no request from one sweep to the next.
+const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The deadlines of the periodic work.
 #[derive(Debug)]
 pub(super) struct Timers {
     next_housekeeping: MonoTime,
     next_digest: MonoTime,
+    digest_round: u64,
+    next_idle_sweep: MonoTime,
     /// Whether the controller's previous input was a tick.
     just_ticked: bool,
 }
 
 impl Timers {
-    /// Both timers are due at once.
+    /// All timers are due at once.
     pub(super) const fn new(now: MonoTime) -> Self {
         Self {
             next_housekeeping: now,
             next_digest: now,
+            digest_round: 0,
+            next_idle_sweep: now,
             just_ticked: false,
         }
     }
@@ -52,9 +59,18 @@ impl Timers {
         restart_if_due(&mut self.next_housekeeping, TICK_INTERVAL, now)
     }
 
-    /// Returns whether the digests are due, and if so restarts their timer.
-    pub(super) fn take_digests(&mut self, now: MonoTime) -> bool {
-        restart_if_due(&mut self.next_digest, DIGEST_INTERVAL, now)
+    /// If the digests are due, restarts their timer and returns the number of the round.
+    pub(super) fn take_digest_round(&mut self, now: MonoTime) -> Option<u64> {
+        if !restart_if_due(&mut self.next_digest, DIGEST_INTERVAL, now) {
+            return None;
+        }
+        self.digest_round += 1;
+        Some(self.digest_round)
+    }
+
+    /// Returns whether idle connections are due to be closed, and if so restarts that timer.
+    pub(super) fn take_idle_sweep(&mut self, now: MonoTime) -> bool {
+        restart_if_due(&mut self.next_idle_sweep, IDLE_SWEEP_INTERVAL, now)
     }
 
     #[cfg(test)]

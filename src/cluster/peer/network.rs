@@ -292,6 +292,11 @@ impl PeerNetwork {
             .filter(|node| self.connection(*node).is_some())
     }
 
+    /// The incarnation of `node` that is connected.
+    pub(crate) fn identity(&self, node: NodeId) -> Option<&MemberId> {
+        self.connection(node).map(|control| &control.peer)
+    }
+
     fn connection(&self, node: NodeId) -> Option<&ControlConnection> {
         self.peers.get(&node)?.connection.as_ref()
     }

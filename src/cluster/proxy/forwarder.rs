@@ -183,6 +183,12 @@ impl Forwarder {
         }
     }
 
+    /// Closes the connections that were not used since the last call, except to `neighbours`.
+    pub(crate) fn close_idle_connections(&self, neighbours: &BTreeSet<NodeId>) {
+        self.peers.close_idle(neighbours);
+        self.relays.close_idle(neighbours);
+    }
+
     /// Sets what clients learn about the active policies along with the routes.
     pub fn set_policies(&self, hash: u64, ipv6_prefix: Ipv6Prefix) {
         *self.ipv6_prefix.lock() = ipv6_prefix;

@@ -1,7 +1,7 @@
 //! Connections for forwarded requests. Each worker has its own connection to each node, so a
 //! response wakes only the thread that waits for it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::thread::ThreadId;
 
@@ -58,6 +58,8 @@ struct PooledClient {
     client: Arc<PeerClient>,
     /// Shared by all workers' connections to the node.
     backlog: Arc<PeerBacklog>,
+    /// Whether it was handed out since the last [`PeerPool::close_idle`].
+    was_used: bool,
 }
 
 impl PeerPool {
@@ -76,10 +78,11 @@ impl PeerPool {
     pub(super) fn client(&self, node: NodeId, address: Arc<str>) -> Arc<PeerClient> {
         let key = (std::thread::current().id(), node);
         let mut clients = self.clients.lock();
-        if let Some(pooled) = clients.get(&key)
+        if let Some(pooled) = clients.get_mut(&key)
             && pooled.address == address
             && !pooled.client.is_closed()
         {
+            pooled.was_used = true;
             return Arc::clone(&pooled.client);
         }
 
@@ -96,6 +99,7 @@ impl PeerPool {
             address,
             client: Arc::clone(&client),
             backlog,
+            was_used: true,
         };
         clients.insert(key, pooled);
         client
@@ -117,6 +121,15 @@ impl PeerPool {
                 pooled.client.close();
             }
             *thread != current
+        });
+    }
+
+    /// Drops the connections that were not used since the last call, except those to `exempt`.
+    pub(super) fn close_idle(&self, exempt: &BTreeSet<NodeId>) {
+        self.clients.lock().retain(|(_, node), pooled| {
+            let was_used = std::mem::take(&mut pooled.was_used);
+            let is_in_use = Arc::strong_count(&pooled.client) > 1;
+            was_used || is_in_use || exempt.contains(node)
         });
     }
 

@@ -206,7 +206,7 @@ impl Controller {
                 Input::TransferFinished(finished) => {
                     self.coordinator.on_transfer_finished(finished).await;
                 }
-                Input::Replication(event) => self.coordinator.step_consensus(event).await,
+                Input::Replication(event) => self.coordinator.on_replication_event(event).await,
                 Input::Timer => {
                     self.on_timer().await;
                     if disk_health::must_step_down(&self.engine, self.coordinator.consensus()) {
@@ -273,8 +273,13 @@ impl Controller {
                 .advance(&self.engine, &mut self.coordinator, now);
         }
 
-        if self.timers.take_digests(now) {
-            self.send_digests();
+        if self.timers.take_idle_sweep(now) {
+            let neighbours = self.coordinator.neighbours();
+            self.handle.forwarder.close_idle_connections(neighbours);
+        }
+
+        if let Some(round) = self.timers.take_digest_round(now) {
+            self.send_digests(round);
             self.catalog.reconcile();
             self.loss_alert.update(&self.engine);
             self.coordinator.refresh_welcome();
@@ -290,14 +295,22 @@ impl Controller {
         self.catalog.reconcile();
     }
 
-    fn send_digests(&mut self) {
+    fn send_digests(&mut self, round: u64) {
         let coordinator = &mut self.coordinator;
         let roster_digest = coordinator.members().roster().digest();
-        coordinator.broadcast(&PeerFrame::RosterDigest(roster_digest));
-        coordinator.broadcast(&self.catalog.announcement());
-        self.clocks.send_to_all(coordinator);
+        let mut frames = vec![
+            PeerFrame::RosterDigest(roster_digest),
+            self.catalog.announcement(),
+        ];
         if let Some(space) = self.engine.disk_space().latest() {
-            coordinator.broadcast(&PeerFrame::DiskHeadroom(space.headroom_bytes()));
+            frames.push(PeerFrame::DiskHeadroom(space.headroom_bytes()));
+        }
+
+        for peer in coordinator.digest_recipients(round) {
+            for frame in &frames {
+                coordinator.send(peer, frame);
+            }
+            self.clocks.send(peer, coordinator);
         }
     }
 
@@ -363,6 +376,7 @@ impl Controller {
             }
             PeerFrame::DiskHeadroom(bytes) => {
                 let gets_our_keys = coordinator.placement().replica_count() > 1
+                    && coordinator.neighbours().contains(&from)
                     && holds_slots(coordinator.consensus(), from);
                 let headroom = gets_our_keys.then_some(bytes);
                 self.engine.disk_space().set_peer_headroom(from, headroom);

@@ -1,7 +1,7 @@
-//! Replication streams: one QUIC stream from each owner to each peer, with commits flowing one way
-//! and acknowledgements the other, both in order.
+//! Replication streams: one QUIC stream from each owner to each neighbour, with commits flowing one
+//! way and acknowledgements the other, both in order.
 //!
-//! A node opens a stream to every peer with which it has a control connection, and reopens it
+//! A node opens a stream to every neighbour with which it has a control connection, and reopens it
 //! whenever either is lost. Frames in flight are then lost, and the replica starts the
 //! new stream with all of that owner's slots behind (R6).
 //!
@@ -109,7 +109,7 @@ impl ReplicationStreams {
         Arc::clone(&self.acceptor) as _
     }
 
-    /// Opens a stream to a peer that has connected, replacing any existing one (R6).
+    /// Opens a stream to a connected neighbour, replacing any existing one (R6).
     pub(crate) fn connect(&self, peer: &MemberId) {
         let index = self.next_runtime.fetch_add(1, Ordering::Relaxed) % self.runtimes.len();
         let StreamRuntime { handle, dialer } = &self.runtimes[index];
@@ -119,7 +119,7 @@ impl ReplicationStreams {
         self.sender_tasks.lock().insert(peer.node, task);
     }
 
-    /// Closes the stream to a peer that has disconnected.
+    /// Closes the stream to a peer that has disconnected, or is no longer a neighbour.
     pub(crate) fn disconnect(&self, peer: NodeId) {
         self.sender_tasks.lock().remove(&peer);
     }

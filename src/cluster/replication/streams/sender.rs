@@ -34,7 +34,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a replica is sent the slot clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The ping interval per connected peer. In a large cluster, this caps the total rate of pings.
+/// The ping interval per stream. It caps the total rate of pings at a node that has many
+/// neighbours for a while, such as the first one of a large cluster.
 const PING_SPACING: Duration = Duration::from_millis(3);
 
 /// Well below the time after which consensus suspects a node without any heartbeats.
