@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeCommand, NodeState, NodeStatus,
-    RingNode,
 };
 use ratelimit_core::protocol::backup::{BackupPage, BackupPageRequest, BackupPolicies};
 use ratelimit_core::protocol::error::WireError;
@@ -17,7 +16,7 @@ use ratelimit_engine::{Engine, backup, clock};
 use super::activity::ActivityHistory;
 use super::audit::{Actor, admin_change};
 use super::catalog::PolicyFileState;
-use super::controller::{self, ClusterHandle};
+use super::controller::{self, ClusterHandle, ClusterView};
 use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
 
 /// The status truncates a policy file error to this many characters.
@@ -202,7 +201,7 @@ impl AdminApi {
             longest_freeze_ms: u64::try_from(view.freezes.longest.as_millis()).unwrap_or(u64::MAX),
             removed_from_cluster: view.removal_reason.clone().unwrap_or_default(),
             replacement_blocked: view.replacement_obstacle.clone().unwrap_or_default(),
-            replica_links: replica_links(&self.replicator.replica_lags(), &view.nodes),
+            replica_links: replica_links(&self.replicator.replica_lags(), &view),
             without_majority: self.replicator.slots_without_quorum(),
             acknowledgements_refused: rejected_acks(&self.replicator.rejections()),
             ..self.engine.status()
@@ -210,23 +209,30 @@ impl AdminApi {
     }
 }
 
-/// The replication streams to peers, except to nodes that have left the cluster and never
-/// reconnect.
-fn replica_links(replicas: &[ReplicaLag], nodes: &[RingNode]) -> Vec<ReplicaLink> {
+/// The replication streams to neighbours, except to nodes that have left the cluster and never
+/// reconnect. Any other member is listed only while it is unreachable, so that a broken link shows.
+fn replica_links(replicas: &[ReplicaLag], view: &ClusterView) -> Vec<ReplicaLink> {
     let has_left = |replica: &ReplicaLag| {
-        let node = nodes.iter().find(|node| node.node == replica.node.0);
+        let node = view.nodes.iter().find(|node| node.node == replica.node.0);
         node.is_some_and(|node| matches!(node.state, NodeState::Left | NodeState::Removed))
     };
-    replicas
+    let streams = replicas
         .iter()
-        .filter(|replica| !has_left(replica))
+        .filter(|replica| view.neighbours.contains(&replica.node) && !has_left(replica))
         .map(|replica| ReplicaLink {
             node: replica.node.0,
             linked: replica.connected,
             unacked: replica.unacked as u64,
             unsynced: replica.unsynced as u64,
-        })
-        .collect()
+        });
+    let unreachable = view
+        .disconnected
+        .difference(&view.neighbours)
+        .map(|node| ReplicaLink {
+            node: node.0,
+            ..ReplicaLink::default()
+        });
+    streams.chain(unreachable).collect()
 }
 
 /// The non-zero counts of rejected acknowledgements, by reason.
@@ -254,12 +260,13 @@ const fn describe(rejection: AckRejection) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::protocol::admin::RingNode;
     use ratelimit_core::types::NodeId;
 
     use super::*;
 
     #[test]
-    fn links_to_nodes_that_left_the_cluster_are_omitted() {
+    fn links_to_nodes_that_left_or_need_no_stream_are_omitted() {
         let states = [
             NodeState::Alive,
             NodeState::Down,
@@ -274,7 +281,7 @@ mod tests {
                 ..RingNode::default()
             })
             .collect();
-        let replicas: Vec<ReplicaLag> = (1..=5)
+        let replicas: Vec<ReplicaLag> = (1..=6)
             .map(|node| ReplicaLag {
                 node: NodeId(node),
                 connected: false,
@@ -282,8 +289,14 @@ mod tests {
                 unsynced: 0,
             })
             .collect();
-        let links = replica_links(&replicas, &nodes);
+        let view = ClusterView {
+            nodes,
+            neighbours: (1..=5).map(NodeId).collect(),
+            disconnected: [2, 7].map(NodeId).into(),
+            ..ClusterView::default()
+        };
+        let links = replica_links(&replicas, &view);
         let listed: Vec<u128> = links.iter().map(|link| link.node).collect();
-        assert_eq!(listed, [1, 2, 5]);
+        assert_eq!(listed, [1, 2, 5, 7]);
     }
 }

@@ -197,9 +197,15 @@ impl Coordinator {
             || self.consensus().is_synced_with_a_peer()
             || self.members.others().next().is_none()
             || Slot::all().any(|slot| self.engine.serves(slot));
+        let disconnected = self
+            .members
+            .others()
+            .filter(|&node| !self.members.is_connected(node));
         self.handle.publish_view(ClusterView {
             knows_owners,
             nodes: self.members.ring_nodes(&self.network),
+            neighbours: self.neighbours.clone(),
+            disconnected: disconnected.collect(),
             hand_offs: status::hand_offs(self.consensus(), self.driver.transfer_bytes_received()),
             rejected_messages: self.network.rejected_count(),
             freezes: self.driver.downtime().freeze_stats(),

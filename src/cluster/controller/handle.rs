@@ -1,5 +1,6 @@
 //! The controller's interface for other threads: read its last published view and send it commands.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +82,10 @@ pub(super) enum CommandError {
 pub struct ClusterView {
     /// Every node in the roster, ordered by id.
     pub(crate) nodes: Vec<RingNode>,
+    /// The nodes to which this node keeps replication streams.
+    pub neighbours: BTreeSet<NodeId>,
+    /// The other members with which it has no control connection.
+    pub disconnected: BTreeSet<NodeId>,
     /// Hand-offs to this node that are in progress.
     pub hand_offs: Vec<HandOff>,
     /// How many messages and connections from peers were rejected.

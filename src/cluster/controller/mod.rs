@@ -13,6 +13,7 @@
 //! | [`members`] | who belongs to the cluster, responds, and is connected |
 //! | [`placement`] | where slots should be |
 //! | [`driver`] | executes the effects of consensus, with [`adoption`], [`unsynced`], [`downtime`] |
+//! | [`neighbours`] | which peers get replication streams, pings and frequent digests |
 //! | [`operator`] | an operator's commands |
 //! | [`drain`] | leaving the cluster, and shutting down |
 //! | [`catalog_exchange`], [`fetch_backoff`], [`clock_exchange`] | the catalogs and clocks of peers |
@@ -50,6 +51,7 @@ mod timers;
 mod unsynced;
 
 pub use handle::ClusterHandle;
+pub(crate) use handle::ClusterView;
 pub use startup::{
     ClusterOptions, ClusterStartError, GENERATIONS_KEY, LoadedPolicyFile, is_cluster_replicated,
     join_cluster,
