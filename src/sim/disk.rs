@@ -22,6 +22,7 @@ pub(crate) struct Disk {
     boot_counter: u64,
     /// The time of the oldest write that is not synced.
     unsynced_since: Option<Millis>,
+    syncs: u64,
     fails_install: bool,
     loses_all_unsynced: bool,
 }
@@ -33,6 +34,7 @@ impl Disk {
             identity: None,
             boot_counter: 0,
             unsynced_since: None,
+            syncs: 0,
             fails_install: false,
             loses_all_unsynced: false,
         }
@@ -50,6 +52,11 @@ impl Disk {
 
     pub(crate) fn store(&self) -> &MemoryStore {
         &self.store
+    }
+
+    /// The number of syncs so far.
+    pub(crate) const fn syncs(&self) -> u64 {
+        self.syncs
     }
 
     /// The acceptor state of `slot` that would survive a power loss.
@@ -99,7 +106,7 @@ impl Disk {
             DiskAccess::Write(_) => {
                 self.unsynced_since.get_or_insert_with(now);
             }
-            DiskAccess::Sync(_) => {}
+            DiskAccess::Sync(_) => self.syncs += 1,
             DiskAccess::Synced(_) => self.unsynced_since = None,
         }
     }

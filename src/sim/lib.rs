@@ -32,6 +32,7 @@
 
 mod availability;
 mod burst;
+mod control_plane;
 mod disk;
 mod invariants;
 mod large_cluster;

@@ -16,7 +16,7 @@ use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
-use super::{large_cluster, machine, waiters, world};
+use super::{control_plane, large_cluster, machine, waiters, world};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -33,6 +33,8 @@ enum Scenario {
     Return,
     /// Two of five nodes are killed
     TwoOfFive,
+    /// A policy change and failures among twelve idle nodes
+    ControlPlane,
     /// A planned restart with 40 ms each way
     DistantRestart,
     /// A node joins with 40 ms each way
@@ -134,6 +136,7 @@ impl Plan {
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
             Scenario::Return => availability::node_return(),
             Scenario::TwoOfFive => availability::two_of_five(),
+            Scenario::ControlPlane => control_plane::run(self.replicas.unwrap_or(3)),
             Scenario::DistantRestart => availability::distant_restart(),
             Scenario::DistantJoin => availability::distant_join(),
             Scenario::StableWithLoss => availability::stability(LinkQuality {

@@ -98,6 +98,14 @@ mod availability {
     }
 }
 
+/// Nodes that share no slot still notice each other's failures.
+mod control_plane {
+    runs! {
+        three_replicas: "--scenario control-plane --slots 16",
+        one_replica: "--scenario control-plane --slots 16 --replicas 1",
+    }
+}
+
 mod waiters {
     runs! {
         in_order: "--scenario waiters --slots 16",
