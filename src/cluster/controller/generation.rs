@@ -59,7 +59,7 @@ impl GenerationWriter {
                 .lock()
                 .merge(local, synced);
             if is_new {
-                announce(synced, coordinator);
+                announce(coordinator);
             }
         }
 
@@ -103,15 +103,25 @@ impl GenerationWriter {
     }
 }
 
+/// The frame with the last generation that this node has synced, if it has one.
+pub(super) fn announcement(coordinator: &Coordinator) -> Option<PeerFrame> {
+    let local = coordinator.members().local_node();
+    let synced = coordinator.network().generations().lock().get(local)?;
+    Some(PeerFrame::Generations(vec![(local, synced)]))
+}
+
 /// Sends this node's generation to its neighbours, which check it after a restart. A few other
 /// peers get it too, because the neighbours may be down then, and with one replica there are none.
-fn announce(generation: Generation, coordinator: &mut Coordinator) {
+/// The rest get it with their digests.
+fn announce(coordinator: &mut Coordinator) {
+    let Some(frame) = announcement(coordinator) else {
+        return;
+    };
     let members = coordinator.members();
     let local = members.local_node();
     let mut recipients = coordinator.neighbours().clone();
     recipients.extend(gossip_targets(local, members.connected()));
 
-    let frame = PeerFrame::Generations(vec![(local, generation)]);
     for peer in recipients {
         coordinator.send(peer, &frame);
     }
