@@ -671,7 +671,7 @@ pub struct NodeStatus {
     /// Why the node cannot replace the member that had its address and what to do about it, or
     /// empty.
     pub replacement_blocked: String,
-    /// The replication streams to other nodes.
+    /// The replication streams to neighbours, and a broken link for any other unreachable member.
     pub replica_links: Vec<ReplicaLink>,
     /// Served slots that grant nothing because a quorum of their replicas is unreachable.
     pub without_majority: u64,

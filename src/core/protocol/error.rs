@@ -185,7 +185,7 @@ pub enum QueueScope {
 /// The cause of [`WireError::NewKeyRefused`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum KeyRefusal {
-    /// The disk of the key's owner, or of one of its peers, is nearly full.
+    /// The disk of the key's owner, or of one of its neighbours, is nearly full.
     #[error("the limiter is low on disk space; an operator must free or add some")]
     DiskSpace,
     /// The key's owner already has the policy's `max_keys`.

@@ -326,7 +326,8 @@ fn write_replication(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Re
     let connected = links.iter().filter(|link| link.linked).count();
     let unacked = links.iter().map(|link| link.unacked).sum();
     let rejected = status.acknowledgements_refused.iter().map(|(_, count)| count).sum();
-    out.gauge("ratelimit_replica_links", links.len() as u64, "Outgoing replication streams.")?;
+    out.gauge("ratelimit_replica_links", links.len() as u64,
+        "Outgoing replication streams, plus unreachable members that need none.")?;
     out.gauge("ratelimit_replica_links_up", connected as u64,
         "Outgoing replication streams that are connected.")?;
     out.gauge("ratelimit_replica_unacked_commits", unacked,
