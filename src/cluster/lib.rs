@@ -22,7 +22,7 @@
 //! # How a slot moves
 //!
 //! 1. [`gossip`] maintains the roster, from which the controller computes each slot's *target*
-//!    replicas on the consistent-hash ring. Both are advisory: only consensus changes an owner.
+//!    replicas from the ring and copysets. Both are advisory: only consensus changes an owner.
 //! 2. The target owner becomes a *learner*: it installs a snapshot ([`transfer`]) and follows the
 //!    commits of the old owner, which keeps serving. With three replicas, the owner then adds it to
 //!    the replica set.

@@ -57,7 +57,7 @@ pub struct SlotView {
     pub in_sync: Vec<u128>,
     /// Whether the node serves the slot but has lost its quorum, and so grants nothing.
     pub without_majority: bool,
-    /// The ids of the nodes that the ring assigns the slot to, with the intended owner first.
+    /// The ids of the nodes that should hold the slot, with the intended owner first.
     pub targets: Vec<u128>,
 }
 

@@ -1,9 +1,11 @@
 //! Maps keys to slots, and slots to nodes.
 //!
 //! - [`KeyHasher`]: from a key to its hash, and so to its slot.
-//! - [`placement`], [`ring`]: which nodes *should* have each slot, given the cluster's members.
+//! - [`placement`]: which nodes *should* have each slot, given the cluster's members. The [`ring`]
+//!   chooses the owner, and [`copysets`] the other replicas.
 //! - [`slot_map`]: which node *does* own each slot, as far as this node knows.
 
+mod copysets;
 mod key_hash;
 pub mod placement;
 mod ring;

@@ -149,7 +149,7 @@ impl Render for SlotOutput {
 enum SlotRole {
     Owner,
     Replica,
-    /// Not a replica yet, but selected by the hash ring.
+    /// Not a replica yet, but meant to become one.
     Target,
     None,
 }

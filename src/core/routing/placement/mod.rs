@@ -1,0 +1,91 @@
+//! Chooses the target replica set of each slot. The ring chooses its owner, and the slot is
+//! replicated on one of that owner's two copysets.
+//!
+//! The result depends only on the members, so all nodes with the same roster agree on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::copysets::{self, ROUNDS};
+use super::ring;
+use crate::types::{NodeId, Replicas};
+
+/// The smallest cluster that replicates slots. With two nodes, losing either would lose the quorum.
+pub const MIN_NODES_FOR_REPLICATION: usize = 3;
+
+/// The most nodes that hold replicas of one owner's slots, while all nodes are available.
+pub const MAX_PARTNERS: usize = 2 * ROUNDS;
+
+/// A node that slots can be placed on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlacementNode {
+    pub node: NodeId,
+    /// Its relative share of the slots.
+    pub weight: u32,
+    /// Its failure domain. A node with an empty zone counts as a zone of its own.
+    pub zone: String,
+    /// It is stopping or down, but may return. It keeps its replicas but should own no slots.
+    pub unavailable: bool,
+}
+
+/// The replication factor that a cluster of `nodes` actually uses when `wanted` is configured.
+pub const fn effective_replicas(nodes: usize, wanted: usize) -> usize {
+    if nodes < MIN_NODES_FOR_REPLICATION {
+        1
+    } else {
+        wanted
+    }
+}
+
+/// Returns each slot's target replicas, owner first, or `None` if no node can take slots.
+pub fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>> {
+    let mut members: Vec<_> = members.iter().filter(|member| member.weight > 0).collect();
+    members.sort_by_key(|member| member.node);
+
+    let weight = |member: &&PlacementNode| (member.node, member.weight);
+    let mut owners = ring::owners(members.iter().map(weight))?;
+    let unavailable: BTreeSet<NodeId> = members
+        .iter()
+        .filter(|member| member.unavailable)
+        .map(|member| member.node)
+        .collect();
+    if effective_replicas(members.len(), wanted) > 1 {
+        return Some(replicate(&members, &owners, &unavailable));
+    }
+
+    // The only replica is the owner, so an unavailable node gets nothing. Other slots stay put.
+    if !unavailable.is_empty() {
+        members.retain(|member| !member.unavailable);
+        let substitutes = ring::owners(members.iter().map(weight))?;
+        for (owner, substitute) in owners.iter_mut().zip(substitutes) {
+            if unavailable.contains(owner) {
+                *owner = substitute;
+            }
+        }
+    }
+    Some(owners.into_iter().map(Replicas::single).collect())
+}
+
+/// Puts each slot on a copyset of its owner, with the available nodes first.
+fn replicate(
+    members: &[&PlacementNode],
+    owners: &[NodeId],
+    unavailable: &BTreeSet<NodeId>,
+) -> Vec<Replicas> {
+    let ids = members.iter().map(|member| member.node);
+    let copysets: BTreeMap<_, _> = ids.zip(copysets::choose(members)).collect();
+
+    let mut targets = Vec::new();
+    for (slot, owner) in owners.iter().enumerate() {
+        let mut replicas = copysets[owner][slot % ROUNDS].clone();
+        // The second replica takes over if the owner fails, so the partners take turns at it.
+        if (slot / ROUNDS) % 2 == 1 {
+            replicas.swap(1, 2);
+        }
+        replicas.sort_by_key(|node| unavailable.contains(node));
+        targets.push(Replicas::from_nodes(&replicas));
+    }
+    targets
+}
+
+#[cfg(test)]
+mod tests;
