@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ratelimit_client::Routing;
-use ratelimit_core::types::SlotConfig;
+use ratelimit_core::types::{Slot, SlotConfig};
 
 use super::machine::Crash;
 use super::network::{LinkQuality, MachineId};
@@ -57,10 +57,28 @@ pub(crate) fn node_failure(failure: NodeFailure) {
     probes.expect_undisturbed("other keys", |slot| Some(slot.owner) != victim);
 }
 
+/// One of nine nodes is killed. Callers at a node that shares no slot with it see the same failover
+/// as those of a small cluster.
+pub(crate) fn bystander() {
+    let mut world = start(9, LinkQuality::default());
+    let victim = world
+        .owner(world.slot_of("0"))
+        .expect("the cluster has settled");
+    let mut involved = Vec::from_iter(world.neighbours(victim));
+    involved.push(victim);
+    let probes = Probes::start(&mut world, 20, &involved);
+
+    let dead = world.node_id(victim);
+    world.crash(victim, Crash::Kill);
+    world.run_for(8 * SECOND);
+    probes.expect_failover("the failed node's keys", |slot| Some(slot.owner) == dead);
+    probes.expect_undisturbed("other keys", |slot| Some(slot.owner) != dead);
+}
+
 /// Two of five nodes are killed. Slots that still have a quorum do not notice those that do not.
 pub(crate) fn two_of_five() {
     let mut world = start(5, LinkQuality::default());
-    let victims = [VICTIM, VICTIM + 1];
+    let victims = [VICTIM, partner_in_one_copyset(&world, VICTIM)];
     let probes = Probes::start(&mut world, 20, &victims);
     let dead = victims.map(|id| world.node_id(id).expect("the node has started"));
     for id in victims {
@@ -74,6 +92,21 @@ pub(crate) fn two_of_five() {
     probes.expect_failover("keys with a dead owner and a quorum", |slot| {
         has_quorum(slot) && dead.contains(&slot.owner)
     });
+}
+
+/// A machine that has replicas of some of the slots of `owner`, but not of all.
+fn partner_in_one_copyset(world: &World, owner: MachineId) -> MachineId {
+    let owned: Vec<SlotConfig> = Slot::all()
+        .filter(|&slot| world.owner(slot) == Some(owner))
+        .filter_map(|slot| world.chosen(slot))
+        .collect();
+    let has_some = |&id: &MachineId| {
+        let node = world.node_id(id).expect("the node has started");
+        let shared = owned.iter().filter(|slot| slot.replicas.contains(node));
+        (1..owned.len()).contains(&shared.count())
+    };
+    let partner = world.machines().into_iter().find(has_some);
+    partner.expect("the owner's copysets differ")
 }
 
 /// One of three nodes is killed, and returns after its slots have failed over. While it catches up

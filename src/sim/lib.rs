@@ -20,6 +20,7 @@
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
+//! | [`scaling`] | dozens of real nodes: their costs, and the loss of a zone |
 //! | [`large_cluster`] | one client of 256 stub nodes |
 //! | [`scripts`] | sequences of faults in a fixed order, some with an expected outcome |
 //! | [`limit_scripts`] | requests and faults that test one rule of a limit type at a time |
@@ -46,6 +47,7 @@ mod network;
 mod policy_workload;
 mod recorder;
 mod run;
+mod scaling;
 mod scripts;
 mod time;
 mod waiters;

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::io;
 use std::net::SocketAddr;
@@ -14,7 +14,9 @@ use quinn::AsyncUdpSocket;
 use rand::{random_bool, random_range};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::runtime::simulation;
-use ratelimit_core::runtime::simulation::{Host, LeaseEvent, SettlementEvent, VerdictEvent};
+use ratelimit_core::runtime::simulation::{
+    FanoutEvent, Host, LeaseEvent, SettlementEvent, VerdictEvent,
+};
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::Engine;
 use ratelimit_engine::slots::SlotSource;
@@ -52,6 +54,8 @@ pub(crate) struct Environment {
     pub(crate) breakpoint: RefCell<Breakpoint>,
     /// The points that any node has reached so far.
     pub(crate) points: RefCell<BTreeSet<String>>,
+    /// How many commits were sent to each number of peers.
+    pub(crate) commits_by_fanout: RefCell<BTreeMap<usize, usize>>,
     /// The maximum duration of a sync or a blocking read.
     pub(crate) max_disk_latency: Cell<Millis>,
     burst_ends_at: Cell<Millis>,
@@ -320,6 +324,9 @@ impl Host for Machine {
             self.reach(format!("disk {access:?}"));
         } else if let Some(event) = event.downcast_ref::<LeaseEvent>() {
             self.environment.limit_history.borrow_mut().observe(event);
+        } else if let Some(&FanoutEvent { peers }) = event.downcast_ref() {
+            let mut commits = self.environment.commits_by_fanout.borrow_mut();
+            *commits.entry(peers).or_default() += 1;
         } else if let Some(point) = event.downcast_ref::<&str>() {
             self.reach(format!("point {point}"));
         }

@@ -107,7 +107,7 @@ pub(crate) enum Fault {
 }
 
 /// The optional clients of a run.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Workloads {
     pub(crate) limit_types: bool,
     pub(crate) leases: bool,
@@ -207,17 +207,11 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         .then(|| PolicyWriters::start(&world, may_lose_data(&faults, replicas)));
 
     let mut nemesis = Nemesis {
-        world: &mut world,
-        faults,
         quality,
         replicas,
         quarantines,
         workloads,
-        repairs: BTreeMap::new(),
-        lost_nodes: Vec::new(),
-        corrupted: None,
-        has_successor: false,
-        backups: BTreeMap::new(),
+        ..Nemesis::new(&mut world, faults)
     };
     nemesis.inject_faults();
     nemesis.repair_all();
@@ -237,6 +231,13 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     if let Some(writers) = policy_writers {
         writers.finish(&mut world);
     }
+}
+
+/// Injects `faults` at random into a running cluster with three replicas, and then ends them.
+pub(crate) fn disturb(world: &mut World, faults: &[Fault]) {
+    let mut nemesis = Nemesis::new(world, faults.to_vec());
+    nemesis.inject_faults();
+    nemesis.repair_all();
 }
 
 /// Whether `faults` can destroy all copies of something that a quorum has synced.
@@ -277,7 +278,24 @@ struct Nemesis<'a> {
     backups: BTreeMap<MachineId, Disk>,
 }
 
-impl Nemesis<'_> {
+impl<'a> Nemesis<'a> {
+    /// For a cluster with three replicas, a perfect network and no optional clients.
+    fn new(world: &'a mut World, faults: Vec<Fault>) -> Self {
+        Self {
+            world,
+            faults,
+            quality: LinkQuality::default(),
+            replicas: 3,
+            quarantines: false,
+            workloads: Workloads::default(),
+            repairs: BTreeMap::new(),
+            lost_nodes: Vec::new(),
+            corrupted: None,
+            has_successor: false,
+            backups: BTreeMap::new(),
+        }
+    }
+
     fn inject_faults(&mut self) {
         self.world.history().record_start_of_faults();
         for id in self.world.machines() {

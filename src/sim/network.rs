@@ -27,7 +27,7 @@ pub(crate) const fn ip(machine: MachineId) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, 0, 0, machine))
 }
 
-const fn machine_at(address: SocketAddr) -> MachineId {
+pub(crate) const fn machine_at(address: SocketAddr) -> MachineId {
     match address.ip() {
         IpAddr::V4(ip) => ip.octets()[3],
         IpAddr::V6(_) => MachineId::MAX,
@@ -57,6 +57,8 @@ struct NetworkState {
     /// By destination, arrival time and order of sending.
     in_flight: BTreeMap<(MachineId, Millis, u64), Packet>,
     packets_sent: u64,
+    /// By sender and receiver.
+    packet_counts: BTreeMap<(MachineId, MachineId), u64>,
     sockets_bound: u16,
     inboxes: BTreeMap<SocketAddr, Inbox>,
 }
@@ -87,6 +89,11 @@ impl Network {
     /// Undoes [`Self::cut`].
     pub(crate) fn reconnect(&self, from: MachineId, to: MachineId) {
         self.0.lock().cut.remove(&(from, to));
+    }
+
+    /// How many packets each machine has sent to each other one since the last call.
+    pub(crate) fn take_packet_counts(&self) -> BTreeMap<(MachineId, MachineId), u64> {
+        std::mem::take(&mut self.0.lock().packet_counts)
     }
 
     /// Binds a socket. Port 0 picks a free port.
@@ -142,6 +149,7 @@ impl NetworkState {
             return;
         }
         recorder::add_to_fingerprint((from, to, payload.len()));
+        *self.packet_counts.entry(link).or_default() += 1;
         let quality = self.quality;
         if random_bool(quality.loss) {
             recorder::count("packet: lost");

@@ -16,7 +16,7 @@ use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
-use super::{control_plane, large_cluster, machine, waiters, world};
+use super::{control_plane, large_cluster, machine, scaling, waiters, world};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -31,6 +31,8 @@ enum Scenario {
     SendOnly,
     /// One of three nodes returns after its slots have failed over
     Return,
+    /// One of nine nodes is killed, as seen from a node that shares no slot with it
+    Bystander,
     /// Two of five nodes are killed
     TwoOfFive,
     /// A policy change and failures among twelve idle nodes
@@ -43,6 +45,10 @@ enum Scenario {
     StableWithLoss,
     /// Ten minutes with a round trip of 80 ms
     StableWithLatency,
+    /// The messages and packets of 30 nodes, against those of 12
+    FlatCost,
+    /// Sixty nodes with a lost zone, joins and random faults
+    SixtyNodes,
     /// One client routes checks to 256 stub nodes
     LargeCluster,
     /// 1,000 waiters for each type of limit
@@ -135,6 +141,7 @@ impl Plan {
             Scenario::Pause => availability::node_failure(NodeFailure::Paused),
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
             Scenario::Return => availability::node_return(),
+            Scenario::Bystander => availability::bystander(),
             Scenario::TwoOfFive => availability::two_of_five(),
             Scenario::ControlPlane => control_plane::run(self.replicas.unwrap_or(3)),
             Scenario::DistantRestart => availability::distant_restart(),
@@ -144,6 +151,8 @@ impl Plan {
                 ..LinkQuality::default()
             }),
             Scenario::StableWithLatency => availability::stability(availability::distant()),
+            Scenario::FlatCost => scaling::flat_cost(),
+            Scenario::SixtyNodes => scaling::sixty_nodes(),
             Scenario::LargeCluster => large_cluster::run(),
             Scenario::Waiters => waiters::in_order(),
             Scenario::WaitersWithFailovers => waiters::with_failovers(),

@@ -1,7 +1,7 @@
 //! A cluster and its clients.
 
 use std::cell::{Cell, RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -107,12 +107,17 @@ impl World {
             are_clients_paused: false,
             extra_clients: Vec::new(),
         };
-        for _ in 0..nodes {
-            world.add_node();
-            world.run_for(10);
-        }
-        world.settle();
+        world.grow_to(nodes);
         world
+    }
+
+    /// Adds nodes until there are `nodes`, and waits until the cluster has settled.
+    pub(crate) fn grow_to(&mut self, nodes: u8) {
+        while self.servers.len() < usize::from(nodes) {
+            self.add_node();
+            self.run_for(10);
+        }
+        self.settle();
     }
 
     // Time.
@@ -488,6 +493,24 @@ impl World {
         self.machines()
             .into_iter()
             .find(|&id| self.node_id(id) == Some(owner))
+    }
+
+    /// The other machines whose nodes share a slot with that of `id`.
+    pub(crate) fn neighbours(&self, id: MachineId) -> BTreeSet<MachineId> {
+        let node = self.node_id(id).expect("the node has started");
+        let mut sharing: BTreeSet<NodeId> = BTreeSet::new();
+        for chosen in Slot::all().filter_map(|slot| self.chosen(slot)) {
+            if chosen.replicas.contains(node) {
+                sharing.extend(chosen.replicas.as_slice());
+            }
+        }
+        sharing.remove(&node);
+
+        let is_sharing = |&other: &MachineId| {
+            self.node_id(other)
+                .is_some_and(|node| sharing.contains(&node))
+        };
+        self.machines().into_iter().filter(is_sharing).collect()
     }
 
     /// Whether the slot's newest chosen owner serves it.

@@ -55,6 +55,12 @@ pub enum CommitEvent {
     Appended(Slot, Position),
 }
 
+/// An owner is about to send a commit to this many peers, for [`observe`].
+#[derive(Debug)]
+pub struct FanoutEvent {
+    pub peers: usize,
+}
+
 /// A lease or a refund that an owner has executed, for [`observe`].
 #[derive(Debug)]
 pub struct LeaseEvent {

@@ -89,6 +89,7 @@ mod availability {
         kill: "--scenario kill",
         pause: "--scenario pause --slots 256",
         send_only: "--scenario send-only --slots 256",
+        bystander: "--scenario bystander --slots 256",
         two_of_five: "--scenario two-of-five --slots 256",
         distant_restart: "--scenario distant-restart",
         distant_join: "--scenario distant-join",
@@ -103,6 +104,12 @@ mod control_plane {
     runs! {
         three_replicas: "--scenario control-plane --slots 16",
         one_replica: "--scenario control-plane --slots 16 --replicas 1",
+    }
+}
+
+mod scaling {
+    runs! {
+        flat_cost: "--scenario flat-cost --slots 512",
     }
 }
 

@@ -3,6 +3,7 @@
 //! later.
 
 use ratelimit_core::protocol::replication::{MAX_GROUPS_BYTES, OwnerFrame};
+use ratelimit_core::runtime::simulation::{self, FanoutEvent};
 use ratelimit_core::types::{NodeId, Position, Slot};
 use ratelimit_engine::table::codec::CodecError;
 use ratelimit_engine::table::commit_record::{SlotGroup, collect_groups, parse_unchecked};
@@ -42,6 +43,9 @@ impl LogShipper {
         self.positions
             .extend(groups.iter().map(|group| (group.slot, group.position)));
         tracker.on_commit(seq, &self.positions, &mut self.fanout);
+        simulation::observe(&FanoutEvent {
+            peers: self.fanout.iter().count(),
+        });
         self.send_batches(seq, header.stamp.as_ms(), &groups, send_queues);
         self.report_failures(tracker, send_queues);
         Ok(())
