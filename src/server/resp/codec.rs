@@ -129,7 +129,25 @@ impl Parser {
 
 /// Parses the integer on the line at `start`. Returns it with the start of the next line, or `None`
 /// if the line is incomplete.
+#[inline]
 fn parse_length(
+    input: &[u8],
+    start: usize,
+    error: ParseError,
+) -> Result<Option<(i64, usize)>, ParseError> {
+    let digit = |byte: u8| i64::from(byte - b'0');
+    // Nearly all lengths have one or two digits.
+    match input[start..] {
+        [ones @ b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some((digit(ones), start + 3))),
+        [tens @ b'0'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', ..] => {
+            Ok(Some((10 * digit(tens) + digit(ones), start + 4)))
+        }
+        _ => parse_any_length(input, start, error),
+    }
+}
+
+#[cold]
+fn parse_any_length(
     input: &[u8],
     start: usize,
     error: ParseError,
