@@ -37,7 +37,7 @@ use tokio::time::sleep;
 use super::expiry::ConnectionExpiry;
 use super::hang_up::{ReadAhead, WaitingFlag};
 use super::problem::HttpCounters;
-use super::request::{HttpLimits, MAX_HEAD_BYTES, MAX_HEADERS};
+use super::request::{HttpLimits, MAX_HEAD_BYTES};
 use crate::admission::Admission;
 use crate::dispatch::Dispatcher;
 use crate::per_host::{PerHostQuota, QuotaPermit};
@@ -203,8 +203,7 @@ impl HyperServer {
             // response.
             .half_close(true)
             .header_read_timeout(self.limits.idle_timeout)
-            .max_buf_size(MAX_HEAD_BYTES)
-            .max_headers(MAX_HEADERS);
+            .max_buf_size(MAX_HEAD_BYTES);
         builder
             .http2()
             .timer(TokioTimer::new())
