@@ -506,26 +506,43 @@ impl Dispatcher {
         }
     }
 
-    /// Counts all of `checks` or none. If the future is dropped, the call finishes in the
-    /// background.
+    /// Counts all of `checks` or none. If the future is dropped, a call with several checks
+    /// finishes in the background.
     pub(crate) async fn check_all(
         &self,
         checks: &[CheckRequest<'_>],
         timeout: Duration,
     ) -> AtomicOutcome<WireError> {
-        let mut outcomes =
-            api::check_atomic_batch(Arc::new(self.clone()), &[checks], timeout).await;
+        if let [check] = checks {
+            let result = self
+                .decide_one(check.clone(), CheckMode::Consume, timeout)
+                .await;
+            return AtomicOutcome::of_single_check(result, check.cost);
+        }
+        let mut outcomes = self.check_atomic_batch(&[checks], timeout).await;
         outcomes.swap_remove(0)
     }
 
     /// Decides independent atomic checks in one batch, each as [`check_all`](Self::check_all) does.
     pub(crate) async fn check_atomic_batch(
         &self,
-        atomics: &[Vec<CheckRequest<'_>>],
+        atomics: &[&[CheckRequest<'_>]],
         timeout: Duration,
     ) -> Vec<AtomicOutcome<WireError>> {
-        let atomics: Vec<_> = atomics.iter().map(Vec::as_slice).collect();
-        api::check_atomic_batch(Arc::new(self.clone()), &atomics, timeout).await
+        // In a mixed batch the single checks take part too, because a rollback may free the
+        // permits that they were denied.
+        if atomics.iter().any(|checks| checks.len() != 1) {
+            return api::check_atomic_batch(Arc::new(self.clone()), atomics, timeout).await;
+        }
+
+        // Single checks have nothing to roll back.
+        let checks = atomics.concat();
+        let results = self.decide(&checks, CheckMode::Consume, timeout).await;
+        checks
+            .iter()
+            .zip(results)
+            .map(|(check, result)| AtomicOutcome::of_single_check(result, check.cost))
+            .collect()
     }
 
     /// Reserves all of `checks` or none. See [`api::reserve_atomic`].

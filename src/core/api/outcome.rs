@@ -53,6 +53,19 @@ impl<E: BackendError> AtomicOutcome<E> {
         }
     }
 
+    /// The outcome of an atomic check that has a single check, of `cost` permits.
+    pub fn of_single_check(result: Result<WireDecision, E>, cost: u64) -> Self {
+        let first_error = result.as_ref().err().cloned();
+        let is_in_doubt = first_error
+            .as_ref()
+            .is_some_and(|error| error.to_error().may_have_counted());
+        Self {
+            results: vec![result],
+            unrefunded: if is_in_doubt { cost } else { 0 },
+            first_error,
+        }
+    }
+
     /// Combines the results. An invalid check comes first, because the request can never succeed.
     /// A denial comes before an outage, because it holds whatever the missing counts are. Among
     /// outages, that of a policy that fails closed comes first, or the caller might fail open.

@@ -1,11 +1,12 @@
-//! Serves `GET` and `HEAD /v1/check/{policy}` over HTTP/1 without hyper and axum, which cost more
-//! than the check.
+//! Serves checks over HTTP/1 without hyper and axum, which cost more than a check. That covers what
+//! proxies send (`GET` and `HEAD /v1/check/{policy}`) and what the SDKs send (`POST /v1/check` and
+//! `/v1/batch`).
 //!
-//! A connection stays here as long as it sends only such requests. Anything else, including a
-//! malformed request, is handed to hyper together with the rest of the connection. Both paths
-//! produce their responses with [`SingleCheck`].
+//! A connection stays here as long as it sends only such requests. Anything else is handed to hyper
+//! together with the rest of the connection. So is a malformed head, a waiter, and a `POST` that is
+//! large, slow or pipelined. Both paths produce their responses with [`checks`].
 //!
-//! Pipelined checks are decided concurrently, so that their timeouts do not add up, and each
+//! Pipelined `GET`s are decided concurrently, so that their timeouts do not add up, and each
 //! response is sent as soon as those before it have been.
 
 use std::collections::VecDeque;
@@ -20,18 +21,18 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use httparse::{Header, Status};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::api::RestApi;
-use super::api::checks::SingleCheck;
+use super::api::checks::{self, CheckContext, SingleCheck};
 use super::expiry::ConnectionExpiry;
 use super::problem::{ApiError, BufferedResponse, HttpCounters};
-use super::request::{MAX_HEAD_BYTES, MAX_HEADERS, QueryParams};
+use super::request::{HttpLimits, MAX_HEAD_BYTES, MAX_HEADERS, QueryParams};
 use crate::dispatch::poll_once;
 use crate::shutdown::ShutdownSignal;
 use crate::tcp::write_responses;
 
-/// Initial size of the read buffer, which grows for a longer request head.
+/// Initial size of the read buffer, which grows for a longer request.
 const READ_BUFFER_BYTES: usize = 4096;
 
 /// Pending requests per connection. Further ones are not read until there is room.
@@ -40,24 +41,50 @@ const MAX_PIPELINED: usize = 128;
 /// Idleness is sampled this many times per idle timeout, so that requests need not reset a timer.
 const TICKS_PER_IDLE_TIMEOUT: u32 = 4;
 
+/// The write buffer shrinks to this size after a larger response.
+const MAX_IDLE_OUTPUT_BYTES: usize = 64 * 1024;
+
+/// The body timeout divided by this is how long a body may lag behind its head. A slower one goes
+/// to hyper, whose path enforces the timeout and the quota of bodies.
+const BODY_WAIT_DIVISOR: u32 = 100;
+
 /// How the requests that the fast path serves start.
-const REQUEST_PREFIXES: [(&[u8], CheckMethod); 2] = [
-    (b"GET /v1/check/", CheckMethod::Get),
-    (b"HEAD /v1/check/", CheckMethod::Head),
+const REQUEST_PREFIXES: [(&[u8], Endpoint); 4] = [
+    (b"GET /v1/check/", Endpoint::GetCheck),
+    (b"HEAD /v1/check/", Endpoint::HeadCheck),
+    (b"POST /v1/check", Endpoint::PostCheck),
+    (b"POST /v1/batch", Endpoint::PostBatch),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CheckMethod {
-    Get,
+enum Endpoint {
+    GetCheck,
     /// nginx and Caddy reuse a connection only after a response without a body.
-    Head,
+    HeadCheck,
+    PostCheck,
+    PostBatch,
+}
+
+impl Endpoint {
+    /// The path, up to the policy if it has one.
+    const fn path(self) -> &'static str {
+        match self {
+            Self::GetCheck | Self::HeadCheck => SingleCheck::PATH,
+            Self::PostCheck => "/v1/check",
+            Self::PostBatch => "/v1/batch",
+        }
+    }
+
+    const fn is_post(self) -> bool {
+        matches!(self, Self::PostCheck | Self::PostBatch)
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct FastPath {
     api: Arc<RestApi>,
     counters: Arc<HttpCounters>,
-    idle_timeout: Duration,
+    limits: HttpLimits,
     wall_ms: fn() -> u64,
 }
 
@@ -65,6 +92,10 @@ pub(super) struct FastPath {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Read,
+    /// Read until the input holds a whole request of this length.
+    ReadBody {
+        request_bytes: usize,
+    },
     Close,
     /// Pass the connection to hyper.
     HandOver,
@@ -74,18 +105,18 @@ impl FastPath {
     pub(super) const fn new(
         api: Arc<RestApi>,
         counters: Arc<HttpCounters>,
-        idle_timeout: Duration,
+        limits: HttpLimits,
         wall_ms: fn() -> u64,
     ) -> Self {
         Self {
             api,
             counters,
-            idle_timeout,
+            limits,
             wall_ms,
         }
     }
 
-    /// Serves simple checks until another kind of request arrives or `shutdown` is triggered.
+    /// Serves checks until another kind of request arrives or `shutdown` is triggered.
     ///
     /// Returns the bytes that were read but not handled, or `None` if the connection is finished.
     pub(super) async fn serve(
@@ -100,7 +131,7 @@ impl FastPath {
         let mut pipeline = RequestQueue::default();
         let mut next = Next::Read;
         let mut date = CachedDate::default();
-        let tick_interval = self.idle_timeout / TICKS_PER_IDLE_TIMEOUT;
+        let tick_interval = self.limits.idle_timeout / TICKS_PER_IDLE_TIMEOUT;
         let mut tick = pin!(sleep(tick_interval));
         let mut idle_ticks = 0;
         let mut shutting_down = pin!(shutdown.triggered());
@@ -120,11 +151,11 @@ impl FastPath {
                         next = Next::Close;
                     }
                     let date = date.format((self.wall_ms)());
-                    while let Some((response, method)) = pipeline.pop() {
+                    while let Some((response, endpoint)) = pipeline.pop() {
                         self.counters.record_response(&response);
                         let close = next == Next::Close && pipeline.is_empty();
                         encode_head(&response, date, close, &mut output);
-                        if method == CheckMethod::Get {
+                        if endpoint != Endpoint::HeadCheck {
                             output.extend_from_slice(response.body());
                         }
                     }
@@ -132,6 +163,7 @@ impl FastPath {
                     let write = write_responses(stream, peer.ip(), &output, admission);
                     pipeline.run_during(write).await.ok()?;
                     output.clear();
+                    output.shrink_to(MAX_IDLE_OUTPUT_BYTES);
                 }
                 read = stream.read_buf(&mut input), if may_read => if !matches!(read, Ok(1..)) {
                     next = Next::Close;
@@ -146,7 +178,17 @@ impl FastPath {
                 }
             }
             if next == Next::Read && !input.is_empty() {
-                next = self.start_checks(&mut input, peer.ip(), &mut pipeline);
+                next = self
+                    .start_checks(&mut input, peer.ip(), &mut pipeline)
+                    .await;
+            }
+            if let Next::ReadBody { request_bytes } = next {
+                next = if self.read_body(stream, &mut input, request_bytes).await {
+                    self.start_checks(&mut input, peer.ip(), &mut pipeline)
+                        .await
+                } else {
+                    Next::HandOver
+                };
             }
         }
         if next == Next::HandOver {
@@ -157,58 +199,110 @@ impl FastPath {
         None
     }
 
+    /// Reads until `input` has `request_bytes`. Returns `false` if they do not arrive promptly.
+    async fn read_body(
+        &self,
+        stream: &mut (impl AsyncRead + Unpin),
+        input: &mut Vec<u8>,
+        request_bytes: usize,
+    ) -> bool {
+        let read = async {
+            while input.len() < request_bytes {
+                if !matches!(stream.read_buf(input).await, Ok(1..)) {
+                    return false;
+                }
+            }
+            true
+        };
+        let max_wait = self.limits.body_timeout / BODY_WAIT_DIVISOR;
+        timeout(max_wait, read).await.unwrap_or(false)
+    }
+
     /// Moves complete requests from `input` to `pipeline` while it has room.
-    fn start_checks<'a>(
+    async fn start_checks<'a>(
         &'a self,
         input: &mut Vec<u8>,
         remote: IpAddr,
         pipeline: &mut RequestQueue<'a>,
     ) -> Next {
         let mut consumed = 0;
-        let mut next = Next::Read;
-        while next == Next::Read && consumed < input.len() && !pipeline.is_full() {
-            let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
-            match SimpleRequest::parse(&input[consumed..], &mut headers) {
-                Some(Status::Complete(request)) => {
-                    let response = match self.authorize(&request, remote) {
-                        // Only hyper's path notices that a waiter hangs up.
-                        Ok(check) if check.is_waiter() => {
-                            next = Next::HandOver;
-                            break;
-                        }
-                        Ok(check) => Pipelined::Pending(Box::pin(check.decide(&self.api))),
-                        Err(error) => Pipelined::Ready(error.into_http()),
-                    };
-                    pipeline.push(response, request.method);
-                    consumed += request.length;
-                    if request.close {
-                        next = Next::Close;
-                    }
-                }
-                Some(Status::Partial) => break,
-                None => next = Next::HandOver,
+        let next = loop {
+            let rest = &input[consumed..];
+            if rest.is_empty() || pipeline.is_full() {
+                break Next::Read;
             }
-        }
+            let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+            let request = match SimpleRequest::parse(rest, &mut headers) {
+                Some(Status::Complete(request)) => request,
+                Some(Status::Partial) => break Next::Read,
+                None => break Next::HandOver,
+            };
+
+            // Nothing would poll the earlier requests while a `POST` is read and decided.
+            let is_pipelined_post = request.endpoint.is_post() && !pipeline.is_empty();
+            if is_pipelined_post || request.body_bytes > self.limits.max_body_bytes {
+                break Next::HandOver;
+            }
+            let request_bytes = request.head_bytes + request.body_bytes;
+            let Some(body) = rest.get(request.head_bytes..request_bytes) else {
+                break Next::ReadBody { request_bytes };
+            };
+
+            let response = match self.start(&request, body, remote).await {
+                Ok(Some(response)) => response,
+                Ok(None) => break Next::HandOver,
+                Err(error) => Pipelined::Ready(error.into_http()),
+            };
+            pipeline.push(response, request.endpoint);
+            consumed += request_bytes;
+            if request.close {
+                break Next::Close;
+            }
+        };
         input.drain(..consumed);
         next
     }
 
-    fn authorize(
+    /// Starts a request. A `POST` is also finished, because its checks borrow from `body`.
+    ///
+    /// Returns `None` for a waiter, since only hyper's path notices that one hangs up.
+    async fn start(
         &self,
         request: &SimpleRequest<'_>,
+        body: &[u8],
         remote: IpAddr,
-    ) -> Result<SingleCheck, ApiError> {
-        let api = &self.api;
-        let headers = request.headers;
-        let caller = api.authenticate(headers)?;
-        let params = QueryParams::parse(Some(request.query), SingleCheck::PARAMS)?;
-        SingleCheck::new(api, &caller, request.policy, params, headers, remote)
+    ) -> Result<Option<Pipelined<'_>>, ApiError> {
+        let caller = self.api.authenticate(request.headers)?;
+        let context = CheckContext {
+            api: &self.api,
+            caller: &caller,
+            headers: request.headers,
+            remote,
+        };
+        match request.endpoint {
+            Endpoint::GetCheck | Endpoint::HeadCheck => {
+                let params = QueryParams::parse(Some(request.query), SingleCheck::PARAMS)?;
+                let check = SingleCheck::new(&context, request.policy, params)?;
+                if check.is_waiter() {
+                    return Ok(None);
+                }
+                Ok(Some(Pipelined::Pending(Box::pin(check.decide(&self.api)))))
+            }
+            Endpoint::PostCheck => {
+                let response = checks::check_all_buffered(&context, request.query, body).await?;
+                Ok(response.map(Pipelined::Ready))
+            }
+            Endpoint::PostBatch => {
+                let response = checks::batch_buffered(&context, request.query, body).await?;
+                Ok(Some(Pipelined::Ready(response)))
+            }
+        }
     }
 }
 
 /// The requests of a connection whose responses have not been sent, oldest first.
 #[derive(Default)]
-struct RequestQueue<'a>(VecDeque<(Pipelined<'a>, CheckMethod)>);
+struct RequestQueue<'a>(VecDeque<(Pipelined<'a>, Endpoint)>);
 
 enum Pipelined<'a> {
     Pending(BoxFuture<'a, BufferedResponse>),
@@ -224,8 +318,8 @@ impl<'a> RequestQueue<'a> {
         self.0.len() >= MAX_PIPELINED
     }
 
-    fn push(&mut self, request: Pipelined<'a>, method: CheckMethod) {
-        self.0.push_back((request, method));
+    fn push(&mut self, request: Pipelined<'a>, endpoint: Endpoint) {
+        self.0.push_back((request, endpoint));
     }
 
     /// Polls all pending checks in order, so that they are counted in order. Ready if the oldest
@@ -245,9 +339,9 @@ impl<'a> RequestQueue<'a> {
     }
 
     /// Removes the oldest request if it has its response.
-    fn pop(&mut self) -> Option<(BufferedResponse, CheckMethod)> {
+    fn pop(&mut self) -> Option<(BufferedResponse, Endpoint)> {
         match self.0.pop_front()? {
-            (Pipelined::Ready(response), method) => Some((response, method)),
+            (Pipelined::Ready(response), endpoint) => Some((response, endpoint)),
             pending @ (Pipelined::Pending(_), _) => {
                 self.0.push_front(pending);
                 None
@@ -267,40 +361,41 @@ impl<'a> RequestQueue<'a> {
     }
 }
 
-/// A request that the fast path can serve.
+/// The head of a request that the fast path can serve.
 #[derive(Debug, PartialEq, Eq)]
 struct SimpleRequest<'a> {
-    method: CheckMethod,
-    /// Percent-encoded, like `query`.
+    endpoint: Endpoint,
+    /// Percent-encoded, like `query`. Empty for a `POST`.
     policy: &'a str,
     query: &'a str,
     headers: &'a [Header<'a>],
     /// Whether this is the last request of the connection.
     close: bool,
-    /// The length of the request in bytes.
-    length: usize,
+    head_bytes: usize,
+    body_bytes: usize,
 }
 
 impl<'a> SimpleRequest<'a> {
-    /// Parses the request at the start of `bytes`. Returns `None` unless it is unambiguously a
+    /// Parses the head at the start of `bytes`. Returns `None` unless it is unambiguously a
     /// simple check, or may still become one.
     fn parse(bytes: &'a [u8], headers: &'a mut [MaybeUninit<Header<'a>>]) -> Option<Status<Self>> {
         let bytes = &bytes[..bytes.len().min(MAX_HEAD_BYTES)];
         // Only a part of the prefix may have arrived so far.
-        let (_, method) = REQUEST_PREFIXES
+        let (_, endpoint) = REQUEST_PREFIXES
             .into_iter()
             .find(|(prefix, _)| bytes.starts_with(prefix) || prefix.starts_with(bytes))?;
         let mut request = httparse::Request::new(&mut []);
-        let Status::Complete(length) = request.parse_with_uninit_headers(bytes, headers).ok()?
+        let Status::Complete(head_bytes) =
+            request.parse_with_uninit_headers(bytes, headers).ok()?
         else {
             return (bytes.len() < MAX_HEAD_BYTES).then_some(Status::Partial);
         };
 
-        let target = request.path?.strip_prefix(SingleCheck::PATH)?;
+        let target = request.path?.strip_prefix(endpoint.path())?;
         let (policy, query) = target.split_once('?').unwrap_or((target, ""));
         // Leave unusual characters to hyper, so that the two paths cannot disagree about them.
         let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%+:,@=&".contains(&byte);
-        if policy.is_empty()
+        if policy.is_empty() != endpoint.is_post()
             || !policy.bytes().all(is_safe)
             || !query.bytes().all(|byte| is_safe(byte) || byte == b'/')
         {
@@ -310,6 +405,7 @@ impl<'a> SimpleRequest<'a> {
         // nginx sends HTTP/1.0 with `Connection: close` by default.
         let is_persistent = request.version == Some(1);
         let mut close = !is_persistent;
+        let mut content_length = None;
         for header in &*request.headers {
             let is_named = |name: &str| header.name.eq_ignore_ascii_case(name);
             let has_value = |value: &[u8]| header.value.eq_ignore_ascii_case(value);
@@ -321,7 +417,9 @@ impl<'a> SimpleRequest<'a> {
             let needs_hyper = if is_named("connection") {
                 !(is_persistent && has_value(b"keep-alive"))
             } else if is_named("content-length") {
-                !has_value(b"0")
+                let is_repeated = content_length.is_some();
+                content_length = Some(parse_content_length(header.value)?);
+                is_repeated
             } else {
                 is_named("expect")
                     || is_named("transfer-encoding")
@@ -333,15 +431,35 @@ impl<'a> SimpleRequest<'a> {
             }
         }
 
+        // A body must not make a connection buffer more than a head alone can.
+        let max_body_bytes = if endpoint.is_post() {
+            MAX_HEAD_BYTES - head_bytes
+        } else {
+            0
+        };
+        let body_bytes = content_length.unwrap_or(0);
+        if body_bytes > max_body_bytes {
+            return None;
+        }
+
         Some(Status::Complete(Self {
-            method,
+            endpoint,
             policy,
             query,
             headers: request.headers,
             close,
-            length,
+            head_bytes,
+            body_bytes,
         }))
     }
+}
+
+/// Accepts only digits, whereas `str::parse` also accepts a sign.
+fn parse_content_length(value: &[u8]) -> Option<usize> {
+    if !value.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// Appends the head of `response` in HTTP/1.1 format, with `Connection: close` if `close` is set.
@@ -403,18 +521,22 @@ pub(crate) mod fuzz {
         let Some(Status::Complete(request)) = SimpleRequest::parse(stream, &mut headers) else {
             return;
         };
-        let head = &stream[..request.length];
+        let head = &stream[..request.head_bytes];
 
         // The bytes of an overlooked body would be taken for the next request.
         for header in request.headers {
             assert!(!header.name.eq_ignore_ascii_case("transfer-encoding"));
-            assert!(!header.name.eq_ignore_ascii_case("content-length") || header.value == b"0");
+            if header.name.eq_ignore_ascii_case("content-length") {
+                let width = header.value.len();
+                let expected = format!("{:0width$}", request.body_bytes);
+                assert_eq!(header.value, expected.as_bytes());
+            }
         }
 
         let target = head.split(|&byte| byte == b' ').nth(1).unwrap_or_default();
         let uri = http::Uri::try_from(target).expect("hyper accepts the target");
         assert_eq!(
-            uri.path().strip_prefix(SingleCheck::PATH),
+            uri.path().strip_prefix(request.endpoint.path()),
             Some(request.policy)
         );
         assert_eq!(uri.query().unwrap_or_default(), request.query);
@@ -459,12 +581,13 @@ mod tests {
         let name = "Host";
         let value = &b"h"[..];
         let expected = SimpleRequest {
-            method: CheckMethod::Get,
+            endpoint: Endpoint::GetCheck,
             policy: "a%20b",
             query: "key=c+d&cost=2",
             headers: &[Header { name, value }],
             close: false,
-            length: first.len(),
+            head_bytes: first.len(),
+            body_bytes: 0,
         };
         assert_eq!(request, Some(Status::Complete(expected)));
     }
@@ -512,7 +635,24 @@ mod tests {
             let request = format!("GET /v1/check/a?key=b HTTP/1.1\r\n{headers}\r\n");
             assert_eq!(classify(&request), "hyper", "{headers:.40}");
         }
+        for length in [
+            "",
+            "+2",
+            "0x2",
+            "2, 2",
+            "2\r\nContent-Length: 3",
+            "2\r\nTransfer-Encoding: chunked",
+            "2\r\nExpect: 100-continue",
+            "65536",
+            "18446744073709551615",
+            "18446744073709551618",
+        ] {
+            let request = format!("POST /v1/check HTTP/1.1\r\nContent-Length: {length}\r\n\r\n");
+            assert_eq!(classify(&request), "hyper", "{length}");
+        }
         for start in [
+            "POST /v1/checks HTTP/1.1",
+            "POST /v1/batch/ HTTP/1.1",
             "POST /v1/check/a?key=b HTTP/1.1",
             "GET /v1/check/a/b?key=c HTTP/1.1",
             "GET /v1/check/?key=c HTTP/1.1",

@@ -1,6 +1,6 @@
 //! The HTTP listener: HTTP/1.1 and HTTP/2, with or without TLS.
 //!
-//! Every connection starts on the [`fast_path`], which handles simple checks, and moves to hyper
+//! Every connection starts on the [`fast_path`], which handles checks, and moves to hyper
 //! ([`connection`]) at the first other request. The router serves the REST [`api`], the [`health`]
 //! probes, [`metrics`], the [`console`] with its view of the [`cluster`], the [`openapi`] document
 //! and the gRPC services.
@@ -215,7 +215,7 @@ impl HttpFrontend {
             let server =
                 |router| HyperServer::new(router, self.limits, dispatcher.clone(), counters());
             Services {
-                fast_path: FastPath::new(api, counters(), self.limits.idle_timeout, self.wall_ms),
+                fast_path: FastPath::new(api, counters(), self.limits, self.wall_ms),
                 hyper: server(router(main, grpc::routes(dispatcher, grpc_setup))),
                 probes: server(router(probes, Router::new())),
             }

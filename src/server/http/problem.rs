@@ -27,12 +27,12 @@ const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#qu
 const UNAVAILABLE_RETRY_MS: u64 = 200;
 
 /// Enough for a decision.
-const BODY_CAPACITY: usize = 256;
+pub(super) const BODY_CAPACITY: usize = 256;
 
 /// A response with a buffered body, which the fast path can write without hyper.
 pub(super) type BufferedResponse = Response<Vec<u8>>;
 
-/// Builds a response with a JSON body. It is valid for one request only and must never be cached.
+/// Builds a response with a JSON body.
 pub(super) fn json_response(
     status: StatusCode,
     content_type: &'static str,
@@ -40,7 +40,16 @@ pub(super) fn json_response(
 ) -> BufferedResponse {
     let mut bytes = Vec::with_capacity(BODY_CAPACITY);
     serde_json::to_writer(&mut bytes, body).expect("all keys of response bodies are strings");
-    let mut response = Response::new(bytes);
+    uncached_response(status, content_type, bytes)
+}
+
+/// Builds a response that is valid for one request only and must never be cached.
+pub(super) fn uncached_response(
+    status: StatusCode,
+    content_type: &'static str,
+    body: Vec<u8>,
+) -> BufferedResponse {
+    let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -176,7 +185,7 @@ impl From<&WireError> for Problem {
 }
 
 /// An occurrence of a [`Problem`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct ApiError {
     problem: Problem,
     detail: String,

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use futures_util::StreamExt as _;
-use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use ratelimit_core::policy::{LimitError, LimitKind, Limits, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::object::Object;
 use tokio::time::timeout;
 
+use super::key_source::HeaderLookup;
 use super::problem::{ApiError, Problem};
 use crate::per_host::{PerHostQuota, QuotaPermit};
 
@@ -20,6 +20,8 @@ use crate::per_host::{PerHostQuota, QuotaPermit};
 pub(super) const MAX_HEAD_BYTES: usize = 64 * 1024;
 
 /// Headers per HTTP/1 request, as in Envoy. Browsers send about twenty, and proxies add about ten.
+///
+/// This is also hyper's default. Setting it there would slow down every request.
 pub(super) const MAX_HEADERS: usize = 100;
 
 /// The longest timeout that a request may specify.
@@ -39,7 +41,8 @@ pub(super) struct HttpLimits {
     /// For a batch or a policy file: enough for 1,024 checks with the longest keys, and for the
     /// longest file that a cluster accepts.
     pub(super) max_bulk_body_bytes: usize,
-    /// Buffered body bytes of all connections. One host may use at most half.
+    /// Buffered body bytes of all connections. One host may use at most half. The fast path's
+    /// bodies do not count, because they fit into the buffer that a connection has for a head.
     pub(super) max_total_body_bytes: usize,
     /// Time from the first to the last byte of a body.
     pub(super) body_timeout: Duration,
@@ -399,10 +402,10 @@ fn too_large(max_bytes: usize) -> ApiError {
 }
 
 /// Fails unless the content type is JSON.
-pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn require_json(headers: &(impl HeaderLookup + ?Sized)) -> Result<(), ApiError> {
     let media_type = headers
-        .get(CONTENT_TYPE)
-        .and_then(|value| value.as_bytes().split(|&byte| byte == b';').next())
+        .first(&CONTENT_TYPE)
+        .and_then(|value| value.split(|&byte| byte == b';').next())
         .unwrap_or_default();
     if media_type
         .trim_ascii()
@@ -417,7 +420,10 @@ pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Parses a JSON object. Unlike plain serde, this does not accept an array in place of a struct.
 pub(super) fn parse_json<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(bytes)
+    // One pass over the body costs less than the parser's validation of each string.
+    let text = std::str::from_utf8(bytes)
+        .map_err(|error| bad_request(format!("invalid body: {error}; JSON must be UTF-8")))?;
+    serde_json::from_str(text)
         .map(|Object(value)| value)
         .map_err(|error| {
             let field = error.is_data().then(|| invalid_field::<T>(bytes)).flatten();

@@ -12,12 +12,23 @@ use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render
 use serde::Serialize;
 use smallvec::SmallVec;
 
-use super::problem::{ApiError, BufferedResponse, Problem, json_response};
-use crate::http::bodies::{DecisionBody, DecisionsBody, DenialBody, NamedLimit, ReservationBody};
+use super::problem::{
+    ApiError, BODY_CAPACITY, BufferedResponse, Problem, json_response, uncached_response,
+};
+use crate::http::bodies::{
+    DecisionBody, DecisionsBody, DenialBody, NamedLimit, ReservationBody, WriteJson,
+};
 
 /// Builds an `application/json` response.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> BufferedResponse {
     json_response(status, "application/json", body)
+}
+
+/// Builds the 200 response to checks.
+pub(super) fn decided(body: &impl WriteJson) -> BufferedResponse {
+    let mut bytes = Vec::with_capacity(BODY_CAPACITY);
+    body.write_json(&mut bytes);
+    uncached_response(StatusCode::OK, "application/json", bytes)
 }
 
 /// Renders decisions according to the `[http]` settings.
@@ -44,7 +55,7 @@ impl ResponseRenderer {
     pub(super) fn check(self, view: DecisionView<'_>) -> BufferedResponse {
         let views = std::iter::once(view);
         let response = if view.decision.allowed {
-            json(StatusCode::OK, &view.body())
+            decided(&view.body())
         } else {
             let (error, body) = denial(views.clone(), view.decision.retry_after_ms, view.body());
             error.with_status(self.deny_status).into_http_with(body)
@@ -72,7 +83,7 @@ impl ResponseRenderer {
             };
             json(StatusCode::CREATED, &body)
         } else {
-            json(StatusCode::OK, &body)
+            decided(&body)
         };
         self.add_headers(view.decisions(outcome), response)
     }

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use axum::body::Body;
-use http::{Method, StatusCode};
+use http::Method;
 use ratelimit_core::api::MAX_ATOMIC_CHECKS;
 use ratelimit_core::policy::{Limits, RawLimit};
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
@@ -16,7 +17,7 @@ use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Caller;
 use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, DecisionBody,
-    DecisionsBody, KeyField, SingleCheckBody,
+    DecisionsBody, KeyField, SingleCheckBody, WellFormedBatch,
 };
 use crate::http::key_source::HeaderLookup;
 use crate::http::openapi::{
@@ -27,11 +28,26 @@ use crate::http::request::{
     BufferedBody, Param, QueryParams, bad_request, decode_path, parse_inline_limits, parse_json,
     require_json,
 };
-use crate::http::response::{AtomicView, DecisionView, json};
+use crate::http::response::{AtomicView, DecisionView, decided};
 use crate::openapi::Document;
 
 /// The query parameters of an atomic check or a reservation.
 pub(super) const ATOMIC_PARAMS: &[Param] = &[Param::TimeoutMs, Param::WaitMs];
+
+/// What checks need to know about their request, whether hyper or the fast path has read it.
+pub(in crate::http) struct CheckContext<'a, H: ?Sized> {
+    pub(in crate::http) api: &'a RestApi,
+    pub(in crate::http) caller: &'a Caller,
+    pub(in crate::http) headers: &'a H,
+    pub(in crate::http) remote: IpAddr,
+}
+
+impl<'a, H: HeaderLookup + ?Sized> CheckContext<'a, H> {
+    /// Returns the key for a check that does not name one.
+    fn default_key(&self) -> Result<Cow<'a, str>, ApiError> {
+        self.api.key_source.extract(self.headers, self.remote)
+    }
+}
 
 /// An authorized request to `/v1/check/{policy}`. It owns its data, so that the fast path can reuse
 /// its buffer while the check is pending.
@@ -57,22 +73,19 @@ impl SingleCheck {
         Param::WaitMs,
     ];
 
-    /// `policy` is percent-encoded. If `params` has no key, it comes from `headers` or `remote`.
+    /// `policy` is percent-encoded.
     pub(in crate::http) fn new(
-        api: &RestApi,
-        caller: &Caller,
+        context: &CheckContext<'_, impl HeaderLookup + ?Sized>,
         policy: &str,
         params: QueryParams<'_>,
-        headers: &(impl HeaderLookup + ?Sized),
-        remote: IpAddr,
     ) -> Result<Self, ApiError> {
         let policy = decode_path(policy)?;
-        caller.may_check(&policy)?;
-        let timeout = api.timeout(&params);
+        context.caller.may_check(&policy)?;
+        let timeout = context.api.timeout(&params);
         let inline = params.inline_limits()?;
         let key = match params.key {
             Some(key) => key.into_owned(),
-            None => api.key_source.extract(headers, remote)?.into_owned(),
+            None => context.default_key()?.into_owned(),
         };
         Ok(Self {
             policy: policy.into_owned(),
@@ -158,14 +171,7 @@ pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Bo
     }
 
     let policy = request.path_after(SingleCheck::PATH);
-    let check = SingleCheck::new(
-        api,
-        &request.caller,
-        policy,
-        params,
-        &request.headers,
-        request.remote,
-    )?;
+    let check = SingleCheck::new(&request.context(), policy, params)?;
     if let Some(wait_ms) = check.wait_ms {
         let waiter = check.into_waiter(&request, wait_ms)?;
         drop((request, body));
@@ -198,17 +204,37 @@ pub(in crate::http) async fn check_all(request: ApiRequest, body: Body) -> ApiRe
         mut checks,
         wait_ms,
     } = parse_json(body.bytes())?;
-    let (checks, limits) = validate_all(&request, &mut checks)?;
+    let valid = ValidChecks::new(&request.context(), &mut checks)?;
     if let Some(wait_ms) = query_or_body("wait_ms", query.wait_ms, wait_ms)? {
-        let waiter = Waiter::new(&request, &checks, wait_ms, timeout)?;
+        let waiter = Waiter::new(&request, &valid.checks, wait_ms, timeout)?;
         drop((request, body));
         return Box::pin(waiter.check_all()).await;
     }
+    let response = valid.decide_atomically(api, timeout).await?;
+    Ok(response.map(Body::from))
+}
 
-    let outcome = api.dispatcher.check_all(&checks, timeout).await;
-    let view = AtomicView::new(&checks, &limits);
-    let outcome = outcome.into_result()?;
-    Ok(api.renderer.atomic(view, &outcome, None).map(Body::from))
+/// [`check_all`] for the fast path. Returns `None`, and counts nothing, if the request is a waiter.
+pub(in crate::http) async fn check_all_buffered(
+    context: &CheckContext<'_, [httparse::Header<'_>]>,
+    query: &str,
+    body: &[u8],
+) -> Result<Option<BufferedResponse>, ApiError> {
+    let query = QueryParams::parse(Some(query), ATOMIC_PARAMS)?;
+    let timeout = context.api.timeout(&query);
+    require_json(context.headers)?;
+    let ChecksBody {
+        mut checks,
+        wait_ms,
+    } = parse_json(body)?;
+    if query.wait_ms.is_some() || wait_ms.is_some() {
+        return Ok(None);
+    }
+    let valid = ValidChecks::new(context, &mut checks)?;
+    valid
+        .decide_atomically(context.api, timeout)
+        .await
+        .map(Some)
 }
 
 /// `POST /v1/batch`.
@@ -217,91 +243,161 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
     let timeout = request.timeout()?;
     require_json(&request.headers)?;
     let body = request.read(body, api.limits.max_bulk_body_bytes).await?;
-    let BatchBody { requests } = parse_json(body.bytes())?;
-    check_count("requests", requests.len(), MAX_BATCH_SIZE)?;
+    let response = decide_batch(&request.context(), body.bytes(), timeout).await?;
+    Ok(response.map(Body::from))
+}
 
-    // Each stage passes on the requests that are still valid, and records why the others are not.
-    let mut errors: Vec<Option<ApiError>> = requests.iter().map(|_| None).collect();
-    let mut parsed = Vec::with_capacity(requests.len());
-    for (index, text) in requests.iter().enumerate() {
-        match parse_json(text.get().as_bytes()) {
+/// [`batch`] for the fast path.
+pub(in crate::http) async fn batch_buffered(
+    context: &CheckContext<'_, [httparse::Header<'_>]>,
+    query: &str,
+    body: &[u8],
+) -> Result<BufferedResponse, ApiError> {
+    let query = QueryParams::parse(Some(query), &[Param::TimeoutMs])?;
+    let timeout = context.api.timeout(&query);
+    require_json(context.headers)?;
+    decide_batch(context, body, timeout).await
+}
+
+async fn decide_batch(
+    context: &CheckContext<'_, impl HeaderLookup + Sync + ?Sized>,
+    body: &[u8],
+    timeout: Duration,
+) -> Result<BufferedResponse, ApiError> {
+    let mut requests = parse_batch(body)?;
+
+    // For each request, where its checks are in `valid`, or why they are not.
+    let mut ranges = Vec::with_capacity(requests.len());
+    let mut valid = ValidChecks::with_capacity(requests.len());
+    for request in &mut requests {
+        ranges.push(match request {
             Ok(ChecksBody {
                 checks,
                 wait_ms: None,
-            }) => parsed.push((index, checks)),
-            Ok(_) => {
-                let detail = "a batch cannot wait; send a request with `wait_ms` to /v1/check";
-                errors[index] = Some(bad_request(detail));
-            }
-            Err(error) => errors[index] = Some(error),
-        }
+            }) => valid.append(context, checks),
+            Ok(_) => Err(bad_request(
+                "a batch cannot wait; send a request with `wait_ms` to /v1/check",
+            )),
+            Err(error) => Err(error.clone()),
+        });
+    }
+    if valid.checks.len() > MAX_BATCH_SIZE {
+        return Err(too_many("checks", valid.checks.len(), MAX_BATCH_SIZE));
     }
 
-    let mut atomics = Vec::with_capacity(parsed.len());
-    let mut limits = Vec::with_capacity(parsed.len());
-    for (index, checks) in &mut parsed {
-        match validate_all(&request, checks) {
-            Ok((atomic, atomic_limits)) => {
-                atomics.push(atomic);
-                limits.push(atomic_limits);
-            }
-            Err(error) => errors[*index] = Some(error),
-        }
-    }
+    let atomics: Vec<_> = ranges
+        .iter()
+        .flatten()
+        .map(|range| &valid.checks[range.clone()])
+        .collect();
+    let dispatcher = &context.api.dispatcher;
+    let mut outcomes = dispatcher
+        .check_atomic_batch(&atomics, timeout)
+        .await
+        .into_iter();
 
-    let total: usize = atomics.iter().map(Vec::len).sum();
-    if total > MAX_BATCH_SIZE {
-        return Err(too_many("checks", total, MAX_BATCH_SIZE));
-    }
-
-    let outcomes = api.dispatcher.check_atomic_batch(&atomics, timeout).await;
-
-    // Restore the order of the requests: each one without an error takes the next outcome.
-    let mut decided = atomics.iter().zip(&limits).zip(outcomes);
-    let results = errors.into_iter().map(|error| {
-        if let Some(error) = error {
-            return BatchResult::Failed(error.into_body(()));
-        }
-        let ((checks, limits), outcome) = decided.next().expect("one outcome per valid request");
+    let results = ranges.into_iter().map(|range| {
+        let view = match range {
+            Ok(range) => AtomicView::new(&valid.checks[range.clone()], &valid.limits[range]),
+            Err(error) => return BatchResult::Failed(error.into_body(())),
+        };
+        let outcome = outcomes.next().expect("one outcome per valid request");
         match outcome.into_result() {
-            Ok(outcome) => BatchResult::Decided(AtomicView::new(checks, limits).body(&outcome)),
+            Ok(outcome) => BatchResult::Decided(view.body(&outcome)),
             Err(error) => BatchResult::Failed(ApiError::from(error).into_body(())),
         }
     });
     let results = results.collect();
-    Ok(json(StatusCode::OK, &BatchResults { results }).map(Body::from))
+    Ok(decided(&BatchResults { results }))
 }
 
-/// Authorizes and validates the checks of one request, before any of them is counted. Returns them
-/// together with the limits that each has without a stored override.
+/// Returns the requests of a batch. A malformed one fails alone, which takes a second pass.
+fn parse_batch(body: &[u8]) -> Result<Vec<Result<ChecksBody<'_>, ApiError>>, ApiError> {
+    if let Ok(WellFormedBatch { requests }) = parse_json(body) {
+        check_count("requests", requests.len(), MAX_BATCH_SIZE)?;
+        return Ok(requests.into_iter().map(Ok).collect());
+    }
+    let BatchBody { requests } = parse_json(body)?;
+    check_count("requests", requests.len(), MAX_BATCH_SIZE)?;
+    let parsed = requests
+        .into_iter()
+        .map(|text| parse_json(text.get().as_bytes()));
+    Ok(parsed.collect())
+}
+
+/// Checks that have been authorized and validated, before any of them is counted.
 ///
 /// Errors that depend on an override, such as a cost above a configured policy's limit, are left to
 /// the key's owner. The request's other checks are then rolled back.
-pub(super) fn validate_all<'a, 'body>(
-    request: &'body ApiRequest,
-    checks: &'a mut [CheckBody<'body>],
-) -> Result<(Vec<CheckRequest<'a>>, Vec<Limits>), ApiError> {
-    check_count("checks", checks.len(), MAX_ATOMIC_CHECKS)?;
-    let mut atomic = Vec::with_capacity(checks.len());
-    let mut all_limits = Vec::with_capacity(checks.len());
-    for (index, check) in checks.iter_mut().enumerate() {
-        let (check, limits) = validate(request, check).map_err(|error| error.in_check(index))?;
-        atomic.push(check);
-        all_limits.push(limits);
+pub(super) struct ValidChecks<'a> {
+    pub(super) checks: Vec<CheckRequest<'a>>,
+    /// The limits that each check has without a stored override.
+    pub(super) limits: Vec<Limits>,
+}
+
+impl<'a> ValidChecks<'a> {
+    /// Validates the checks of one request.
+    pub(super) fn new<'body>(
+        context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
+        checks: &'a mut [CheckBody<'body>],
+    ) -> Result<Self, ApiError> {
+        let mut valid = Self::with_capacity(checks.len());
+        valid.append(context, checks)?;
+        Ok(valid)
     }
-    Ok((atomic, all_limits))
+
+    fn with_capacity(checks: usize) -> Self {
+        Self {
+            checks: Vec::with_capacity(checks),
+            limits: Vec::with_capacity(checks),
+        }
+    }
+
+    /// Adds all checks of one request and returns their positions, or adds none.
+    fn append<'body>(
+        &mut self,
+        context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
+        checks: &'a mut [CheckBody<'body>],
+    ) -> Result<Range<usize>, ApiError> {
+        check_count("checks", checks.len(), MAX_ATOMIC_CHECKS)?;
+        let start = self.checks.len();
+        for (index, check) in checks.iter_mut().enumerate() {
+            match validate(context, check) {
+                Ok((check, limits)) => {
+                    self.checks.push(check);
+                    self.limits.push(limits);
+                }
+                Err(error) => {
+                    self.checks.truncate(start);
+                    self.limits.truncate(start);
+                    return Err(error.in_check(index));
+                }
+            }
+        }
+        Ok(start..self.checks.len())
+    }
+
+    async fn decide_atomically(
+        &self,
+        api: &RestApi,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, ApiError> {
+        let outcome = api.dispatcher.check_all(&self.checks, timeout).await;
+        let view = AtomicView::new(&self.checks, &self.limits);
+        Ok(api.renderer.atomic(view, &outcome.into_result()?, None))
+    }
 }
 
 fn validate<'a, 'body>(
-    request: &'body ApiRequest,
+    context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
     check: &'a mut CheckBody<'body>,
 ) -> Result<(CheckRequest<'a>, Limits), ApiError> {
-    request.caller.may_check(&check.policy)?;
+    context.caller.may_check(&check.policy)?;
 
     // A derived key is stored in `check`, so that the result can borrow it like any other.
     let KeyField(key) = match &mut check.key {
         Some(key) => key,
-        missing => missing.insert(KeyField(request.default_key()?)),
+        missing => missing.insert(KeyField(context.default_key()?)),
     };
     let inline = match &check.limit {
         Some(limit) => Some(parse_inline_limits(limit.as_slice())?),
@@ -312,7 +408,7 @@ fn validate<'a, 'body>(
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),
     };
-    let limits = request.api.dispatcher.backend().validate(&check)?;
+    let limits = context.api.dispatcher.backend().validate(&check)?;
     Ok((check, limits))
 }
 

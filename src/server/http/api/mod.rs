@@ -8,7 +8,6 @@ pub(super) mod policies;
 pub(super) mod reservations;
 mod waiter;
 
-use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +23,7 @@ use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 use serde::de::DeserializeOwned;
 
+use self::checks::CheckContext;
 use super::hang_up::WaitingFlag;
 use super::key_source::{HeaderLookup, KeySource};
 use super::problem::ApiError;
@@ -142,9 +142,13 @@ impl ApiRequest {
         Ok(self.api.timeout(&self.query(&[Param::TimeoutMs])?))
     }
 
-    /// Returns the key for a check that does not name one.
-    fn default_key(&self) -> Result<Cow<'_, str>, ApiError> {
-        self.api.key_source.extract(&self.headers, self.remote)
+    fn context(&self) -> CheckContext<'_, HeaderMap> {
+        CheckContext {
+            api: &self.api,
+            caller: &self.caller,
+            headers: &self.headers,
+            remote: self.remote,
+        }
     }
 
     async fn read(&self, body: Body, max_bytes: usize) -> Result<BufferedBody, ApiError> {

@@ -8,7 +8,7 @@ use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 
-use super::checks::{ATOMIC_PARAMS, query_or_body, validate_all};
+use super::checks::{ATOMIC_PARAMS, ValidChecks, query_or_body};
 use super::waiter::Waiter;
 use super::{ApiRequest, ApiResult};
 use crate::http::bodies::{
@@ -48,7 +48,7 @@ pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResu
         return Err(bad_request(detail));
     }
 
-    let (checks, limits) = validate_all(&request, &mut checks)?;
+    let ValidChecks { checks, limits } = ValidChecks::new(&request.context(), &mut checks)?;
     if let Some(wait_ms) = query_or_body("wait_ms", query.wait_ms, wait_ms)? {
         let waiter = Waiter::new(&request, &checks, wait_ms, timeout)?;
         drop((request, body));

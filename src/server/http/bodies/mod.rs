@@ -1,6 +1,8 @@
 //! The JSON bodies of the HTTP API. Their field names and doc comments are public, because the
 //! schemas in `/openapi.json` are derived from them.
 
+mod write_json;
+
 use std::borrow::Cow;
 
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS};
@@ -13,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+pub(super) use self::write_json::WriteJson;
 use crate::openapi::exclusive_variants;
 
 pub(super) const DEFAULT_COST: u64 = 1;
@@ -143,6 +146,14 @@ pub(crate) struct BatchBody<'a> {
     #[serde(borrow)]
     #[schemars(with = "Vec<ChecksBody<'a>>", length(min = 1, max = MAX_BATCH_SIZE))]
     pub(crate) requests: Vec<&'a RawValue>,
+}
+
+/// A [`BatchBody`] all of whose requests can be parsed.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct WellFormedBatch<'a> {
+    #[serde(borrow, deserialize_with = "objects")]
+    pub(crate) requests: Vec<ChecksBody<'a>>,
 }
 
 /// The body of `POST /v1/reservations`.

@@ -1,5 +1,8 @@
 //! Which requests take the fast path, and pipelining on both paths.
 
+use ratelimit_engine::config::TokenRole;
+use serde_json::json;
+
 use super::*;
 
 /// Only the fast path takes its `Date` from the settings' clock.
@@ -127,14 +130,148 @@ async fn fast_path_and_hyper_produce_the_same_response() {
         "free?key=a&limit=1/never",
     ] {
         let request = bodiless(&format!("GET /v1/check/{path}"), &[&cookie]);
-        let mut fast = server.request(&request).await;
-        let mut general = hyper.request(&request).await;
-        assert!(took_fast_path(&fast) && !took_fast_path(&general), "{path}");
-        for reply in [&mut fast, &mut general] {
-            reply.headers.remove("date").unwrap();
-        }
-        assert_eq!(fast.status, general.status, "{path}");
-        assert_eq!(fast.headers, general.headers, "{path}");
-        assert_eq!(fast.body, general.body, "{path}");
+        let fast = server.request(&request).await;
+        assert_same_response(fast, hyper.request(&request).await, path);
     }
+}
+
+fn assert_same_response(mut fast: Reply, mut general: Reply, case: &str) {
+    assert!(took_fast_path(&fast) && !took_fast_path(&general), "{case}");
+    for reply in [&mut fast, &mut general] {
+        reply.headers.remove("date").unwrap();
+    }
+    assert_eq!(fast.status, general.status, "{case}");
+    assert_eq!(fast.headers, general.headers, "{case}");
+    assert_eq!(
+        str::from_utf8(&fast.body),
+        str::from_utf8(&general.body),
+        "{case}"
+    );
+}
+
+/// Limits under which no body is too slow for the fast path.
+fn patient_limits() -> HttpLimits {
+    HttpLimits {
+        body_timeout: 100 * LONG,
+        ..HttpLimits::default()
+    }
+}
+
+fn one_check(policy: &str, key: &str) -> String {
+    json!({"checks": [{"policy": policy, "key": key}]}).to_string()
+}
+
+fn batch_of(requests: &[String]) -> String {
+    format!(r#"{{"requests":[{}]}}"#, requests.join(","))
+}
+
+#[tokio::test]
+async fn posts_stay_on_the_fast_path_and_get_the_same_response_as_from_hyper() {
+    let mut settings = settings();
+    settings.key_from = vec![KeyFrom::Header("x-api-key".into())];
+    settings.tokens.push(AccessToken {
+        name: "client".to_owned(),
+        secret: BearerToken::parse("client-0123456789").unwrap(),
+        role: TokenRole::Client,
+        policies: Some(vec!["free".to_owned()]),
+    });
+    let server = TestServer::with(&settings, patient_limits()).await;
+    let mut fast = server.connect().await;
+
+    let policies = ["free", "deny", "lost", "degraded", "failed-open", "unknown"];
+    let mut bodies = policies.map(|policy| one_check(policy, "é\"")).to_vec();
+    let others = [
+        r#"{"checks":[{"policy":"free"}]}"#,
+        r#"{"checks":[{"policy":"free","key":"a"},{"policy":"free","key":"bb"}]}"#,
+        r#"{"checks":[{"policy":"free","key":"a","limit":"1/never"}]}"#,
+        r#"{"checks":[{"policy":"free","key":"a","cost":-1}]}"#,
+        r#"{"checks":[]}"#,
+    ];
+    bodies.extend(others.map(str::to_owned));
+    let mut cases = vec![
+        ("/v1/batch?timeout_ms=60000", batch_of(&bodies)),
+        ("/v1/batch", batch_of(&bodies[..policies.len()])),
+        ("/v1/batch", batch_of(&[])),
+        ("/v1/batch?wait_ms=1", batch_of(&bodies)),
+        (
+            "/v1/batch?timeout_ms=1",
+            batch_of(&[one_check("deferred", "a")]),
+        ),
+        ("/v1/check?timeout_ms=1", one_check("deferred", "a")),
+        ("/v1/check?timeout_ms=0", one_check("free", "a")),
+        ("/v1/check?cost=2", one_check("free", "a")),
+        ("/v1/check", String::new()),
+    ];
+    cases.extend(bodies.into_iter().map(|body| ("/v1/check", body)));
+
+    for headers in [
+        &[JSON, ADMIN, "Connection: keep-alive", "X-Api-Key: four"][..],
+        &[JSON, "Authorization: Bearer client-0123456789"],
+        &[JSON],
+        &[ADMIN],
+    ] {
+        for (target, body) in &cases {
+            let request = with_body(&format!("POST {target}"), &headers.join("\r\n"), body);
+            let mut hyper = server.connect().await;
+            hyper.request(&bodiless("GET /healthz", &[])).await;
+            let general = hyper.request(&request).await;
+            assert_same_response(fast.request(&request).await, general, &request);
+        }
+    }
+}
+
+#[tokio::test]
+async fn single_checks_have_the_same_results_with_and_without_an_atomic_check_beside_them() {
+    let server = TestServer::start().await;
+    let policies = ["free", "deny", "lost", "degraded", "failed-open"];
+    let mut requests = policies.map(|policy| one_check(policy, "k")).to_vec();
+    let alone = server.post("/v1/batch", &batch_of(&requests)).await.json();
+
+    let atomic = r#"{"checks":[{"policy":"free","key":"a"},{"policy":"free","key":"b"}]}"#;
+    requests.push(atomic.to_owned());
+    let mut mixed = server.post("/v1/batch", &batch_of(&requests)).await.json();
+    mixed["results"].as_array_mut().unwrap().pop();
+    assert_eq!(alone, mixed);
+}
+
+#[tokio::test]
+async fn body_may_arrive_after_its_head() {
+    let server = TestServer::with(&settings(), patient_limits()).await;
+    let mut connection = server.connect().await;
+    let body = one_check("free", "abc");
+    let request = with_body("POST /v1/check", JSON, &body);
+    for missing in [body.len(), 1] {
+        let (start, end) = request.split_at(request.len() - missing);
+        connection.send(start.as_bytes()).await;
+        // After this round trip, the node has seen the start.
+        server.request(&bodiless("GET /healthz", &[])).await;
+        let reply = connection.request(end).await;
+        assert_eq!((reply.status, took_fast_path(&reply)), (200, true));
+    }
+}
+
+#[tokio::test]
+async fn body_that_never_arrives_times_out() {
+    let limits = HttpLimits {
+        body_timeout: Duration::from_millis(20),
+        ..HttpLimits::default()
+    };
+    let server = TestServer::with(&settings(), limits).await;
+    let request = with_body("POST /v1/check", JSON, "{}");
+    let reply = server.request(request.trim_end_matches('}')).await;
+    assert_eq!(reply.status, 408);
+}
+
+#[tokio::test]
+async fn pipelined_posts_are_counted_once_and_answered_in_order() {
+    let server = TestServer::start().await;
+    let mut connection = server.connect().await;
+    let keys = ["a", "bb", "ccc"];
+    let requests = keys.map(|key| with_body("POST /v1/check", JSON, &one_check("free", key)));
+    connection.send(requests.concat().as_bytes()).await;
+    for key in keys {
+        let reply = connection.reply(false).await.unwrap();
+        assert_eq!(reply.json()["decisions"][0]["limit"], key.len());
+    }
+    assert_eq!(server.backend.batches().len(), keys.len());
 }
