@@ -34,7 +34,7 @@ async fn check(node: &TestNode, query: &str) -> Value {
 #[tokio::test]
 async fn only_clients_are_held_to_max_pause() {
     let node = TestNode::start(POLICIES);
-    let capped = pause(&node, "api/k", u64::MAX).await;
+    let capped = pause(&node, "api/k", i64::MAX.unsigned_abs()).await;
     assert_eq!(capped.json(), json!({"paused_for_ms": HOUR_MS}));
 
     let refused = pause(&node, "closed/k", HOUR_MS).await;
