@@ -8,7 +8,13 @@ use super::state_store::StateStore;
 use crate::algorithm::StartupClocks;
 use crate::config::StorageConfig;
 use crate::storage::fail_stop::StorageFailed;
+use crate::storage::row_writer::Checkpoint;
 use crate::storage::store::DiskUsage;
+use crate::table::CheckpointCursor;
+
+/// A larger checkpoint is spread over several ticks, so that the thread keeps watching the clock
+/// and the disk. This many rows take about a second.
+const ROWS_PER_TICK: u64 = 1_000_000;
 
 /// An idle checkpoint stores only the clocks. A crash can set a replica's slot clocks back by this
 /// much, which prolongs denials. The write also reveals a disk that has failed.
@@ -25,7 +31,12 @@ const TICKS_PER_COMPACTION: u64 = 60;
 #[derive(Debug)]
 pub(crate) struct Checkpointer {
     ticks_per_checkpoint: u64,
+    bytes_per_checkpoint: u64,
+    /// The most log that this disk has room for, at any scale.
     max_wal_bytes: u64,
+    rows_per_tick: u64,
+    running: Option<Checkpoint<CheckpointCursor>>,
+    /// The tick at which the last checkpoint began, or 0 before the first.
     checkpointed_tick: u64,
     /// The bytes that had been committed when the last checkpoint began.
     checkpointed_bytes: u64,
@@ -40,10 +51,12 @@ pub(crate) struct Checkpointer {
 impl Checkpointer {
     pub(crate) fn new(states: &StateStore, config: &StorageConfig) -> Self {
         let disk = states.store().disk_usage();
-        let max_on_this_disk = disk.map_or(u64::MAX, DiskUsage::max_log_bytes);
         Self {
             ticks_per_checkpoint: config.checkpoint_interval.as_secs().max(1),
-            max_wal_bytes: config.checkpoint_bytes.min(max_on_this_disk),
+            bytes_per_checkpoint: config.checkpoint_bytes,
+            max_wal_bytes: disk.map_or(u64::MAX, DiskUsage::max_log_bytes),
+            rows_per_tick: ROWS_PER_TICK,
+            running: None,
             checkpointed_tick: 0,
             checkpointed_bytes: 0,
             stamp: None,
@@ -53,11 +66,13 @@ impl Checkpointer {
         }
     }
 
-    /// Writes whatever is due, and evicts states if the table needs it. Blocks.
+    /// Writes whatever is due, and evicts states if the table needs it. `scale` is the current
+    /// [`IntervalScale`](crate::interval_scale::IntervalScale). Blocks.
     pub(crate) fn tick(
         &mut self,
         states: &StateStore,
         tick: u64,
+        scale: u64,
         clocks: StartupClocks,
         eviction_requested: bool,
     ) -> Result<(), StorageFailed> {
@@ -68,33 +83,65 @@ impl Checkpointer {
         let wal_bytes = states.committer().bytes();
         let new_wal_bytes = wal_bytes - self.checkpointed_bytes;
         let is_idle = new_wal_bytes == 0 && table.unsaved_count() == 0;
-        let interval = if is_idle {
-            TICKS_PER_IDLE_CHECKPOINT
+        let is_due = if is_idle {
+            tick - self.checkpointed_tick >= TICKS_PER_IDLE_CHECKPOINT
         } else {
-            self.ticks_per_checkpoint
+            self.is_due(tick, new_wal_bytes, scale)
         };
         // Existing keys grow too, so the table can exceed its limit without any insert failing.
         let needs_eviction = eviction_requested || table.evictor().is_over_memory_limit();
         let needs_compaction = self.needs_compaction(states, tick);
-        let needs_checkpoint = needs_eviction
-            || needs_compaction
-            || new_wal_bytes >= self.max_wal_bytes
-            || tick - self.checkpointed_tick >= interval;
+        // Both need all rows in the store by the end of this tick.
+        let is_urgent = needs_eviction || needs_compaction;
 
-        if needs_checkpoint || !is_idle || !self.stamp_predicts(&clocks) {
+        if is_urgent || is_due || !is_idle || !self.stamp_predicts(&clocks) {
             states.save_clock_stamp(&clocks)?;
             self.stamp = Some(clocks);
         }
-        if needs_checkpoint {
+
+        // A checkpoint that still runs when the next is due stops pausing, which bounds the log.
+        let is_late = is_due && self.running.is_some();
+        if is_urgent || (is_due && !is_late) {
             self.checkpointed_tick = tick;
             self.checkpointed_bytes = wal_bytes;
-            states.checkpoint()?;
+            let committer = states.committer();
+            self.running = Some(Checkpoint::begin(committer.source(), committer.committed()));
         }
+        let max_rows = if is_urgent || is_late {
+            u64::MAX
+        } else {
+            self.rows_per_tick
+        };
+        self.advance(states, max_rows)?;
+
         if needs_eviction {
             table.evictor().evict_to_target(states.now());
         }
         if needs_compaction {
             states.compact()?;
+        }
+        Ok(())
+    }
+
+    /// Whether a node that is not idle should begin a checkpoint.
+    fn is_due(&self, tick: u64, new_wal_bytes: u64, scale: u64) -> bool {
+        // The first one also truncates the previous process's log, which `new_wal_bytes` omits.
+        let is_first = self.checkpointed_tick == 0;
+        let scale = if is_first { 1 } else { scale };
+        let ticks = self.ticks_per_checkpoint.saturating_mul(scale);
+        let bytes = self.bytes_per_checkpoint.saturating_mul(scale);
+        tick - self.checkpointed_tick >= ticks || new_wal_bytes >= bytes.min(self.max_wal_bytes)
+    }
+
+    /// Continues the running checkpoint, if there is one.
+    fn advance(&mut self, states: &StateStore, max_rows: u64) -> Result<(), StorageFailed> {
+        let Some(checkpoint) = &mut self.running else {
+            return Ok(());
+        };
+        let source = states.committer().source();
+        let is_complete = checkpoint.advance(&states.row_writer(), source, max_rows)?;
+        if is_complete {
+            self.running = None;
         }
         Ok(())
     }
@@ -143,7 +190,7 @@ mod tests {
 
     use super::*;
     use crate::storage::memory::MemoryStore;
-    use crate::test_util::{check, open_engine, open_on, options, policies};
+    use crate::test_util::{check, open, open_engine, open_on, options, policies};
     use crate::{Engine, NodeRole, clock};
 
     /// Ticks a checkpointer on simulated clocks.
@@ -152,6 +199,8 @@ mod tests {
         checkpointer: Checkpointer,
         clocks: StartupClocks,
         tick: u64,
+        scale: u64,
+        eviction_requested: bool,
     }
 
     impl Driver {
@@ -161,6 +210,8 @@ mod tests {
                 engine,
                 clocks: clock::start_clocks(),
                 tick: 0,
+                scale: 1,
+                eviction_requested: false,
             }
         }
 
@@ -176,8 +227,93 @@ mod tests {
                 self.advance_clocks(1);
                 let states = self.engine.states();
                 let clocks = self.clocks.clone();
-                self.checkpointer.tick(states, self.tick, clocks, false)
+                self.checkpointer.tick(
+                    states,
+                    self.tick,
+                    self.scale,
+                    clocks,
+                    self.eviction_requested,
+                )
             })
+        }
+
+        fn in_memory() -> Self {
+            let store = Arc::new(MemoryStore::new());
+            Self::new(open_on(&store, &policies(Durability::Process)))
+        }
+
+        /// Grants and commits one permit for each of the first `keys` keys.
+        async fn grant(&self, keys: usize) {
+            assert_eq!(check(&self.engine, 0..keys), vec![Ok(true); keys]);
+            self.engine.committer().flush().await.unwrap();
+        }
+
+        /// Runs until the log is truncated, and returns the number of ticks.
+        fn ticks_until_truncation(&mut self) -> u64 {
+            let store = Arc::clone(self.engine.states().store());
+            let floor = store.journal_floor().unwrap();
+            let ticks = (1..100).find(|_| {
+                self.run(1).unwrap();
+                store.journal_floor().unwrap() > floor
+            });
+            ticks.expect("the log is never truncated")
+        }
+    }
+
+    #[tokio::test]
+    async fn the_scale_postpones_every_checkpoint_but_the_first() {
+        let mut driver = Driver::in_memory();
+        driver.scale = 4;
+        driver.grant(10).await;
+        assert_eq!(driver.ticks_until_truncation(), 5);
+
+        // Each commit is about twice the unscaled size.
+        driver.checkpointer.bytes_per_checkpoint = driver.engine.committer().bytes() / 2;
+        driver.grant(10).await;
+        assert_eq!(driver.ticks_until_truncation(), 20);
+
+        driver.grant(100).await;
+        assert_eq!(driver.ticks_until_truncation(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_large_checkpoint_pauses_unless_it_is_late_or_keys_must_be_evicted() {
+        for (eviction_requested, expected_ticks) in [(false, 5), (true, 1)] {
+            let mut driver = Driver::in_memory();
+            driver.checkpointer.rows_per_tick = 10;
+            driver.grant(200).await;
+            driver.run(5).unwrap();
+            let unsaved = driver.engine.table().unsaved_count();
+            assert!((180..=190).contains(&unsaved), "{unsaved}");
+
+            driver.grant(200).await;
+            driver.eviction_requested = eviction_requested;
+            assert_eq!(driver.ticks_until_truncation(), expected_ticks);
+            // Only an eviction goes back for the keys that changed after they were written.
+            let is_all_saved = driver.engine.table().unsaved_count() == 0;
+            assert_eq!(is_all_saved, eviction_requested);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_crash_during_or_after_a_paused_checkpoint_loses_no_grant() {
+        for completes in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut driver = Driver::new(open(dir.path(), NodeRole::Standalone));
+            driver.checkpointer.rows_per_tick = 80;
+            driver.grant(200).await;
+            driver.run(5).unwrap();
+            driver.grant(100).await;
+            if completes {
+                assert_eq!(driver.ticks_until_truncation(), 2);
+            }
+            drop(driver);
+
+            // The limit is 3. The first hundred keys have used 2, and the others 1.
+            let engine = open(dir.path(), NodeRole::Standalone);
+            assert_eq!(check(&engine, 100..200), vec![Ok(true); 100]);
+            assert_eq!(check(&engine, 0..200), vec![Ok(true); 200]);
+            assert_eq!(check(&engine, 0..200), vec![Ok(false); 200]);
         }
     }
 

@@ -55,6 +55,7 @@ mod executor;
 mod hot_keys;
 mod incomplete;
 mod inline;
+mod interval_scale;
 mod key_budgets;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod limiter;

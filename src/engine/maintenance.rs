@@ -7,6 +7,7 @@ use std::time::Duration;
 use ratelimit_core::runtime::Thread;
 
 use super::checkpointer::Checkpointer;
+use super::interval_scale::IntervalScale;
 use super::key_budgets::BudgetUpdater;
 use super::state_store::Wakeup;
 use super::{Engine, clock, clock_stamp};
@@ -19,6 +20,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// matches the retry hint that clients receive.
 const TABLE_FULL_PAUSE: Duration = Duration::from_millis(100);
 
+/// Multiplied by the [`IntervalScale`].
 const TICKS_PER_SWEEP: u64 = 5;
 
 /// Unused window layouts are released only every 10 minutes, since that may scan all states.
@@ -62,6 +64,8 @@ async fn run(engine: &Engine, config: &StorageConfig) {
     let table = engine.table();
     let mut checkpointer = Checkpointer::new(states, config);
     let mut budgets = BudgetUpdater::new(config.min_free_space);
+    let interval_scale = IntervalScale::new(config);
+    let mut swept_tick = 0;
     let marked = clock_stamp::is_marked_unconfirmed(&**states.store());
     let mut is_clock_unconfirmed = marked.unwrap_or(true);
     for tick in 1u64.. {
@@ -79,15 +83,17 @@ async fn run(engine: &Engine, config: &StorageConfig) {
             states.put_meta(clock_stamp::UNCONFIRMED_KEY, &[0]).ok();
         }
 
-        let sweep = eviction_requested || tick.is_multiple_of(TICKS_PER_SWEEP);
-        if sweep {
+        let scale = interval_scale.current(table, engine.disk_space().latest(), states.now());
+        // First due with the first sweep: WAL replay may have registered many layouts for states
+        // that have expired.
+        let is_release_due = tick % TICKS_PER_LAYOUT_RELEASE == TICKS_PER_SWEEP;
+        let is_sweep_due = tick - swept_tick >= TICKS_PER_SWEEP * scale;
+        if is_sweep_due || is_release_due || eviction_requested {
+            swept_tick = tick;
             table.evictor().sweep(states.now());
             table.quarantines().purge_expired(states.now());
         }
-
-        // First due right after the first sweep: WAL replay may have registered many layouts for
-        // states that have expired.
-        if tick % TICKS_PER_LAYOUT_RELEASE == TICKS_PER_SWEEP {
+        if is_release_due {
             engine.release_unused_layouts();
         }
 
@@ -99,7 +105,13 @@ async fn run(engine: &Engine, config: &StorageConfig) {
         }
         // The fail-stop latch logs any failure.
         checkpointer
-            .tick(states, tick, clock::start_clocks(), eviction_requested)
+            .tick(
+                states,
+                tick,
+                scale,
+                clock::start_clocks(),
+                eviction_requested,
+            )
             .ok();
     }
 }

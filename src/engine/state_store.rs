@@ -326,12 +326,7 @@ impl StateStore {
     pub(crate) fn checkpoint(&self) -> Result<(), StorageFailed> {
         let committed = self.committer.committed();
         let source = self.committer.source();
-        let stats = self.row_writer().checkpoint(source, committed)?;
-        tracing::debug!(
-            rows = stats.rows,
-            through = stats.through,
-            "checkpoint written"
-        );
+        self.row_writer().checkpoint(source, committed)?;
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 //! The records also hold each slot's replication position, so the positions are saved before the
 //! journal is truncated.
 //!
-//! Commits continue during a checkpoint. [`super::row_writer::RowWriter::checkpoint`] runs one.
+//! Commits continue during a checkpoint. [`super::row_writer::Checkpoint`] runs one.
 
 use super::store::StateRow;
 

@@ -16,6 +16,61 @@ use super::store::{SlotWrite, StateRow, Store, StoreError};
 #[derive(Debug, Default)]
 pub(crate) struct RowLock(Mutex<()>);
 
+/// A [checkpoint](super::checkpoint) in progress. It can be abandoned at any point, because it
+/// truncates the journal last.
+#[derive(Debug)]
+pub(crate) struct Checkpoint<C> {
+    positions: Vec<u8>,
+    cursor: C,
+    stats: CheckpointStats,
+}
+
+impl<C: Default> Checkpoint<C> {
+    /// Commit `committed` must have been appended before this call.
+    pub(crate) fn begin(source: &impl CheckpointSource<Cursor = C>, committed: u64) -> Self {
+        Self {
+            // Read before the rows, so that the rows are at least as recent as the positions.
+            positions: source.positions(committed),
+            cursor: C::default(),
+            stats: CheckpointStats {
+                rows: 0,
+                through: committed,
+            },
+        }
+    }
+
+    /// Writes about `max_rows` more rows. If none are left, truncates the journal and returns
+    /// `true`. Blocks.
+    pub(crate) fn advance(
+        &mut self,
+        writer: &RowWriter<'_>,
+        source: &impl CheckpointSource<Cursor = C>,
+        max_rows: u64,
+    ) -> Result<bool, StorageFailed> {
+        writer.fail_stop.check()?;
+        let pause_at = self.stats.rows.saturating_add(max_rows);
+        let mut has_more = true;
+        while has_more {
+            if self.stats.rows >= pause_at {
+                return Ok(false);
+            }
+            self.stats.rows += writer.save(source, |rows| {
+                has_more = source.next_unsaved(&mut self.cursor, rows);
+            })?;
+        }
+
+        let CheckpointStats { rows, through } = self.stats;
+        writer.write(|store| {
+            if through > store.journal_floor()? {
+                store.put_meta(POSITIONS_KEY, &self.positions)?;
+            }
+            store.drop_journal(through)
+        })?;
+        tracing::debug!(rows, through, "checkpoint written");
+        Ok(true)
+    }
+}
+
 /// Writes rows to a store under the [`RowLock`].
 ///
 /// All methods block. When one fails, either the fail-stop latch has tripped or the store is
@@ -28,27 +83,15 @@ pub struct RowWriter<'a> {
 }
 
 impl RowWriter<'_> {
-    /// Runs one [checkpoint](super::checkpoint). Commit `committed` must have been appended before
-    /// this call.
+    /// Runs a whole [`Checkpoint`]. Commit `committed` must have been appended before this call.
     pub(crate) fn checkpoint(
         &self,
         source: &impl CheckpointSource,
         committed: u64,
     ) -> Result<CheckpointStats, StorageFailed> {
-        self.fail_stop.check()?;
-        // Read before the rows, so that the rows are at least as recent as the positions.
-        let positions = source.positions(committed);
-        let rows = self.save_all(source)?;
-        self.write(|store| {
-            if committed > store.journal_floor()? {
-                store.put_meta(POSITIONS_KEY, &positions)?;
-            }
-            store.drop_journal(committed)
-        })?;
-        Ok(CheckpointStats {
-            rows,
-            through: committed,
-        })
+        let mut checkpoint = Checkpoint::begin(source, committed);
+        checkpoint.advance(self, source, u64::MAX)?;
+        Ok(checkpoint.stats)
     }
 
     /// Writes every state that has changed since it was last saved. Returns the number of rows.

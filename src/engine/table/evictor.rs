@@ -19,6 +19,10 @@ pub(super) const EVICTION_SCAN_CELLS: usize = 32;
 /// The number of cells swept per lock acquisition.
 const SWEEP_CHUNK_CELLS: usize = 1000;
 
+/// The number of cells that [`Evictor::expired_share`] reads in each stripe. In all, they hold
+/// about 2,500 states of a large table.
+const SAMPLE_CELLS: usize = 16;
+
 /// Replication may always exceed the capacity by this many keys or bytes. It is more than one group
 /// of a commit can add to a small table.
 const MIN_OVERSHOOT: u64 = if cfg!(test) { 16 } else { 4096 };
@@ -92,9 +96,14 @@ impl Evictor {
     /// some.
     pub fn may_need_store(&self) -> bool {
         self.capacity.can_evict
-            && (self.has_evicted.load(Ordering::Relaxed)
+            && (self.has_evicted()
                 || self.memory.keys() >= target(self.capacity.max_keys)
                 || self.is_above_byte_target())
+    }
+
+    /// Whether any evicted state may still be live.
+    pub(crate) fn has_evicted(&self) -> bool {
+        self.has_evicted.load(Ordering::Relaxed)
     }
 
     /// Records that a state that is live until `expires_at` exists only in the store.
@@ -147,6 +156,22 @@ impl Evictor {
         self.evictions() - before
     }
 
+    /// Estimates the share of the states in memory that have expired, from 0 to 1. States are
+    /// placed by their hash, so the first cells of each stripe are a random sample.
+    pub(crate) fn expired_share(&self, now: SlotTime) -> f64 {
+        let mut sampled = 0_u32;
+        let mut expired = 0_u32;
+        for mut stripe in self.stripes.lock_each() {
+            stripe.advance(now);
+            let sample = stripe.records().chunk(0, SAMPLE_CELLS);
+            for record in sample.into_iter().flatten() {
+                sampled += 1;
+                expired += u32::from(has_expired(&stripe, record));
+            }
+        }
+        f64::from(expired) / f64::from(sampled.max(1))
+    }
+
     /// Drops expired states, and returns how many.
     ///
     /// Stripes are scanned in chunks to keep lock hold times short. A removal can shift a record
@@ -196,7 +221,7 @@ impl Evictor {
                 .lock_each()
                 .any(|stripe| slots_in_stripe(stripe.index()).any(|slot| stripe.has_evicted(slot)))
         };
-        if self.has_evicted.load(Ordering::Relaxed) && !any_evicted() {
+        if self.has_evicted() && !any_evicted() {
             self.has_evicted.swap(false, Ordering::AcqRel);
             // Check again, in case an eviction set the flag just before it was cleared.
             self.has_evicted.fetch_or(any_evicted(), Ordering::Relaxed);
@@ -282,8 +307,7 @@ impl Evictor {
         if self.capacity.can_evict {
             blockers.insert(StateFlags::SHRUNK);
         }
-        !record.flags.intersects(blockers)
-            && stripe.expires_at(record) <= stripe.slot_time(record.id.slot())
+        !record.flags.intersects(blockers) && has_expired(stripe, record)
     }
 
     /// Whether the store has an up-to-date row. Losing [`StateFlags::NEEDS_FULL_COMMIT`] is safe,
@@ -297,6 +321,10 @@ impl Evictor {
     fn is_above_byte_target(&self) -> bool {
         self.memory.bytes() > target(self.capacity.max_bytes)
     }
+}
+
+fn has_expired(stripe: &Stripe, record: &StateRecord) -> bool {
+    stripe.expires_at(record) <= stripe.slot_time(record.id.slot())
 }
 
 const fn is_recent(record: &StateRecord) -> bool {

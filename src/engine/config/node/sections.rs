@@ -102,6 +102,9 @@ pub struct StorageConfig {
     pub sync_interval: Duration,
     /// Maximum interval between checkpoints, 100 ms to 1 hour. Only whole seconds count, and the
     /// effective minimum is 1 s. Default: 5 s.
+    ///
+    /// This and `checkpoint_bytes` apply per whole million keys in memory, up to ten times, while
+    /// memory and disk space are ample.
     #[serde(deserialize_with = "values::duration::<_, 100, HOUR>")]
     pub checkpoint_interval: Duration,
     /// Log size that triggers a checkpoint early, 1 MiB to 16 GiB. It bounds the replay after a

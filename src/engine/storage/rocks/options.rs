@@ -19,8 +19,8 @@ pub(super) const JOURNAL: &str = "journal";
 pub(super) const STATE: &str = "state";
 
 /// The target for the total WAL size, which a start replays in about a second. It covers the writes
-/// between two checkpoints, twice, since the first one's rows may not be flushed yet. The WAL grows
-/// beyond it while flushes lag.
+/// between two checkpoints of a small table, twice, since the first one's rows may not be flushed
+/// yet. The WAL grows beyond it while flushes lag.
 pub(super) const MAX_WAL_BYTES: usize = 128 << 20;
 
 /// The size of one memtable.
@@ -33,6 +33,7 @@ const MAX_WRITE_BUFFERS: i32 = 12;
 
 /// The journal is flushed only when this many memtables (96 MiB) are full. With the default
 /// settings a checkpoint drops the records before that, so they are written just once, to the WAL.
+/// A table of millions of keys flushes its longer journal, but writes far fewer rows.
 const JOURNAL_BUFFERS_PER_FLUSH: i32 = 12;
 
 /// [`MAX_WRITE_BUFFERS`] for the journal (288 MiB). At millions of changed keys per second, a
