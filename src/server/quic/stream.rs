@@ -394,15 +394,18 @@ pub(super) async fn write_admin_response(
         }
     };
 
-    let write = async {
-        send.write_all(&frame).await.ok()?;
-        send.finish().ok()?;
-        send.stopped().await.ok()
+    let Ok(written) = timeout(limits.slow_reader_timeout, send.write_all(&frame)).await else {
+        return StreamEnd::Close(CloseCode::SlowReader);
     };
-    match timeout(limits.slow_reader_timeout, write).await {
-        Ok(Some(_)) => StreamEnd::Finished,
-        Ok(None) => StreamEnd::Lost,
-        Err(_) => StreamEnd::Close(CloseCode::SlowReader),
+    if written.is_err() || send.finish().is_err() {
+        return StreamEnd::Lost;
+    }
+
+    // A live client acknowledges packets even if it does not read. So this times out only if the
+    // client is gone, such as a program that exited as soon as it had the response.
+    match timeout(limits.slow_reader_timeout, send.stopped()).await {
+        Ok(Ok(_)) => StreamEnd::Finished,
+        Ok(Err(_)) | Err(_) => StreamEnd::Lost,
     }
 }
 

@@ -1,6 +1,10 @@
 //! Admin connections: a hello, then one request per stream.
 
 use ratelimit_client::transport::CloseCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ratelimit_client::transport::endpoint::client_endpoint;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, PolicySummary};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_RESPONSE_BYTES};
@@ -83,4 +87,38 @@ async fn invalid_admin_request_gets_an_error_or_a_reset() {
     assert_eq!(end, Err(Some(CloseCode::BadFrame)));
     let status = send_admin_request(&first, &AdminRequest::NodeStatus).await;
     assert!(matches!(status, AdminResponse::NodeStatus(_)));
+}
+
+#[tokio::test]
+async fn an_admin_that_does_not_acknowledge_a_response_is_no_slow_reader() {
+    let node = TestNode::start(ServerLimits {
+        slow_reader_timeout: Duration::from_millis(10),
+        ..ServerLimits::default()
+    });
+    let backend = Arc::clone(&node.backend);
+    backend.status_permits.forget_permits(usize::MAX);
+    let address = node.address;
+    let config = node.config(Role::Admin, ALPN_ADMIN);
+
+    let session = async move {
+        let endpoint = client_endpoint(address).unwrap();
+        let connecting = endpoint.connect_with(config, address, "localhost").unwrap();
+        let admin = TestClient::handshake(connecting.await.unwrap()).await;
+        let mut stream = TestClient::open(admin.connection.clone()).await;
+        stream.send_frames(&[AdminRequest::NodeStatus]).await;
+        // A round trip, so that the request has been sent.
+        send_admin_request(&admin, &AdminRequest::Policies).await;
+
+        // The response arrives while the client's runtime is blocked.
+        backend.status_permits.add_permits(1);
+        std::thread::sleep(Duration::from_millis(200));
+
+        send_admin_request(&admin, &AdminRequest::Policies).await;
+        admin.connection.close_reason()
+    };
+    let close_reason = tokio::task::spawn_blocking(|| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().unwrap().block_on(session)
+    });
+    assert_eq!(close_reason.await.unwrap(), None);
 }
