@@ -58,13 +58,13 @@ pub mod docs;
 #[doc(inline)]
 pub use ratelimit_client as client;
 pub use ratelimit_client::{
-    Allowed, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Client, ClientBuilder,
-    ConnectError, Credentials, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT,
-    Decision, Denied, Error, Grant, KeyCall, KeyError, KeyOverride, KeyRefusal, Limit, LimitKind,
-    Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage, OverrideEntry, OverrideFilter,
-    OverrideLayer, OverrideLimits, Page, ParseCursorError, ParseLayerError, QueueScope,
-    RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage,
-    UsageEntry, UsageFilter, WaitCall, WireError, transport,
+    Allowed, AtomicDecision, BoxFuture, Check, CheckCall, CheckFuture, CheckOptions, Client,
+    ClientBuilder, ConnectError, Credentials, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL,
+    DEFAULT_TIMEOUT, Decision, Denied, Error, Grant, KeyCall, KeyError, KeyOverride, KeyRefusal,
+    Limit, LimitKind, Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage,
+    OverrideEntry, OverrideFilter, OverrideLayer, OverrideLimits, Page, ParseCursorError,
+    ParseLayerError, QueueScope, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy,
+    Role, SettleError, Source, Usage, UsageEntry, UsageFilter, WaitCall, WireError, transport,
 };
 pub use ratelimit_core::policy::{self, Policy, PolicySet};
 pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};

@@ -126,6 +126,7 @@ impl Client {
     /// [`OnUnavailable::Error`] is set. A key with a concurrency limit needs [`Client::reserve`],
     /// and fails with
     /// [`ReservationRequired`](ratelimit_core::protocol::error::WireError::ReservationRequired).
+    #[inline]
     pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
         RateLimiter::check(self, policy, key)
     }
@@ -651,6 +652,12 @@ impl RateLimiter for Client {
             let result = self.driver.check(&check, options).await;
             self.finish(Operation::Check, &check, result, timer)
         })
+    }
+
+    fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
+        let decision = self.driver.try_spend_lease(check)?;
+        self.driver.reporter().report_leased(check, &decision);
+        Some(decision)
     }
 
     fn logs_failures(&self) -> bool {

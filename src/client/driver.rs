@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use ratelimit_core::api::{Check, DenialHints, Error, coop_yield};
 use ratelimit_core::protocol::batch::CheckKind;
@@ -93,6 +94,15 @@ impl CallDriver {
         self.router
             .topology()
             .route(target.policy.name(), target.key)
+    }
+
+    /// Grants a check from its key's lease, if possible. Returns `None` as well if the task is due
+    /// to yield, which [`Self::check`] then does.
+    #[inline]
+    pub(crate) fn try_spend_lease(&self, check: &Check<'_>) -> Option<Decision> {
+        let leases = self.leases.as_ref().filter(|_| is_leasable(check))?;
+        tokio::task::coop::consume_budget().now_or_never()?;
+        leases.spend(check)
     }
 
     /// Decides a single check, which may share its frame with those of other callers.

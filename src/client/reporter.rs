@@ -1,13 +1,13 @@
 //! Tells the application how its checks end: through the log, and through its callback.
 
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{fmt, slice};
 
 use parking_lot::Mutex;
-use ratelimit_core::api::{Error, Outcome, Stopwatch};
+use ratelimit_core::api::{Check, Error, Operation, Outcome, Stopwatch};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
 use ratelimit_core::types::{Decision, Source};
@@ -52,6 +52,21 @@ impl Reporter {
             Error::Refused(WireError::UnknownReservation) | Error::Closed
         ) {
             self.log.record_failure(Some(error));
+        }
+    }
+
+    /// Reports a grant from a lease. It says nothing about an outage, so only the callback needs
+    /// it. Its duration is given as zero, since reading the clock would be much of the work.
+    #[inline]
+    pub(crate) fn report_leased(&self, check: &Check<'_>, decision: &Decision) {
+        if self.callback.is_some() {
+            self.report(&Outcome::new(
+                Operation::Check,
+                slice::from_ref(check),
+                Ok(slice::from_ref(decision)),
+                None,
+                Duration::ZERO,
+            ));
         }
     }
 

@@ -1,7 +1,9 @@
 //! The [`RateLimiter`] trait and the builders that its methods return.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::BoxFuture;
@@ -64,6 +66,15 @@ pub trait RateLimiter: Send + Sync {
         check: Check<'a>,
         options: CheckOptions,
     ) -> BoxFuture<'a, Result<Decision, Error>>;
+
+    /// Decides a check if that needs no waiting, as with a client's leased permits. Otherwise it
+    /// counts nothing and returns `None`, which is all that the default does.
+    ///
+    /// [`check`](Self::check) tries this first, to avoid allocating the future of
+    /// [`decide`](Self::decide).
+    fn try_decide(&self, _check: &Check<'_>) -> Option<Decision> {
+        None
+    }
 
     /// Counts all of the checks or none. See `Client::check_all`.
     fn check_all<'a>(
@@ -149,6 +160,10 @@ impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
         L::decide(self, check, options)
     }
 
+    fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
+        L::try_decide(self, check)
+    }
+
     fn check_all<'a>(
         &'a self,
         checks: Vec<Check<'a>>,
@@ -231,6 +246,7 @@ pub struct CheckCall<'a> {
 
 impl CheckCall<'_> {
     /// Sets the number of permits requested. The default is 1; a cost of 0 counts nothing.
+    #[inline]
     pub const fn cost(mut self, cost: u64) -> Self {
         self.check = self.check.cost(cost);
         self
@@ -251,10 +267,11 @@ impl CheckCall<'_> {
 
 impl<'a> IntoFuture for CheckCall<'a> {
     type Output = Result<Decision, Error>;
-    type IntoFuture = BoxFuture<'a, Self::Output>;
+    type IntoFuture = CheckFuture<'a>;
 
+    #[inline]
     fn into_future(self) -> Self::IntoFuture {
-        self.limiter.decide(self.check, self.options)
+        CheckFuture(CheckState::Unstarted(self))
     }
 }
 
@@ -264,6 +281,45 @@ impl fmt::Debug for CheckCall<'_> {
             .field("check", &self.check)
             .field("options", &self.options)
             .finish_non_exhaustive()
+    }
+}
+
+/// The future of a [`CheckCall`] or a [`WaitCall`].
+#[must_use = "the check does nothing unless awaited"]
+pub struct CheckFuture<'a>(CheckState<'a>);
+
+#[expect(clippy::large_enum_variant, reason = "it exists to avoid a box")]
+enum CheckState<'a> {
+    Unstarted(CheckCall<'a>),
+    Deciding(BoxFuture<'a, Result<Decision, Error>>),
+}
+
+impl Future for CheckFuture<'_> {
+    type Output = Result<Decision, Error>;
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        loop {
+            let call = match &mut self.0 {
+                CheckState::Unstarted(call) => call,
+                CheckState::Deciding(future) => return future.as_mut().poll(cx),
+            };
+
+            // This cannot happen in `into_future`: a leased permit could expire before the poll.
+            let is_plain_check = !call.options.peek && call.options.max_wait.is_none();
+            if is_plain_check && let Some(decision) = call.limiter.try_decide(&call.check) {
+                return Poll::Ready(Ok(decision));
+            }
+
+            let future = call.limiter.decide(call.check.clone(), call.options);
+            self.0 = CheckState::Deciding(future);
+        }
+    }
+}
+
+impl fmt::Debug for CheckFuture<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CheckFuture").finish_non_exhaustive()
     }
 }
 
@@ -301,7 +357,7 @@ impl WaitCall<'_> {
 
 impl<'a> IntoFuture for WaitCall<'a> {
     type Output = Result<Decision, Error>;
-    type IntoFuture = BoxFuture<'a, Self::Output>;
+    type IntoFuture = CheckFuture<'a>;
 
     fn into_future(self) -> Self::IntoFuture {
         self.call.into_future()
@@ -337,6 +393,10 @@ mod tests {
         ) -> BoxFuture<'_, Result<Decision, Error>> {
             self.calls.lock().push((check.permits(), options));
             Box::pin(std::future::ready(self.results.lock().next().unwrap()))
+        }
+
+        fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
+            (check.key() == "leased").then_some(ALLOWED)
         }
 
         fn check_all(&self, _: Vec<Check<'_>>) -> BoxFuture<'_, Result<AtomicDecision, Error>> {
@@ -376,6 +436,14 @@ mod tests {
         };
         let expected = [(3, plain), (1, peek), (4, plain), (5, plain)];
         assert_eq!(*mock.calls.lock(), expected);
+    }
+
+    #[tokio::test]
+    async fn only_a_plain_check_is_decided_without_a_future() {
+        let mock = Mock::new(vec![Ok(BRIEFLY_DENIED); 2]);
+        assert_eq!(mock.check("api", "leased").await.unwrap(), ALLOWED);
+        assert_eq!(mock.peek("api", "leased").await.unwrap(), BRIEFLY_DENIED);
+        assert_eq!(mock.wait("api", "leased").await.unwrap(), BRIEFLY_DENIED);
     }
 
     #[tokio::test]

@@ -1,5 +1,7 @@
 //! Leases, against a real node.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use distributed_rate_limiter::testing::Server;
@@ -74,4 +76,21 @@ async fn a_limit_that_cannot_be_leased_is_granted_by_ordinary_checks() {
     assert_eq!(decisions.len(), 100);
     assert_eq!(decisions.iter().filter(|it| it.allowed).count(), 60);
     assert!(decisions.iter().all(|it| it.source != Source::Leased));
+}
+
+#[tokio::test]
+async fn each_leased_check_is_reported_once() {
+    let (server, _admin) = start("100000/hour").await;
+    let outcomes = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&outcomes);
+    let builder = server
+        .client()
+        .leases(true)
+        .timeout(Duration::from_secs(60))
+        .on_outcome(move |_| {
+            counter.fetch_add(1, Ordering::Relaxed);
+        });
+    let client = builder.connect().await.unwrap();
+    let granted = check_until_leased(&client).await;
+    assert_eq!(outcomes.load(Ordering::Relaxed), granted);
 }
