@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ratelimit_core::api::{ConnectError, Outcome, Stopwatch};
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
+use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use tokio::sync::{Notify, watch};
 
 use super::Client;
@@ -19,7 +20,7 @@ use super::reporter::{OutcomeCallback, Reporter};
 use super::route_watch::watch_routes;
 use super::router::ClientRouter;
 use super::tasks::ClientTasks;
-use crate::transport::endpoint::client_config;
+use crate::transport::endpoint::{UdpOptions, client_config};
 use crate::transport::tls::Credentials;
 
 /// The default of [`ClientBuilder::connections`]. With two, one survives the loss of the other, and
@@ -50,6 +51,7 @@ pub const DEFAULT_REBALANCE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct ClientBuilder {
     seeds: Vec<Seed>,
     tls: Option<Credentials>,
+    udp: UdpOptions,
     options: CallOptions,
     connections: usize,
     max_pending: usize,
@@ -65,6 +67,7 @@ impl Default for ClientBuilder {
         Self {
             seeds: Vec::new(),
             tls: None,
+            udp: UdpOptions::default(),
             options: CallOptions::default(),
             connections: DEFAULT_CONNECTIONS,
             max_pending: DEFAULT_MAX_PENDING,
@@ -195,6 +198,26 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets whether to send each packet with a system call of its own, without generic segmentation
+    /// offload (GSO). The default is `false`.
+    ///
+    /// Some virtual network devices accept offloaded packets and then drop them, so that single
+    /// checks work while large batches are slow or time out.
+    pub const fn disable_gso(mut self, disable: bool) -> Self {
+        self.udp.disable_gso = disable;
+        self
+    }
+
+    /// Limits the size of the IP packets that the client sends, in bytes including headers, from
+    /// 1280 to the default of 9000.
+    ///
+    /// The client probes for the size that a path carries (RFC 8899), up to this or 1500, whichever
+    /// is less. Lower it if a path carries large packets only some of the time.
+    pub const fn max_mtu(mut self, bytes: u16) -> Self {
+        self.udp.max_mtu = bytes;
+        self
+    }
+
     /// Connects to the first seed that responds. Further connections are made in the background.
     ///
     /// This must be called in a tokio runtime with I/O and time enabled. That runtime runs the
@@ -242,7 +265,8 @@ impl ClientBuilder {
     }
 
     /// Connects to the first seed that responds, for administration. The credentials must have the
-    /// admin or node role. Of the other options, only the timeout is used.
+    /// admin or node role. Of the other options, only the timeout,
+    /// [`disable_gso`](Self::disable_gso) and [`max_mtu`](Self::max_mtu) are used.
     ///
     /// # Errors
     /// The same as for [`connect`](Self::connect).
@@ -260,6 +284,8 @@ impl ClientBuilder {
         let interval_ms =
             usize::try_from(self.rebalance_interval.as_millis()).unwrap_or(usize::MAX);
         check_range("rebalance_interval (in ms)", interval_ms, 1..=usize::MAX)?;
+        let mtu_range = usize::from(MIN_MTU)..=usize::from(MAX_MTU);
+        check_range("max_mtu", self.udp.max_mtu.into(), mtu_range)?;
         if self.seeds.is_empty() {
             return Err(ConnectError::NoSeeds);
         }
@@ -267,7 +293,10 @@ impl ClientBuilder {
             seed.parse()?;
         }
         let tls = self.tls.as_ref().ok_or(ConnectError::NoTls)?;
-        Ok(Dialer::new(self.seeds.clone(), client_config(tls, alpn)?))
+        Ok(Dialer::new(
+            self.seeds.clone(),
+            client_config(tls, alpn, self.udp)?,
+        ))
     }
 
     fn start(self, dialer: Dialer, session: Option<EstablishedSession>) -> Client {

@@ -21,8 +21,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use ratelimit_client::transport::tls::Credentials;
-use ratelimit_client::{Client, Error};
+use ratelimit_client::{ClientBuilder, Error};
 use ratelimit_core::protocol::admin::{InitOutcome, InitStep};
 use ratelimit_core::protocol::backup::RestoreStep;
 use ratelimit_core::protocol::error::WireError;
@@ -49,7 +48,8 @@ pub struct ClusterInit<'a> {
     /// Sorted, so the first is the founder.
     seeds: BTreeSet<&'a str>,
     advertise: &'a str,
-    credentials: &'a Credentials,
+    /// Connects to the seeds, with this node's certificate.
+    builder: ClientBuilder,
     /// The configured cluster id, which shows that the cluster has been created before.
     expected_cluster: Option<u128>,
     /// Whether this node is to create the cluster.
@@ -65,14 +65,14 @@ impl<'a> ClusterInit<'a> {
     pub fn new(
         seeds: &'a [String],
         advertise: &'a str,
-        credentials: &'a Credentials,
+        builder: ClientBuilder,
         expected_cluster: Option<u128>,
         upload: BackupUpload,
     ) -> Self {
         Self {
             seeds: seeds.iter().map(String::as_str).collect(),
             advertise,
-            credentials,
+            builder,
             expected_cluster,
             should_create: watch::Sender::new(false),
             started: mono_now(),
@@ -235,8 +235,8 @@ impl<'a> ClusterInit<'a> {
         };
         let exchange = async {
             ensure_single_node(seed).await?;
-            let builder = Client::builder().seeds([seed]).timeout(limit);
-            let admin = match builder.tls(self.credentials.clone()).connect_admin().await {
+            let builder = self.builder.clone().seeds([seed]).timeout(limit);
+            let admin = match builder.connect_admin().await {
                 Ok(admin) => admin,
                 Err(error) => return unreachable(&error_chain(&error)),
             };

@@ -11,7 +11,7 @@ pub(crate) use ratelimit_cluster::overview::{
     SlotRange, UnreachableNode, find_member, has_departed, lost_slots_warning, warnings,
 };
 
-use crate::connect::Connector;
+use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::CliError;
 
 /// A [`ClusterPoller`] for the endpoints and certificates of the command line.
@@ -90,7 +90,7 @@ impl<'a> ClusterClient<'a> {
         let poller = match self.poller.take() {
             Some(poller) => poller,
             None => ClusterPoller::new(
-                self.connector.admin_credentials()?,
+                self.connector.admin_builder(REQUEST_TIMEOUT)?,
                 self.connector.endpoints().to_vec(),
             ),
         };

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ratelimit_client::{Admin, CertError, Client, ClientBuilder, Credentials, Role};
+use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use tokio::runtime::Runtime;
 
 use crate::error::{CliError, Exit};
@@ -40,6 +41,26 @@ pub(crate) struct Connector {
         value_name = "DIR"
     )]
     certs: Option<PathBuf>,
+    /// Send packets without segmentation offload, which some virtual networks break
+    #[arg(
+        long,
+        global = true,
+        env = "RATELIMIT_DISABLE_GSO",
+        hide_env_values = true,
+        value_parser = clap::builder::BoolishValueParser::new()
+    )]
+    disable_gso: bool,
+    /// Upper limit on the size of the IP packets sent, 1280 to 9000
+    #[arg(
+        long,
+        global = true,
+        env = "RATELIMIT_MAX_MTU",
+        hide_env_values = true,
+        value_name = "BYTES",
+        default_value_t = MAX_MTU,
+        value_parser = clap::value_parser!(u16).range(i64::from(MIN_MTU)..=i64::from(MAX_MTU))
+    )]
+    max_mtu: u16,
 }
 
 impl Connector {
@@ -58,6 +79,13 @@ impl Connector {
             .tls(credentials)
             .timeout(timeout)
             .connections(1)
+            .disable_gso(self.disable_gso)
+            .max_mtu(self.max_mtu)
+    }
+
+    /// Returns a builder with the admin certificate.
+    pub(crate) fn admin_builder(&self, timeout: Duration) -> Result<ClientBuilder, CliError> {
+        Ok(self.builder_with(self.admin_credentials()?, timeout))
     }
 
     /// Runs `f` with a new client, then closes it.
@@ -130,10 +158,7 @@ impl Connector {
         seeds: &[String],
         timeout: Duration,
     ) -> Result<Admin, CliError> {
-        let builder = Client::builder()
-            .seeds(seeds)
-            .tls(self.admin_credentials()?)
-            .timeout(timeout);
+        let builder = self.admin_builder(timeout)?.seeds(seeds);
         Ok(builder.connect_admin().await?)
     }
 

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
 use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_client::transport::with_ping_replies;
 use ratelimit_client::{Client, DEFAULT_CONNECTIONS};
@@ -231,7 +231,8 @@ impl StubCluster {
     }
 
     async fn listen(self: Rc<Self>, node: u16, tls: Credentials) {
-        let config = ServerEndpointConfig::new(&tls, ClientAuth::Required).expect("TLS is valid");
+        let config = ServerEndpointConfig::new(&tls, ClientAuth::Required, UdpOptions::default())
+            .expect("TLS is valid");
         let socket = bind(address(node), 1).expect("the port is free").remove(0);
         let endpoint = config.endpoint(socket).expect("the socket is bound");
         while let Some(incoming) = endpoint.accept().await {

@@ -13,7 +13,7 @@ use super::fake_node::{FakeNode, NodeStream, credentials, granted, routes, welco
 use crate::peer::{PeerBacklog, PeerClient, PeerClientConfig};
 use crate::transport::CloseCode;
 use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::client_config;
+use crate::transport::endpoint::{UdpOptions, client_config};
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::{Client, ClientBuilder, ConnectError, EncodedChecks, Handshake, OnUnavailable};
 
@@ -314,7 +314,7 @@ async fn reconnect_now_restarts_a_slow_attempt_only_once() {
     let node = FakeNode::start();
     let tls = credentials(&node.authority, Role::Node);
     let setup = PeerClientConfig {
-        config: client_config(&tls, ALPN_CLIENT).unwrap(),
+        config: client_config(&tls, ALPN_CLIENT, UdpOptions::default()).unwrap(),
         handshake: Handshake::client(),
         bind_ip: None,
     };
@@ -365,6 +365,7 @@ async fn options_out_of_range_are_rejected() {
         (node.client().connections(0), "connections"),
         (node.client().connections(1025), "connections"),
         (node.client().max_pending(0), "max_pending"),
+        (node.client().max_mtu(1279), "max_mtu"),
         (node.client().denial_cache(usize::MAX), "denial_cache"),
     ] {
         let error = builder.connect_lazy().unwrap_err();

@@ -23,7 +23,7 @@ use crate::conn::{Dialer, Health};
 use crate::pool::PoolContext;
 use crate::tasks::ClientTasks;
 use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{ServerEndpointConfig, bind};
+use crate::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::transport::with_ping_replies;
 use crate::{Client, ClientBuilder};
@@ -77,7 +77,7 @@ impl FakeNode {
         client_auth: ClientAuth,
     ) -> Self {
         let node = credentials(&authority, Role::Node);
-        let setup = ServerEndpointConfig::new(&node, client_auth).unwrap();
+        let setup = ServerEndpointConfig::new(&node, client_auth, UdpOptions::default()).unwrap();
         let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
         Self {
             node: id,

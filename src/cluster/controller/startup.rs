@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ratelimit_client::transport::certs;
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::policy::PolicySet;
@@ -91,6 +92,7 @@ pub struct ClusterOptions<'a> {
     pub advertise: String,
     /// The source address of outbound connections. `None` if the node listens on all interfaces.
     pub source_ip: Option<IpAddr>,
+    pub udp: UdpOptions,
     /// Limit on the checks that are in flight to any one peer.
     pub max_forwarded_checks: usize,
     /// Apply changes of the policy file to the whole cluster.
@@ -166,6 +168,7 @@ async fn wait_for_seed(
         node,
         address: options.address()?,
         boot: BootCounter(1),
+        udp: options.udp,
     };
     let seeds = options.seeds()?;
     loop {

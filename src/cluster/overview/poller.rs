@@ -9,9 +9,7 @@ use std::{iter, mem};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use ratelimit_client::{
-    Admin, ClientBuilder, ConnectError, Credentials, Error, NodeState, RingNode,
-};
+use ratelimit_client::{Admin, ClientBuilder, ConnectError, Error, NodeState, RingNode};
 use ratelimit_engine::clock::mono_now;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -83,9 +81,8 @@ struct Failure {
 }
 
 impl ClusterPoller {
-    /// `credentials` must have the admin or the node role.
-    pub fn new(credentials: Credentials, endpoints: Vec<String>) -> Self {
-        let builder = ClientBuilder::default().tls(credentials);
+    /// `builder` must have credentials with the admin or the node role.
+    pub fn new(builder: ClientBuilder, endpoints: Vec<String>) -> Self {
         Self {
             builder: builder.timeout(REQUEST_TIMEOUT),
             endpoints,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quinn::{Connection, Endpoint};
 use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use ratelimit_client::transport::tls::ClientAuth;
 use ratelimit_client::transport::with_ping_replies;
 use ratelimit_client::{NodeState, RingNode, RingStatus};
@@ -28,7 +28,9 @@ struct FakeNode {
 impl FakeNode {
     fn start(node: u128, authority: Arc<CertificateAuthority>) -> Self {
         let credentials = credentials(&authority, Role::Node, "node");
-        let config = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
+        let config =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Required, UdpOptions::default())
+                .unwrap();
         let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
         Self {
             node,
@@ -84,7 +86,8 @@ fn two_nodes() -> ([Arc<FakeNode>; 2], Vec<RingNode>) {
 
 fn poller(endpoints: &[&Arc<FakeNode>]) -> ClusterPoller {
     let credentials = credentials(&endpoints[0].authority, Role::Admin, "admin");
-    ClusterPoller::new(credentials, endpoints.iter().map(|n| n.address()).collect())
+    let builder = ratelimit_client::Client::builder().tls(credentials);
+    ClusterPoller::new(builder, endpoints.iter().map(|n| n.address()).collect())
 }
 
 /// Accepts one connection, and answers each request for the ring after `delay`.

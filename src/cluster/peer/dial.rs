@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
-use ratelimit_client::transport::endpoint::{client_endpoint_from, control_config, peer_config};
+use ratelimit_client::transport::endpoint::{
+    UdpOptions, client_endpoint_from, control_config, peer_config,
+};
 use ratelimit_client::transport::tls::{Credentials, certificate_name};
 use ratelimit_client::transport::{Backoff, CloseCode, TransportError, tls_alert};
 use ratelimit_core::api::CertError;
@@ -124,10 +126,10 @@ struct Endpoints {
 }
 
 impl Handshaker {
-    pub(super) fn new(credentials: &Credentials) -> Result<Self, CertError> {
+    pub(super) fn new(credentials: &Credentials, udp: UdpOptions) -> Result<Self, CertError> {
         Ok(Self {
-            config: peer_config(credentials)?,
-            control_config: control_config(credentials)?,
+            config: peer_config(credentials, udp)?,
+            control_config: control_config(credentials, udp)?,
             source_ip: None,
             endpoints: Mutex::default(),
         })
@@ -268,7 +270,7 @@ impl PeerDialer {
     ) -> Result<Self, CertError> {
         let handshaker = Handshaker {
             source_ip: admission.local().source_ip,
-            ..Handshaker::new(credentials)?
+            ..Handshaker::new(credentials, admission.local().udp)?
         };
         Ok(Self {
             admission,

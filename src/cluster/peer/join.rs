@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::transport::{ALERT_CERT_EXPIRED, Backoff};
 use ratelimit_core::api::{CERT_EXPIRED_HINT, CertError};
@@ -16,12 +17,13 @@ use super::dial::{
 use super::local::{self, ClusterIdentity};
 use crate::gossip::identity::{Address, MemberId};
 
-/// The identity that a new node will have.
+/// The identity that a new node will have, and how it sends packets.
 #[derive(Debug, Clone)]
 pub(crate) struct JoiningNode {
     pub(crate) node: NodeId,
     pub(crate) address: Address,
     pub(crate) boot: BootCounter,
+    pub(crate) udp: UdpOptions,
 }
 
 /// The result of a successful [`join`].
@@ -79,7 +81,7 @@ pub(crate) async fn join(
     joiner: &JoiningNode,
     timeout: Duration,
 ) -> Result<Joined, JoinError> {
-    let handshaker = Handshaker::new(credentials)?;
+    let handshaker = Handshaker::new(credentials, joiner.udp)?;
     let identity = MemberId::new(joiner.node, joiner.address.clone(), joiner.boot);
     let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
     let started_at = clock::mono_now();

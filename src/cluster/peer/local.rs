@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{decode, encode};
 use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
@@ -41,6 +42,7 @@ pub(crate) struct LocalPeer {
     pub(crate) generation: Generation,
     /// The local address for outbound connections, or `None` for any.
     pub(crate) source_ip: Option<IpAddr>,
+    pub(crate) udp: UdpOptions,
     /// Maximum checks in flight per stream.
     pub(crate) max_in_flight: u32,
 }

@@ -22,7 +22,7 @@ pub(crate) fn peer_setup(
     local: &LocalPeer,
 ) -> Result<PeerClientConfig, CertError> {
     Ok(PeerClientConfig {
-        config: client_config(credentials, ALPN_PEER)?,
+        config: client_config(credentials, ALPN_PEER, local.udp)?,
         handshake: Handshake {
             hello: local.requests_hello().into(),
             decode_reply: decode_requests_welcome,
@@ -38,7 +38,7 @@ pub(crate) fn relay_setup(
     local: &LocalPeer,
 ) -> Result<PeerClientConfig, CertError> {
     Ok(PeerClientConfig {
-        config: client_config(credentials, ALPN_CLIENT)?,
+        config: client_config(credentials, ALPN_CLIENT, local.udp)?,
         handshake: Handshake::client(),
         bind_ip: local.source_ip,
     })

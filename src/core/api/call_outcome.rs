@@ -41,7 +41,7 @@ pub struct Outcome<'a> {
     /// The call's error, or the one that `OnUnavailable` replaced with a degraded decision. A
     /// decision that a node has degraded has none.
     pub error: Option<&'a Error>,
-    /// How long the call took, including its retries.
+    /// How long the call took, including its retries. A grant from a lease may report zero.
     pub duration: Duration,
     checks: &'a [Check<'a>],
     /// `None` if the call failed.

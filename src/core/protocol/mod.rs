@@ -31,3 +31,9 @@ pub mod snapshot;
 
 #[cfg(test)]
 mod tests;
+
+/// The lowest value of `max_mtu`, in bytes: what every IPv6 link carries (RFC 8200, section 5).
+pub const MIN_MTU: u16 = 1280;
+
+/// The default and highest value of `max_mtu`, in bytes: a jumbo frame.
+pub const MAX_MTU: u16 = 9000;

@@ -21,7 +21,7 @@ pub use log::{LogError, LogFormat, parse_level};
 pub use node::NodeFlags;
 pub use node::{
     AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, Password,
-    PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig,
+    PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig,
     WaitersConfig,
 };
 pub use policies::{PolicyFile, render_policies};

@@ -152,6 +152,8 @@ fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
     let credentials = certificates::load_or_generate(config)?;
     let mut options = NodeOptions::new(credentials);
     options.listen = config.listen;
+    options.udp.disable_gso = config.udp.disable_gso;
+    options.udp.max_mtu = config.udp.max_mtu;
     options.insecure = config.insecure;
     options.workers = config.workers;
     options.data_dir = Some(config.data_dir.clone());

@@ -36,7 +36,7 @@ use axum::routing::{MethodRouter, delete, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
-use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::ClientBuilder;
 use ratelimit_client::transport::tls::web::WebTls;
 use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_core::types::{HeaderStyle, KeyFrom};
@@ -97,8 +97,8 @@ pub(crate) struct HttpSettings {
     pub(crate) tls: Option<Arc<WebTls>>,
     /// Whether a [`ProbeFrontend`] serves the metrics instead.
     pub(crate) has_probe_listener: bool,
-    /// The node's own certificate, with which it polls its peers for the console.
-    pub(crate) node_credentials: Credentials,
+    /// Has the node's own certificate, with which it polls its peers for the console.
+    pub(crate) admin_builder: ClientBuilder,
     /// Returns milliseconds since the Unix epoch.
     pub(crate) wall_ms: fn() -> u64,
 }
@@ -123,7 +123,7 @@ pub(crate) struct HttpFrontend {
     tls: Option<Arc<WebTls>>,
     handshake_log: Mutex<LogThrottle>,
     has_probe_listener: bool,
-    node_credentials: Credentials,
+    admin_builder: ClientBuilder,
     wall_ms: fn() -> u64,
     metrics_source: Arc<dyn MetricsSource>,
     counters: Arc<HttpCounters>,
@@ -186,7 +186,7 @@ impl HttpFrontend {
             tls: settings.tls.clone(),
             handshake_log: Mutex::default(),
             has_probe_listener: settings.has_probe_listener,
-            node_credentials: settings.node_credentials.clone(),
+            admin_builder: settings.admin_builder.clone(),
             wall_ms: settings.wall_ms,
             metrics_source,
             counters: Arc::default(),
@@ -289,8 +289,8 @@ impl HttpFrontend {
         let counters = Arc::clone(&self.counters);
         let metrics = MetricsEndpoint::new(probe.clone(), dispatcher.clone(), counters, envoy);
         let auth = self.auth.clone();
-        let credentials = self.node_credentials.clone();
-        let monitor = ClusterMonitor::new(probe, dispatcher.clone(), auth, credentials);
+        let builder = self.admin_builder.clone();
+        let monitor = ClusterMonitor::new(probe, dispatcher.clone(), auth, builder);
         let key_required = self.key_source.is_empty();
         let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
 

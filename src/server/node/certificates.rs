@@ -37,10 +37,6 @@ impl Certificates {
         })
     }
 
-    pub(super) const fn node(&self) -> &Credentials {
-        &self.node
-    }
-
     pub(super) const fn https(&self) -> Option<&Arc<WebTls>> {
         self.https.as_ref()
     }
@@ -156,6 +152,7 @@ pub(super) fn persist_reset_secret(
 #[cfg(test)]
 mod tests {
     use ratelimit_client::transport::certs::CertificateAuthority;
+    use ratelimit_client::transport::endpoint::UdpOptions;
     use ratelimit_client::transport::endpoint::bind;
     use ratelimit_client::transport::tls::ClientAuth;
     use ratelimit_core::types::Role;
@@ -169,7 +166,9 @@ mod tests {
     async fn reset_token(authority: &CertificateAuthority, store: &dyn Store) -> Vec<u8> {
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
         let credentials = Credentials::issued(authority, &issued).unwrap();
-        let mut config = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
+        let mut config =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Required, UdpOptions::default())
+                .unwrap();
         persist_reset_secret(&mut config, &credentials, store).unwrap();
         let mut sockets = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap();
         let endpoint = config.endpoint(sockets.pop().unwrap()).unwrap();

@@ -2,6 +2,7 @@
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
+use ratelimit_client::ClientBuilder;
 use ratelimit_client::transport::endpoint::{QuicSocket, ServerEndpointConfig};
 use ratelimit_cluster::controller::{ClusterOptions, join_cluster};
 use ratelimit_cluster::init::ClusterInit;
@@ -15,6 +16,7 @@ use crate::serve_uninitialized;
 /// cluster. Meanwhile it answers that command on `sockets`.
 pub(super) async fn wait_for_cluster(
     options: &ClusterOptions<'_>,
+    admin_builder: ClientBuilder,
     sockets: &[QuicSocket],
     config: &ServerEndpointConfig,
     upload: BackupUpload,
@@ -34,7 +36,7 @@ pub(super) async fn wait_for_cluster(
     let init = ClusterInit::new(
         seeds,
         &options.advertise,
-        options.credentials,
+        admin_builder,
         options.config.id,
         upload,
     );

@@ -13,6 +13,7 @@ use ratelimit_engine::{Engine, clock};
 use super::certificates::{Certificates, load_https};
 use super::error::StartError;
 use super::listener::Listeners;
+use super::options::NodeOptions;
 use crate::{AccessToken, HttpFrontend, HttpSettings, MetricsSource, NodeMetrics, ProbeFrontend};
 
 /// The rest of a longer token file is ignored.
@@ -30,11 +31,12 @@ pub(super) struct HttpHandle {
 impl HttpHandle {
     /// Returns `None` if the frontend is disabled.
     pub(super) fn bind(
-        config: &HttpConfig,
+        options: &NodeOptions,
         certificates: &Certificates,
         metrics: NodeMetricsSource,
         listeners: &mut Listeners,
     ) -> Result<Option<Self>, StartError> {
+        let config = &options.http;
         if config.listen.is_none() && config.probe_listen.is_none() {
             return Ok(None);
         }
@@ -48,7 +50,7 @@ impl HttpHandle {
             max_connection_age: config.max_connection_age,
             tls: certificates.https().cloned(),
             has_probe_listener: config.probe_listen.is_some(),
-            node_credentials: certificates.node().clone(),
+            admin_builder: options.admin_builder(),
             wall_ms: clock::wall_now_ms,
         };
 

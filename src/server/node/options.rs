@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::{Client, ClientBuilder};
 use ratelimit_cluster::controller::ClusterOptions;
 use ratelimit_engine::config::{
     AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig, WaitersConfig,
@@ -20,6 +22,8 @@ use crate::ServerLimits;
 pub struct NodeOptions {
     /// The QUIC listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
+    /// How the node sends QUIC packets, to clients and to other nodes.
+    pub udp: UdpOptions,
     /// The node's certificate and the CA that it trusts.
     pub credentials: Credentials,
     /// Also accept clients that present no certificate. Default: false.
@@ -69,6 +73,7 @@ impl NodeOptions {
         let limits = ServerLimits::default();
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
+            udp: UdpOptions::default(),
             credentials,
             insecure: false,
             workers: 0,
@@ -111,6 +116,14 @@ impl NodeOptions {
         }
     }
 
+    /// Returns a builder for this node's admin connections to other nodes.
+    pub(super) fn admin_builder(&self) -> ClientBuilder {
+        Client::builder()
+            .tls(self.credentials.clone())
+            .disable_gso(self.udp.disable_gso)
+            .max_mtu(self.udp.max_mtu)
+    }
+
     /// `bound` is the address that the node actually listens on.
     pub(super) fn cluster_options(&self, bound: SocketAddr) -> ClusterOptions<'_> {
         let advertise = match &self.cluster.advertise {
@@ -125,6 +138,7 @@ impl NodeOptions {
             config: self.cluster.clone(),
             advertise,
             source_ip: Some(bound.ip()).filter(|ip| !ip.is_unspecified()),
+            udp: self.udp,
             max_forwarded_checks: self.server_limits().max_deferred_per_owner(),
             follow_policies: self.follow_policies,
         }

@@ -125,8 +125,9 @@ impl Node {
             ClientAuth::Required
         };
 
-        let mut endpoint_config = ServerEndpointConfig::new(&options.credentials, client_auth)
-            .map_err(StartError::Credentials)?;
+        let mut endpoint_config =
+            ServerEndpointConfig::new(&options.credentials, client_auth, options.udp)
+                .map_err(StartError::Credentials)?;
         let certificates = Certificates::load(options)?;
         let worker_count = options.worker_count();
         let sockets = bind(options.listen, worker_count).map_err(StartError::Listen)?;
@@ -137,6 +138,7 @@ impl Node {
         let role = if is_new && !options.cluster.join.is_empty() {
             Box::pin(wait_for_cluster(
                 &cluster_options,
+                options.admin_builder(),
                 &sockets,
                 &endpoint_config,
                 BackupUpload::new(options.data_dir.clone(), options.max_clock_error),
@@ -174,7 +176,7 @@ impl Node {
         // The metrics need the cluster handle, which exists only once the controller has started.
         let cluster_cell = Arc::new(OnceLock::new());
         let metrics = NodeMetricsSource::new(&engine, &cluster_cell, &certificates);
-        let http = HttpHandle::bind(&options.http, &certificates, metrics, &mut listeners)?;
+        let http = HttpHandle::bind(options, &certificates, metrics, &mut listeners)?;
 
         let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage.clone())
             .map_err(StartError::Thread)?;

@@ -21,7 +21,7 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarIn
 use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::endpoint::{
-    ServerEndpointConfig, bind, client_config, client_endpoint,
+    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint,
 };
 use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_core::protocol::client::{
@@ -76,7 +76,9 @@ impl TestNode {
         let authority = CertificateAuthority::create("test").unwrap();
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
         let credentials = Credentials::issued(&authority, &issued).unwrap();
-        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
+        let setup =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Optional, UdpOptions::default())
+                .unwrap();
         let backend = Arc::new(FakeBackend::default());
         let clock = || MonoTime::from_ns(NOW_MS.get() * 1_000_000);
         let server = Server::new(Arc::clone(&backend), limits, clock);
@@ -101,6 +103,7 @@ impl TestNode {
         client_config(
             &Credentials::issued(&self.authority, &issued).unwrap(),
             alpn,
+            UdpOptions::default(),
         )
         .unwrap()
     }

@@ -1,6 +1,6 @@
 //! How QUIC requests are batched, held until they are durable, and rejected.
 
-use ratelimit_client::transport::endpoint::client_config;
+use ratelimit_client::transport::endpoint::{UdpOptions, client_config};
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::protocol::client::{
     CheckRequest, EarlyDecision, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request,
@@ -280,7 +280,10 @@ async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admi
         },
     ];
     for (config, is_allowed) in [
-        (client_config(&anonymous, ALPN_CLIENT).unwrap(), false),
+        (
+            client_config(&anonymous, ALPN_CLIENT, UdpOptions::default()).unwrap(),
+            false,
+        ),
         (node.config(Role::Client, ALPN_CLIENT), false),
         (node.config(Role::Admin, ALPN_CLIENT), true),
         (node.config(Role::Node, ALPN_CLIENT), true),

@@ -7,26 +7,33 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Endpoint, EndpointConfig, TransportConfig};
 use ratelimit_core::api::CertError;
 
-use super::config::client_transport;
+use super::config::{UdpOptions, client_transport};
 use super::socket::bind;
 use crate::transport::TransportError;
 use crate::transport::tls::{Credentials, client_tls};
 
 /// The configuration for a client or admin connection that uses the protocol `alpn`.
-pub fn client_config(credentials: &Credentials, alpn: &[u8]) -> Result<ClientConfig, CertError> {
-    build_config(credentials, alpn, client_transport())
+pub fn client_config(
+    credentials: &Credentials,
+    alpn: &[u8],
+    udp: UdpOptions,
+) -> Result<ClientConfig, CertError> {
+    build_config(credentials, alpn, client_transport(udp))
 }
 
 /// The configuration for a connection from one node to another.
-pub fn peer_config(credentials: &Credentials) -> Result<ClientConfig, CertError> {
+pub fn peer_config(credentials: &Credentials, udp: UdpOptions) -> Result<ClientConfig, CertError> {
     let alpn = ratelimit_core::protocol::hello::ALPN_PEER;
-    build_config(credentials, alpn, super::config::peer_transport())
+    build_config(credentials, alpn, super::config::peer_transport(udp))
 }
 
 /// Like [`peer_config`], but with a long idle timeout, for a control connection.
-pub fn control_config(credentials: &Credentials) -> Result<ClientConfig, CertError> {
+pub fn control_config(
+    credentials: &Credentials,
+    udp: UdpOptions,
+) -> Result<ClientConfig, CertError> {
     let alpn = ratelimit_core::protocol::hello::ALPN_PEER;
-    build_config(credentials, alpn, super::config::control_transport())
+    build_config(credentials, alpn, super::config::control_transport(udp))
 }
 
 fn build_config(

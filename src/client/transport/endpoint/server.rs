@@ -12,7 +12,7 @@ use quinn::{
 use ratelimit_core::api::CertError;
 use ring::hmac::{HMAC_SHA256, Key};
 
-use super::config::{CONNECTION_WINDOW_BYTES, MAX_PEER_MTU, base_transport};
+use super::config::{CONNECTION_WINDOW_BYTES, MAX_PEER_PAYLOAD_BYTES, UdpOptions, base_transport};
 use super::socket::QuicSocket;
 use crate::transport::TransportError;
 use crate::transport::tls::{ClientAuth, Credentials, server_tls};
@@ -44,15 +44,19 @@ impl ServerEndpointConfig {
     ///
     /// # Errors
     /// Fails if `credentials` do not have the node role.
-    pub fn new(credentials: &Credentials, client_auth: ClientAuth) -> Result<Self, CertError> {
+    pub fn new(
+        credentials: &Credentials,
+        client_auth: ClientAuth,
+        udp: UdpOptions,
+    ) -> Result<Self, CertError> {
         let tls = server_tls(credentials, client_auth)?;
         let tls = QuicServerConfig::try_from(tls).map_err(CertError::tls)?;
         let mut server = ServerConfig::with_crypto(Arc::new(tls));
-        server.transport_config(Arc::new(base_transport()));
+        server.transport_config(Arc::new(base_transport(udp)));
         let mut endpoint = EndpointConfig::default();
         endpoint
             .cid_generator(|| Box::new(RandomConnectionIds))
-            .max_udp_payload_size(MAX_PEER_MTU)
+            .max_udp_payload_size(MAX_PEER_PAYLOAD_BYTES)
             .expect("QUIC allows payloads of up to 65527 bytes");
         let mut config = Self { server, endpoint };
         if let Some(secret) = credentials.reset_secret() {
@@ -126,29 +130,60 @@ pub async fn wait_for_silence(connection: &Connection) {
 
 #[cfg(test)]
 mod tests {
+    use quinn::{RecvStream, SendStream};
     use ratelimit_core::types::Role;
 
     use super::*;
     use crate::transport::certs::CertificateAuthority;
     use crate::transport::endpoint::{bind, client_endpoint, peer_config};
 
-    #[tokio::test]
-    async fn peer_connections_discover_jumbo_frames() {
+    /// Returns the dialling and the accepting end of a connection between nodes.
+    async fn connect(udp: UdpOptions) -> [Connection; 2] {
         let ca = CertificateAuthority::create("test").unwrap();
         let cert = ca.issue(Role::Node, "node-1", &[]).unwrap();
         let credentials = Credentials::issued(&ca, &cert).unwrap();
-        let server_config = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
+        let server_config =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Required, udp).unwrap();
         let mut sockets = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap();
         let server = server_config.endpoint(sockets.pop().unwrap()).unwrap();
         let address = server.local_addr().unwrap();
         let client = client_endpoint(address).unwrap();
-        let config = peer_config(&credentials).unwrap();
+        let config = peer_config(&credentials, udp).unwrap();
         let connecting = client.connect_with(config, address, "localhost").unwrap();
-        let (connection, _accepted) = tokio::join!(connecting, async {
+        let (connection, accepted) = tokio::join!(connecting, async {
             server.accept().await.unwrap().await.unwrap()
         });
-        let connection = connection.unwrap();
-        while connection.stats().path.current_mtu < MAX_PEER_MTU {
+        [connection.unwrap(), accepted]
+    }
+
+    #[tokio::test]
+    async fn both_ends_obey_their_udp_options() {
+        const BYTES: usize = 100_000;
+        let udp = UdpOptions {
+            disable_gso: true,
+            max_mtu: 1280,
+        };
+        let [dialled, accepted] = connect(udp).await;
+        let transfer = async |(mut send, mut receive): (SendStream, RecvStream)| {
+            send.write_all(&vec![0; BYTES]).await.unwrap();
+            send.finish().unwrap();
+            receive.read_to_end(BYTES).await.unwrap();
+        };
+        tokio::join!(
+            async { transfer(dialled.open_bi().await.unwrap()).await },
+            async { transfer(accepted.accept_bi().await.unwrap()).await },
+        );
+
+        for stats in [dialled.stats(), accepted.stats()] {
+            assert_eq!(stats.udp_tx.ios, stats.udp_tx.datagrams);
+            assert!(stats.path.current_mtu <= 1232, "{stats:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn peer_connections_discover_jumbo_frames() {
+        let [connection, _accepted] = connect(UdpOptions::default()).await;
+        while connection.stats().path.current_mtu < MAX_PEER_PAYLOAD_BYTES {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -14,7 +14,9 @@ use super::{
     Alpn, ClientAuth, Credentials, RemoteIdentity, certificate_name, client_tls, server_tls,
 };
 use crate::transport::certs::{CertificateAuthority, IfExists};
-use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config, client_endpoint};
+use crate::transport::endpoint::{
+    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint,
+};
 
 fn credentials(ca: &CertificateAuthority, role: Role) -> Credentials {
     let issued = ca.issue(role, "someone", &[]).unwrap();
@@ -24,7 +26,8 @@ fn credentials(ca: &CertificateAuthority, role: Role) -> Credentials {
 /// A node's endpoint on a free port.
 fn node(credentials: &Credentials, client_auth: ClientAuth) -> Endpoint {
     let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
-    let config = ServerEndpointConfig::new(credentials, client_auth).unwrap();
+    let config =
+        ServerEndpointConfig::new(credentials, client_auth, UdpOptions::default()).unwrap();
     config.endpoint(socket).unwrap()
 }
 
@@ -70,7 +73,7 @@ async fn each_alpn_protocol_allows_only_its_roles() {
             Some(role) => credentials(&ca, role),
             None => Credentials::anonymous(&ca).unwrap(),
         };
-        let config = client_config(&credentials, alpn).unwrap();
+        let config = client_config(&credentials, alpn, UdpOptions::default()).unwrap();
         let (server_end, _client_end) = connect(&node, config).await.unwrap();
         let negotiated = Alpn::of(&server_end).unwrap();
         let remote = RemoteIdentity::of(&server_end);
@@ -108,11 +111,11 @@ async fn untrusted_clients_fail_the_handshake() {
         ("with another protocol", client.clone(), b"h3".as_slice()),
     ];
     for (description, credentials, alpn) in cases {
-        let config = client_config(&credentials, alpn).unwrap();
+        let config = client_config(&credentials, alpn, UdpOptions::default()).unwrap();
         let outcome = connect(&node, config).await;
         assert!(outcome.is_err(), "a client {description} connected");
     }
-    let config = client_config(&client, ALPN_CLIENT).unwrap();
+    let config = client_config(&client, ALPN_CLIENT, UdpOptions::default()).unwrap();
     assert!(connect(&node, config).await.is_ok());
 }
 
@@ -142,7 +145,7 @@ async fn a_client_accepts_only_node_certificates() {
     };
     let server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls.0).unwrap()));
     let node = Endpoint::server(server, "127.0.0.1:0".parse().unwrap()).unwrap();
-    let config = client_config(&tls.1, ALPN_CLIENT).unwrap();
+    let config = client_config(&tls.1, ALPN_CLIENT, UdpOptions::default()).unwrap();
     let error = connect(&node, config).await.unwrap_err();
     assert!(error.contains("NotANode"), "{error}");
 }
@@ -331,7 +334,7 @@ async fn a_reloaded_certificate_applies_to_new_connections_and_leaves_old_ones_o
     issue(&ca, "n");
     let own = Credentials::load(dir.path(), Role::Node).unwrap();
     let node = node(&own, ClientAuth::Required);
-    let config = client_config(&own, ALPN_PEER).unwrap();
+    let config = client_config(&own, ALPN_PEER, UdpOptions::default()).unwrap();
     let before = connect(&node, config.clone()).await.unwrap();
     issue(&ca, "n");
     assert!(own.clone().reload().unwrap());
@@ -382,7 +385,7 @@ async fn trusting_two_cas_allows_rotating_from_one_to_the_other() {
     let node = node(&own, ClientAuth::Required);
     let other = issue(&new);
     for _ in 0..2 {
-        let config = client_config(&other, ALPN_PEER).unwrap();
+        let config = client_config(&other, ALPN_PEER, UdpOptions::default()).unwrap();
         connect(&node, config).await.unwrap();
         own.reload().unwrap();
     }

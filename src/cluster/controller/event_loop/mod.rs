@@ -504,6 +504,7 @@ fn local_peer(
             counter: stored.map_or(0, |stored| stored.counter),
         },
         source_ip: options.source_ip,
+        udp: options.udp,
         max_in_flight: info.max_in_flight,
     })
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Admin, Client};
 use ratelimit_core::policy::{Limit, Policy, PolicySet};
@@ -63,6 +64,7 @@ impl Fixture {
             node: PEER,
             address: free_address(),
             boot: BootCounter(1),
+            udp: UdpOptions::default(),
         };
         let certificate = credentials(&authority, Role::Node, &node_name(PEER.0));
         let seeds = [node_address.clone()];

@@ -9,6 +9,7 @@ mod roster_relay;
 mod shutdown;
 mod wall_clock;
 
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::types::{BootCounter, NodeId};
 use ratelimit_engine::config::ClusterConfig;
@@ -23,6 +24,7 @@ pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
         config: ClusterConfig::default(),
         advertise: free_address().to_string(),
         source_ip: None,
+        udp: UdpOptions::default(),
         max_forwarded_checks: 1,
         follow_policies: false,
     }

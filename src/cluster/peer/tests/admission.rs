@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ratelimit_client::Client;
 use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::hello::VERSIONS;
@@ -86,8 +87,13 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
         roster.merge(known).unwrap();
     }
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
-    let dialer =
-        |id| Handshaker::new(&credentials(&authority, Role::Node, &node_name(id))).unwrap();
+    let dialer = |id| {
+        Handshaker::new(
+            &credentials(&authority, Role::Node, &node_name(id)),
+            UdpOptions::default(),
+        )
+        .unwrap()
+    };
     let at = free_address();
     let mut other_cluster = hello(2, 5, &at);
     other_cluster.cluster = 78;
@@ -140,14 +146,22 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
 async fn a_clone_is_rejected_while_the_original_is_connected() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (one, mut two) = connected_pair(&authority).await;
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(2))).unwrap();
+    let dialer = Handshaker::new(
+        &credentials(&authority, Role::Node, &node_name(2)),
+        UdpOptions::default(),
+    )
+    .unwrap();
     let second = hello(2, 1, &free_address());
     let rejection = expect_rejection(&dialer, &one, &second).await.to_string();
     assert!(
         rejection.contains("keep that one; stop the one at"),
         "{rejection}"
     );
-    let foreign = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
+    let foreign = Handshaker::new(
+        &credentials(&authority, Role::Node, &node_name(3)),
+        UdpOptions::default(),
+    )
+    .unwrap();
     let rejection = expect_rejection(&foreign, &one, &hello(2, 2, &two.address)).await;
     assert!(
         rejection.to_string().contains("certificate `node-2`"),
@@ -176,8 +190,13 @@ async fn a_copy_that_lacks_writes_is_removed_whatever_its_boot_counter_and_certi
         net.generations().lock().merge(NodeId(2), at(1, 60));
     })
     .await;
-    let dialer =
-        |id| Handshaker::new(&credentials(&authority, Role::Node, &node_name(id))).unwrap();
+    let dialer = |id| {
+        Handshaker::new(
+            &credentials(&authority, Role::Node, &node_name(id)),
+            UdpOptions::default(),
+        )
+        .unwrap()
+    };
     let started_at = |node, counter| PeerHello {
         generation: at(2, counter),
         ..hello(node, 2, &free_address())
@@ -198,7 +217,11 @@ async fn a_node_that_has_shut_down_closes_its_connections_and_admits_nobody() {
     let (mut one, _two) = connected_pair(&authority).await;
     one.with_network(PeerNetwork::shut_down).await;
     assert_eq!(one.describe_next().await, "disconnected 2");
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
+    let dialer = Handshaker::new(
+        &credentials(&authority, Role::Node, &node_name(3)),
+        UdpOptions::default(),
+    )
+    .unwrap();
     let error = connect(&dialer, &one, hello(3, 1, &free_address())).await;
     assert!(
         matches!(error, Err(PeerDialError::ConnectionFailed { .. })),
@@ -234,7 +257,7 @@ async fn untrusted_certificates_and_other_roles_are_rejected() {
     ];
     let hello = hello(2, 1, &free_address());
     for (expected, credentials) in (1..).zip(&cases) {
-        let dialer = Handshaker::new(credentials).unwrap();
+        let dialer = Handshaker::new(credentials, UdpOptions::default()).unwrap();
         let result = dialer.connect(&address, node.address(), &hello).await;
         assert!(
             matches!(result, Err(PeerDialError::ConnectionFailed { .. })),
@@ -320,7 +343,11 @@ async fn a_seed_of_another_cluster_is_reported_once() {
 async fn an_unconfirmed_connection_does_not_replace_the_current_one() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = connected_pair(&authority).await;
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
+    let dialer = Handshaker::new(
+        &credentials(&authority, Role::Node, &node_name(1)),
+        UdpOptions::default(),
+    )
+    .unwrap();
     // Simulates node 1 dialling a wiped node whose address node 2 has taken over.
     let handshake = connect(&dialer, &two, hello(1, 1, &one.address)).await;
     assert_eq!(handshake.unwrap().welcome.node, 2);
@@ -337,7 +364,11 @@ async fn a_control_connection_needs_the_lower_id_and_a_valid_confirmation() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut two = TestNode::start(&authority, 2);
     for (count, (id, confirmed)) in (1..).zip([(1, 9), (3, 2)]) {
-        let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(id))).unwrap();
+        let dialer = Handshaker::new(
+            &credentials(&authority, Role::Node, &node_name(id)),
+            UdpOptions::default(),
+        )
+        .unwrap();
         let handshake = connect(&dialer, &two, hello(id, 1, &free_address())).await;
         let mut handshake = handshake.unwrap();
         write_frame(&mut handshake.send, &PeerConfirm { node: confirmed }).await;
@@ -352,7 +383,11 @@ async fn a_node_that_cannot_be_dialled_back_does_not_connect() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut two = TestNode::start(&authority, 2);
     let three = TestNode::start(&authority, 3);
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
+    let dialer = Handshaker::new(
+        &credentials(&authority, Role::Node, &node_name(1)),
+        UdpOptions::default(),
+    )
+    .unwrap();
     let handshake = connect(&dialer, &two, hello(1, 1, &three.address)).await;
     let mut handshake = handshake.unwrap();
     write_frame(&mut handshake.send, &PeerConfirm { node: 2 }).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{client_endpoint, peer_config};
+use ratelimit_client::transport::endpoint::{UdpOptions, client_endpoint, peer_config};
 use ratelimit_core::policy::{Limit, Policy, PolicySet};
 use ratelimit_core::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody,
@@ -292,6 +292,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         node: NodeId(2),
         address: free_address(),
         boot: BootCounter(1),
+        udp: UdpOptions::default(),
     };
     let seeds = [Address::new(&to.to_string()).unwrap()];
     let joined = join(&seeds, &certificate, &joiner, Duration::from_secs(60))
@@ -302,10 +303,11 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         identity: MemberId::new(joiner.node, joiner.address, joiner.boot),
         generation: Generation::default(),
         source_ip: None,
+        udp: UdpOptions::default(),
         max_in_flight: 1,
     };
 
-    let config = peer_config(&certificate).unwrap();
+    let config = peer_config(&certificate, UdpOptions::default()).unwrap();
     let endpoint = client_endpoint(to).unwrap();
     let connecting = endpoint.connect_with(config, to, "127.0.0.1").unwrap();
     let (mut send, mut receive) = connecting.await.unwrap().open_bi().await.unwrap();

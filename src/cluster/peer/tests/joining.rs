@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_client::transport::certs::CertificateAuthority;
+use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, NodeId, Role};
@@ -20,6 +21,7 @@ fn joiner(id: u128) -> JoiningNode {
         node: NodeId(id),
         address: free_address(),
         boot: BootCounter(1),
+        udp: UdpOptions::default(),
     }
 }
 

@@ -8,7 +8,7 @@ mod snapshots;
 
 use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT};
@@ -85,10 +85,13 @@ impl TestNode {
             identity,
             generation: Generation::default(),
             source_ip: None,
+            udp: UdpOptions::default(),
             max_in_flight: 100,
         };
         let net = PeerNetwork::new(local, roster, &credentials).unwrap();
-        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
+        let setup =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Optional, UdpOptions::default())
+                .unwrap();
         let socket = bind(address.as_str().parse().unwrap(), 1)
             .unwrap()
             .remove(0);

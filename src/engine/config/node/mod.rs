@@ -22,7 +22,7 @@ use environment::Environment;
 pub use flags::NodeFlags;
 pub use sections::{
     ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
-    ServerConfig, StorageConfig, TableConfig, TokenConfig, WaitersConfig,
+    ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig, WaitersConfig,
 };
 use serde::{Deserialize, Deserializer};
 use toml::de::{DeTable, DeValue};
@@ -35,7 +35,7 @@ use crate::config::parse_level;
 pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
     "data_dir", "listen", "policies", "follow_policies", "certs", "insecure", "create", "workers",
     "after_power_loss", "cluster", "table", "storage", "clock", "server", "waiters", "log", "http",
-    "resp",
+    "resp", "udp",
 ];
 
 /// The keys of each table, for suggestions and environment variables. A test compares them with
@@ -59,6 +59,7 @@ const TABLES: &[TableKeys<'_>] = &[
         "tls_client_ca", "tokens",
     ]),
     ("resp", &["listen", "password", "password_file"]),
+    ("udp", &["disable_gso", "max_mtu"]),
 ];
 
 /// The settings of one node. Each field is the key of the same name in `node.toml`.
@@ -112,6 +113,8 @@ pub struct NodeConfig {
     pub http: HttpConfig,
     /// The Redis protocol. Disabled by default.
     pub resp: RespConfig,
+    /// How QUIC packets are sent.
+    pub udp: UdpConfig,
 }
 
 impl Default for NodeConfig {
@@ -135,6 +138,7 @@ impl Default for NodeConfig {
             log: LogConfig::default(),
             http: HttpConfig::default(),
             resp: RespConfig::default(),
+            udp: UdpConfig::default(),
         }
     }
 }

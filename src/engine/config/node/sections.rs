@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::{GIB, KIB, MIB, TIB};
+use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT, TokenRole};
 use serde::{Deserialize, Deserializer};
 
@@ -210,6 +211,27 @@ impl Default for WaitersConfig {
             max_per_key: 10_000,
             max_per_caller: 2000,
             max_per_node: 50_000,
+        }
+    }
+}
+
+/// `[udp]`: how the node sends QUIC packets, to clients and to other nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct UdpConfig {
+    /// Do not use generic segmentation offload (GSO). Default: `false`.
+    pub disable_gso: bool,
+    /// The largest IP packet to probe for, in bytes including headers, 1280 to 9000. Default: 9000.
+    #[serde(deserialize_with = "values::integer::<_, _, { MIN_MTU as u64 }, { MAX_MTU as u64 }>")]
+    pub max_mtu: u16,
+}
+
+impl Default for UdpConfig {
+    fn default() -> Self {
+        Self {
+            disable_gso: false,
+            max_mtu: MAX_MTU,
         }
     }
 }

@@ -96,6 +96,9 @@ const EVERY_KEY: &str = r#"
     max_connections = 6
     max_in_flight = 7
     drain_timeout = "0s"
+    [udp]
+    disable_gso = true
+    max_mtu = 1400
     [waiters]
     max_per_key = 8
     max_per_caller = 9
@@ -161,6 +164,10 @@ fn a_file_can_set_every_key() {
             max_connections: 6,
             max_in_flight: 7,
             drain_timeout: Duration::ZERO,
+        },
+        udp: UdpConfig {
+            disable_gso: true,
+            max_mtu: 1400,
         },
         waiters: WaitersConfig {
             max_per_key: 8,
@@ -302,6 +309,7 @@ fn an_invalid_value_is_reported_with_its_key_and_position() {
         ("server.max_in_flight", "0", "must be from 1 to 10000000"),
         ("server.max_connections", "1.5", "invalid type: floating point `1.5`, expected an integer from 1 to"),
         ("server.drain_timeout", r#""99999999999999999999s""#, "must be from 0s to 1hour"),
+        ("udp.max_mtu", "1279", "must be from 1280 to 9000"),
         ("http.listen", r#""7480""#, "expected an IP address and port"),
         ("http.deny_status", "200", "must be from 400 to 599"),
         ("http.headers", r#""x""#, "expected \""),

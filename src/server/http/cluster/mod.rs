@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, StatusCode, Uri};
-use ratelimit_client::{Admin, Credentials};
+use ratelimit_client::{Admin, ClientBuilder};
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
 use ratelimit_core::protocol::admin::{
@@ -149,15 +149,15 @@ struct TrafficReport {
 }
 
 impl ClusterMonitor {
-    /// `credentials` are the node's own.
+    /// `builder` has the node's own credentials.
     pub(super) fn new(
         probe: StatusProbe,
         dispatcher: Dispatcher,
         auth: Authenticator,
-        credentials: Credentials,
+        builder: ClientBuilder,
     ) -> Arc<Self> {
         let state = MonitorState {
-            poller: ClusterPoller::new(credentials, Vec::new()),
+            poller: ClusterPoller::new(builder, Vec::new()),
             history: History::default(),
             last_poll: None,
         };

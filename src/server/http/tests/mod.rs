@@ -63,7 +63,8 @@ fn settings() -> HttpSettings {
         max_connection_age: None,
         tls: None,
         has_probe_listener: false,
-        node_credentials: Credentials::issued(&authority, &issued).unwrap(),
+        admin_builder: ratelimit_client::Client::builder()
+            .tls(Credentials::issued(&authority, &issued).unwrap()),
         wall_ms: || 0,
     }
 }

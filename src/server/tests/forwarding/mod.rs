@@ -18,7 +18,9 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use ratelimit_client::Handshake;
 use ratelimit_client::peer::PeerClientConfig;
 use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind, client_config};
+use ratelimit_client::transport::endpoint::{
+    ServerEndpointConfig, UdpOptions, bind, client_config,
+};
 use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_cluster::proxy::deferred::{DeferredCheck, Hop};
 use ratelimit_cluster::proxy::{Forwarder, ProxyOptions, RequestRouter};
@@ -108,7 +110,7 @@ impl Node {
         let limiter = Arc::new(FakeLimiter::default());
         // Use the client handshake; the peer handshake has its own tests.
         let peer_setup = PeerClientConfig {
-            config: client_config(&credentials, ALPN_CLIENT).unwrap(),
+            config: client_config(&credentials, ALPN_CLIENT, UdpOptions::default()).unwrap(),
             handshake: Handshake::client(),
             bind_ip: None,
         };
@@ -122,7 +124,9 @@ impl Node {
             ServerLimits::default(),
             clock::mono_now,
         );
-        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
+        let setup =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Required, UdpOptions::default())
+                .unwrap();
         let endpoint = || {
             let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
             let address = socket.local_addr().unwrap();

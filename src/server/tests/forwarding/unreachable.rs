@@ -29,7 +29,9 @@ impl FlakyNode {
 
     fn start_at(address: SocketAddr, authority: &CertificateAuthority, answer: Responder) -> Self {
         let credentials = credentials(authority, Role::Node);
-        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
+        let setup =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Required, UdpOptions::default())
+                .unwrap();
         let socket = bind(address, 1).unwrap().remove(0);
         let address = socket.local_addr().unwrap();
         let endpoint = setup.endpoint(socket).unwrap();
@@ -343,7 +345,9 @@ async fn a_check_follows_a_slot_that_a_stopped_owner_handed_off() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
     let credentials = credentials(&cluster.authority, Role::Node);
-    let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
+    let setup =
+        ServerEndpointConfig::new(&credentials, ClientAuth::Required, UdpOptions::default())
+            .unwrap();
     let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
     let gone = (NodeId(9), socket.local_addr().unwrap().to_string());
     let endpoint = setup.endpoint(socket).unwrap();

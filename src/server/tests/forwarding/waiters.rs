@@ -31,7 +31,7 @@ fn grant(source: WireSource) -> ResponseBody {
 async fn send_waiters(cluster: &Cluster, count: u64) -> TestClient {
     let address = cluster.node(1).clients;
     let credentials = credentials(&cluster.authority, Role::Client);
-    let config = client_config(&credentials, ALPN_CLIENT).unwrap();
+    let config = client_config(&credentials, ALPN_CLIENT, UdpOptions::default()).unwrap();
     let endpoint = client_endpoint(address).unwrap();
     let connecting = endpoint.connect_with(config, address, "localhost").unwrap();
     let mut client = TestClient::handshake(connecting.await.unwrap()).await;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, Incoming, RecvStream, SendStream};
 use ratelimit_client::transport::endpoint::{
-    ServerEndpointConfig, bind, client_config, client_endpoint_from,
+    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint_from,
 };
 use ratelimit_client::transport::tls::ClientAuth;
 use ratelimit_client::transport::with_ping_replies;
@@ -51,10 +51,17 @@ impl Proxy {
     pub(super) fn start(cluster: &Cluster, endpoints: u64) -> Self {
         let authority = CertificateAuthority::create("proxy").unwrap();
         let identity = credentials(&authority, Role::Node);
-        let config = ServerEndpointConfig::new(&identity, ClientAuth::Required).unwrap();
+        let config =
+            ServerEndpointConfig::new(&identity, ClientAuth::Required, UdpOptions::default())
+                .unwrap();
         let state = Arc::new(State {
             node: cluster.address(0),
-            node_config: client_config(&cluster.credentials(Role::Admin), ALPN_CLIENT).unwrap(),
+            node_config: client_config(
+                &cluster.credentials(Role::Admin),
+                ALPN_CLIENT,
+                UdpOptions::default(),
+            )
+            .unwrap(),
             fault: watch::Sender::new(json!({"fault": "none"})),
             counts: Mutex::default(),
             requests: Mutex::default(),

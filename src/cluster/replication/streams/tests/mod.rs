@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use ratelimit_client::transport::tls::ClientAuth;
 use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
 use ratelimit_core::protocol::client::CheckRequest;
@@ -107,6 +107,7 @@ impl TestNode {
             identity: identity.clone(),
             generation: Generation::default(),
             source_ip: None,
+            udp: UdpOptions::default(),
             max_in_flight: 100,
         };
         let network = PeerNetwork::new(local, Roster::default(), &credentials).unwrap();
@@ -119,7 +120,9 @@ impl TestNode {
             ReplicationStreams::start(&engine, &replicator(&engine), vec![runtime], rejections);
         let listener = network.listener();
         listener.set_replication_handler(handler.unwrap_or_else(|| streams.acceptor()));
-        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
+        let setup =
+            ServerEndpointConfig::new(&credentials, ClientAuth::Optional, UdpOptions::default())
+                .unwrap();
         let endpoint = setup.endpoint(socket).unwrap();
         let serving = serve_peers(endpoint.clone(), listener);
         let mut running = vec![tokio::spawn(serving)];
