@@ -83,7 +83,7 @@ export class Endpoints {
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
       const hasSpare = candidates.some((each) => each !== endpoint && !attempts.hasTried(each.url));
       const timeoutMs = hasSpare && !atMostOnce ? remainingMs / 2 : remainingMs;
-      const request = withTimeout({ ...operation.request(), waitMs: attempts.waitMs }, timeoutMs);
+      const request = withTimeout(operation.request(), timeoutMs, attempts.waitMs);
       isReadOnly = request.method === "GET";
       try {
         const response = await (request.waitMs === undefined
@@ -197,7 +197,9 @@ export class Endpoints {
   async #send(url: URL, request: HttpRequest, timeoutMs: number, signal?: AbortSignal) {
     const path = url.pathname.replace(/\/$/, "") + request.path;
     const headers = { ...this.#headers, ...request.headers };
-    const complete = { ...request, path, headers };
+    // Spreading an object into one with more fields is slow in V8.
+    const { method, body, waitMs, isProbe } = request;
+    const complete = { method, path, headers, body, waitMs, isProbe };
     const response = await this.#transport.send(url, complete, timeoutMs, signal);
     rejectProxyFailure(response);
     return response;
@@ -205,9 +207,11 @@ export class Endpoints {
 }
 
 /** Tells the node to respond before an attempt of `timeoutMs` ends, after any wait. */
-function withTimeout(request: HttpRequest, timeoutMs: number): HttpRequest {
+function withTimeout(request: HttpRequest, timeoutMs: number, waitMs?: number): HttpRequest {
+  const { method, headers, body } = request;
   const nodeTimeoutMs = Math.min(Math.ceil(timeoutMs * NODE_TIME_SHARE), MAX_NODE_TIMEOUT_MS);
   const separator = request.path.includes("?") ? "&" : "?";
-  const wait = request.waitMs === undefined ? "" : `&wait_ms=${request.waitMs}`;
-  return { ...request, path: `${request.path}${separator}timeout_ms=${nodeTimeoutMs}${wait}` };
+  const wait = waitMs === undefined ? "" : `&wait_ms=${waitMs}`;
+  const path = `${request.path}${separator}timeout_ms=${nodeTimeoutMs}${wait}`;
+  return { method, path, headers, body, waitMs };
 }
