@@ -208,7 +208,7 @@ class Cluster(Server):
                 *("--replicas", self.replicas, "--log-level", "warn", *membership, *self.options),
             )
         if is_new and not is_single:
-            self.ctl("cluster", "init")
+            self.ctl("cluster", "init", timeout=300)
         # A node opens its Redis port last.
         for port in self.resp_ports:
             self.wait_until(lambda: socket.create_connection((HOST, port)).close() is None)

@@ -140,7 +140,14 @@ def measure_cluster_size(binaries, nodes, args):
 
 
 def measure_nodes(binaries, args):
-    return [measure_cluster_size(binaries, nodes, args) for nodes in args.nodes]
+    rows = []
+    for nodes in args.nodes:
+        try:
+            rows.append(measure_cluster_size(binaries, nodes, args))
+        except BenchError as error:
+            # A cluster may be too large for the machine. The other sizes are still of use.
+            rows.append({"nodes": nodes, "failure": str(error)})
+    return rows
 
 
 def measure_routes(binaries, nodes, replicas, args):
@@ -245,7 +252,13 @@ def render_nodes(results):
             + [format_summary(values(row, "server_cpu_ns")), f"{median(row, 'packets'):.2f}"]
             + [median(row, field) for field in ("network_bytes", "idle_packets", "idle_cpu_ms")]
             for row in results["nodes"]
+            if "runs" in row
         ),
+    )
+    failures = "".join(
+        f"\n\n**Failed** with {row['nodes']} nodes: `{row['failure']}`"
+        for row in results["nodes"]
+        if "failure" in row
     )
     return f"""## Nodes
 
@@ -253,7 +266,7 @@ Three replicas, and the same load on every node: {RATE_PER_NODE} checks per seco
 time, in runs of {LIGHT_RUN_FACTOR * results["seconds"]:g} s. If the cost of a check stays flat, capacity grows in step with the nodes.
 The load is light, so a check costs far more than on a busy node, and includes the idle cost.
 
-{nodes}
+{nodes}{failures}
 """
 
 
