@@ -74,7 +74,7 @@ struct PendingAdoptionReply {
 #[derive(Debug, Clone, Copy, Default)]
 struct CatchUpTimers {
     consecutive_failures: u8,
-    /// How many of the failures were missed commits, usually because the backlog overflowed.
+    /// How many of the failures were missed commits, usually because the buffer overflowed.
     overruns: u8,
     backoff_until: MonoTime,
     /// When to report to the owner that a ballot above its epoch was promised.
@@ -271,7 +271,7 @@ impl FollowerRole {
         }
         slots.retain(|&(slot, _)| cx.slots().is_replica(slot) == is_replica);
 
-        // The commits made during a transfer must fit in the backlog. Slots for which they keep
+        // The commits made during a transfer must fit in the buffer. Slots for which they keep
         // overflowing it are fetched unpaced, in ever smaller batches. One overrun means little,
         // because a new replication stream causes one too. With the default limit, a batch has 128
         // slots at level 0, then 8, then 1.

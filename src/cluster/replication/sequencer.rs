@@ -59,10 +59,10 @@ pub(crate) enum ApplyOutcome {
     Closed,
 }
 
-/// A commit is missing between the slot's state and its backlog.
+/// A commit is missing between the slot's state and its buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("slot {slot} is missing commits after {position:?} and must catch up again")]
-pub(crate) struct BacklogGap {
+pub(crate) struct BufferGap {
     pub(crate) slot: Slot,
     pub(crate) position: Position,
 }
@@ -71,7 +71,7 @@ pub(crate) struct BacklogGap {
 enum FollowState {
     /// The slot's state is complete in this epoch, and groups are applied as they arrive.
     Following(Epoch),
-    Behind(Box<Backlog>),
+    Behind(Box<SlotBuffer>),
 }
 
 /// Ordering state for the groups that arrive on one stream.
@@ -158,21 +158,21 @@ impl CommitSequencer {
     /// slot.
     ///
     /// # Errors
-    /// [`BacklogGap`] if the state and the backlog together lack a commit. The slot stays behind.
+    /// [`BufferGap`] if the state and the buffer together lack a commit. The slot stays behind.
     pub(crate) fn follow(
         &mut self,
         slot: Slot,
         position: Position,
-    ) -> Result<Vec<BufferedGroup>, BacklogGap> {
+    ) -> Result<Vec<BufferedGroup>, BufferGap> {
         if self.is_following(slot, position.epoch) {
             return Ok(Vec::new());
         }
 
-        let backlog = self.clear_state(slot).unwrap_or_default();
+        let buffer = self.clear_state(slot).unwrap_or_default();
         let received = self.unapplied.get(&slot).copied().unwrap_or_default();
-        if !backlog.continues_from(position) || !backlog.covers(position, received) {
+        if !buffer.continues_from(position) || !buffer.covers(position, received) {
             self.fall_behind(slot);
-            return Err(BacklogGap { slot, position });
+            return Err(BufferGap { slot, position });
         }
 
         self.unapplied.remove(&slot);
@@ -181,7 +181,7 @@ impl CommitSequencer {
         self.slots[slot] = Some(FollowState::Following(position.epoch));
 
         // The state already contains the groups up to `position`.
-        let replay: Vec<BufferedGroup> = backlog
+        let replay: Vec<BufferedGroup> = buffer
             .groups
             .into_iter()
             .filter(|group| {
@@ -192,15 +192,15 @@ impl CommitSequencer {
         Ok(replay)
     }
 
-    /// Starts an empty backlog for slots whose snapshots are about to be requested. Slots that were
+    /// Starts an empty buffer for slots whose snapshots are about to be requested. Slots that were
     /// following are listed as rejected in the next acknowledgement.
     pub(crate) fn begin_catch_up(&mut self, slots: &SlotSet) {
         for slot in slots.iter() {
             self.stop_following(slot);
             self.behind.remove(slot);
-            self.slots[slot] = Some(FollowState::Behind(Box::new(Backlog {
+            self.slots[slot] = Some(FollowState::Behind(Box::new(SlotBuffer {
                 is_awaited: true,
-                ..Backlog::default()
+                ..SlotBuffer::default()
             })));
         }
     }
@@ -244,7 +244,7 @@ impl CommitSequencer {
         *highest = position.max(*highest);
     }
 
-    /// Appends a group to the backlog of a slot that is behind, if it is the next one and fits.
+    /// Appends a group to the buffer of a slot that is behind, if it is the next one and fits.
     fn buffer(
         &mut self,
         slot: Slot,
@@ -254,61 +254,61 @@ impl CommitSequencer {
     ) -> GroupAction {
         self.record_unapplied(slot, position);
         self.rejected.insert(slot);
-        let Some(FollowState::Behind(backlog)) = &mut self.slots[slot] else {
+        let Some(FollowState::Behind(buffer)) = &mut self.slots[slot] else {
             unreachable!("only a slot that is behind buffers groups");
         };
 
         // Only the newest epoch is worth buffering.
-        if position.epoch > backlog.epoch {
-            self.buffered_bytes -= backlog.size;
-            **backlog = Backlog {
+        if position.epoch > buffer.epoch {
+            self.buffered_bytes -= buffer.size;
+            **buffer = SlotBuffer {
                 epoch: position.epoch,
-                is_awaited: backlog.is_awaited,
-                ..Backlog::default()
+                is_awaited: buffer.is_awaited,
+                ..SlotBuffer::default()
             };
         }
-        if position.epoch < backlog.epoch || backlog.has_gap {
+        if position.epoch < buffer.epoch || buffer.has_gap {
             return GroupAction::Rejected;
         }
 
-        let is_next = match backlog.groups.back().map(|last| last.position.index) {
+        let is_next = match buffer.groups.back().map(|last| last.position.index) {
             Some(last) if position.index <= last => return GroupAction::Buffered,
             Some(last) => position.index - 1 == last,
             None => true,
         };
         if !is_next {
-            self.discard_backlog(slot);
+            self.discard_buffer(slot);
             return GroupAction::Rejected;
         }
 
         let size = bytes.len() + GROUP_OVERHEAD_BYTES;
         self.buffered_bytes += size;
-        backlog.size += size;
-        backlog.groups.push_back(BufferedGroup {
+        buffer.size += size;
+        buffer.groups.push_back(BufferedGroup {
             position,
             clock,
             bytes: bytes.to_vec(),
         });
 
         while self.buffered_bytes > MAX_BUFFERED_BYTES {
-            if self.drop_one_backlog() == slot {
+            if self.drop_one_buffer() == slot {
                 return GroupAction::Rejected;
             }
         }
         GroupAction::Buffered
     }
 
-    /// Discards the largest backlog and returns its slot. Those that no catch-up waits for go
+    /// Discards the largest buffer and returns its slot. Those that no catch-up waits for go
     /// first: an owner keeps sending the commits of a slot that this node has dropped.
-    fn drop_one_backlog(&mut self) -> Slot {
-        let backlogs = Slot::all().filter_map(|slot| match &self.slots[slot] {
-            Some(FollowState::Behind(backlog)) if backlog.size > 0 => Some((slot, backlog)),
+    fn drop_one_buffer(&mut self) -> Slot {
+        let buffers = Slot::all().filter_map(|slot| match &self.slots[slot] {
+            Some(FollowState::Behind(buffer)) if buffer.size > 0 => Some((slot, buffer)),
             Some(FollowState::Behind(_) | FollowState::Following(_)) | None => None,
         });
-        let (slot, backlog) = backlogs
-            .max_by_key(|(_, backlog)| (!backlog.is_awaited, backlog.size))
-            .expect("the buffered bytes belong to a backlog");
-        if backlog.is_awaited {
+        let (slot, buffer) = buffers
+            .max_by_key(|(_, buffer)| (!buffer.is_awaited, buffer.size))
+            .expect("the buffered bytes belong to a buffer");
+        if buffer.is_awaited {
             tracing::warn!(
                 owner = %self.owner,
                 %slot,
@@ -316,16 +316,16 @@ impl CommitSequencer {
                  `cluster.hand_off_bytes_per_second` on the owner"
             );
         }
-        self.discard_backlog(slot);
+        self.discard_buffer(slot);
         slot
     }
 
-    /// Frees a backlog that has lost a group and is therefore useless, and starts another catch-up.
-    fn discard_backlog(&mut self, slot: Slot) {
-        if let Some(FollowState::Behind(backlog)) = &mut self.slots[slot] {
-            self.buffered_bytes -= std::mem::take(&mut backlog.size);
-            backlog.groups = VecDeque::new();
-            backlog.has_gap = true;
+    /// Frees a buffer that has lost a group and is therefore useless, and starts another catch-up.
+    fn discard_buffer(&mut self, slot: Slot) {
+        if let Some(FollowState::Behind(buffer)) = &mut self.slots[slot] {
+            self.buffered_bytes -= std::mem::take(&mut buffer.size);
+            buffer.groups = VecDeque::new();
+            buffer.has_gap = true;
             self.behind.insert(slot);
         }
     }
@@ -348,13 +348,13 @@ impl CommitSequencer {
         self.slots[slot] = Some(FollowState::Behind(Box::default()));
     }
 
-    /// Removes the slot's state, and returns its backlog if it was behind.
-    fn clear_state(&mut self, slot: Slot) -> Option<Box<Backlog>> {
+    /// Removes the slot's state, and returns its buffer if it was behind.
+    fn clear_state(&mut self, slot: Slot) -> Option<Box<SlotBuffer>> {
         match self.slots[slot].take()? {
             FollowState::Following(_) => None,
-            FollowState::Behind(backlog) => {
-                self.buffered_bytes -= backlog.size;
-                Some(backlog)
+            FollowState::Behind(buffer) => {
+                self.buffered_bytes -= buffer.size;
+                Some(buffer)
             }
         }
     }
@@ -362,18 +362,18 @@ impl CommitSequencer {
 
 /// Consecutive groups of one slot and one epoch.
 #[derive(Debug, Default)]
-struct Backlog {
+struct SlotBuffer {
     epoch: Epoch,
     groups: VecDeque<BufferedGroup>,
     /// Set once a group of this epoch was dropped.
     has_gap: bool,
     /// The memory that `groups` takes.
     size: usize,
-    /// Whether a catch-up has started this backlog.
+    /// Whether a catch-up has started this buffer.
     is_awaited: bool,
 }
 
-impl Backlog {
+impl SlotBuffer {
     /// Whether no commit is missing between a state at `position` and the first buffered group.
     fn continues_from(&self, position: Position) -> bool {
         // Groups of an earlier epoch are either part of the state or were discarded with that
@@ -389,7 +389,7 @@ impl Backlog {
             .is_none_or(|first| first.position.index <= position.index.saturating_add(1))
     }
 
-    /// Whether a state at `position`, plus this backlog, includes the commit at `received`.
+    /// Whether a state at `position`, plus this buffer, includes the commit at `received`.
     fn covers(&self, position: Position, received: Position) -> bool {
         let last = self.groups.back();
         received <= position || last.is_some_and(|last| last.position >= received)

@@ -168,11 +168,11 @@ impl InboundStream {
                 // The next stream starts with all slots behind.
                 return;
             };
-            let Ok(backlog) = sequencer.follow(slot, engine.table().slots().position(slot)) else {
+            let Ok(buffer) = sequencer.follow(slot, engine.table().slots().position(slot)) else {
                 continue;
             };
             // The receiver waits for the appends before its next acknowledgement.
-            self.apply_backlog(engine, sequencer, &backlog);
+            self.apply_buffered(engine, sequencer, &buffer);
             let position = engine.table().slots().position(slot);
             if sequencer.is_following(slot, position.epoch) {
                 state.updates.following.push((slot, position));
@@ -189,13 +189,13 @@ impl InboundStream {
             return false;
         };
 
-        // The slot follows only for as long as it takes to apply the backlog.
+        // The slot follows only for as long as it takes to apply the buffer.
         if table.slots().follow(slot, through.epoch).is_err() {
             return false;
         }
-        if let Ok(mut backlog) = sequencer.follow(slot, table.slots().position(slot)) {
-            backlog.retain(|group| group.position <= through);
-            self.apply_backlog(engine, sequencer, &backlog);
+        if let Ok(mut buffer) = sequencer.follow(slot, table.slots().position(slot)) {
+            buffer.retain(|group| group.position <= through);
+            self.apply_buffered(engine, sequencer, &buffer);
         }
         let is_intact = sequencer.is_following(slot, through.epoch);
 
@@ -206,13 +206,13 @@ impl InboundStream {
     }
 
     /// Applies buffered groups, without waiting for their WAL appends.
-    fn apply_backlog(
+    fn apply_buffered(
         &self,
         engine: &Engine,
         sequencer: &mut CommitSequencer,
-        backlog: &[BufferedGroup],
+        buffer: &[BufferedGroup],
     ) {
-        for buffered in backlog {
+        for buffered in buffer {
             let groups = collect_groups(split_groups(self.owner, &buffered.bytes))
                 .expect("a buffered group was parsed when it arrived");
             drop(apply_groups(engine, sequencer, &groups));

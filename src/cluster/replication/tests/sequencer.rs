@@ -3,7 +3,7 @@
 use ratelimit_core::types::{Epoch, NodeId, Position, SlotSet, SlotTime};
 
 use super::world::{ME, epoch, set, slot};
-use crate::replication::sequencer::BacklogGap;
+use crate::replication::sequencer::BufferGap;
 use crate::replication::{ApplyOutcome, CommitSequencer, GroupAction};
 
 fn at(counter: u64, index: u64) -> Position {
@@ -22,7 +22,7 @@ fn follow(
     sequencer: &mut CommitSequencer,
     counter: u64,
     index: u64,
-) -> Result<Vec<u64>, BacklogGap> {
+) -> Result<Vec<u64>, BufferGap> {
     let groups = sequencer.follow(slot(0), at(counter, index))?;
     Ok(groups.iter().map(|group| group.position.index).collect())
 }
@@ -54,17 +54,17 @@ fn buffered_groups_are_replayed_in_order_and_later_ones_are_applied() {
 }
 
 #[test]
-fn a_gap_before_the_backlog_is_an_error_and_the_slot_stays_behind() {
+fn a_gap_before_the_buffer_is_an_error_and_the_slot_stays_behind() {
     let mut sequencer = sequencer();
     receive(&mut sequencer, 1, 7);
     sequencer.take_behind();
-    let gap = BacklogGap {
+    let gap = BufferGap {
         slot: slot(0),
         position: at(1, 5),
     };
     assert_eq!(follow(&mut sequencer, 1, 5), Err(gap));
     assert_eq!(sequencer.take_behind(), set(&[slot(0)]));
-    // A new backlog starts with the next group.
+    // A new buffer starts with the next group.
     assert_eq!(receive(&mut sequencer, 1, 8), GroupAction::Buffered);
     assert_eq!(follow(&mut sequencer, 1, 7), Ok(vec![8]));
 }
@@ -149,7 +149,7 @@ fn the_buffer_is_bounded_and_an_overflow_restarts_catch_up() {
 }
 
 #[test]
-fn an_overflow_drops_backlogs_that_no_catch_up_waits_for_and_then_the_largest() {
+fn an_overflow_drops_buffers_that_no_catch_up_waits_for_and_then_the_largest() {
     let mut sequencer = sequencer();
     sequencer.begin_catch_up(&set(&[slot(0), slot(1)]));
     let mut push = |number, index, megabytes: usize| {

@@ -121,8 +121,8 @@ impl World {
             let replica = self.replicas.get_mut(peer).unwrap();
             replica.frozen.remove(&slot);
             replica.positions.insert(slot, Position { epoch, index: 0 });
-            let backlog = replica.sequencer.follow(slot, Position { epoch, index: 0 });
-            assert_eq!(backlog, Ok(Vec::new()));
+            let buffer = replica.sequencer.follow(slot, Position { epoch, index: 0 });
+            assert_eq!(buffer, Ok(Vec::new()));
         }
         let chosen = SlotConfig {
             version: self.counter,
@@ -288,8 +288,8 @@ impl World {
         }
         replica.positions.insert(slot, at);
         replica.frozen.remove(&slot);
-        if let Ok(backlog) = replica.sequencer.follow(slot, at) {
-            for group in backlog {
+        if let Ok(buffer) = replica.sequencer.follow(slot, at) {
+            for group in buffer {
                 assert_eq!(replica.apply(slot, group.position), ApplyOutcome::Applied);
             }
             let at = replica.positions[&slot];
