@@ -5,7 +5,8 @@
 //! get there (R2):
 //! - **Catch-up** installs a snapshot from the owner, which keeps serving. The snapshot counts only
 //!   if it was requested in this incarnation (R5) and on this connection (R6), and no commit was
-//!   missed in the meantime.
+//!   missed in the meantime. A complete copy of the same epoch may get only the commits that it
+//!   lacks. The driver applies those (R1), and the local data then stands in for the snapshot.
 //! - **Epoch adoption** needs no transfer. If the local data equals what a proposer has installed,
 //!   it is relabelled as `(ballot, 0)` (T6).
 //!
@@ -291,6 +292,12 @@ impl FollowerRole {
         for (slot, epoch) in slots {
             self.states[slot] = FollowerState::Fetching(task, epoch);
         }
+    }
+
+    /// Whether the slot still waits for the catch-up `task`, and could install its result.
+    pub(super) fn awaits(&self, cx: &RoleContext, task: TaskId, slot: Slot, epoch: Epoch) -> bool {
+        self.states[slot] == FollowerState::Fetching(task, epoch)
+            && self.may_install(cx, slot, epoch)
     }
 
     /// Keeps the result of a catch-up for [`FollowerRole::install_snapshots`].

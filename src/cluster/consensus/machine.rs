@@ -141,6 +141,11 @@ impl Consensus {
         Slot::all().filter_map(|slot| self.chosen(slot))
     }
 
+    /// Whether the catch-up `task` may still change the slot's data, which it fetches at `epoch`.
+    pub(crate) fn awaits_catch_up(&self, task: TaskId, slot: Slot, epoch: Epoch) -> bool {
+        self.follower.awaits(&self.cx, task, slot, epoch) && !self.is_busy(slot)
+    }
+
     /// The slot's acceptor state, which may not be synced yet.
     pub(crate) fn acceptor_state(&self, slot: Slot) -> AcceptorState {
         *self.cx.slots().state(slot)

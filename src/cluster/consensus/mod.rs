@@ -73,7 +73,8 @@
 //! Replica and acceptor:
 //! - **R1** It applies a commit only if it is the next one in the epoch of its data.
 //!   Enforced by `CommitSequencer::on_group` and `CommitSequencer::follow`. The engine's table
-//!   checks the position of each commit as it applies it.
+//!   checks the position of each commit as it applies it. Commits from the owner's backlog also
+//!   need `FollowerRole::awaits` and `ConsensusDriver::complete_position`.
 //! - **R2** It installs a snapshot only if that is ahead of its data and it has promised no higher
 //!   ballot. A snapshot replaces the data and is never merged.
 //!   Enforced by `FollowerRole::install_snapshots` and `FollowerRole::may_install`.

@@ -28,7 +28,7 @@ use crate::peer::frame::consensus_frames;
 use crate::proxy::Forwarder;
 use crate::replication::Replicator;
 use crate::replication::streams::ReplicationStreams;
-use crate::transfer::{FinishedTransfer, IncomingTransfers, TransferRequest};
+use crate::transfer::{FinishedTransfer, IncomingTransfers, TransferRequest, TransferStats};
 
 /// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one
 /// round trip if a quorum is reachable.
@@ -152,8 +152,13 @@ impl ConsensusDriver {
         finished: FinishedTransfer,
         network: &mut PeerNetwork,
     ) {
-        let event = self.transfers.on_finished(finished, network);
-        self.step(event, network).await;
+        let result = self
+            .transfers
+            .on_finished(finished, &self.consensus, network)
+            .await;
+        if let Ok(event) = result {
+            self.step(event, network).await;
+        }
     }
 
     /// Runs the consensus timers, and polls the adoptions and fetches that wait for commits.
@@ -480,7 +485,6 @@ impl ConsensusDriver {
             frozen_for: Some(fetch.ballot),
             is_paced: false,
             slots: missing,
-            fetched: Vec::new(),
         };
         self.transfers.start(request, network);
         // The replayed slots must not stay frozen while the others are copied.
@@ -498,7 +502,7 @@ impl ConsensusDriver {
         is_paced: bool,
         network: &PeerNetwork,
     ) {
-        // Start buffering first: each commit is then either in the snapshot or in the buffer.
+        // Start buffering first: each commit is then either in the transfer or in the buffer.
         self.streams
             .begin_catch_up(owner, &slots.iter().map(|(slot, _)| *slot).collect());
         let slots = slots.iter().map(|&(slot, epoch)| SlotRequest {
@@ -512,7 +516,6 @@ impl ConsensusDriver {
             frozen_for: None,
             is_paced,
             slots: slots.collect(),
-            fetched: Vec::new(),
         };
         self.transfers.start(request, network);
     }
@@ -592,6 +595,10 @@ impl ConsensusDriver {
 
     pub(super) const fn downtime(&self) -> &Downtime {
         &self.downtime
+    }
+
+    pub(super) const fn transfer_stats(&self) -> TransferStats {
+        self.transfers.stats()
     }
 
     pub(super) fn transfer_bytes_received(&self) -> u64 {

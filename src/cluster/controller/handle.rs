@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::downtime::FreezeStats;
 use crate::catalog::CatalogService;
 use crate::proxy::Forwarder;
+use crate::transfer::TransferStats;
 
 /// Capacity of the command queue. The controller normally drains it within milliseconds.
 const MAX_QUEUED_COMMANDS: usize = 64;
@@ -88,6 +89,7 @@ pub struct ClusterView {
     pub disconnected: BTreeSet<NodeId>,
     /// Hand-offs to this node that are in progress.
     pub hand_offs: Vec<HandOff>,
+    pub transfers: TransferStats,
     /// How many messages and connections from peers were rejected.
     pub(crate) rejected_messages: u64,
     pub(crate) freezes: FreezeStats,

@@ -14,7 +14,7 @@
 //!
 //! - A replica is *in sync* for a slot if it has every commit of the current epoch and applies new
 //!   ones as they arrive. Only then do its acknowledgements count. Otherwise it is *behind*, and
-//!   catches up from a snapshot (see [`crate::transfer`]).
+//!   catches up from the owner's [`backlog`] or from a snapshot (see [`crate::transfer`]).
 //! - A *learner* receives a slot's commits but is not part of its quorum.
 //! - A commit is *in doubt* if its slot was frozen, or has lost its quorum, before a quorum had
 //!   acknowledged it. Its grants stay counted, but their callers get an error.
@@ -23,6 +23,7 @@
 //! [`crate::consensus`].
 #![cfg_attr(not(test), warn(clippy::wildcard_enum_match_arm))]
 
+mod backlog;
 mod replicator;
 mod send_queue;
 mod sequencer;
@@ -32,6 +33,7 @@ mod tests;
 mod tracker;
 mod watermarks;
 
+pub(crate) use backlog::MAX_BACKLOG_BYTES;
 pub(crate) use replicator::Replicator;
 pub(crate) use tracker::{AckRejection, AckRejectionCounts, ReplicaLag};
 

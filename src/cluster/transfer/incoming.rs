@@ -1,4 +1,4 @@
-//! Fetches slot snapshots for consensus.
+//! Fetches slots for consensus, as snapshots or as the commits that the local copy has missed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,13 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRejection, SnapshotRequest};
+use ratelimit_core::runtime::simulation;
+use ratelimit_core::runtime::simulation::TransferEvent;
 use ratelimit_core::telemetry::{NodeLogThrottle, error_chain};
-use ratelimit_core::types::{Epoch, NodeId};
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotSet};
+use ratelimit_engine::slots::SlotSource;
+use ratelimit_engine::storage::fail_stop::StorageFailed;
+use ratelimit_engine::table::commit_record::{collect_groups, split_groups};
 use ratelimit_engine::{Engine, clock};
 use tokio::task::JoinSet;
 
-use super::receiver::{TransferError, receive_slots};
-use crate::consensus::{ConsensusEvent, FetchedSlot, TaskId};
+use super::receiver::{ReceivedSlot, TransferError, receive_slots};
+use crate::consensus::{Consensus, ConsensusEvent, FetchedSlot, TaskId};
 use crate::peer::PeerNetwork;
 
 /// Minimum interval between warnings about failed transfers from one peer. Many batches of slots
@@ -27,34 +32,51 @@ pub(crate) struct TransferRequest {
     pub(crate) frozen_for: Option<Epoch>,
     pub(crate) is_paced: bool,
     pub(crate) slots: Vec<SlotRequest>,
-    /// The slots received so far.
-    pub(crate) fetched: Vec<FetchedSlot>,
 }
 
 /// A transfer's result, to be passed to [`IncomingTransfers::on_finished`].
 #[derive(Debug)]
 pub(crate) struct FinishedTransfer {
     request: TransferRequest,
-    /// The error that ended the transfer early. Slots in `request.fetched` are unaffected.
+    received: Vec<ReceivedSlot>,
+    /// The error that ended the transfer early. Slots in `received` are unaffected.
     error: Option<TransferError>,
+}
+
+/// Totals over the transfers that a node has received since it started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TransferStats {
+    /// Slots that needed only the commits that they had missed, if any.
+    pub from_backlog: u64,
+    /// Slots that were sent whole.
+    pub from_snapshot: u64,
+    /// Bytes received, including those of transfers that failed.
+    pub bytes: u64,
 }
 
 /// The transfers that this node is receiving. Must be used inside a `LocalSet`.
 #[derive(Debug)]
 pub(crate) struct IncomingTransfers {
+    engine: Arc<Engine>,
     max_slot_bytes: usize,
     tasks: JoinSet<FinishedTransfer>,
     bytes_received: BTreeMap<TaskId, Arc<AtomicU64>>,
+    /// Slots whose local copy has rejected the commits that it had missed.
+    needs_snapshot: SlotSet,
+    stats: TransferStats,
     warnings: NodeLogThrottle,
 }
 
 impl IncomingTransfers {
-    pub(crate) fn new(engine: &Engine) -> Self {
+    pub(crate) fn new(engine: &Arc<Engine>) -> Self {
         let max_bytes = engine.table().evictor().capacity().max_bytes;
         Self {
+            engine: Arc::clone(engine),
             max_slot_bytes: usize::try_from(max_bytes).unwrap_or(usize::MAX),
             tasks: JoinSet::new(),
             bytes_received: BTreeMap::new(),
+            needs_snapshot: SlotSet::EMPTY,
+            stats: TransferStats::default(),
             warnings: NodeLogThrottle::default(),
         }
     }
@@ -62,6 +84,12 @@ impl IncomingTransfers {
     /// Starts a transfer. If the peer serves the slots, the caller must already be buffering their
     /// commits.
     pub(crate) fn start(&mut self, mut request: TransferRequest, network: &PeerNetwork) {
+        for requested in &mut request.slots {
+            if self.needs_snapshot.contains(requested.slot) {
+                requested.held = None;
+            }
+        }
+
         let progress = Arc::clone(self.bytes_received.entry(request.task).or_default());
         let client = network.snapshot_client();
         let max_bytes = self.max_slot_bytes;
@@ -72,17 +100,21 @@ impl IncomingTransfers {
         };
 
         self.tasks.spawn_local(async move {
+            let mut received = Vec::new();
             let error = match client.fetch(request.peer, &message).await {
                 Ok(reader) => {
                     let slots = &request.slots;
-                    let fetched = &mut request.fetched;
-                    receive_slots(reader, slots, max_bytes, &progress, fetched)
+                    receive_slots(reader, slots, max_bytes, &progress, &mut received)
                         .await
                         .err()
                 }
                 Err(error) => Some(error.into()),
             };
-            FinishedTransfer { request, error }
+            FinishedTransfer {
+                request,
+                received,
+                error,
+            }
         });
     }
 
@@ -96,37 +128,100 @@ impl IncomingTransfers {
         std::future::pending().await
     }
 
-    /// Returns the event that reports a finished transfer to consensus.
-    pub(crate) fn on_finished(
+    /// Applies any missed commits that a transfer has brought, and returns the event that reports it
+    /// to consensus. A slot that the event leaves out is requested again.
+    pub(crate) async fn on_finished(
         &mut self,
         finished: FinishedTransfer,
+        consensus: &Consensus,
         network: &PeerNetwork,
-    ) -> ConsensusEvent {
-        let TransferRequest {
-            task,
-            peer,
-            fetched: slots,
-            ..
-        } = finished.request;
-        self.bytes_received.remove(&task);
-
+    ) -> Result<ConsensusEvent, StorageFailed> {
+        let TransferRequest { task, peer, .. } = finished.request;
+        if let Some(bytes) = self.bytes_received.remove(&task) {
+            self.stats.bytes += bytes.load(Ordering::Relaxed);
+        }
         if let Some(error) = &finished.error {
-            if error.is_protocol_violation() {
-                network.report_violation(peer, &error_chain(error));
+            self.report_error(peer, error, network);
+        }
+
+        let is_awaited = |slot, epoch| consensus.awaits_catch_up(task, slot, epoch);
+        let slots = self.accept(finished.received, is_awaited).await?;
+        Ok(ConsensusEvent::Fetched { task, slots })
+    }
+
+    /// Returns the slots that are ready to be installed.
+    pub(super) async fn accept(
+        &mut self,
+        received: Vec<ReceivedSlot>,
+        is_awaited: impl Fn(Slot, Epoch) -> bool,
+    ) -> Result<Vec<FetchedSlot>, StorageFailed> {
+        let has_commits = received.iter().any(|slot| !slot.commits.is_empty());
+        let mut ready = Vec::new();
+        for ReceivedSlot { fetched, commits } in received {
+            let slot = fetched.slot;
+            if fetched.source != SlotSource::Local {
+                self.needs_snapshot.remove(slot);
+                self.stats.from_snapshot += 1;
+                ready.push(fetched);
+                continue;
             }
-            if matches!(error, TransferError::Rejected(SnapshotRejection::Busy)) {
-                // Expected just after connecting, until the peer has opened its replication stream.
-                tracing::debug!(%peer, "peer is not ready for a slot transfer; will retry");
-            } else if let Some(count) =
-                self.warnings
-                    .count(peer, 1, clock::mono_now(), WARNING_INTERVAL)
-            {
-                let error = error_chain(error);
-                let suppressed = count - 1;
-                tracing::warn!(%peer, error, suppressed, "slot transfer failed; will retry");
+
+            // R1: since the request, this node may have promised a higher ballot.
+            if !is_awaited(slot, fetched.position.epoch) {
+                continue;
+            }
+            if self.replay(&fetched, &commits) {
+                self.stats.from_backlog += 1;
+                ready.push(fetched);
+            } else {
+                self.needs_snapshot.insert(slot);
             }
         }
-        ConsensusEvent::Fetched { task, slots }
+
+        if has_commits {
+            // The install's sync must cover the replayed commits.
+            self.engine.committer().commit_all().await?;
+        }
+        Ok(ready)
+    }
+
+    /// Applies `commits` and queues them for the WAL. Returns whether the local copy has reached the
+    /// fetched position. It stops short if the table is full, or a row is unreadable.
+    fn replay(&self, fetched: &FetchedSlot, commits: &[u8]) -> bool {
+        let slots = self.engine.table().slots();
+        let slot = fetched.slot;
+        let epoch = fetched.position.epoch;
+
+        // The slot follows only for these commits. Those on the stream are still being buffered.
+        if !commits.is_empty() && slots.follow(slot, epoch).is_ok() {
+            simulation::observe(&TransferEvent::Replaying(slot, epoch));
+            let groups = collect_groups(split_groups(epoch.node, commits))
+                .expect("the groups were parsed when they arrived");
+            drop(self.engine.slots().apply_replicated(epoch.node, &groups));
+            slots.unfollow(slot);
+        }
+        slots.position(slot) == fetched.position
+    }
+
+    fn report_error(&mut self, peer: NodeId, error: &TransferError, network: &PeerNetwork) {
+        if error.is_protocol_violation() {
+            network.report_violation(peer, &error_chain(error));
+        }
+        if matches!(error, TransferError::Rejected(SnapshotRejection::Busy)) {
+            // Expected just after connecting, until the peer has opened its replication stream.
+            tracing::debug!(%peer, "peer is not ready for a slot transfer; will retry");
+        } else if let Some(count) =
+            self.warnings
+                .count(peer, 1, clock::mono_now(), WARNING_INTERVAL)
+        {
+            let error = error_chain(error);
+            let suppressed = count - 1;
+            tracing::warn!(%peer, error, suppressed, "slot transfer failed; will retry");
+        }
+    }
+
+    pub(crate) const fn stats(&self) -> TransferStats {
+        self.stats
     }
 
     /// The total received so far by the transfers that are running.

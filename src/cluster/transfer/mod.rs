@@ -6,6 +6,11 @@
 //! so the receiver installs the snapshot, replays the buffered commits on top, and follows from
 //! there. A new replica and a new owner both get their data this way.
 //!
+//! A follower that was only briefly away needs no snapshot. If its copy is complete and of the
+//! current epoch, the owner sends the commits that it has missed, provided that they are still in
+//! the backlog. The follower applies them under the same rule as any other commit (R1). Consensus
+//! then sees a copy that is up to date.
+//!
 //! A proposer that lacks the newest data (T5) requests the same kind of snapshot from an acceptor.
 //! The slot is frozen then, so the snapshot is exact, and is sent without a rate limit.
 //!
@@ -21,5 +26,6 @@ mod sender;
 #[cfg(test)]
 mod tests;
 
+pub use incoming::TransferStats;
 pub(crate) use incoming::{FinishedTransfer, IncomingTransfers, TransferRequest};
 pub(crate) use outgoing::OutgoingTransfers;

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use super::sender::{SnapshotPlan, SnapshotSender};
 use crate::consensus::Consensus;
 use crate::peer::{ChunkWriter, PeerNetwork};
+use crate::replication::Replicator;
 
 /// Limit on concurrent catch-ups.
 const MAX_CATCH_UPS: usize = 16;
@@ -19,6 +20,7 @@ const MAX_CATCH_UPS: usize = 16;
 #[derive(Debug)]
 pub(crate) struct OutgoingTransfers {
     engine: Arc<Engine>,
+    replicator: Arc<Replicator>,
     bytes_per_second: u64,
     tasks: JoinSet<()>,
     catch_up_permits: Arc<Semaphore>,
@@ -26,9 +28,14 @@ pub(crate) struct OutgoingTransfers {
 
 impl OutgoingTransfers {
     /// `bytes_per_second` is the rate limit of each catch-up.
-    pub(crate) fn new(engine: Arc<Engine>, bytes_per_second: u64) -> Self {
+    pub(crate) fn new(
+        engine: Arc<Engine>,
+        replicator: Arc<Replicator>,
+        bytes_per_second: u64,
+    ) -> Self {
         Self {
             engine,
+            replicator,
             bytes_per_second,
             tasks: JoinSet::new(),
             catch_up_permits: Arc::new(Semaphore::new(MAX_CATCH_UPS)),
@@ -51,7 +58,8 @@ impl OutgoingTransfers {
         };
         let sender = SnapshotSender::new(Arc::clone(&self.engine), writer, rate);
         if let Ok(permit) = Arc::clone(&self.catch_up_permits).try_acquire_owned()
-            && let Some(plan) = SnapshotPlan::served(&self.engine, slots, add_learner)
+            && let Some(plan) =
+                SnapshotPlan::served(&self.engine, &self.replicator, slots, add_learner)
         {
             self.spawn(async move {
                 sender.send_slots(plan).await;

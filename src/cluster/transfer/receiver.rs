@@ -1,16 +1,18 @@
-//! The receiving end of one transfer. Rows are staged outside the table until their slot is known
-//! to be complete.
+//! The receiving end of one transfer. Rows and commits are staged outside the table until their
+//! slot is known to be complete.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRejection};
-use ratelimit_core::types::{SlotTime, StateId};
+use ratelimit_core::types::{Position, SlotTime, StateId};
 use ratelimit_engine::slots::SlotSource;
+use ratelimit_engine::table::commit_record::split_groups;
 use ratelimit_engine::table::staging::{SlotDigest, StagedSnapshot, StagingError};
 
 use crate::consensus::FetchedSlot;
 use crate::peer::{ChunkReader, SnapshotStreamError};
+use crate::replication::MAX_BACKLOG_BYTES;
 
 /// Why a transfer failed. Consensus retries it.
 #[derive(Debug, thiserror::Error)]
@@ -41,29 +43,49 @@ const NOT_REQUESTED: TransferError = TransferError::ProtocolViolation("slot was 
 const UNEXPECTED_CHUNK: TransferError =
     TransferError::ProtocolViolation("chunk type does not match the request");
 
+/// A slot that has arrived whole.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ReceivedSlot {
+    pub(super) fetched: FetchedSlot,
+    /// If the source is [`SlotSource::Local`], the encoded groups that the local copy must apply
+    /// to reach the fetched position.
+    pub(super) commits: Vec<u8>,
+}
+
 /// Reads the response to a request for `slots`, and stores the bytes read so far in `progress`.
 ///
-/// Each verified slot is appended to `fetched`, and remains usable if the transfer fails later.
+/// Each verified slot is appended to `received`, and remains usable if the transfer fails later.
 pub(super) async fn receive_slots(
     mut reader: ChunkReader,
     slots: &[SlotRequest],
     max_slot_bytes: usize,
     progress: &AtomicU64,
-    fetched: &mut Vec<FetchedSlot>,
+    received: &mut Vec<ReceivedSlot>,
 ) -> Result<(), TransferError> {
     let mut pending = BTreeMap::new();
     for request in slots {
         let staged = StagedSnapshot::new(request.slot, max_slot_bytes);
-        pending.insert(request.slot, (request, staged));
+        pending.insert(request.slot, (request, staged, Vec::new()));
     }
 
+    let mut commit_bytes = 0;
     loop {
         match reader.next().await?.ok_or(TransferError::Truncated)? {
             SnapshotChunk::Rows { slot, rows } => {
-                let (_, staged) = pending.get_mut(&slot).ok_or(NOT_REQUESTED)?;
+                let (_, staged, _) = pending.get_mut(&slot).ok_or(NOT_REQUESTED)?;
                 for row in rows {
                     staged.insert(StateId(row.id), row.bytes.to_vec())?;
                 }
+            }
+            SnapshotChunk::Commits { slot, groups } => {
+                let (_, _, commits) = pending.get_mut(&slot).ok_or(NOT_REQUESTED)?;
+                commit_bytes += groups.len();
+                if commit_bytes > MAX_BACKLOG_BYTES {
+                    return Err(TransferError::ProtocolViolation(
+                        "more commits than a backlog holds",
+                    ));
+                }
+                commits.extend_from_slice(groups);
             }
             SnapshotChunk::SlotEnd {
                 slot,
@@ -71,7 +93,7 @@ pub(super) async fn receive_slots(
                 clock_ms,
                 digest,
             } => {
-                let (request, staged) = pending.remove(&slot).ok_or(NOT_REQUESTED)?;
+                let (request, staged, commits) = pending.remove(&slot).ok_or(NOT_REQUESTED)?;
                 if position.epoch != request.epoch {
                     return Err(TransferError::ProtocolViolation(
                         "snapshot of another epoch",
@@ -81,19 +103,22 @@ pub(super) async fn receive_slots(
                 let clock = SlotTime::from_ms(clock_ms);
                 let source = match digest {
                     Some(digest) => SlotSource::Rows(staged.finish(clock, SlotDigest(digest))?),
-                    None if request.held == Some(position) => SlotSource::Local,
+                    None if position_after(request, &commits) == Some(position) => {
+                        SlotSource::Local
+                    }
                     None => {
                         return Err(TransferError::ProtocolViolation(
-                            "reported as up to date at a position that this node does not have",
+                            "reported as up to date at a position that this node cannot reach",
                         ));
                     }
                 };
-                fetched.push(FetchedSlot {
+                let fetched = FetchedSlot {
                     slot,
                     source,
                     position,
                     clock,
-                });
+                };
+                received.push(ReceivedSlot { fetched, commits });
             }
             SnapshotChunk::End => return Ok(()),
             SnapshotChunk::Rejected(rejection) => return Err(rejection.into()),
@@ -101,4 +126,18 @@ pub(super) async fn receive_slots(
         }
         progress.store(reader.received_bytes(), Ordering::Relaxed);
     }
+}
+
+/// The position to which `commits` bring the requester's copy. `None` if it has offered no copy, or
+/// if they are not the commits that come next in its slot and epoch.
+fn position_after(request: &SlotRequest, commits: &[u8]) -> Option<Position> {
+    let mut position = request.held?;
+    for group in split_groups(request.epoch.node, commits) {
+        let group = group.ok()?;
+        position.index = position.index.checked_add(1)?;
+        if group.slot != request.slot || group.position != position {
+            return None;
+        }
+    }
+    Some(position)
 }

@@ -8,12 +8,14 @@ use ratelimit_core::protocol::snapshot::{
     SnapshotRejection, WireRow,
 };
 use ratelimit_core::runtime::simulation;
+use ratelimit_core::runtime::simulation::TransferEvent;
 use ratelimit_core::types::{Epoch, MonoTime, Position, Slot, SlotSet};
 use ratelimit_engine::table::FuzzySnapshot;
 use ratelimit_engine::table::codec::{MAX_ROW_BYTES, Row};
 use ratelimit_engine::{Engine, clock};
 
 use crate::peer::{ChunkWriter, SnapshotStreamError};
+use crate::replication::Replicator;
 
 /// Target size of a chunk of rows. Leaves enough margin that a chunk never exceeds the frame limit.
 const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
@@ -27,6 +29,12 @@ const BATCH_SLOTS: usize = 64;
 /// Shorter pacing delays accumulate until they are worth a timer.
 const MIN_PACING_DELAY: Duration = Duration::from_millis(2);
 
+/// The approximate size of a key's row in a snapshot.
+const TYPICAL_ROW_BYTES: usize = 80;
+
+/// Up to this size, a slot's missed commits are sent however few keys it has.
+const SMALL_REPLAY_BYTES: usize = 16 << 10;
+
 /// What to send in response to a request for slots.
 #[derive(Debug)]
 pub(super) struct SnapshotPlan {
@@ -34,23 +42,36 @@ pub(super) struct SnapshotPlan {
     slots: Vec<PlannedSlot>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct PlannedSlot {
     slot: Slot,
-    /// The position before the first row is read.
+    /// The position before the first row is read, or after the last commit that is sent.
     position: Position,
-    /// `false` if the requester's own data is current.
-    needs_rows: bool,
+    contents: SlotContents,
+}
+
+impl PlannedSlot {
+    const fn needs_rows(&self) -> bool {
+        matches!(self.contents, SlotContents::Rows)
+    }
+}
+
+#[derive(Debug)]
+enum SlotContents {
+    Rows,
+    /// The encoded groups that the requester lacks. Empty if its data is current.
+    Commits(Vec<u8>),
 }
 
 impl SnapshotPlan {
     /// Plans to send those of the requested slots that are served in the requested epoch. Returns
     /// `None` if `add_learner` fails to subscribe the requester to their commits.
     ///
-    /// The positions are read after subscribing. Every commit is therefore either in the snapshot
+    /// The positions are read after subscribing. Every commit is therefore either in the response
     /// or on the replication stream.
     pub(super) fn served(
         engine: &Engine,
+        replicator: &Replicator,
         requests: &[SlotRequest],
         add_learner: impl FnOnce(&SlotSet) -> bool,
     ) -> Option<Self> {
@@ -61,17 +82,34 @@ impl SnapshotPlan {
             return None;
         }
 
-        let plan = |&SlotRequest { slot, held, .. }: &SlotRequest| {
+        let mut slots = Vec::new();
+        let mut behind = Vec::new();
+        for SlotRequest { slot, held, .. } in requests {
             let position = table.slots().position(slot);
-            PlannedSlot {
+            let contents = if held == Some(position) {
+                SlotContents::Commits(Vec::new())
+            } else {
+                behind.extend(held.map(|held| (slot, held)));
+                SlotContents::Rows
+            };
+            slots.push(PlannedSlot {
                 slot,
                 position,
-                needs_rows: held != Some(position),
+                contents,
+            });
+        }
+
+        // Where the backlog has what the requester lacks, that takes the place of the rows.
+        let mut missed = replicator.missed_commits(&behind, max_replay_bytes(engine));
+        for planned in &mut slots {
+            if let Some(commits) = missed.remove(&planned.slot) {
+                planned.position = commits.through;
+                planned.contents = SlotContents::Commits(commits.groups);
             }
-        };
+        }
         Some(Self {
             is_frozen: false,
-            slots: requests.iter().map(plan).collect(),
+            slots,
         })
     }
 
@@ -82,7 +120,7 @@ impl SnapshotPlan {
             (position.epoch == epoch).then_some(PlannedSlot {
                 slot,
                 position,
-                needs_rows: true,
+                contents: SlotContents::Rows,
             })
         };
         Self {
@@ -93,8 +131,18 @@ impl SnapshotPlan {
 
     #[cfg(test)]
     pub(super) fn outdated_count(&self) -> usize {
-        self.slots.iter().filter(|slot| slot.needs_rows).count()
+        self.slots.iter().filter(|slot| slot.needs_rows()).count()
     }
+}
+
+/// The size above which a slot's commits are likely to be larger than its snapshot. For example, a
+/// hot key may have been in ten thousand commits, but is only one row.
+fn max_replay_bytes(engine: &Engine) -> usize {
+    let table = engine.table();
+    let keys = usize::try_from(table.counters().keys).unwrap_or(usize::MAX);
+    let keys_per_slot = keys / table.slots().local().len().max(1);
+    let snapshot_bytes = keys_per_slot.saturating_mul(TYPICAL_ROW_BYTES);
+    snapshot_bytes.max(SMALL_REPLAY_BYTES)
 }
 
 fn is_served_in(engine: &Engine, slot: Slot, epoch: Epoch) -> bool {
@@ -147,7 +195,7 @@ impl SnapshotSender {
         let stored = engine.slots().stored_rows();
         let mut rows = Vec::new();
         for batch in plan.slots.chunks(BATCH_SLOTS) {
-            let outdated = batch.iter().filter(|planned| planned.needs_rows);
+            let outdated = batch.iter().filter(|planned| planned.needs_rows());
             let mut snapshot = FuzzySnapshot::new(outdated.map(|planned| planned.slot).collect());
             loop {
                 match snapshot.next_chunk(table, stored, &mut rows) {
@@ -167,12 +215,13 @@ impl SnapshotSender {
             }
 
             // The receiver discards the rows of a slot that gets no `SlotEnd`.
-            for &PlannedSlot {
-                slot,
-                position,
-                needs_rows,
-            } in batch
-            {
+            for planned in batch {
+                let slot = planned.slot;
+                let position = planned.position;
+                if let SlotContents::Commits(groups) = &planned.contents {
+                    self.write_commits(slot, groups).await?;
+                }
+
                 // Read the clock first, so that it is known to belong to the epoch checked next.
                 let clock_ms = table.slots().time(slot, engine.now()).as_ms();
                 // The slot may have been replaced or dropped while its rows were read.
@@ -182,18 +231,44 @@ impl SnapshotSender {
                     is_served_in(&engine, slot, position.epoch)
                 };
                 if is_intact {
-                    let digest = needs_rows.then(|| snapshot.digest(slot).0);
+                    let digest = planned.needs_rows().then(|| snapshot.digest(slot).0);
                     let end = SnapshotChunk::SlotEnd {
                         slot,
                         at: position,
                         clock_ms,
                         digest,
                     };
-                    self.writer.send(&end).await?;
+                    self.write_chunk(slot, &end).await?;
                 }
             }
         }
         Ok(SnapshotChunk::End)
+    }
+
+    async fn write_chunk(
+        &mut self,
+        slot: Slot,
+        chunk: &SnapshotChunk<'_>,
+    ) -> Result<(), SnapshotStreamError> {
+        let before = self.writer.sent_bytes();
+        self.writer.send(chunk).await?;
+        let bytes = self.writer.sent_bytes() - before;
+        simulation::observe(&TransferEvent::Sent(slot, bytes));
+        Ok(())
+    }
+
+    async fn write_commits(
+        &mut self,
+        slot: Slot,
+        groups: &[u8],
+    ) -> Result<(), SnapshotStreamError> {
+        for groups in groups.chunks(TARGET_CHUNK_BYTES) {
+            simulation::observe(&"missed commits");
+            self.write_chunk(slot, &SnapshotChunk::Commits { slot, groups })
+                .await?;
+            self.pacer.wait(groups.len() as u64).await;
+        }
+        Ok(())
     }
 
     /// Sends `rows` in chunks of one slot each, and clears them.
@@ -222,8 +297,7 @@ impl SnapshotSender {
                     .iter()
                     .map(|(id, bytes)| WireRow { id: id.0, bytes })
                     .collect();
-                self.writer
-                    .send(&SnapshotChunk::Rows { slot, rows })
+                self.write_chunk(slot, &SnapshotChunk::Rows { slot, rows })
                     .await?;
             }
         }

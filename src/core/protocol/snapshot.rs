@@ -71,7 +71,7 @@ pub enum SnapshotChunk<'a> {
         /// The highest slot time that the slot has reached.
         clock_ms: u64,
         /// The digest of the rows, or `None` if none were sent because the requester's own data is
-        /// current.
+        /// current once it has applied any `Commits`.
         digest: Option<u128>,
     },
     /// The response is complete.
@@ -79,6 +79,13 @@ pub enum SnapshotChunk<'a> {
     Rejected(SnapshotRejection),
     /// The whole, encoded response to [`SnapshotRequest::Catalog`].
     Catalog(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
+    /// In place of a slot's rows, the commits that follow [`SlotRequest::held`].
+    Commits {
+        slot: Slot,
+        /// The next part of the encoded groups. A group may span chunks.
+        #[serde(borrow, serialize_with = "bounded::raw")]
+        groups: &'a [u8],
+    },
 }
 
 /// Why a [`SnapshotRequest`] failed. The sending node's state is unchanged.

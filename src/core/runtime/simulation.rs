@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quinn::AsyncUdpSocket;
 
-use crate::types::{MonoTime, Position, Slot};
+use crate::types::{Epoch, MonoTime, Position, Slot};
 
 thread_local! {
     static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
@@ -59,6 +59,15 @@ pub enum CommitEvent {
 #[derive(Debug)]
 pub struct FanoutEvent {
     pub peers: usize,
+}
+
+/// A step in the transfer of one slot, for [`observe`].
+#[derive(Debug, Clone, Copy)]
+pub enum TransferEvent {
+    /// A chunk of this many bytes was sent.
+    Sent(Slot, u64),
+    /// The receiver is about to apply the commits that it has missed in this epoch.
+    Replaying(Slot, Epoch),
 }
 
 /// A lease or a refund that an owner has executed, for [`observe`].

@@ -12,6 +12,7 @@ use axum::extract::State;
 use axum::response::Response;
 use http::{StatusCode, Uri};
 use ratelimit_client::transport::tls::CertExpiry;
+use ratelimit_cluster::TransferStats;
 use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
@@ -64,6 +65,7 @@ pub(crate) struct NodeMetrics {
     pub(crate) commit_bytes: u64,
     pub(crate) commits: CommitLatencies,
     pub(crate) waiters: WaitMetrics,
+    pub(crate) transfers: TransferStats,
     /// Key states that have changed since the last checkpoint.
     pub(crate) unsaved_keys: u64,
     /// At most one of each kind.

@@ -10,6 +10,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use ratelimit_cluster::TransferStats;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingStatus};
 use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
 use ratelimit_engine::{DegradedReason, PolicyMetrics, WaitMetrics};
@@ -101,6 +102,7 @@ impl Collector for Scrape {
         write_cluster(out, status, ring)?;
         write_slots(out, status, ring)?;
         write_replication(out, status)?;
+        write_transfers(out, node.transfers)?;
         write_latencies(out, &self.endpoint.dispatcher)?;
         write_http(out, &self.endpoint.http)?;
         write_envoy(out, &self.endpoint.envoy)
@@ -334,6 +336,18 @@ fn write_replication(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Re
         "Commits sent to replicas and not yet acknowledged.")?;
     out.counter("ratelimit_acknowledgements_refused", rejected,
         "Replica acknowledgements that were rejected.")
+}
+
+#[rustfmt::skip]
+fn write_transfers(out: &mut MetricWriter<'_>, transfers: TransferStats) -> fmt::Result {
+    let slots = [
+        ([("source", "backlog")], transfers.from_backlog),
+        ([("source", "snapshot")], transfers.from_snapshot),
+    ];
+    out.counters("ratelimit_transferred_slots", slots,
+        "Slots received from other nodes: only the missed commits from a backlog, or a whole snapshot.")?;
+    out.counter("ratelimit_transferred_bytes", transfers.bytes,
+        "Bytes received in slot transfers.")
 }
 
 #[rustfmt::skip]

@@ -187,6 +187,7 @@ impl NodeMetricsSource {
 impl MetricsSource for NodeMetricsSource {
     fn metrics(&self) -> NodeMetrics {
         let engine = &self.engine;
+        let transfers = self.cluster.get().map(|cluster| cluster.view().transfers);
         NodeMetrics {
             wall_ms: clock::wall_now_ms(),
             policies: engine.policies().metrics(),
@@ -194,6 +195,7 @@ impl MetricsSource for NodeMetricsSource {
             commit_bytes: engine.committer().bytes(),
             commits: engine.commit_latencies(),
             waiters: engine.waiters().metrics(),
+            transfers: transfers.unwrap_or_default(),
             unsaved_keys: if engine.info().persistent {
                 engine.table().unsaved_count()
             } else {

@@ -175,7 +175,11 @@ impl Controller {
             drain: Drain::new(Arc::clone(engine)),
             replacement: Replacement::default(),
             loss_alert: LossAlert::default(),
-            outgoing: OutgoingTransfers::new(Arc::clone(engine), config.hand_off_bytes_per_second),
+            outgoing: OutgoingTransfers::new(
+                Arc::clone(engine),
+                Arc::clone(replicator),
+                config.hand_off_bytes_per_second,
+            ),
             timers,
             commands,
             stop,

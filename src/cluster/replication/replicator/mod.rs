@@ -9,6 +9,7 @@ mod shipper;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use self::shipper::LogShipper;
+use super::backlog::{CommitRange, MissedCommits};
 use super::send_queue::SendQueues;
 use super::tracker::{AckRejectionCounts, PeerIndex, QuorumTracker, ReplicaLag, ReplicaReport};
 
@@ -92,7 +94,7 @@ impl Replicator {
         Self {
             state: Mutex::new(ReplicatorState {
                 tracker: QuorumTracker::new(local_node),
-                shipper: LogShipper::default(),
+                shipper: LogShipper::new(local_node),
                 acks: Vec::new(),
             }),
             send_queues: SendQueues::default(),
@@ -141,6 +143,29 @@ impl Replicator {
             })
         })
         .await;
+    }
+
+    /// Returns the commits that follow the `held` positions, for each slot for which the backlog has
+    /// them all and they take at most `max_slot_bytes`.
+    ///
+    /// They end with the last commit that was shipped. A follower that has subscribed before this
+    /// call therefore gets every later one on its stream.
+    pub(crate) fn missed_commits(
+        &self,
+        held: &[(Slot, Position)],
+        max_slot_bytes: usize,
+    ) -> BTreeMap<Slot, MissedCommits> {
+        let state = self.state.lock();
+        let mut ranges = BTreeMap::new();
+        for &(slot, held) in held {
+            if let Some(through) = state.tracker.position(slot) {
+                ranges.insert(slot, CommitRange { held, through });
+            }
+        }
+        let backlog = state.shipper.backlog().clone();
+        drop(state);
+
+        backlog.read(&ranges, max_slot_bytes)
     }
 
     // Called by the streams.
@@ -209,6 +234,7 @@ impl Replicator {
             shipper.request_syncs(has_demand, tracker, &self.send_queues);
             if tracker.is_idle() {
                 self.is_active.store(false, Ordering::SeqCst);
+                shipper.clear_backlog();
             }
         });
     }

@@ -8,15 +8,17 @@ use ratelimit_core::types::{NodeId, Position, Slot};
 use ratelimit_engine::table::codec::CodecError;
 use ratelimit_engine::table::commit_record::{SlotGroup, collect_groups, parse_unchecked};
 
+use crate::replication::backlog::Backlog;
 use crate::replication::send_queue::SendQueues;
 use crate::replication::tracker::{CommitFanout, QuorumTracker, SyncRequest};
 
 /// The payload buffer shrinks to this capacity after each commit.
 const MAX_RETAINED_BYTES: usize = 1 << 16;
 
-/// Holds only buffers, which are reused between commits.
-#[derive(Debug, Default)]
+/// Apart from the backlog, holds only buffers, which are reused between commits.
+#[derive(Debug)]
 pub(super) struct LogShipper {
+    backlog: Backlog,
     positions: Vec<(Slot, Position)>,
     fanout: CommitFanout,
     payload: Vec<u8>,
@@ -28,8 +30,28 @@ pub(super) struct LogShipper {
 }
 
 impl LogShipper {
-    /// Reports commit `seq` to the tracker and queues its frames. Does neither if the record cannot
-    /// be split into groups.
+    pub(super) fn new(local_node: NodeId) -> Self {
+        Self {
+            backlog: Backlog::new(local_node),
+            positions: Vec::new(),
+            fanout: CommitFanout::default(),
+            payload: Vec::new(),
+            sync_requests: Vec::new(),
+            failed: Vec::new(),
+            oversized: Vec::new(),
+        }
+    }
+
+    pub(super) const fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    pub(super) fn clear_backlog(&mut self) {
+        self.backlog.clear();
+    }
+
+    /// Reports commit `seq` to the tracker, queues its frames and adds it to the backlog. Does
+    /// nothing if the record cannot be split into groups.
     pub(super) fn ship(
         &mut self,
         seq: u64,
@@ -47,6 +69,7 @@ impl LogShipper {
             peers: self.fanout.iter().count(),
         });
         self.send_batches(seq, header.stamp.as_ms(), &groups, send_queues);
+        self.backlog.append(&groups);
         self.report_failures(tracker, send_queues);
         Ok(())
     }
@@ -119,7 +142,7 @@ impl LogShipper {
 
     fn report_failures(&mut self, tracker: &mut QuorumTracker, send_queues: &SendQueues) {
         for (peer, stream_id, slot) in self.oversized.drain(..) {
-            tracing::warn!(%peer, %slot, "commit is too large to replicate; the replica will catch up from a snapshot");
+            tracing::warn!(%peer, %slot, "commit is too large to replicate; the replica will catch up");
             tracker.on_group_skipped(peer, stream_id, slot);
         }
         for (peer, stream_id) in self.failed.drain(..) {

@@ -533,6 +533,15 @@ impl QuorumTracker {
 
     // Queries.
 
+    /// The position of a served slot after the commits reported so far, if it is known.
+    pub(crate) fn position(&self, slot: Slot) -> Option<Position> {
+        let served = self.slots[slot].as_ref()?;
+        Some(Position {
+            epoch: served.epoch,
+            index: served.index?,
+        })
+    }
+
     /// Whether the slot's changes in commit `seq` are on a quorum at `level`, not counting this
     /// node's own write.
     pub(crate) fn status(&self, slot: Slot, seq: u64, level: DurabilityLevel) -> CommitStatus {

@@ -11,10 +11,13 @@ use ratelimit_engine::slots::{Installation, SlotSource};
 use ratelimit_engine::test_util::ReplicaPair;
 
 use crate::consensus::{ConsensusEvent, FetchedSlot};
+use crate::replication::Replicator;
 use crate::replication::streams::tests::{
     TestNode, assert_same, epoch_of, keys, rows_of, start_pair,
 };
-use crate::transfer::receiver::receive_slots;
+use crate::test_util::replicator;
+use crate::transfer::IncomingTransfers;
+use crate::transfer::receiver::{ReceivedSlot, receive_slots};
 use crate::transfer::sender::{SnapshotPlan, SnapshotSender};
 
 fn request_all(epoch: Epoch, held: impl Fn(Slot) -> Option<Position>) -> Vec<SlotRequest> {
@@ -33,7 +36,13 @@ async fn serve_catch_up(owner: &mut TestNode, first_key: usize) {
         panic!("{request:?}");
     };
     let add_learner = |slots: &_| owner.streams.add_learner(from, slots);
-    let plan = SnapshotPlan::served(&owner.engine, &slots, add_learner).unwrap();
+    let plan = SnapshotPlan::served(
+        &owner.engine,
+        &replicator(&owner.engine),
+        &slots,
+        add_learner,
+    )
+    .unwrap();
     let sender = SnapshotSender::new(Arc::clone(&owner.engine), writer, 1 << 30);
     let grant = async {
         for batch in keys(first_key..first_key + 200).chunks(20) {
@@ -44,6 +53,12 @@ async fn serve_catch_up(owner: &mut TestNode, first_key: usize) {
 }
 
 async fn fetch(replica: &TestNode, owner: NodeId, slots: Vec<SlotRequest>) -> Vec<FetchedSlot> {
+    let received = receive(replica, owner, slots).await;
+    let mut transfers = IncomingTransfers::new(&replica.engine);
+    transfers.accept(received, |_, _| true).await.unwrap()
+}
+
+async fn receive(replica: &TestNode, owner: NodeId, slots: Vec<SlotRequest>) -> Vec<ReceivedSlot> {
     let client = replica
         .with_network(|network| network.snapshot_client())
         .await;
@@ -128,6 +143,9 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
     }
     assert_same(&owner.engine, &replica.engine);
 
+    replica
+        .streams
+        .begin_catch_up(owner.id(), &Slot::all().collect());
     let request = request_all(epoch, |slot| {
         Some(replica.engine.table().slots().position(slot))
     });
@@ -150,19 +168,70 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
     assert_eq!(not_served, []);
 }
 
+/// Has the replica miss two commits of some slots, and returns its request to catch up.
+async fn fall_behind(owner: &TestNode, replica: &TestNode) -> Vec<SlotRequest> {
+    replica
+        .streams
+        .begin_catch_up(owner.id(), &Slot::all().collect());
+    owner.grant_and_commit_locally(&keys(0..50)).await;
+    owner.grant_and_commit_locally(&keys(0..50)).await;
+    request_all(epoch_of(owner.id()), |slot| {
+        Some(replica.engine.table().slots().position(slot))
+    })
+}
+
+#[tokio::test]
+async fn a_replica_of_the_same_epoch_gets_only_the_commits_that_it_has_missed() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut owner, replica) = start_pair(&authority).await;
+    let id = owner.id();
+    let request = fall_behind(&owner, &replica).await;
+    let expected = rows_of(&owner.engine);
+
+    let (fetched, ()) = tokio::join!(fetch(&replica, id, request), serve_catch_up(&mut owner, 0));
+    assert_eq!(fetched.len(), Slot::all().len());
+    assert!(fetched.iter().all(|slot| slot.source == SlotSource::Local));
+    assert_eq!(rows_of(&replica.engine), expected);
+}
+
+#[tokio::test]
+async fn a_slot_is_left_out_if_its_commits_are_no_longer_awaited_or_do_not_apply() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut owner, replica) = start_pair(&authority).await;
+    let id = owner.id();
+    let request = fall_behind(&owner, &replica).await;
+    let (mut received, ()) = tokio::join!(
+        receive(&replica, id, request),
+        serve_catch_up(&mut owner, 0)
+    );
+    received.retain(|slot| !slot.commits.is_empty());
+
+    // The only slot that is still awaited has lost its data.
+    let awaited = received[0].fetched.slot;
+    let dropped = [awaited].into_iter().collect();
+    replica.engine.slots().drop_slots(&dropped).unwrap();
+    let before = rows_of(&replica.engine);
+
+    let mut transfers = IncomingTransfers::new(&replica.engine);
+    let ready = transfers.accept(received, |slot, _| slot == awaited).await;
+    assert_eq!(ready.unwrap(), []);
+    assert_eq!(rows_of(&replica.engine), before);
+}
+
 #[tokio::test]
 async fn a_replica_needs_a_quarantined_slots_rows_only_if_it_missed_a_change() {
     let pair = ReplicaPair::new();
     let owner = &*pair.owner;
+    let replicator = Replicator::new(pair.epoch.node, &Arc::default());
     owner.quarantine().begin(owner.now());
     let request = request_all(pair.epoch, |slot| {
         Some(owner.table().slots().position(slot))
     });
-    let plan = SnapshotPlan::served(owner, &request, |_| true).unwrap();
+    let plan = SnapshotPlan::served(owner, &replicator, &request, |_| true).unwrap();
     assert_eq!(plan.outdated_count(), 0);
 
     owner.quarantine().resume_after_loss().await.unwrap();
-    let plan = SnapshotPlan::served(owner, &request, |_| true).unwrap();
+    let plan = SnapshotPlan::served(owner, &replicator, &request, |_| true).unwrap();
     assert_eq!(plan.outdated_count(), Slot::all().len());
 }
 

@@ -60,6 +60,13 @@ async fn an_invalid_chunk_ends_the_transfer_and_only_verified_slots_are_kept() {
         ("not requested", slot_end(3, EPOCH, Some(0))),
         ("ended twice", slot_end(1, EPOCH, Some(0))),
         ("a row of another slot", rows(2, id, &row)),
+        (
+            "commits that were not requested",
+            SnapshotChunk::Commits {
+                slot: slot(3),
+                groups: b"x",
+            },
+        ),
         ("policies", SnapshotChunk::Catalog(b"x")),
     ] {
         let send = async {
@@ -92,6 +99,9 @@ async fn an_invalid_chunk_ends_the_transfer_and_only_verified_slots_are_kept() {
         };
         let ((), result) = tokio::join!(send, receive);
         assert!(result.unwrap_err().is_protocol_violation(), "{name}");
-        assert!(fetched.iter().map(|data| data.slot).eq([slot(1)]), "{name}");
+        assert!(
+            fetched.iter().map(|data| data.fetched.slot).eq([slot(1)]),
+            "{name}"
+        );
     }
 }

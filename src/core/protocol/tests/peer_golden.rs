@@ -188,6 +188,13 @@ fn snapshot_chunk_encodings_are_stable() {
         (busy, "020000000301"),
         (storage, "020000000302"),
         (SnapshotChunk::Catalog(b"set"), "050000000403736574"),
+        (
+            SnapshotChunk::Commits {
+                slot: slot(),
+                groups: b"log",
+            },
+            "060000000509036c6f67",
+        ),
     ];
     for (chunk, golden) in cases {
         assert_golden_chunk(&chunk, golden);

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::tls::Credentials;
+use ratelimit_cluster::TransferStats;
 use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime, Role};
 use ratelimit_engine::config::PolicyFile;
@@ -100,6 +101,7 @@ impl MetricsSource for FixedMetrics {
             }],
             policies_version: 1_800_000_000,
             commit_bytes: 1 << 40,
+            transfers: TransferStats::default(),
             waiters: WaitMetrics {
                 waiting_times: histogram(2, 30_000),
                 ..WaitMetrics::default()
