@@ -19,6 +19,7 @@
 //! | [`nemesis`] | random faults and operator commands |
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
+//! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
 //! | [`scaling`] | dozens of real nodes: their costs, and the loss of a zone |
 //! | [`large_cluster`] | one client of 256 stub nodes |
@@ -33,6 +34,7 @@
 
 mod availability;
 mod burst;
+mod catch_up;
 mod control_plane;
 mod disk;
 mod invariants;

@@ -15,7 +15,7 @@ use rand::{random_bool, random_range};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::{
-    FanoutEvent, Host, LeaseEvent, SettlementEvent, VerdictEvent,
+    FanoutEvent, Host, LeaseEvent, SettlementEvent, TransferEvent, VerdictEvent,
 };
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::Engine;
@@ -319,6 +319,13 @@ impl Host for Machine {
             self.environment.consensus.borrow_mut().on_recovered(engine);
             let mut denials = self.environment.denials.borrow_mut();
             denials.set_key_secret(&engine.info().key_secret);
+        } else if let Some(&TransferEvent::Replaying(slot, epoch)) = event.downcast_ref() {
+            let node = self.disk.borrow().node().expect("the node has started");
+            self.environment
+                .consensus
+                .borrow()
+                .check_replay(node, slot, epoch);
+            self.reach("point replay".to_owned());
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
             self.disk.borrow_mut().on_access(*access);
             self.reach(format!("disk {access:?}"));

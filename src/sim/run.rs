@@ -16,7 +16,7 @@ use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
-use super::{control_plane, large_cluster, machine, scaling, waiters, world};
+use super::{catch_up, control_plane, large_cluster, machine, scaling, waiters, world};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -33,6 +33,8 @@ enum Scenario {
     Return,
     /// One of nine nodes is killed, as seen from a node that shares no slot with it
     Bystander,
+    /// One of three nodes is away for five seconds, and gets only what it has missed
+    CatchUp,
     /// Two of five nodes are killed
     TwoOfFive,
     /// A policy change and failures among twelve idle nodes
@@ -142,6 +144,7 @@ impl Plan {
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
             Scenario::Return => availability::node_return(),
             Scenario::Bystander => availability::bystander(),
+            Scenario::CatchUp => catch_up::run(),
             Scenario::TwoOfFive => availability::two_of_five(),
             Scenario::ControlPlane => control_plane::run(self.replicas.unwrap_or(3)),
             Scenario::DistantRestart => availability::distant_restart(),

@@ -29,6 +29,8 @@ pub(crate) enum Script {
     BrokenLink,
     /// A snapshot is delayed until its sender has been replaced
     DelayedSnapshot,
+    /// The commits that a replica has missed arrive in the middle of a failover
+    DelayedCommits,
     /// A replica that has lost power cannot install its snapshots, and then an owner dies
     FailedInstall,
     /// Slots move while they are quarantined after a power loss; use one replica
@@ -68,8 +70,8 @@ impl Script {
         let quarantines = self == Self::MovedQuarantine;
         let mut world = World::start(nodes, &workload::policy_file(), move |options| {
             options.cluster.replicas = replicas;
-            if self == Self::DelayedSnapshot {
-                // Slow enough for a fault to strike in the middle of a snapshot.
+            if matches!(self, Self::DelayedSnapshot | Self::DelayedCommits) {
+                // Slow enough for a fault to strike in the middle of a transfer.
                 options.cluster.hand_off_bytes_per_second = 20_000;
             }
             if quarantines {
@@ -87,6 +89,7 @@ impl Script {
             Self::ReturningOwner => returning_owner(&mut world),
             Self::BrokenLink => broken_link(&mut world),
             Self::DelayedSnapshot => delayed_snapshot(&mut world),
+            Self::DelayedCommits => delayed_commits(&mut world),
             Self::FailedInstall => failed_install(&mut world),
             Self::MovedQuarantine => moved_quarantine(&mut world),
             Self::PausedReplica => paused_replica(&mut world),
@@ -175,7 +178,7 @@ fn broken_link(world: &mut World) {
     );
 
     reconnect(world, 1, &[3]);
-    // Commits arrive on the new streams before the snapshots do.
+    // Commits arrive on the new streams before the missed ones do.
     world.network().set_quality(LinkQuality {
         latency: 20,
         ..LinkQuality::default()
@@ -185,7 +188,8 @@ fn broken_link(world: &mut World) {
 }
 
 fn delayed_snapshot(world: &mut World) {
-    world.crash(3, Crash::Kill);
+    // After a power loss, every slot needs a snapshot.
+    world.crash(3, Crash::PowerLoss);
     world.run_for(1500);
     world.start_node(3);
     let Some(sender) = run_to(world, "point snapshot rows", None) else {
@@ -195,6 +199,33 @@ fn delayed_snapshot(world: &mut World) {
     world.run_for(1500);
     reconnect(world, sender, &[1, 2, 3]);
     world.run_for(1500);
+}
+
+fn delayed_commits(world: &mut World) {
+    world.crash(3, Crash::Kill);
+    world.run_for(1500);
+    world.start_node(3);
+    let Some(sender) = run_to(world, "point missed commits", None) else {
+        return;
+    };
+    let slots = owned_by(world, sender);
+    world.pause(sender);
+
+    // Stall the failover once node 3 has promised a ballot, so that its copy keeps the old epoch.
+    world.run_until(10 * SECOND, |world| {
+        let disk = world.machine(3).disk().borrow();
+        slots.iter().any(|&slot| {
+            let state = disk.synced_acceptor_state(slot);
+            world.chosen(slot).is_some_and(|chosen| {
+                state.promised > chosen.epoch && world.owner(slot) == Some(sender)
+            })
+        })
+    });
+    let other = if sender == 1 { 2 } else { 1 };
+    world.pause(other);
+    world.unpause(sender);
+    world.run_for(SECOND);
+    world.unpause(other);
 }
 
 fn failed_install(world: &mut World) {

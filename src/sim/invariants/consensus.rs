@@ -156,6 +156,18 @@ impl ConsensusChecker {
         }
     }
 
+    /// Checks a node that is about to apply commits of `epoch` from the owner's backlog.
+    pub(crate) fn check_replay(&self, node: NodeId, slot: Slot, epoch: Epoch) {
+        let state = self.synced_state(node, slot);
+        let details = || format!("{node} replays {epoch} of slot {slot} with {state:?}");
+        if state.promised > epoch {
+            violation("R1: a promise stops a replay", details());
+        }
+        if !state.is_complete() {
+            violation("R5: an incomplete copy needs a snapshot", details());
+        }
+    }
+
     fn check_reply(&mut self, node: NodeId, slot: Slot, ballot: Epoch) {
         let highest = self.promised.entry((node, slot)).or_default();
         *highest = ballot.max(*highest);

@@ -37,6 +37,8 @@
 //!   its owner promises a higher ballot.
 //! - **O3**, **R1** A replica acknowledges only commits that are in its WAL, and none that it has
 //!   received since a higher promise.
+//! - **R1**, **R5** Missed commits are replayed only onto a complete copy, and never after a higher
+//!   promise.
 //! - **R2** A snapshot never takes a slot backwards, and later promises include it.
 //! - **R5**, **R7** A power loss marks shared data as truncated. A node that has lost its disk
 //!   never takes part again.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::protocol::replication::ReplicaFrame;
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::runtime::simulation::CommitEvent;
+use ratelimit_core::runtime::simulation::{CommitEvent, TransferEvent};
 use ratelimit_core::types::{Epoch, Position, Slot, SlotSet};
 use ratelimit_engine::Engine;
 use ratelimit_engine::table::FuzzySnapshot;
@@ -22,6 +22,7 @@ pub(crate) struct ReplicationChecker {
     /// The highest position that any owner has committed.
     latest: BTreeMap<Slot, Position>,
     nodes: BTreeMap<MachineId, NodeRecord>,
+    transferred_bytes: BTreeMap<Slot, u64>,
 }
 
 /// What a node has done since it last started.
@@ -39,6 +40,14 @@ struct NodeRecord {
 }
 
 impl ReplicationChecker {
+    /// The bytes that all transfers so far have sent for `slots`.
+    pub(crate) fn transferred_bytes(&self, slots: &SlotSet) -> u64 {
+        slots
+            .iter()
+            .filter_map(|slot| self.transferred_bytes.get(&slot))
+            .sum()
+    }
+
     pub(crate) fn observe(&mut self, id: MachineId, event: &dyn Any, history: &History) {
         let node = self.nodes.entry(id).or_default();
         let check_grants = |node: &NodeRecord, slot, invariant| {
@@ -61,6 +70,8 @@ impl ReplicationChecker {
             }
         } else if let Some(effect) = event.downcast_ref() {
             node.check_effect(id, effect);
+        } else if let Some(&TransferEvent::Sent(slot, bytes)) = event.downcast_ref() {
+            *self.transferred_bytes.entry(slot).or_default() += bytes;
         } else if let Some(&event) = event.downcast_ref::<CommitEvent>() {
             match event {
                 CommitEvent::Taken(slot, position) => raise(&mut self.latest, slot, position),
