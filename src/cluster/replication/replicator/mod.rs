@@ -44,6 +44,9 @@ pub struct Replicator {
     is_active: AtomicBool,
     /// Slots with other replicas or learners. Shared with the table, which journals every change to
     /// them whatever the policy's durability.
+    ///
+    /// A slot stays in this set until its epoch ends, even if its learner leaves. The learner may
+    /// return and catch up from the backlog, which has only journaled changes.
     replicated_slots: Arc<AtomicSlotSet>,
     without_quorum: AtomicSlotSet,
     any_without_quorum: AtomicBool,
