@@ -254,7 +254,6 @@ const fn describe(rejection: AckRejection) -> &'static str {
         AckRejection::WrongEpoch => "wrong epoch",
         AckRejection::InvalidPosition => "invalid position",
         AckRejection::NotSubscribed => "slot not replicated to this peer",
-        AckRejection::TooManyLearners => "too many learners",
     }
 }
 

@@ -398,3 +398,24 @@ fn a_higher_promise_from_a_peer_that_is_not_subscribed_is_ignored() {
     assert_eq!(world.tracker.rejections(), AckRejectionCounts::default());
     assert_eq!(world.tracker.take_reports(), []);
 }
+
+/// When many nodes join in quick succession, a slot's targets change with each of them.
+#[test]
+fn former_learners_do_not_shut_out_a_new_one() {
+    let (mut world, _) = world();
+    let slots = SlotSet::from_iter([slot(0)]);
+    for peer in (100..130).map(NodeId) {
+        world.connect(peer);
+        let stream_id = world.replicas[&peer].stream_id.unwrap();
+        world.tracker.add_learner(peer, stream_id, &slots);
+        world
+            .tracker
+            .on_in_sync(peer, stream_id, &[(slot(0), at(1, 3))]);
+
+        let slots = slots.clone();
+        assert_eq!(
+            world.tracker.take_reports(),
+            [ReplicaReport::InSync { peer, slots }]
+        );
+    }
+}

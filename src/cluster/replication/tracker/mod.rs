@@ -35,9 +35,6 @@ use super::watermarks::Watermarks;
 /// replica that only has to adopt a new epoch, or to reconnect, is back sooner.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Limit on the peers that receive one slot's commits: its replicas, and as many learners again.
-const MAX_FOLLOWERS: usize = 10;
-
 /// A replica or learner of a served slot.
 #[derive(Debug, Clone, Copy)]
 struct TrackedFollower {
@@ -288,6 +285,10 @@ impl QuorumTracker {
 
     /// Sends `node` all further commits of `slots`, so that it can catch up. It becomes a learner
     /// of those slots of which it is not a replica.
+    ///
+    /// A learner stays subscribed until its stream or the epoch ends, even if it is no longer a
+    /// target. Learners are therefore bounded only by the streams: under a lower bound, former
+    /// targets could shut out the one that the slot is waiting for.
     pub(crate) fn add_learner(&mut self, node: NodeId, stream_id: u64, slots: &SlotSet) {
         let Some(peer) = self.current_peer(node, stream_id) else {
             return;
@@ -298,14 +299,12 @@ impl QuorumTracker {
                 continue;
             };
             let index = served.index;
-            let is_full = served.followers.len() >= MAX_FOLLOWERS;
             match served.follower_mut(peer) {
                 Some(follower) if follower.is_subscribed => {}
                 Some(follower) => {
                     follower.is_subscribed = true;
                     follower.streamed_after = index;
                 }
-                None if is_full => self.rejections.record(AckRejection::TooManyLearners),
                 None => served.followers.push(TrackedFollower {
                     peer,
                     is_voter: false,

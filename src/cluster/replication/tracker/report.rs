@@ -120,11 +120,9 @@ pub(crate) enum AckRejection {
     InvalidPosition,
     /// The peer does not receive the slot's commits.
     NotSubscribed,
-    /// The slot already has the maximum number of learners.
-    TooManyLearners,
 }
 
-const REJECTION_KINDS: usize = 9;
+const REJECTION_KINDS: usize = 8;
 
 /// One counter per [`AckRejection`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -140,7 +138,6 @@ impl AckRejectionCounts {
         AckRejection::WrongEpoch,
         AckRejection::InvalidPosition,
         AckRejection::NotSubscribed,
-        AckRejection::TooManyLearners,
     ];
 
     pub(super) const fn record(&mut self, rejection: AckRejection) {
