@@ -28,7 +28,8 @@ pub(crate) fn run(replicas: u8) {
     let mut world = World::start(NODES, OLD_POLICIES, move |options| {
         options.cluster.replicas = replicas;
     });
-    world.run_for(3 * SECOND);
+    // The joins cause syncs until they are checkpointed, and their generations have spread.
+    world.run_for(15 * SECOND);
 
     let steps = [change_policies, isolate_node, break_quiet_link, kill_node];
     for step in steps {
